@@ -1,8 +1,10 @@
 //! `ctl lun reopen`: closes the image of a failed LUN and opens its path again. Sessions and reservations
 //! stay.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +19,38 @@ use crate::image::{Access, BlockFile, Disk, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::spec::LunSpec;
 use crate::volume::dependents::Dependents;
-use crate::volume::error::VolumeError;
+use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::recovery::settle;
 
 /// How long I/O in flight is given to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a LUN is not reopened.
+#[derive(Debug, thiserror::Error)]
+enum ReopenError {
+    #[error(
+        "{} does not exist. Put an image there first; `lunkeep-initiator copy` can still read a deleted one from the LUN",
+        .0.display()
+    )]
+    Missing(PathBuf),
+    #[error("{0}. To reopen it anyway, unmount it on all initiators and use --force")]
+    NeedsForce(Objection),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+}
+
+/// What `--force` overrides.
+#[derive(Debug, thiserror::Error)]
+enum Objection {
+    #[error("{} is another file now, and reopening drops the one that initiators wrote to", .0.display())]
+    OtherFile(PathBuf),
+    #[error("{finding}, so it no longer holds what initiators wrote")]
+    Overwritten { finding: String },
+    #[error("the LUN has not failed")]
+    Healthy,
+}
 
 impl Manager {
     pub(crate) async fn reopen_lun(
@@ -38,16 +66,15 @@ impl Manager {
         let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
         let planning = tokio::task::spawn_blocking(move || plan(&lun, &parents, &checked, request.force));
         let plan = planning.await.map_err(|error| Refusal::failed(error.to_string()))?;
-        let refused = |reason| Refusal::conflict(format!("{}: {reason}", named.name()));
-        let plan = plan.map_err(refused)?;
+        let refused = |reason: &dyn Display| Refusal::conflict(format!("{}: {reason}", named.name()));
+        let plan = plan.map_err(|error| refused(&error))?;
         if let Some(size) = plan.size {
-            self.server.check_resize(&named.target, named.number, size).map_err(refused)?;
+            self.server.check_resize(&named.target, named.number, size).map_err(|reason| refused(&reason))?;
         }
         let replaces_content = plan.replaces_content;
         let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
             plan.run(lun, parents, &health, |writes_lost| server.reopened(&target, number, writes_lost))
-                .map_err(VolumeError::Reported)
         };
         // The content may differ from what initiators have cached, and a cluster's LUN is always reserved.
         self.change_as(
@@ -79,35 +106,31 @@ fn plan(
     parents: &Arc<ParentFolders>,
     health: &Health,
     force: bool,
-) -> Result<Plan, String> {
+) -> Result<Plan, ReopenError> {
     let LunImage { spec, format, file } = lun.image().clone();
     // Initiators cannot follow a change of the block size.
     let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
-    let path = spec.path.display();
-    if !spec.path.try_exists().map_err(|error| format!("{path}: {error}"))? {
-        return Err(format!(
-            "{path} does not exist. Put an image there first; `lunkeep-initiator copy` can still read a deleted one from the LUN"
-        ));
+    let path = &spec.path;
+    if !path.try_exists().map_err(at(path))? {
+        return Err(ReopenError::Missing(path.clone()));
     }
     // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
     // later writes.
-    crate::volume::recovery::settle(&spec.path).map_err(|error| error.to_string())?;
-    let is_other = file.as_ref().is_some_and(|file| !file.is_at(&spec.path));
+    settle(path).map_err(VolumeError::from)?;
+    let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
     let objection = if is_other {
-        Some(format!("{path} is another file now, and reopening drops the one that initiators wrote to"))
+        Some(Objection::OtherFile(path.clone()))
     } else if health.finding().block == Block::Everything {
-        Some(format!("{}, so it no longer holds what initiators wrote", health.finding().reason))
+        Some(Objection::Overwritten { finding: health.finding().reason })
     } else {
-        (health.report().state != State::Failed).then(|| "the LUN has not failed".to_owned())
+        (health.report().state != State::Failed).then_some(Objection::Healthy)
     };
     if let Some(objection) = objection.filter(|_| !force) {
-        return Err(format!(
-            "{objection}. To reopen it anyway, unmount it on all initiators and use --force"
-        ));
+        return Err(ReopenError::NeedsForce(objection));
     }
     if is_other {
         let other = images::open_admitted(&spec, None, parents, &mut Dependents::default(), false);
-        let other = other.map_err(|error| error.to_string())?;
+        let other = other.map_err(VolumeError::from)?;
         return Ok(Plan {
             size: Some(other.disk.geometry().size),
             other: Some(other),
@@ -122,10 +145,10 @@ fn plan(
     let size = len.filter(|_| format == Format::Raw).map(|len| len - len % block);
     // A deleted parent can be read only as long as the disk stays open.
     if let Some(file) = file.filter(|_| lun.disk.chain_depth() > 1) {
-        let lineage = parents.lineage(&file).map_err(|error| format!("{path}: {error}"))?;
+        let lineage = parents.lineage(&file).map_err(at(path))?;
         let content: Arc<dyn BlockFile> = file;
         if let (_, Some(error)) = chain::ancestors(format, &content, &lineage) {
-            return Err(format!("{path}: {error}"));
+            return Err(at(path)(error).into());
         }
     }
     Ok(Plan { spec, other: None, size, replaces_content })
@@ -139,7 +162,7 @@ impl Plan {
         parents: &Arc<ParentFolders>,
         health: &Health,
         reopened: impl FnOnce(bool),
-    ) -> Result<(), String> {
+    ) -> Result<(), VolumeError> {
         let Self { spec, other, .. } = self;
         let work = |old: Option<Arc<dyn Disk>>| {
             let is_overwritten = health.finding().block == Block::Everything;
@@ -159,10 +182,10 @@ impl Plan {
                     reopened(writes_lost);
                     (Some(disk), Ok(()))
                 }
-                Err(error) => (None, Err(format!("{error}; the LUN stays failed"))),
+                Err(error) => (None, Err(VolumeError::StillFailed(Box::new(error)))),
             }
         };
-        lun.disk.replace(DRAIN_TIMEOUT, work).map_err(|error| error.to_string())?;
+        lun.disk.replace(DRAIN_TIMEOUT, work)?;
         lun.keep_image();
         Ok(())
     }
@@ -170,13 +193,13 @@ impl Plan {
 
 /// Opens the image as it is on the disk. After a failed writeback Linux keeps the pages cached and marks them
 /// clean, so they would be read back as if they were durable.
-fn open_uncached(spec: &LunSpec, parents: &Arc<ParentFolders>) -> Result<OpenImage, String> {
+fn open_uncached(spec: &LunSpec, parents: &Arc<ParentFolders>) -> Result<OpenImage, VolumeError> {
     let access = images::access_of(spec);
-    let file = Arc::new(HostFile::open(&spec.path, access).map_err(|error| error.to_string())?);
+    let file = Arc::new(HostFile::open(&spec.path, access)?);
     if let Some(descriptor) = file.descriptor().upgrade().filter(|_| access == Access::ReadWrite) {
         // Only clean pages are dropped. The sync also proves that the storage works again.
         let dropped = file.sync_data().and_then(|()| Ok(fadvise(&*descriptor, 0, None, Advice::DontNeed)?));
-        dropped.map_err(|error| format!("{}: {error}", spec.path.display()))?;
+        dropped.map_err(at(&spec.path))?;
     }
-    images::open_file(spec, file, access, parents).map_err(|error| error.to_string())
+    Ok(images::open_file(spec, file, access, parents)?)
 }

@@ -413,7 +413,8 @@ impl Manager {
         };
         let plans = group.members.iter().map(plan).collect::<Result<Vec<_>, _>>()?;
         let merges: Vec<_> = group.members.iter().map(|member| &*member.named.lun).zip(&plans).collect();
-        delete::check_space(&merges, &self.parents)
+        delete::check_readers(&merges, &self.served(), &self.parents)
+            .and_then(|()| delete::check_space(&merges, &self.parents))
             .map_err(|reason| Refusal::conflict(format!("{reason}; nothing was changed")))?;
         let progress = change.report_progress(Job::Merge(group.target.clone(), name.clone()));
         change.narrow(group.members.iter().flat_map(|member| member.named.touched()).collect());

@@ -190,6 +190,12 @@ pub(crate) enum VolumeError {
     Dependents { path: PathBuf, source: Box<DependentsError> },
     #[error("{} is write-protected or has other hard links", .0.display())]
     Protected(PathBuf),
+    #[error(
+        "{lun} ({}) reads from {}, which the merge must write. Remove that LUN until the snapshot is deleted, or \
+         detach it with `ctl lun detach`",
+        clone.display(), snapshot.display()
+    )]
+    ServedClone { snapshot: PathBuf, clone: PathBuf, lun: String },
     #[error("{} is in use by another LUN or program, such as a clone", .0.display())]
     InUse(PathBuf),
     #[error("the merge {0}. Free some space, or revert to the snapshot first")]
@@ -207,6 +213,8 @@ pub(crate) enum VolumeError {
     Unchanged(Box<Self>),
     #[error("{0}; the LUN is still a clone")]
     StillClone(Box<Self>),
+    #[error("{0}; the LUN stays failed")]
+    StillFailed(Box<Self>),
     /// The disk could not be opened again after a failed change.
     #[error("{cause}; it is no longer served{}", reopening.as_ref().map(|error| format!(": {error}")).unwrap_or_default())]
     NotServed { cause: Box<Self>, reopening: Option<Box<Self>> },

@@ -337,3 +337,16 @@ fn save_keeps_the_way_to_every_ancestor() {
     target.stop();
     Target::configured(PROGRAMS, &config, &[]).stop();
 }
+
+#[test]
+fn delete_names_the_served_clone_that_reads_the_snapshot() {
+    let folder = Folder::new();
+    let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
+    ctl(&target, &["snapshot", "create", "first"]);
+    ctl(&target, &["lun", "clone", "0", &folder.name("clone.vhdx")]);
+    let error = ctl_refused(&target, &["snapshot", "delete", "first"]);
+    assert!(error.contains("clone.vhdx) reads from") && error.contains("Remove that LUN"), "{error}");
+    ctl(&target, &["lun", "remove", "1"]);
+    ctl(&target, &["snapshot", "delete", "first"]);
+    ctl(&target, &["lun", "add", &folder.name("clone.vhdx")]);
+}

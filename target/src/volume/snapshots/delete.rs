@@ -4,6 +4,7 @@
 //! into it as by `image merge --replace`. I/O pauses twice: to open the snapshot for writing, and to give it
 //! the child's name.
 
+use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -65,6 +66,24 @@ pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> 
         return Err(VolumeError::Protected(snapshot));
     }
     Ok(Plan { name: name.into(), snapshot, child: children.pop().map(|(file, _)| file) })
+}
+
+/// Refuses the merges whose snapshot another of the `served` LUNs reads through a later snapshot.
+pub(crate) fn check_readers(
+    plans: &[(&PreparedLun, &Plan)],
+    served: &[(String, Arc<PreparedLun>)],
+    parents: &ParentFolders,
+) -> Result<(), VolumeError> {
+    let owners: HashMap<_, _> = plans.iter().map(|(lun, plan)| (&*plan.snapshot, lun.naa)).collect();
+    for (place, lun) in served {
+        let is_merged =
+            |file: &&Arc<HostFile>| owners.get(file.path()).is_some_and(|owner| *owner != lun.naa);
+        if let Some(snapshot) = lun.files(parents).iter().skip(1).find(is_merged) {
+            let (snapshot, clone) = (snapshot.path().into(), lun.path.clone());
+            return Err(VolumeError::ServedClone { snapshot, clone, lun: place.clone() });
+        }
+    }
+    Ok(())
 }
 
 /// Refuses merges that would fill a file system.
