@@ -16,8 +16,9 @@ use super::refusal::Refusal;
 use super::requests::parsed;
 use super::state::Manager;
 use super::temporary::Temporary;
+use crate::image::Disk as _;
 use crate::server::config::{PortalGroups, Redirect};
-use crate::settings::config::edit::Editor;
+use crate::settings::config::edit::{EditError, Editor};
 use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::paths::{absolute, real_name};
@@ -50,6 +51,44 @@ pub(crate) struct Saved {
     pub(crate) saved: Vec<String>,
 }
 
+/// Why changes were not saved.
+#[derive(Debug, thiserror::Error)]
+enum SaveError {
+    #[error("{what} was edited in {} since it was loaded; reload first", file.display())]
+    Edited { what: Scope, file: PathBuf },
+    #[error("{} would become invalid: {source}", file.display())]
+    Invalid { file: PathBuf, source: EditError },
+    #[error("{} would become invalid: {source}. `ctl save` saves all temporary changes together", file.display())]
+    Incomplete { file: PathBuf, source: Conflict },
+    #[error("the LUN that {0} exports was removed")]
+    NoOrigin(LunAddress),
+    #[error("{}", .0.reason)]
+    Gone(Refusal),
+    #[error(transparent)]
+    Edit(#[from] EditError),
+}
+
+/// How a change conflicts with the file, unless another one is saved too.
+#[derive(Debug, thiserror::Error)]
+enum Conflict {
+    #[error("{0} would export another image than it does now")]
+    OtherImage(LunAddress),
+    #[error("it would name {} twice", .0.display())]
+    SameImage(PathBuf),
+    #[error("it would have the serial number {0:?} twice")]
+    SameSerial(String),
+    #[error("it would serve the golden image {} writable", .0.display())]
+    WritableGolden(PathBuf),
+    #[error("{} needs `from` or `parent_dirs` to reach its parent {}", clone.display(), parent.display())]
+    ParentOutside { clone: PathBuf, parent: PathBuf },
+}
+
+impl From<SaveError> for Refusal {
+    fn from(error: SaveError) -> Self {
+        Self::conflict(error.to_string())
+    }
+}
+
 impl Manager {
     /// Lets `ctl` save to the file from which the configuration was read.
     pub(crate) fn saving_to(mut self, file: Option<PathBuf>) -> Self {
@@ -64,7 +103,7 @@ impl Manager {
             )
         })?;
         if request.check {
-            Editor::open(file).map_err(Refusal::conflict)?;
+            Editor::open(file).map_err(SaveError::from)?;
             return Ok(Saved { file: absolute(file), saved: Vec::new() });
         }
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
@@ -73,7 +112,7 @@ impl Manager {
             let scopes = changes.iter().map(Temporary::scope).chain([Scope::Configuration]);
             match self.changes.begin(scopes.collect()) {
                 Ok(_under_way) if self.selected(&request)? == changes => {
-                    self.write(file, &changes).map_err(Refusal::conflict)?;
+                    self.write(file, &changes)?;
                     let saved = changes.iter().map(ToString::to_string).collect();
                     return Ok(Saved { file: absolute(file), saved });
                 }
@@ -116,7 +155,7 @@ impl Manager {
         Ok(changes)
     }
 
-    fn write(&self, file: &Path, changes: &[Temporary]) -> Result<(), String> {
+    fn write(&self, file: &Path, changes: &[Temporary]) -> Result<(), SaveError> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -124,23 +163,20 @@ impl Manager {
         let in_force = self.configuration.current();
         for change in changes {
             if !is_unedited(change, &before, &in_force) {
-                let (what, file) = (change.scope(), file.display());
-                return Err(format!("{what} was edited in {file} since it was loaded; reload first"));
+                return Err(SaveError::Edited { what: change.scope(), file: file.into() });
             }
             self.edit(&mut editor, change)?;
         }
-        let invalid = |reason| format!("{} would become invalid: {reason}", file.display());
-        let after = editor.parse().map_err(invalid)?;
-        self.check_images(changes, &after).map_err(|reason| {
-            invalid(format!("{reason}. `ctl save` saves all temporary changes together"))
-        })?;
+        let after = editor.parse().map_err(|source| SaveError::Invalid { file: file.into(), source })?;
+        self.check_images(changes, &after)
+            .map_err(|source| SaveError::Incomplete { file: file.into(), source })?;
         editor.write()?;
         changes.iter().for_each(|change| self.adopt(change, &after));
         tracing::info!(file = %file.display(), changes = changes.len(), "configuration saved");
         Ok(())
     }
 
-    fn edit(&self, editor: &mut Editor, change: &Temporary) -> Result<(), String> {
+    fn edit(&self, editor: &mut Editor, change: &Temporary) -> Result<(), SaveError> {
         match change {
             Temporary::TargetAdded(name) => {
                 editor.remove_target(name);
@@ -203,18 +239,21 @@ impl Manager {
         ])
     }
 
-    /// Without `size`: an image that goes missing is then an error, not a new empty disk.
-    fn lun_keys(&self, editor: &Editor, address: &LunAddress) -> Result<InlineTable, String> {
-        let lun = self.named(&address.to_string()).map_err(|refusal| refusal.reason)?.lun;
+    /// Without `size`, and without `from` for a full copy: an image that goes missing is then an error, not a new disk.
+    fn lun_keys(&self, editor: &Editor, address: &LunAddress) -> Result<InlineTable, SaveError> {
+        let lun = self.named(&address.to_string()).map_err(SaveError::Gone)?.lun;
         let number = ("number", Some(i64::from(address.number).into()));
         let added = self.configuration.additions().lun(address, &lun).flatten().cloned();
         let Some(mut settings) = added else {
-            let origin =
-                self.origin(&lun).ok_or_else(|| format!("the LUN that {address} exports was removed"))?;
+            let origin = self.origin(&lun).ok_or_else(|| SaveError::NoOrigin(address.clone()))?;
             return Ok(table([number, ("same_as", Some(origin.to_string().into()))]));
         };
-        // A clone that was removed and added again still needs `from` to reach its parent.
-        settings.from = settings.from.or_else(|| self.parents.golden_of(lun.image().file.clone()));
+        if lun.disk.chain_depth() > 1 || lun.image().spec.path != lun.path {
+            // A clone that was removed and added again still needs `from` to reach its parent.
+            settings.from = settings.from.or_else(|| self.parents.golden_of(lun.image().file.clone()));
+        } else {
+            (settings.from, settings.from_format) = (None, None);
+        }
         let settings = self.with_limits(address, settings)?;
         let saved = settings.options().filter(|(option, _)| option.effect != Effect::Create);
         let options = saved.map(|(option, text)| (option.key, Some(option_value(editor, option, &text))));
@@ -222,8 +261,12 @@ impl Manager {
     }
 
     /// `settings` with the limits that are in force.
-    fn with_limits(&self, lun: &LunAddress, settings: LunSettings) -> Result<LunSettings, String> {
-        let limits = self.server.io_status(&lun.target, lun.number).map_err(|e| e.to_string())?.limits;
+    fn with_limits(&self, lun: &LunAddress, settings: LunSettings) -> Result<LunSettings, SaveError> {
+        let limits = self
+            .server
+            .io_status(&lun.target, lun.number)
+            .map_err(|error| SaveError::Gone(error.into()))?
+            .limits;
         Ok(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..settings })
     }
 
@@ -239,7 +282,7 @@ impl Manager {
 
     /// Refuses what would fail or serve another disk at the next start, because it depends on a change that
     /// is not saved.
-    fn check_images(&self, changes: &[Temporary], spec: &ServeSpec) -> Result<(), String> {
+    fn check_images(&self, changes: &[Temporary], spec: &ServeSpec) -> Result<(), Conflict> {
         let is_saved = |lun: &LunAddress| {
             changes.iter().any(|change| match change {
                 Temporary::TargetAdded(name) => *name == lun.target,
@@ -258,18 +301,18 @@ impl Manager {
                         let path = spec.image(&address).map(|image| real_name(&image.path));
                         let differs = served.is_some_and(|lun| Some(&lun.path) != path.as_ref());
                         if differs && (is_saved(&address) || is_saved(origin)) {
-                            return Err(format!("{address} would export another image than it does now"));
+                            return Err(Conflict::OtherImage(address));
                         }
                         continue;
                     }
                 };
                 let path = real_name(&image.path);
                 if !files.insert(path.clone()) {
-                    return Err(format!("it would name {} twice", path.display()));
+                    return Err(Conflict::SameImage(path));
                 }
                 if let Some(serial) = image.serial.as_ref().filter(|serial| !serials.insert(serial.as_str()))
                 {
-                    return Err(format!("it would have the serial number {:?} twice", serial.as_str()));
+                    return Err(Conflict::SameSerial(serial.as_str().into()));
                 }
                 written.extend((!image.read_only).then_some(path));
                 chains.extend(served.map(|lun| lun.files(&self.parents)));
@@ -283,15 +326,12 @@ impl Manager {
             let mut roots = vec![clone.clone()];
             for parent in files {
                 if written.contains(&parent) {
-                    return Err(format!("it would serve the golden image {} writable", parent.display()));
+                    return Err(Conflict::WritableGolden(parent));
                 }
                 if named.contains(&parent) {
                     roots.push(parent);
                 } else if !roots.iter().any(|root| self.parents.allows(root, &parent)) {
-                    let (clone, parent) = (clone.display(), parent.display());
-                    return Err(format!(
-                        "{clone} needs `from` or `parent_dirs` to reach its parent {parent}"
-                    ));
+                    return Err(Conflict::ParentOutside { clone, parent });
                 }
             }
         }

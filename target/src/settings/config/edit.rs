@@ -1,5 +1,6 @@
 //! Edits the targets and LUNs of a configuration file, keeping its comments and layout.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use lunkeep_common::config::encoding;
@@ -7,11 +8,34 @@ use lunkeep_common::name::IscsiName;
 use rustix::fs::{Access, access};
 use toml_edit::{Array, DocumentMut, InlineTable, Item, RawString, Table, TableLike, Value};
 
+use crate::backend::file::HostFileError;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::image::BlockFile as _;
 use crate::limits::CONFIG_LEN_MAX;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
+
+/// Why a configuration file cannot be edited.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EditError {
+    #[error("the server needs write access to {}: {source}", path.display())]
+    NotWritable { path: PathBuf, source: rustix::io::Errno },
+    #[error("another program has just changed {}; try again", .0.display())]
+    Changed(PathBuf),
+    #[error("{} exceeds the limit of {CONFIG_LEN_MAX} bytes", .0.display())]
+    TooLong(PathBuf),
+    /// Its problems, which name the file.
+    #[error(transparent)]
+    Invalid(Box<dyn Error + Send + Sync>),
+    #[error("{}: {source}", path.display())]
+    At { path: PathBuf, source: Box<dyn Error + Send + Sync> },
+    #[error(transparent)]
+    File(#[from] HostFileError),
+}
+
+fn at<E: Into<Box<dyn Error + Send + Sync>>>(path: &Path) -> impl Fn(E) -> EditError {
+    move |error| EditError::At { path: path.into(), source: error.into() }
+}
 
 /// A configuration file that is being edited.
 pub(crate) struct Editor {
@@ -23,22 +47,21 @@ pub(crate) struct Editor {
 
 impl Editor {
     /// Opens and parses the file. Fails unless it is valid and can be replaced.
-    pub(crate) fn open(path: &Path) -> Result<(Self, ServeSpec), String> {
-        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-        let place = place_of(path).map_err(|error| error.to_string())?;
+    pub(crate) fn open(path: &Path) -> Result<(Self, ServeSpec), EditError> {
+        let place = place_of(path)?;
         for needed in [&place, folder_of(&place)] {
             access(needed, Access::WRITE_OK)
-                .map_err(|error| format!("the server needs write access to {}: {error}", needed.display()))?;
+                .map_err(|source| EditError::NotWritable { path: needed.into(), source })?;
         }
-        let original = std::fs::read(path).map_err(|error| failed(&error))?;
-        let text = encoding::decode(&original).map_err(|error| failed(&error))?;
+        let original = std::fs::read(path).map_err(at(path))?;
+        let text = encoding::decode(&original).map_err(at(path))?;
         let read = parse(path, &text)?;
-        let document = text.parse().map_err(|error| failed(&error))?;
+        let document = text.parse().map_err(at(path))?;
         Ok((Self { path: path.into(), original, has_crlf: text.contains("\r\n"), document }, read))
     }
 
     /// Parses the edited text.
-    pub(crate) fn parse(&self) -> Result<ServeSpec, String> {
+    pub(crate) fn parse(&self) -> Result<ServeSpec, EditError> {
         parse(&self.path, &self.text())
     }
 
@@ -48,15 +71,13 @@ impl Editor {
     }
 
     /// Replaces the file atomically and durably. Its mode stays, and so does a symbolic link to it.
-    pub(crate) fn write(&self) -> Result<(), String> {
-        let failed = |error: std::io::Error| format!("{}: {error}", self.path.display());
-        let new =
-            place_of(&self.path).and_then(|place| NewFile::beside(&place)).map_err(|e| e.to_string())?;
-        new.file().write_all_at(self.text().as_bytes(), 0).map_err(failed)?;
-        if std::fs::read(&self.path).map_err(failed)? != self.original {
-            return Err(format!("another program has just changed {}; try again", self.path.display()));
+    pub(crate) fn write(&self) -> Result<(), EditError> {
+        let new = NewFile::beside(&place_of(&self.path)?)?;
+        new.file().write_all_at(self.text().as_bytes(), 0).map_err(at(&self.path))?;
+        if std::fs::read(&self.path).map_err(at(&self.path))? != self.original {
+            return Err(EditError::Changed(self.path.clone()));
         }
-        new.commit(Existing::Replace).map_err(|error| error.to_string())
+        Ok(new.commit(Existing::Replace)?)
     }
 
     /// An absolute `path` as the file should name it: relative if it is below the file's directory.
@@ -153,12 +174,13 @@ impl Editor {
     }
 }
 
-fn parse(path: &Path, text: &str) -> Result<ServeSpec, String> {
+fn parse(path: &Path, text: &str) -> Result<ServeSpec, EditError> {
     if text.len() as u64 > CONFIG_LEN_MAX {
-        return Err(format!("{} exceeds the limit of {CONFIG_LEN_MAX} bytes", path.display()));
+        return Err(EditError::TooLong(path.into()));
     }
     let (name, folder) = (path.display().to_string(), path.parent().unwrap_or(Path::new("")));
-    super::parse(&name, text, folder, &|name| std::env::var(name).ok()).map_err(|e| e.to_string())
+    super::parse(&name, text, folder, &|name| std::env::var(name).ok())
+        .map_err(|e| EditError::Invalid(e.into()))
 }
 
 fn text_of(raw: Option<&RawString>) -> &str {
@@ -367,7 +389,7 @@ mod tests {
         std::fs::write(&path, format!("target = [{{ name = '{NAME}', lun = [{{ path = 'a' }}] }}]")).unwrap();
         let (editor, _) = Editor::open(&path).unwrap();
         std::fs::write(&path, "# newer").unwrap();
-        assert!(editor.write().unwrap_err().contains("just changed"));
+        assert!(matches!(editor.write(), Err(EditError::Changed(_))));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "# newer");
     }
 }
