@@ -124,6 +124,9 @@ async fn log_in(
             return Err(failure.into());
         }
     };
+    if session.target.is_some() {
+        shared.sessions.savers.save_one().await;
+    }
     wire.enter_full_feature(&login);
     Ok(Some(Connection {
         shared: shared.clone(),

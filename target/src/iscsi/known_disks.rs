@@ -5,12 +5,23 @@
 //! that logs out of its own accord has no writes to resume, and is forgotten.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use lunkeep_common::name::{InitiatorPort, TargetPort};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use crate::limits::{KNOWN_DISKS_MAX, KNOWN_NEXUSES_MAX};
 use crate::lun::unit::Unit;
 use crate::store::known_disks::Disks;
+
+/// How long a login or a shutdown waits for the record, whose file system may hang.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Requests that a hung saver can accumulate.
+const REQUESTS_MAX: usize = 4096;
 
 pub(super) fn disk_of(unit: &Unit) -> u64 {
     let naa = unit.config.device.identity.naa.iter();
@@ -66,5 +77,48 @@ impl AbsentNexuses {
         self.by_age.remove(&age);
         self.disks -= disks.len();
         disks
+    }
+}
+
+/// A request to save the known disks now. Dropping it reports a failure.
+#[derive(Debug)]
+pub(crate) struct SaveRequest(mpsc::Sender<()>);
+
+impl SaveRequest {
+    pub(crate) fn done(self) {
+        // It fails if another saver was faster.
+        let _ = self.0.try_send(());
+    }
+}
+
+/// The threads that store the known disks, each in its own place.
+#[derive(Debug, Default)]
+pub(crate) struct Savers(Mutex<Vec<SyncSender<SaveRequest>>>);
+
+impl Savers {
+    /// Adds a saver, and returns its requests.
+    pub(crate) fn add(&self) -> Receiver<SaveRequest> {
+        let (saver, requests) = sync_channel(REQUESTS_MAX);
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(saver);
+        requests
+    }
+
+    /// Waits until one copy is current. A login does that, so that a kill cannot lose an initiator that has written.
+    pub(crate) async fn save_one(&self) {
+        let _ = timeout(SAVE_TIMEOUT, self.request().recv()).await;
+    }
+
+    /// Waits until all copies are current.
+    pub(crate) async fn save_all(&self) {
+        let mut saves = self.request();
+        let _ = timeout(SAVE_TIMEOUT, async { while saves.recv().await.is_some() {} }).await;
+    }
+
+    fn request(&self) -> mpsc::Receiver<()> {
+        let (done, saves) = mpsc::channel(1);
+        for saver in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            drop(saver.try_send(SaveRequest(done.clone())));
+        }
+        saves
     }
 }

@@ -13,7 +13,7 @@ mod directory;
 mod dispatch;
 pub(crate) mod error;
 pub mod faults;
-mod known_disks;
+pub(crate) mod known_disks;
 mod lifecycle;
 mod login;
 pub(crate) mod logins;

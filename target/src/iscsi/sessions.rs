@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
-use super::known_disks::{AbsentNexuses, name_of, node_name_of};
+use super::known_disks::{AbsentNexuses, Savers, name_of, node_name_of};
 use super::session::SessionHandle;
 use crate::device::NexusId;
 use crate::store::known_disks::KnownDisks;
@@ -30,6 +30,7 @@ pub(crate) struct Sessions {
     tables: Mutex<Tables>,
     next_nexus: AtomicU64,
     max: usize,
+    pub(crate) savers: Savers,
 }
 
 /// The result of adding a session.
@@ -49,7 +50,7 @@ impl Sessions {
     pub(crate) fn new(max: usize, known: KnownDisks) -> Self {
         let mut tables = Tables::default();
         known.nexuses.into_iter().for_each(|(nexus, disks)| tables.absent.keep(nexus, disks));
-        Self { tables: Mutex::new(tables), next_nexus: AtomicU64::new(1), max }
+        Self { tables: Mutex::new(tables), next_nexus: AtomicU64::new(1), max, savers: Savers::default() }
     }
 
     /// The disks of all nexuses that have a session or may return.

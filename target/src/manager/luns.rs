@@ -233,7 +233,11 @@ impl Manager {
             Ok(())
         };
         match adding.await {
-            Ok(()) => Ok(lun),
+            Ok(()) => {
+                // Sessions that are logged in have a new disk.
+                self.server.known_disks_savers().save_one().await;
+                Ok(lun)
+            }
             Err(refusal) => {
                 opened.give_up();
                 Err(refusal)

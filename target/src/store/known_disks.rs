@@ -1,7 +1,7 @@
 //! The disks that initiators have under their LUN numbers, for the next start of a server on the same address.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -26,9 +26,21 @@ impl Record for KnownDisks {
 }
 
 impl KnownDisks {
-    /// The file in `folder` for the server whose first portal is `portal`.
+    /// The file in `folder` for the server that listens on `portal`.
     pub(crate) fn path(folder: &Path, portal: SocketAddr) -> PathBuf {
         folder.join(format!("initiators-{}-{}.json", portal.ip(), portal.port()).replace(':', "_"))
+    }
+
+    /// The files in `folder` of the servers that initiators could reach at one of `portals`.
+    pub(crate) fn files(folder: &Path, portals: &[SocketAddr]) -> Vec<PathBuf> {
+        let overlaps = |one: SocketAddr, other: &SocketAddr| {
+            let (a, b) = (one.ip(), other.ip());
+            one.port() == other.port() && (a == b || a.is_unspecified() || b.is_unspecified())
+        };
+        let paths = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        paths
+            .filter(|path| portal_of(path).is_some_and(|own| portals.iter().any(|at| overlaps(own, at))))
+            .collect()
     }
 
     pub(crate) fn load(path: &Path) -> Result<Self, StoreError> {
@@ -37,5 +49,36 @@ impl KnownDisks {
 
     pub(crate) fn save(&self, path: &Path) -> Result<(), StoreError> {
         record::save(&HostFiles, path, self)
+    }
+}
+
+/// The inverse of [`KnownDisks::path`].
+fn portal_of(path: &Path) -> Option<SocketAddr> {
+    let name = path.file_name()?.to_str()?.strip_prefix("initiators-")?.strip_suffix(".json")?;
+    let (address, port) = name.rsplit_once('-')?;
+    Some((address.replace('_', ":").parse::<IpAddr>().ok()?, port.parse().ok()?).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_overlapping_portals_are_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |portal: &str| KnownDisks::path(folder.path(), portal.parse().unwrap());
+        for portal in ["127.0.0.1:1", "[::1]:2", "0.0.0.0:3"] {
+            KnownDisks::default().save(&path(portal)).unwrap();
+        }
+        for (portal, found) in [
+            ("0.0.0.0:1", Some("127.0.0.1:1")),
+            ("127.0.0.2:1", None),
+            ("[::1]:2", Some("[::1]:2")),
+            ("127.0.0.1:3", Some("0.0.0.0:3")),
+            ("0.0.0.0:4", None),
+        ] {
+            let files = KnownDisks::files(folder.path(), &[portal.parse().unwrap()]);
+            assert_eq!(files, Vec::from_iter(found.map(path)), "{portal}");
+        }
     }
 }

@@ -35,6 +35,7 @@ pub mod ports;
 pub mod record;
 pub(crate) mod replace;
 pub mod reservations;
+pub(crate) mod runtime;
 pub(crate) mod snapshots;
 
 pub use audit::AuditTrail;

@@ -1,86 +1,108 @@
 //! Keeps the disks that initiators know across a restart, so that an edited configuration cannot redirect their
 //! writes.
 
-use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::cmp::Reverse;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::sync::oneshot;
-
-use crate::http::registry;
+use crate::iscsi::known_disks::SaveRequest;
 use crate::server::ServerHandle;
 use crate::settings::model::ServeSpec;
-use crate::store::StateLocation;
 use crate::store::known_disks::KnownDisks;
+use crate::store::{StateLocation, runtime};
 
-/// How often changes are saved, and how long a shutdown waits for the last save.
+/// How often changes are saved that no login waits for.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The record of one server.
+/// The record of one server. It has a copy for each portal, so that any of them may be removed.
 pub(super) struct Record {
-    /// In the state directory and the runtime directory. Empty if the server has no lasting address.
-    paths: Vec<PathBuf>,
+    /// The state directory and the runtime directory. Empty if the server has no lasting address.
+    folders: Vec<PathBuf>,
+    portals: Vec<SocketAddr>,
     pub(super) saved: KnownDisks,
 }
 
 impl Record {
-    /// A failure is only logged, since the record is not needed to serve the disks.
+    /// Reads the newest copy that is intact. A failure is only logged, since the record is not needed to serve
+    /// the disks.
     pub(super) fn load(spec: &ServeSpec) -> Self {
-        let portal = spec.portals.first().map(|portal| portal.listen).filter(|listen| listen.port() != 0);
-        // The state next to an image goes away with that image.
-        let state = match &spec.state {
-            StateLocation::Folder(folder) => Some(folder.clone()),
-            StateLocation::BesideImage => None,
-        };
-        let runtime = portal.and_then(|_| registry::checked_directory().ok()?);
-        let folders = state.into_iter().chain(runtime);
-        let paths: Vec<_> = folders.filter_map(|folder| Some(KnownDisks::path(&folder, portal?))).collect();
-        let newest = paths.iter().max_by_key(|path| path.metadata().and_then(|found| found.modified()).ok());
-        let saved = newest.map(PathBuf::as_path).map(KnownDisks::load).transpose().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot tell which disks initiators had before the restart");
-            None
+        let portals: Vec<_> =
+            spec.portals.iter().map(|portal| portal.listen).filter(|at| at.port() != 0).collect();
+        let mut folders = Vec::new();
+        if !portals.is_empty() {
+            // The state next to an image goes away with that image.
+            if let StateLocation::Folder(folder) = &spec.state {
+                folders.push(folder.clone());
+            }
+            folders.extend(runtime::create().ok().flatten());
+        }
+        let mut copies: Vec<_> =
+            folders.iter().flat_map(|folder| KnownDisks::files(folder, &portals)).collect();
+        copies.sort_by_cached_key(|path| Reverse(path.metadata().and_then(|found| found.modified()).ok()));
+        let saved = copies.iter().find_map(|path| {
+            let loaded = KnownDisks::load(path);
+            loaded
+                .inspect_err(
+                    |error| tracing::warn!(%error, "ignoring a record of the disks that initiators have"),
+                )
+                .ok()
         });
-        Self { paths, saved: saved.unwrap_or_default() }
+        Self { folders, portals, saved: saved.unwrap_or_default() }
     }
 
     /// Saves changes from now on. The result saves a last time when it is awaited.
     pub(super) fn keep(self, server: &ServerHandle) -> impl Future<Output = ()> + use<> {
-        // A thread for each file, since a file system may hang.
-        let start = |path: PathBuf| {
-            let ((running, stopped), (alive, ended)) = (mpsc::channel::<()>(), oneshot::channel::<()>());
-            let server = server.clone();
-            let work = move || {
-                save_changes(&server, &path, &stopped);
-                drop(alive);
-            };
+        let running = Arc::new(AtomicBool::new(true));
+        // A thread for each directory, since a file system may hang.
+        for folder in &self.folders {
+            let paths: Vec<_> = self.portals.iter().map(|portal| KnownDisks::path(folder, *portal)).collect();
+            let (requests, server, running) =
+                (server.known_disks_savers().add(), server.clone(), running.clone());
+            let work = move || save_changes(&server, &paths, &requests, &running);
             if let Err(error) = std::thread::Builder::new().name("known-disks".into()).spawn(work) {
                 tracing::warn!(%error, "cannot record the disks that initiators have");
             }
-            (running, ended)
-        };
-        let (running, ended): (Vec<_>, Vec<_>) = self.paths.into_iter().map(start).unzip();
+        }
+        let server = server.clone();
         async move {
-            drop(running);
-            drop(tokio::time::timeout(INTERVAL, join_all(ended)).await);
+            running.store(false, Ordering::SeqCst);
+            server.known_disks_savers().save_all().await;
         }
     }
 }
 
-fn save_changes(server: &ServerHandle, path: &Path, stopped: &mpsc::Receiver<()>) {
-    let (mut saved, mut version, mut is_last) = (KnownDisks::load(path).ok(), None, false);
+fn save_changes(
+    server: &ServerHandle,
+    paths: &[PathBuf],
+    requests: &Receiver<SaveRequest>,
+    running: &AtomicBool,
+) {
+    let common = paths
+        .iter()
+        .map(|path| KnownDisks::load(path).ok())
+        .reduce(|one, other| one.filter(|one| other.as_ref() == Some(one)));
+    let (mut saved, mut version, mut is_last) = (common.flatten(), None, false);
     while !is_last {
-        is_last = stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout);
+        let first = requests.recv_timeout(INTERVAL).ok();
+        let waiting: Vec<_> = first.into_iter().chain(requests.try_iter()).collect();
+        is_last = !running.load(Ordering::SeqCst);
         let now = Some(server.known_disks_version());
-        if std::mem::replace(&mut version, now) == now && !is_last {
+        if std::mem::replace(&mut version, now) == now && waiting.is_empty() && !is_last {
             continue;
         }
         let known = server.known_disks();
         if saved.as_ref() != Some(&known) {
-            match known.save(path) {
-                Ok(()) => saved = Some(known),
-                Err(error) => tracing::warn!(%error, "cannot record the disks that initiators have"),
+            let result = paths.iter().try_for_each(|path| known.save(path));
+            saved = result.is_ok().then_some(known);
+            if let Err(error) = result {
+                tracing::warn!(%error, "cannot record the disks that initiators have");
+                continue;
             }
         }
+        waiting.into_iter().for_each(SaveRequest::done);
     }
 }

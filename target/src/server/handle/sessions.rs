@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use lunkeep_common::name::{IscsiName, Tsih};
 
 use super::{ChangeError, Remaining, ServerHandle};
+use crate::iscsi::known_disks::Savers;
 use crate::iscsi::session::SessionHandle;
 use crate::limits::LOGOUT_SECONDS;
 use crate::lun::unit::Finishing;
@@ -157,6 +158,10 @@ impl ServerHandle {
     /// The disks that initiators have under their LUN numbers.
     pub(crate) fn known_disks(&self) -> KnownDisks {
         self.shared.sessions.known_disks()
+    }
+
+    pub(crate) fn known_disks_savers(&self) -> &Savers {
+        &self.shared.sessions.savers
     }
 
     /// A value that changes whenever [`Self::known_disks`] does.

@@ -1,0 +1,58 @@
+//! The user's private runtime directory, for what servers share until the next reboot.
+
+use std::fs::{DirBuilder, Metadata};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use rustix::process::geteuid;
+
+/// Overrides the directory; an empty value disables it.
+const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
+
+/// Creates the directory, unless it is disabled.
+pub(crate) fn create() -> io::Result<Option<PathBuf>> {
+    let Some(directory) = directory() else { return Ok(None) };
+    match DirBuilder::new().mode(0o700).create(&directory) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(within(&directory, &error)),
+        _ => checked(directory).map(Some),
+    }
+}
+
+/// The directory, if it is enabled and exists.
+pub(crate) fn existing() -> io::Result<Option<PathBuf>> {
+    directory().filter(|directory| directory.exists()).map(checked).transpose()
+}
+
+fn directory() -> Option<PathBuf> {
+    if let Some(directory) = std::env::var_os(VARIABLE) {
+        return (!directory.is_empty()).then(|| directory.into());
+    }
+    // After `su` the variable may still name the directory of another user.
+    let session = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+    let session = session.filter(|path| path.is_absolute() && path.metadata().is_ok_and(|own| is_own(&own)));
+    Some(
+        session.map_or_else(
+            || format!("/tmp/lunkeep-{}", geteuid().as_raw()).into(),
+            |path| path.join("lunkeep"),
+        ),
+    )
+}
+
+/// Another user with write access could redirect this user's commands.
+fn checked(directory: PathBuf) -> io::Result<PathBuf> {
+    let found = directory.symlink_metadata().map_err(|error| within(&directory, &error))?;
+    if !found.is_dir() || !is_own(&found) || found.mode() & 0o022 != 0 {
+        return Err(within(&directory, &io::Error::other("not a directory that only this user can write")));
+    }
+    Ok(directory)
+}
+
+fn is_own(metadata: &Metadata) -> bool {
+    metadata.uid() == geteuid().as_raw()
+}
+
+/// Adds the directory's name to `error`.
+pub(crate) fn within(directory: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
+}
