@@ -12,6 +12,8 @@ mod control;
 mod dependents;
 #[path = "serve/detach.rs"]
 mod detach;
+#[path = "serve/displaced.rs"]
+mod displaced;
 #[path = "serve/faults.rs"]
 mod faults;
 #[path = "serve/formats.rs"]

@@ -1,9 +1,10 @@
 //! Rereads the configuration and applies the differences from the active one.
 //!
-//! New images are opened first, so that nothing is changed if one cannot be served. An image that moves
-//! between LUNs is opened once the old LUN has released it. Changes made by `ctl` stay, unless the
-//! configuration of the same LUN or target has changed too. A LUN or target added by `ctl` is never replaced:
-//! the operator must remove it first.
+//! New images are opened first, so that nothing is changed if one cannot be served, unless it is
+//! optional. An image that moves between LUNs is opened once the old LUN has released it.
+//!
+//! Changes made by `ctl` stay, unless the configuration of the same LUN or target has changed too. A LUN or
+//! target added by `ctl` is never replaced: the operator must remove it first.
 //!
 //! The reload reserves the scopes that differ before it inspects them. Meanwhile `ctl` can change the rest.
 
@@ -29,7 +30,7 @@ use crate::settings::plan::{Plan, guards_changed};
 use crate::settings::spec::{LunAddress, Serial};
 use crate::volume::check::check_images;
 use crate::volume::error::PrepareError;
-use crate::volume::lun::{PreparedLun, PreparedTarget, gateway_of};
+use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, PreparedTarget, gateway_of};
 use crate::volume::media;
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Logins};
@@ -117,7 +118,7 @@ impl Manager {
         failed
     }
 
-    /// Serves a configured LUN that could not be opened at the start.
+    /// Serves a configured LUN that could not be opened before.
     pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, Refusal> {
         let config = self.configuration.current();
         let image = config.image(address).map(|image| Scope::image(&image.path));
@@ -187,18 +188,18 @@ impl Manager {
         request: model::Reload,
         old: &ServeSpec,
         mut new: ServeSpec,
-        plan: Plan,
+        mut plan: Plan,
     ) -> Result<model::Reloaded, Refusal> {
         let looking = {
             let (manager, plan, new) = (self.clone(), plan.clone(), new.clone());
             changes::make(async move {
-                manager.look_at_images(&plan, &new).await?;
+                let broken = manager.look_at_images(&plan, &new).await?;
                 if request.force {
-                    return Ok(());
+                    return Ok(broken);
                 }
                 let numbers = tokio::task::spawn_blocking(move || manager.refuse_renumbering(&plan, &new));
                 let numbers = numbers.await.map_err(|error| Refusal::failed(error.to_string()))?;
-                numbers.map_err(|reason| Refusal::conflict(escape(reason)))
+                numbers.map(|()| broken).map_err(|reason| Refusal::conflict(escape(reason)))
             })
         };
         // Spawned so that the timeout fires even if the check blocks on a file.
@@ -206,7 +207,10 @@ impl Manager {
             Ok(looked) => looked.map_err(|error| Refusal::failed(error.to_string()))?,
             Err(_) => Err(Refusal::conflict(NO_ANSWER)),
         };
-        looked.map_err(|refusal| unchanged(refusal.reason))?;
+        let mut broken = FailedLuns::new();
+        for (lun, failed) in looked.map_err(|refusal| unchanged(refusal.reason))? {
+            broken.extend(plan.leave_out(&lun).into_iter().map(|lun| (lun, failed.clone())));
+        }
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
         // Targets that `ctl` added stay, and the file does not know their users.
         let users: Vec<_> = users.map(|(name, spec)| (name, &spec.authentication)).collect();
@@ -218,6 +222,9 @@ impl Manager {
         let mut report = report(&plan, &new);
         report.changed.extend(guards_changed(old, &new).map(String::from));
         if request.check {
+            let note =
+                |(lun, failed): (_, FailedLun)| format!("LUN {lun} would not be served: {}", failed.reason);
+            report.notes.extend(broken.into_iter().map(note));
             return Ok(report);
         }
         report.done = true;
@@ -228,6 +235,8 @@ impl Manager {
         self.admit_by(&new);
         self.configuration.additions().adopt(&plan);
         let applied = self.apply(plan, opened, old, &mut new).await;
+        broken.retain(|lun, _| new.lun(lun).is_some());
+        self.failed().extend(broken);
         self.configuration.activate(new);
         applied?;
         tracing::info!(
@@ -252,11 +261,11 @@ impl Manager {
         });
     }
 
-    /// Checks the images without creating or changing any.
+    /// Checks the images without creating or changing any. Returns the optional LUNs that could not be served.
     ///
     /// # Errors
-    /// Lists every image that could not be served.
-    async fn look_at_images(&self, plan: &Plan, config: &ServeSpec) -> Result<(), Refusal> {
+    /// Lists every other image that could not be served.
+    async fn look_at_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, Refusal> {
         let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
         let mut served = self.served_where(|own| plan.keeps(own));
         let mut serials: BTreeMap<_, _> =
@@ -267,7 +276,11 @@ impl Manager {
             match self.in_use(image, plan, (name, number)) {
                 // `ctl` has added it, and it stays open.
                 Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
-                Ok(None | Some(Use::State)) => new.push((place, image.clone())),
+                Ok(None | Some(Use::State)) => {
+                    // A LUN that works is not given up for one that does not.
+                    let optional = image.optional && self.named(&place).is_err();
+                    new.push((own, LunSettings { optional, ..image.clone() }));
+                }
                 Ok(Some(Use::Medium(lun))) => {
                     let serial = image.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
                     if let Some(first) = serials.insert(serial.to_owned(), place.clone()) {
@@ -305,17 +318,25 @@ impl Manager {
                 wrong.extend(refusal.iter().map(|refusal| refusal.reason.clone()));
                 refusal.is_none()
             });
-            wrong.extend(
-                rbd::probe(new.iter().map(|(_, image)| image), &ceph).iter().map(ToString::to_string),
-            );
-            let new = new.iter().map(|(place, image)| (place.clone(), image));
-            let seen = Seen::with_serials(&served, serials);
-            wrong
-                .extend(check_images(new, &state, &parents, seen).iter().map(|(_, error)| error.to_string()));
-            wrong
+            let (optional, needed): (Vec<_>, Vec<_>) =
+                new.iter().map(|(_, image)| image).partition(|image| image.optional);
+            wrong.extend(rbd::probe(needed.into_iter(), &ceph).iter().map(ToString::to_string));
+            let probe = |image| rbd::probe(std::iter::once(image), &ceph).pop().map(|error| (image, error));
+            let mut errors: Vec<_> = optional.into_iter().filter_map(probe).collect();
+            let images = new.iter().map(|(own, image)| (own.to_string(), image));
+            errors.extend(check_images(images, &state, &parents, Seen::with_serials(&served, serials)));
+            let mut broken = FailedLuns::new();
+            for (image, error) in errors {
+                match new.iter().find(|(_, own)| std::ptr::eq(own, image) && image.optional) {
+                    Some((own, _)) => drop(broken.insert(own.clone(), FailedLun::new(image, &error))),
+                    None => wrong.push(error.to_string()),
+                }
+            }
+            (wrong, broken)
         });
-        wrong.extend(looking.await.map_err(|error| Refusal::failed(error.to_string()))?);
-        if wrong.is_empty() { Ok(()) } else { Err(Refusal::conflict(lines(&wrong))) }
+        let (more, broken) = looking.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        wrong.extend(more);
+        if wrong.is_empty() { Ok(broken) } else { Err(Refusal::conflict(lines(&wrong))) }
     }
 
     /// LUNs that `ctl` has added where the plan adds one, and the image that the configuration has there.

@@ -44,6 +44,20 @@ impl Plan {
         !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)
     }
 
+    /// Leaves out the addition of `lun`. Returns it with the `same_as` LUNs that are left out because of it.
+    pub(crate) fn leave_out(&mut self, lun: &LunAddress) -> Vec<LunAddress> {
+        for (_, target) in self.added_targets.iter_mut().filter(|(name, _)| *name == lun.target) {
+            target.luns.remove(&lun.number);
+        }
+        let mut left_out = vec![lun.clone()];
+        self.added_luns.retain(|(own, source)| {
+            let is_export = matches!(source, LunSource::SameAs(origin) if origin == lun);
+            left_out.extend(is_export.then(|| own.clone()));
+            own != lun && !is_export
+        });
+        left_out
+    }
+
     /// The plan from `old` to `new`, in which every target must have a name.
     ///
     /// # Errors

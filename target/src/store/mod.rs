@@ -30,6 +30,7 @@ pub(crate) mod known_disks;
 pub mod lun_folder;
 pub mod lun_state;
 mod metadata_area;
+pub(crate) mod mounts;
 pub mod parameters;
 pub mod ports;
 pub mod record;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::error::PrepareError;
 use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
-use super::{clone, sector_size};
+use super::{clone, displaced, sector_size, swapped};
 use crate::backend::file::{HostFileError, ParentFolders};
 use crate::settings::address::{self, ControlError};
 use crate::settings::ceph;
@@ -99,6 +99,7 @@ pub(super) fn check_lun(
     }
     let access = images::access_of(lun);
     seen.image(place, &lun.path)?;
+    swapped::refuse(&lun.path, state)?;
     let before = LunFolder::peek_image(state, &lun.path, access)?;
     let lun = &sector_size::resolve(lun, before.as_ref(), state, access)?;
     let image = images::check(lun, before.as_ref(), parents)?;
@@ -136,7 +137,10 @@ pub(super) fn refuse_to_replace(lun: &LunSettings, state: &StateLocation) -> Res
             let (image, aside) = (lun.path.clone(), aside_of(&folder));
             Err(PrepareError::Vanished { image, folder, aside })
         }
-        None => Ok(()),
+        None => displaced::refuse_unmounted(&lun.path).map_err(|reason| {
+            ImageError::from(HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) })
+                .into()
+        }),
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use lunkeep_common::text::escape;
 
 use super::error::{VolumeError, at};
-use super::{dependents, images};
+use super::{dependents, displaced, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
 use crate::image::advice::shell;
@@ -72,9 +72,7 @@ pub(crate) fn create(
     proceed()?;
     let file = new.file();
     let id = host_children::identity_at(parent, format).map_err(at(parent))?;
-    if let Some(mount) = dependents::unmounted(parent, id, path) {
-        return Err(VolumeError::Unmounted { mount, parent: parent.into() });
-    }
+    displaced::refuse_earlier_clone(parent, id, path)?;
     dependents::record(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
         // If the name was taken, the record may belong to that image.

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use super::error::VolumeError;
 use super::images::{self, ImageError};
-use super::{child, vmdk};
+use super::{child, displaced, vmdk};
 use crate::backend::file::new_file::{Existing, NewFile};
-use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
+use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, host_children};
 use crate::image::copy::copy_with;
 use crate::image::{
     Access, Allocation, BlockFile, CreateOptions, Disk, Environment, FileKey, Format, OpenErrorKind, decide,
@@ -26,7 +26,12 @@ impl Golden {
     /// lives.
     pub(crate) fn check(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Source, ImageError> {
         let source = Source::open(self, lun, parents).map_err(|reason| self.failed(lun, reason))?;
-        self.plan(lun, &source, parents).map(|_| source)
+        let (format, _) = self.plan(lun, &source, parents)?;
+        if let Ok(id) = host_children::identity_at(&self.path, format) {
+            displaced::refuse_earlier_clone(&self.path, id, &lun.path)
+                .map_err(|reason| self.failed(lun, reason))?;
+        }
+        Ok(source)
     }
 
     /// As [`images::create_if_missing`].

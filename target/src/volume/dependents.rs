@@ -20,6 +20,7 @@ use crate::image::advice::shell;
 use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind};
 use crate::settings::paths::{folder_of, real_name, relative};
 use crate::store::children::ChildRecord;
+use crate::store::mounts::is_mount_point;
 use crate::store::replace::{file_at, leads_to};
 use crate::store::{StoreError, snapshots};
 
@@ -268,16 +269,10 @@ fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
     (folder, ChildRecord { relative, absolute, mount })
 }
 
-fn is_mount_point(folder: &Path) -> bool {
-    let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
-    folder.parent().is_some_and(|above| device(above) != device(folder))
-}
-
-/// The mount point of an earlier `child` of `parent`, if nothing is mounted there now. A new child would hide
-/// that one from its user, and take over its record.
-pub(crate) fn unmounted(parent: &Path, id: Uuid, child: &Path) -> Option<PathBuf> {
+/// Where the record of `child` is, or would be. `id` is the identity of `parent`.
+pub(super) fn record_file(parent: &Path, id: Uuid, child: &Path) -> PathBuf {
     let (folder, record) = record_of(parent, child);
-    ChildRecord::load(&record.file(&folder, id)).ok()??.mount.filter(|mount| !is_mount_point(mount))
+    record.file(&folder, id)
 }
 
 /// Records that `child` is about to be based on `parent`, whose identity is `id`.
@@ -308,8 +303,7 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
 
 /// Removes the record of a `child` that is no longer based on `parent`. A leftover only causes a refusal.
 pub(crate) fn unrecord(parent: &Path, id: Uuid, child: &Path) {
-    let (folder, record) = record_of(parent, child);
-    drop(ChildRecord::remove(&record.file(&folder, id)));
+    drop(ChildRecord::remove(&record_file(parent, id, child)));
 }
 
 /// Removes the records of children that cannot be found, and returns where those were. A child that only

@@ -15,6 +15,8 @@ use crate::gateway::GatewayLun;
 use crate::image::{Disk as _, Format};
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::absolute;
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec};
 use crate::store::{LunFolder, Naa, PortNumbers};
 
@@ -200,6 +202,12 @@ pub(crate) struct FailedLun {
     pub(crate) path: PathBuf,
     pub(crate) read_only: bool,
     pub(crate) reason: String,
+}
+
+impl FailedLun {
+    pub(crate) fn new(lun: &LunSettings, error: &PrepareError) -> Self {
+        Self { path: absolute(&lun.path), read_only: lun.read_only, reason: error.to_string() }
+    }
 }
 
 pub(crate) type FailedLuns = BTreeMap<LunAddress, FailedLun>;

@@ -5,10 +5,9 @@
 //! opened so far is closed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, mpsc};
-use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::sync::{Arc, Mutex};
 
 use lunkeep_common::name::{IscsiName, TargetPort};
 
@@ -22,7 +21,7 @@ use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::unit_config;
 use super::snapshots::space;
-use super::{rbd, sector_size};
+use super::{displaced, probe, rbd, sector_size, swapped};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::image::{BlockFile, Disk, Format};
@@ -30,12 +29,9 @@ use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::paths::{absolute, folder_of, is_rbd};
+use crate::settings::paths::is_rbd;
 use crate::settings::spec::{LunAddress, LunSpec, PortalSpec};
-use crate::store::{LunFolder, PortNumbers, Settled, StateLocation, StoreError};
-
-/// How long a start waits for the file system of an optional LUN.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::store::{LunFolder, PortNumbers, Settled, StateLocation, StoreError, mounts};
 
 impl Prepared {
     /// Opens all images and state directories of `spec`. Also returns the optional LUNs that failed.
@@ -80,12 +76,13 @@ impl Opening {
     /// Opens every image, and then resolves the `same_as` LUNs.
     fn targets(&mut self, spec: &ServeSpec) -> Result<Vec<PreparedTarget>, PrepareError> {
         let (mut opened, mut remote, mut failed) = (Vec::new(), Vec::new(), Vec::new());
-        let hung = unresponsive(spec.images().filter(|lun| lun.optional && !is_rbd(&lun.path)));
+        let hung =
+            probe::unresponsive(spec.images().filter(|lun| lun.optional && !is_rbd(&lun.path)), &spec.state);
         for (at, target) in spec.targets.iter().enumerate() {
             for (_, number, source) in sources(target) {
                 let LunSource::Image(lun) = source else { continue };
                 let (place, before) = (place_of(target, number), self.disks.len());
-                if lun.optional && hung.contains(folder_of(&lun.path)) {
+                if lun.optional && hung.contains(&*lun.path) {
                     let source = io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
                     let error = ImageError::from(HostFileError::Io { path: lun.path.clone(), source });
                     failed.push((at, number, tolerate(target, number, error.into())?));
@@ -182,6 +179,7 @@ impl Opening {
         self.made = Made::make(spec, golden.as_ref(), state, &self.parents)?;
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
+        swapped::refuse(&spec.path, state)?;
         // In this order, damaged state is found before the image is touched, and an image that cannot be
         // opened gets no state.
         let access = images::access_of(spec);
@@ -200,6 +198,9 @@ impl Opening {
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
+        // State that is kept elsewhere shows by itself that the image existed.
+        let needs_traces =
+            *state == StateLocation::BesideImage && (settings.size.is_some() || golden.is_some());
         let state = LunFolder::settle(state, given, access, random)?;
         // Record it now: with an identity the LUN is no longer new, even if this start fails.
         if before.is_none() && image.format == Format::Raw && image.file.is_device() {
@@ -211,6 +212,10 @@ impl Opening {
         self.seen.serial(place, Some(serial.clone()))?;
         // For a device this is the real node, which differs from the name in its state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
+        if needs_traces {
+            mounts::remember(&path);
+            golden.iter().for_each(|golden| displaced::link_record(&golden.path, image.format, &path));
+        }
 
         let found = disk.geometry().size;
         if let Some(create) = spec.create.filter(|create| !created && create.size != found) {
@@ -235,33 +240,12 @@ impl Opening {
     }
 }
 
-/// The directories of `luns` in which creating a file hangs. Each of those keeps a thread until it responds.
-fn unresponsive<'a>(luns: impl Iterator<Item = &'a LunSettings>) -> BTreeSet<PathBuf> {
-    let mut folders: BTreeSet<_> = luns.map(|lun| folder_of(&lun.path).to_owned()).collect();
-    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + PROBE_TIMEOUT);
-    folders.retain(|folder| {
-        let (answer, folder) = (answer.clone(), folder.clone());
-        let probe = move || {
-            drop(tempfile::tempfile_in(&folder));
-            drop(answer.send(folder));
-        };
-        thread::Builder::new().name("probe".into()).spawn(probe).is_ok()
-    });
-    drop(answer);
-    while let Ok(folder) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-        folders.remove(&folder);
-    }
-    folders
-}
-
 /// Passes on the `error` of a LUN, unless that is optional. A target without a name needs its first LUN, which
 /// stores the name.
 fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<FailedLun, PrepareError> {
     let has_name = target.name.is_some() || target.luns.keys().next() != Some(&number);
     match target.luns.get(&number) {
-        Some(LunSource::Image(lun)) if lun.optional && has_name => {
-            Ok(FailedLun { path: absolute(&lun.path), read_only: lun.read_only, reason: error.to_string() })
-        }
+        Some(LunSource::Image(lun)) if lun.optional && has_name => Ok(FailedLun::new(lun, &error)),
         _ => Err(error),
     }
 }

@@ -219,3 +219,67 @@ fn sessions_of_one_initiator_share_their_scans() {
         [0, 1, 2].map(|lun| peer.is_ready(lun) && peer.write_blocks(lun, 0, &[7; 512], 512).status == 0);
     assert_eq!(writes, [true, true, false]);
 }
+
+/// Serves the new or existing `disk` on `portals`, and returns the status of a write through the last of them.
+fn write_at_start(folder: &Folder, portals: &[&str], disk: &str) -> (Target, Peer, u8) {
+    let mut command = Command::new(PROGRAMS.target);
+    command.args(["serve", "--json", "--iqn", IQN, "--state", &folder.name("state")]);
+    command.args(["--disk", &format!("{},size=1M", folder.name(disk))]);
+    command.args(portals.iter().flat_map(|portal| ["--listen", portal]));
+    command.env("LUNKEEP_RUNTIME_DIR", folder.file("run"));
+    let target = Target::start(command);
+    let mut peer = Peer::login(portals.last().unwrap().parse().unwrap(), IQN, 1);
+    assert!(peer.is_ready(0));
+    let status = peer.write_blocks(0, 0, &[7; 512], 512).status;
+    (target, peer, status)
+}
+
+#[test]
+fn swap_is_refused_after_an_immediate_kill() {
+    let (folder, portal) = (Folder::new(), fixed_portal());
+    let (target, _peer, status) = write_at_start(&folder, &[&portal], "a.raw");
+    target.kill();
+    assert_eq!([status, write_at_start(&folder, &[&portal], "b.raw").2], [0, 2]);
+}
+
+#[test]
+fn swap_is_refused_when_other_portals_change() {
+    let (folder, [first, new, kept]) = (Folder::new(), [(); 3].map(|()| fixed_portal()));
+    let (target, peer, status) = write_at_start(&folder, &[&first, &kept], "a.raw");
+    drop(peer);
+    target.stop();
+    assert_eq!([status, write_at_start(&folder, &[&new, &kept], "b.raw").2], [0, 2]);
+}
+
+#[test]
+fn older_record_replaces_a_damaged_one() {
+    for damaged in ["run", "state"] {
+        let (folder, portal) = (Folder::new(), fixed_portal());
+        let (target, peer, status) = write_at_start(&folder, &[&portal], "a.raw");
+        drop(peer);
+        target.stop();
+        folder.write(&format!("{damaged}/initiators-{}.json", portal.replace(':', "-")), "damaged");
+        assert_eq!([status, write_at_start(&folder, &[&portal], "b.raw").2], [0, 2], "{damaged}");
+    }
+}
+
+#[test]
+fn images_that_swapped_names_are_refused() {
+    use super::dependents::{run, shell};
+
+    let folder = Folder::new();
+    let serve = || Target::configured(PROGRAMS, &configure(&folder, &["a", "b", "c"], ""), &[]).stop();
+    serve();
+    if folder.file("a.raw").metadata().unwrap().created().is_err() {
+        return lunkeep_tests::report::skip("", "the file system records no creation times");
+    }
+    let rotate = |end| format!("mv a.{end} t; mv b.{end} a.{end}; mv c.{end} b.{end}; mv t c.{end}");
+    shell(&folder, &rotate("raw"));
+    for line in ["serve --check lab.toml", "serve lab.toml"] {
+        assert!(run(&folder, line).expect_failure().contains("has swapped names"));
+    }
+    shell(&folder, &rotate("raw.lunkeep"));
+    // A restored backup is no swap.
+    shell(&folder, "mv a.raw old.raw; cp old.raw a.raw");
+    serve();
+}

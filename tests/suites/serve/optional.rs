@@ -79,3 +79,50 @@ fn hung_file_system_does_not_hold_up_the_start() {
     ctl(&target, &["lun", "reopen", "1"]);
     target.stop();
 }
+
+#[test]
+fn read_only_lun_is_served_from_a_frozen_file_system() {
+    let folder = Folder::new();
+    let Some(host) = lunkeep_tests::mount::Mount::ext4(&folder, &folder.name("device")) else { return };
+    std::fs::write(host.name("a.raw"), [7; 4096]).unwrap();
+    let _frozen = host.freeze();
+    let disk = format!("{},ro,optional", host.name("a.raw"));
+    let target = Target::serve(PROGRAMS, ["--iqn", IQN, "--state", &folder.name("state"), "--disk", &disk]);
+    let mut peer = Peer::login(target.portal(), IQN, 1);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [7; 512]);
+}
+
+#[test]
+fn reload_adds_a_broken_lun_as_failed() {
+    let folder = Folder::new();
+    let configure = |luns: &str, more: &str| {
+        let head =
+            format!("control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = '{IQN}'");
+        folder.write("lab.toml", format!("{head}\nlun = [{luns}]\n{more}"))
+    };
+    let (good, broken) = ("{ path = 'a.raw', size = '1M' }", "{ path = 'b.raw', optional = true }");
+    let target = Target::configured(PROGRAMS, &configure(good, ""), &[]);
+    configure(broken, "");
+    assert!(
+        ctl_refused(&target, &["reload"]).contains("nothing was changed"),
+        "it would replace a served LUN"
+    );
+
+    let other = format!(
+        "[[target]]\nname = '{IQN}2'\nlun = [{{ path = 'c.raw', optional = true }}, {{ same_as = '{IQN}/1' }}]\n"
+    );
+    configure(&format!("{good}, {broken}, {{ path = 'd.raw', size = '1M' }}"), &other);
+    assert!(ctl(&target, &["reload", "--check"])["notes"].to_string().contains("would not be served"));
+    let reloaded = ctl(&target, &["reload"]);
+    assert_eq!(reloaded["added"], serde_json::json!([format!("{IQN}2"), format!("{IQN}/2")]));
+    let failed = || {
+        let luns = ctl(&target, &["lun", "list"])["luns"].clone();
+        luns.as_array().unwrap().iter().filter(|lun| lun["state"] == "failed").count()
+    };
+    assert_eq!(failed(), 3);
+    folder.write("b.raw", [7; 4096]);
+    folder.write("c.raw", [7; 4096]);
+    assert_eq!(ctl(&target, &["reload"])["added"].as_array().unwrap().len(), 3);
+    assert_eq!(failed(), 0);
+}

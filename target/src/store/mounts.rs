@@ -1,0 +1,94 @@
+//! The mount points that should have a file system: those in fstab, and those below which this user has served
+//! an image since the last reboot.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use sha2::{Digest, Sha256};
+
+use super::record::hex;
+use super::runtime;
+
+/// A directory whose file system is not mounted.
+#[derive(Debug)]
+pub(crate) struct Unmounted {
+    pub(crate) point: PathBuf,
+    /// The file that names it as a mount point.
+    pub(crate) source: PathBuf,
+}
+
+/// Whether `folder` is on another file system than its parent.
+pub(crate) fn is_mount_point(folder: &Path) -> bool {
+    let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+    folder.parent().is_some_and(|above| device(above) != device(folder))
+}
+
+/// As [`is_mount_point`], but also for a bind mount. `None` before Linux 5.8.
+fn is_mount_root(folder: &Path) -> Option<bool> {
+    let (found, root) =
+        (statx(CWD, folder, AtFlags::empty(), StatxFlags::empty()).ok()?, StatxAttributes::MOUNT_ROOT);
+    found.stx_attributes_mask.contains(root).then(|| found.stx_attributes.contains(root))
+}
+
+/// Only the name and the modification time of this file count. It holds the path for people.
+fn marker(directory: &Path, point: &Path) -> PathBuf {
+    directory.join(format!("mount-{}", hex(&Sha256::digest(point.as_os_str().as_encoded_bytes())[..8])))
+}
+
+/// Remembers the mount points above the canonical path `image`.
+pub(crate) fn remember(image: &Path) {
+    for point in image.ancestors().skip(1).filter(|folder| is_mount_point(folder)) {
+        let text = point.as_os_str().as_encoded_bytes();
+        let write = |directory: PathBuf| fs::write(marker(&directory, point), text);
+        if let Err(error) = runtime::create().and_then(|directory| directory.map(write).transpose()) {
+            tracing::debug!(%error, "cannot remember the mount point {}", point.display());
+        }
+    }
+}
+
+/// Finds an unmounted mount point above the canonical path `image`.
+pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
+    // The variable is that of mount(8).
+    let fstab = std::env::var_os("LIBMOUNT_FSTAB").map_or_else(|| "/etc/fstab".into(), PathBuf::from);
+    let listed = points_in(&String::from_utf8_lossy(&fs::read(&fstab).unwrap_or_default()));
+    let directory = runtime::existing().ok().flatten();
+    let folders =
+        image.ancestors().skip(1).filter(|folder| folder.parent().is_some() && !is_mount_point(folder));
+    let unmounted = |point: &Path| {
+        let source = match is_mount_root(point) {
+            Some(true) => return None,
+            Some(false) if listed.iter().any(|listed| listed == point) => fstab.clone(),
+            _ => marker(directory.as_deref()?, point),
+        };
+        // A directory that was deleted and made again has never been mounted on.
+        let is_newer =
+            |marked| point.metadata().and_then(|found| found.created()).is_ok_and(|born| born > marked);
+        let counts = source == fstab || !is_newer(source.metadata().ok()?.modified().ok()?);
+        counts.then(|| Unmounted { point: point.into(), source })
+    };
+    folders.into_iter().find_map(unmounted)
+}
+
+/// The mount points in the text of fstab(5), except for file systems that start empty.
+fn points_in(fstab: &str) -> Vec<PathBuf> {
+    let point = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [device, point, kind, ..] if !device.starts_with('#') && !["tmpfs", "ramfs"].contains(&kind) => {
+            Some(point.replace("\\040", " ").replace("\\011", "\t").into())
+        }
+        _ => None,
+    };
+    fstab.lines().filter_map(point).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fstab_is_parsed() {
+        let text = "# /dev/a /old ext4\n\nUUID=1\t/my\\040disks/  xfs noauto 0 2\ntmpfs /tmp tmpfs\nbroken\n";
+        assert_eq!(points_in(text), [Path::new("/my disks")]);
+    }
+}

@@ -1,0 +1,75 @@
+//! Finds the optional LUNs whose file system does not respond, before opening them would hold up the start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::{folder_of, real_name};
+use crate::store::StateLocation;
+use crate::store::snapshots::Catalog;
+
+/// How long a start waits for the file system of an optional LUN.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What opening a LUN needs of its file system. A frozen one can still be read.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Probe {
+    /// Create a file in this directory.
+    Write(PathBuf),
+    /// Read this image.
+    Read(PathBuf),
+}
+
+impl Probe {
+    fn of(lun: &LunSettings, state: &StateLocation) -> Self {
+        if lun.read_only && *state != StateLocation::BesideImage {
+            Self::Read(lun.path.clone())
+        } else {
+            Self::Write(folder_of(&lun.path).into())
+        }
+    }
+
+    fn run(&self) {
+        let folder = match self {
+            Self::Read(image) if is_ready(image) => return,
+            Self::Read(image) => folder_of(image),
+            Self::Write(folder) => folder,
+        };
+        drop(tempfile::tempfile_in(folder));
+    }
+}
+
+/// Whether `image` need not be created or recovered first.
+fn is_ready(image: &Path) -> bool {
+    File::open(image).is_ok()
+        && Catalog::load(&real_name(image)).ok().flatten().is_none_or(|catalog| catalog.pending.is_none())
+}
+
+/// The paths of those `luns` whose probe hangs. Each such probe keeps a thread until it ends.
+pub(super) fn unresponsive<'a>(
+    luns: impl Iterator<Item = &'a LunSettings>,
+    state: &StateLocation,
+) -> BTreeSet<&'a Path> {
+    let mut probes: BTreeMap<Probe, Vec<&Path>> = BTreeMap::new();
+    for lun in luns {
+        probes.entry(Probe::of(lun, state)).or_default().push(&lun.path);
+    }
+    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + TIMEOUT);
+    probes.retain(|probe, _| {
+        let (answer, probe) = (answer.clone(), probe.clone());
+        let work = move || {
+            probe.run();
+            drop(answer.send(probe));
+        };
+        thread::Builder::new().name("probe".into()).spawn(work).is_ok()
+    });
+    drop(answer);
+    while let Ok(probe) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        probes.remove(&probe);
+    }
+    probes.into_values().flatten().collect()
+}

@@ -1,0 +1,49 @@
+//! Refuses images that have swapped names without their state.
+//!
+//! A file that replaces an image keeps its identity, as a restored backup must. After a swap, each disk would thus
+//! have the identity and the reservations of the other, and no initiator could tell.
+
+use std::io;
+use std::os::unix::fs::DirEntryExt;
+use std::path::{Path, PathBuf};
+
+use super::images::ImageError;
+use crate::backend::file::HostFileError;
+use crate::image::Access;
+use crate::settings::paths::{folder_of, real_name};
+use crate::store::claims::ImageId;
+use crate::store::{LunFolder, StateLocation};
+
+/// Checks that `image` is not one of several files in its directory that have taken each other's names.
+pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
+    let start = real_name(image);
+    let mut ring = vec![start.clone()];
+    while let Some(next) = ring.last().and_then(|name| renamed_from(name, state)) {
+        if next == start {
+            let source = io::Error::other(format!(
+                "has swapped names with {}, and would be served with the identity of another disk. Rename the \
+                 images back, or rename their .lunkeep directories in the same way",
+                ring.last().unwrap_or(&next).display()
+            ));
+            return Err(HostFileError::Io { path: image.into(), source }.into());
+        }
+        if ring.contains(&next) {
+            break;
+        }
+        ring.push(next);
+    }
+    Ok(())
+}
+
+/// The present name of the file that was last served as `name`, if that has changed.
+fn renamed_from(name: &Path, state: &StateLocation) -> Option<PathBuf> {
+    let identity = LunFolder::peek(state, name, Access::ReadOnly).ok()??;
+    // Without the creation time, a restored directory could have the same inode numbers in another order.
+    let served = ImageId { inode: identity.inode, born: Some(identity.born?) };
+    let is_served = |path: &Path| path.metadata().is_ok_and(|found| ImageId::of(&found) == served);
+    if !name.is_file() || is_served(name) {
+        return None;
+    }
+    let entries = folder_of(name).read_dir().ok()?.flatten();
+    entries.filter(|entry| entry.ino() == served.inode).map(|entry| entry.path()).find(|path| is_served(path))
+}

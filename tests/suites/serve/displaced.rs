@@ -1,0 +1,85 @@
+//! An image that is unmounted or was moved is not created again, but one that was deleted is.
+
+use lunkeep_tests::mount::Mount;
+use lunkeep_tests::process;
+
+use super::control::ctl;
+use super::dependents::{run, shell};
+use super::*;
+
+/// A command line of `serve` with the runtime directory and the fstab of `folder`.
+fn serve(folder: &Folder, arguments: &str) -> Command {
+    let mut command = Command::new(PROGRAMS.target);
+    command
+        .args(["serve", "--json", "--listen", "127.0.0.1:0"])
+        .args(arguments.split(' '))
+        .current_dir(folder.path());
+    command.env("LUNKEEP_RUNTIME_DIR", folder.file("run")).env("LIBMOUNT_FSTAB", folder.file("fstab"));
+    command
+}
+
+#[track_caller]
+fn assert_creates(folder: &Folder, disk: &str) {
+    let target = Target::start(serve(folder, &format!("--disk {disk}")));
+    assert_eq!(target.document()["targets"][0]["luns"][0]["created"], true);
+    target.stop();
+}
+
+#[track_caller]
+fn assert_refuses(folder: &Folder, disk: &str, part: &str) {
+    for check in ["--check ", ""] {
+        let outcome = process::run(&mut serve(folder, &format!("{check}--disk {disk}")), PATIENCE);
+        assert!(outcome.code() == Some(1) && format!("{outcome}").contains(part), "{outcome}");
+    }
+}
+
+#[test]
+fn moved_clone_is_not_created_again() {
+    let (folder, disk) = (Folder::new(), "lab/a.vhdx,from=gold.vhdx");
+    run(&folder, "image create --size 8M gold.vhdx").expect_success();
+    for afresh in ["mkdir lab", "rm lab/a.vhdx", "rm -r lab; mkdir lab"] {
+        shell(&folder, afresh);
+        assert_creates(&folder, disk);
+    }
+    shell(&folder, "test lab/a.vhdx.lunkeep/child.json -ef lunkeep-children/*.json");
+    shell(&folder, "mkdir old; mv lab old; mkdir lab");
+    assert_refuses(&folder, disk, "was moved");
+    run(&folder, "image forget gold.vhdx").expect_success();
+    assert_creates(&folder, disk);
+}
+
+#[test]
+fn disk_is_not_created_below_an_earlier_mount_point() {
+    let (folder, disk) = (Folder::new(), "tmpfs/a.raw,size=1M");
+    let Some(host) = Mount::tmpfs(&folder, "8M") else { return };
+    assert_creates(&folder, disk);
+    shell(&folder, "rm -r tmpfs/*");
+    assert_creates(&folder, disk);
+    drop(host);
+    assert_refuses(&folder, disk, "is not mounted");
+    shell(&folder, "rmdir tmpfs; mkdir tmpfs");
+    assert_creates(&folder, disk);
+}
+
+#[test]
+fn disk_is_not_created_below_a_mount_point_of_fstab() {
+    let (folder, disk) = (Folder::new(), "disks/lab/a.raw,size=1M");
+    shell(&folder, r#"mkdir -p disks/lab; echo "LABEL=a $(pwd -P)/disks ext4 nofail 0 2" > fstab"#);
+    assert_refuses(&folder, disk, "fstab records that mount point");
+    run(&folder, "image create --size 1M disks/lab/a.raw").expect_success();
+    Target::start(serve(&folder, &format!("--disk {disk}"))).stop();
+}
+
+#[test]
+fn saved_copy_is_not_created_again() {
+    let folder = Folder::new();
+    folder.write("gold.raw", [7; 4096]);
+    let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\n\
+                name = 'iqn.2026-11.org.example:t'\nlun = [{ path = 'a.raw', size = '1M' }]\n";
+    let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
+    ctl(&target, &["--save", "lun", "clone", &folder.name("gold.raw"), &folder.name("copy.raw")]);
+    ctl(&target, &["reload"]);
+    target.stop();
+    shell(&folder, "rm -r copy.raw*");
+    assert!(!run(&folder, "serve --check lab.toml").success());
+}
