@@ -31,7 +31,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 enum ReopenError {
     #[error(
-        "{} does not exist. Put an image there first; `lunkeep-initiator copy` can still read a deleted one from the LUN",
+        "{} does not exist. Put an image there first; `lunkeep-initiator copy` can still read a deleted \
+         one from the LUN",
         .0.display()
     )]
     Missing(PathBuf),

@@ -85,9 +85,11 @@ fn read_only_lun_is_served_from_a_frozen_file_system() {
     let folder = Folder::new();
     let Some(host) = lunkeep_tests::mount::Mount::ext4(&folder, &folder.name("device")) else { return };
     std::fs::write(host.name("a.raw"), [7; 4096]).unwrap();
-    let _frozen = host.freeze();
+    let frozen = host.freeze();
     let disk = format!("{},ro,optional", host.name("a.raw"));
     let target = Target::serve(PROGRAMS, ["--iqn", IQN, "--state", &folder.name("state"), "--disk", &disk]);
+    // Before any assertion: a server that hangs on it could not be killed.
+    drop(frozen);
     let mut peer = Peer::login(target.portal(), IQN, 1);
     assert!(peer.is_ready(0));
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [7; 512]);
