@@ -5,17 +5,22 @@
 //! that a write never waits for memory of the pool in which it already holds some:
 //!
 //! * data that the target requests ([`Kind::Read`], [`Kind::Solicited`]), for which commands wait;
-//! * unsolicited data ([`Kind::Unsolicited`]), whose commands are refused when the pool is full.
+//! * unsolicited data ([`Kind::Unsolicited`]), which is [promised](Account::promise) before the initiator may
+//!   send it.
 //!
 //! A stalled session does not return its memory, so each pool keeps headroom for later sessions. See
 //! [`Pool::threshold`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use rustc_hash::FxHashMap;
+
+/// Command window slots that a session with little data in flight gets even if the pool is full.
+const SLOTS_SURE: u64 = 2;
 
 /// What memory is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -48,6 +53,8 @@ struct State {
     /// The accounts that wait for the pool of requested data; the last is the next to be served.
     waiting: BTreeSet<Rank>,
     last_id: u64,
+    /// The sum of [`Usage::promised`].
+    promised: u64,
 }
 
 /// An account's first waiter to be admitted: its [`Pool::threshold`], its ticket, and the account.
@@ -83,6 +90,8 @@ impl Pool {
 struct Usage {
     /// By pool.
     held: [u64; 2],
+    /// Unsolicited data that the initiator may still send.
+    promised: u64,
     reads: u64,
     reads_max: u64,
     classes: FxHashMap<Class, Queue>,
@@ -122,11 +131,16 @@ impl Usage {
         if self.threshold(pools, class, bytes).is_none_or(|threshold| pools[kind.pool()].used > threshold) {
             return false;
         }
+        self.add(pools, class, bytes);
+        true
+    }
+
+    fn add(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) {
+        let kind = class.0;
         pools[kind.pool()].used += bytes;
         self.held[kind.pool()] += bytes;
         self.classes.entry(class).or_default().held += bytes;
         self.reads += if kind == Kind::Read { bytes } else { 0 };
-        true
     }
 
     /// Brings its entry in `waiting` up to date. Needed after every change.
@@ -172,7 +186,7 @@ impl Budget {
     pub(crate) fn new(bytes: u64, sessions: usize) -> Arc<Self> {
         let pool = Pool { size: bytes / 2, floor: bytes / 8 / sessions.max(1) as u64, used: 0 };
         let (accounts, waiting) = Default::default();
-        Arc::new(Self(Mutex::new(State { pools: [pool; 2], accounts, waiting, last_id: 0 })))
+        Arc::new(Self(Mutex::new(State { pools: [pool; 2], accounts, waiting, last_id: 0, promised: 0 })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -205,7 +219,34 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Memory for unsolicited data, if it is available now.
+    /// Replaces the session's promise with one for a number of `slots` of `bytes` each, and returns that number.
+    ///
+    /// A promise cannot be taken back from an idle session, so each gets less the more sessions there are. A
+    /// busy session stops growing when it holds as much as is free.
+    pub(crate) fn promise(&self, bytes: u64, slots: RangeInclusive<u32>) -> u32 {
+        let state = &mut *self.budget.lock();
+        let (sessions, pool) = (state.accounts.len() as u64, state.pools[Kind::Unsolicited.pool()]);
+        let usage = state.accounts.entry(self.id).or_default();
+        state.promised -= usage.promised;
+        let (free, held) =
+            (pool.size.saturating_sub(pool.used + state.promised), usage.held[Kind::Unsolicited.pool()]);
+        let share = (free / (2 * sessions + 2)).min(free.saturating_sub(held) / 2) / bytes;
+        let sure = (SLOTS_SURE + 1).saturating_sub(held.div_ceil(bytes)).min(SLOTS_SURE);
+        let count = u32::try_from(share.max(sure)).unwrap_or(u32::MAX).min(*slots.end()).max(*slots.start());
+        usage.promised = u64::from(count) * bytes;
+        state.promised += usage.promised;
+        count
+    }
+
+    /// Memory for unsolicited data that was promised.
+    pub(crate) fn take_promised(self: &Arc<Self>, lun: u64, bytes: u64) -> Lease {
+        let class = (Kind::Unsolicited, lun);
+        let state = &mut *self.budget.lock();
+        state.accounts.entry(self.id).or_default().add(&mut state.pools, class, bytes);
+        Lease { account: self.clone(), class, bytes, ticket: None }
+    }
+
+    /// Memory for unsolicited data that was not promised, if it is available now.
     pub(crate) fn try_take(self: &Arc<Self>, lun: u64, bytes: u64) -> Option<Lease> {
         let class = (Kind::Unsolicited, lun);
         let state = &mut *self.budget.lock();
@@ -235,7 +276,8 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        self.budget.lock().accounts.remove(&self.id);
+        let mut state = self.budget.lock();
+        state.promised -= state.accounts.remove(&self.id).map_or(0, |usage| usage.promised);
     }
 }
 

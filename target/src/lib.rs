@@ -44,6 +44,7 @@ mod iscsi;
 pub mod limits;
 mod lun;
 mod manager;
+mod reactor;
 pub mod server;
 #[doc(hidden)]
 pub mod session;

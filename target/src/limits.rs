@@ -84,11 +84,21 @@ pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 /// this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 
-/// I/O threads shared by all LUNs, in addition to their guaranteed ones.
+/// Busy I/O threads in the process above which a LUN gets only its guaranteed ones.
 pub const SHARED_THREADS: usize = 256;
 
-/// I/O threads guaranteed to each LUN.
+/// I/O threads guaranteed to each LUN, unless its device has 96.
 pub const UNIT_THREADS: usize = 2;
+
+/// Busy I/O threads on one device above which a LUN gets only its guaranteed ones, and the most in all.
+pub(crate) const GROUP_THREADS_SHARED: usize = UNIT_OPERATIONS_MAX;
+pub(crate) const GROUP_THREADS_MAX: usize = 96;
+
+/// Event loops of one server, with two threads each.
+pub(crate) const REACTORS_MAX: usize = 16;
+
+/// The task limit at which a server with one backing device never waits for a thread to become available.
+pub(crate) const TASKS_NEEDED: u64 = 256;
 
 /// Default memory budget for data in flight, over all sessions.
 pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
@@ -120,10 +130,10 @@ pub const LOGINS_MAX: usize = 512;
 /// can open one if discovery is unauthenticated.
 pub const DISCOVERY_SESSIONS_MAX: usize = 256;
 
-/// Tasks per nexus and LUN; further ones get TASK SET FULL. Initiators use queue depths of 32 to 128.
+/// Default for `TaskLimits`: tasks per nexus and LUN; further ones get TASK SET FULL.
 pub const TASKS_PER_NEXUS_MAX: usize = 256;
 
-/// Tasks in one logical unit over all nexuses: 64 nodes with 64 tasks each.
+/// Default for `TaskLimits`: tasks in one logical unit over all nexuses: 64 nodes with 64 tasks each.
 pub const TASKS_PER_UNIT_MAX: usize = 4096;
 
 /// Tasks guaranteed to each nexus even when the LUN has [`TASKS_PER_UNIT_MAX`], so that a few nodes with

@@ -142,7 +142,7 @@ fn target_unit_drops_privileges() {
         "PrivateDevices=yes",
         "MemoryDenyWriteExecute=yes",
         "SystemCallFilter=@system-service",
-        "SystemCallFilter=io_uring_setup io_uring_enter io_uring_register cachestat",
+        "SystemCallFilter=io_uring_setup io_uring_enter io_uring_register",
         "Restart=on-failure",
     ] {
         assert!(unit.lines().any(|own| own == line), "{line}");

@@ -2,25 +2,22 @@
 //!
 //! | request | where it runs |
 //! |---|---|
-//! | short read that hits the page cache | inline |
-//! | read or write of a range that the disk maps to its file | io_uring |
-//! | flush, and the second half of a FUA write | flush queue |
+//! | short read or write that the page cache can take | the connection's event loop |
+//! | short read, short write or flush at queue depth 1 | the connection's event loop |
+//! | other read, or direct write, of a range that the disk maps to its file | io_uring |
 //! | everything else | thread pool |
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
 use super::buffer::Buffer;
 use super::interface::Backend;
+use super::job::{Job, Op, Queues, write};
+use super::pool::Pool;
 use super::request::Request;
-use super::ring::{self, Ring};
-use super::threads::{Job, Op, QueuedRead, Threads, write};
+use super::ring;
 use crate::image::{BlockStatus, Disk, DiskError, Geometry};
-
-/// Longest read that is tried inline. Copying more would delay the other connections of the thread.
-const INLINE_READ_MAX: usize = 1 << 20;
 
 /// How a server reads and writes files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,9 +40,7 @@ impl IoEngine {
 
 pub(super) struct DiskBackend {
     disk: Arc<dyn Disk>,
-    threads: Threads,
-    ring: Option<Arc<Ring>>,
-    queued_reads: Arc<AtomicUsize>,
+    queues: Arc<Queues>,
 }
 
 impl std::fmt::Debug for DiskBackend {
@@ -55,23 +50,9 @@ impl std::fmt::Debug for DiskBackend {
 }
 
 impl DiskBackend {
-    pub(super) fn new(disk: Arc<dyn Disk>, engine: IoEngine) -> Self {
-        let threads = Threads::new();
-        let uses_ring = engine == IoEngine::Auto && ring::unavailable().is_none();
-        let ring = uses_ring.then(|| Ring::new(threads.clone()));
-        Self { disk, threads, ring, queued_reads: Arc::default() }
-    }
-
-    fn ring(&self) -> Option<&Arc<Ring>> {
-        self.ring.as_ref().filter(|_| self.disk.has_extents())
-    }
-
-    fn submit(&self, offset: u64, op: Op) {
-        let job = Job { disk: self.disk.clone(), offset, op };
-        match self.ring() {
-            Some(ring) => ring.submit(job),
-            None => self.threads.run(job),
-        }
+    pub(super) fn new(disk: Arc<dyn Disk>, engine: IoEngine, pool: Pool) -> Self {
+        pool.set_storage(disk.storage());
+        Self { disk, queues: Queues::new(pool, engine == IoEngine::Auto && ring::unavailable().is_none()) }
     }
 
     fn on_thread<T: Send + 'static>(
@@ -79,18 +60,7 @@ impl DiskBackend {
         work: impl FnOnce(&dyn Disk) -> Result<T, DiskError> + Send + 'static,
     ) -> Request<T> {
         let disk = self.disk.clone();
-        self.threads.pool.run(move || work(&*disk))
-    }
-
-    fn read_inline(&self, offset: u64, len: usize) -> Option<Buffer> {
-        // While reads are waiting for the device, the next one probably misses too. A miss costs a system
-        // call and starts read-ahead, which is best kept off a runtime thread when the device is slow.
-        if len > INLINE_READ_MAX || self.queued_reads.load(Ordering::Relaxed) > 0 {
-            return None;
-        }
-        let mut data = Buffer::new(len);
-        // Errors are ignored here: the queued read that follows reports them.
-        matches!(self.disk.read_cached_at(&mut data, offset), Ok(true)).then_some(data)
+        self.queues.pool.run(move || work(&*disk))
     }
 }
 
@@ -100,21 +70,23 @@ impl Backend for DiskBackend {
     }
 
     fn engine(&self) -> &'static str {
-        if self.ring().is_some_and(|ring| ring.is_working()) { "io_uring" } else { "threads" }
+        if self.queues.uses_ring && self.disk.has_extents() && ring::is_working() {
+            "io_uring"
+        } else {
+            "threads"
+        }
     }
 
     fn read(&self, offset: u64, len: usize) -> Request<Buffer> {
-        if let Some(data) = self.read_inline(offset, len) {
-            return Request::ready(Ok(data));
-        }
         let (done, request) = Request::pending();
-        self.submit(offset, Op::Read { len, done, queued: QueuedRead::new(&self.queued_reads) });
+        Job::submit(self.disk.clone(), self.queues.clone(), offset, len, Op::Read { done });
         request
     }
 
     fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()> {
         let (done, request) = Request::pending();
-        self.submit(offset, Op::Write { data, fua, done });
+        let len = data.iter().map(Bytes::len).sum();
+        Job::submit(self.disk.clone(), self.queues.clone(), offset, len, Op::Write { data, fua, done });
         request
     }
 
@@ -124,7 +96,7 @@ impl Backend for DiskBackend {
 
     fn flush(&self) -> Request<()> {
         let (completer, request) = Request::pending();
-        self.threads.flushes.push(self.disk.clone(), completer);
+        self.queues.flushes.push(self.disk.clone(), completer);
         request
     }
 

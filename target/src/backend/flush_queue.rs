@@ -8,13 +8,16 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::backoff::Backoff;
 use super::pool::Pool;
 use super::request::Completer;
 use crate::image::{Disk, DiskError};
+use crate::reactor::{self, Call};
 
 #[derive(Debug)]
 pub(super) struct FlushQueue {
     pool: Pool,
+    lone_syncs: Backoff,
     state: Mutex<State>,
 }
 
@@ -32,7 +35,7 @@ struct Round {
 
 impl FlushQueue {
     pub(super) fn new(pool: Pool) -> Arc<Self> {
-        Arc::new(Self { pool, state: Mutex::default() })
+        Arc::new(Self { pool, lone_syncs: Backoff::new(reactor::TICK), state: Mutex::default() })
     }
 
     /// Completes `request` after a flush of `disk`, which is the same for all requests.
@@ -41,32 +44,50 @@ impl FlushQueue {
         state.next_round.get_or_insert(Round { disk, requests: Vec::new() }).requests.push(request);
         if !std::mem::replace(&mut state.running, true) {
             drop(state);
-            let queue = self.clone();
-            self.pool.spawn(move |thread| queue.run(&thread));
+            reactor::defer(Box::new(Next(self.clone())));
         }
     }
 
-    fn run(&self, thread: &io::Result<()>) {
-        while let Some(Round { disk, requests }) = self.take_round() {
-            let result = match thread {
-                Ok(()) => catch_unwind(AssertUnwindSafe(|| disk.flush())),
-                Err(error) => Ok(Err(DiskError::Write(copy_io(error)))),
-            };
-            drop(disk);
-            // After a panic the completers are dropped, which fails their requests.
-            let Ok(result) = result else { continue };
-            requests.into_iter().for_each(|request| request.complete(result.as_ref().map_err(copy).copied()));
-        }
-    }
-
-    fn take_round(&self) -> Option<Round> {
+    /// Runs one round. The next one queues again, so that a busy LUN does not keep its thread.
+    fn run(self: Arc<Self>) {
+        let round = self.lock().next_round.take();
+        let Some(Round { disk, requests }) = round else { return };
+        let result = catch_unwind(AssertUnwindSafe(|| disk.flush()));
+        drop(disk);
         let mut state = self.lock();
         state.running = state.next_round.is_some();
-        state.next_round.take()
+        let has_next = state.running;
+        drop(state);
+        // After a panic the completers are dropped, which fails their requests.
+        if let Ok(result) = result {
+            requests.into_iter().for_each(|request| request.complete(result.as_ref().map_err(copy).copied()));
+        }
+        if has_next {
+            Box::new(Next(self)).hand_over();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The next round of a queue.
+struct Next(Arc<FlushQueue>);
+
+impl Call for Next {
+    fn storage(&self) -> u64 {
+        self.0.pool.storage()
+    }
+
+    fn run(self: Box<Self>, is_alone: bool) {
+        if !is_alone || self.0.lone_syncs.attempt(|| self.0.clone().run()).is_none() {
+            self.hand_over();
+        }
+    }
+
+    fn hand_over(self: Box<Self>) {
+        self.0.pool.clone().spawn(move || self.0.run());
     }
 }
 

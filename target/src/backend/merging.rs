@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 
 use crate::image::copy::CopyError;
 use crate::image::tools::Part;
-use crate::image::{BlockStatus, Disk, DiskError, Geometry, tools};
+use crate::image::{BlockStatus, Disk, DiskError, Geometry, Storage, tools};
 
 /// Maximum bytes that one step copies, and that it scans. Writes wait during a step.
 const STEP: u64 = 1 << 20;
@@ -130,6 +130,10 @@ impl Disk for MergingDisk {
 
     fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
         self.child.holds(offset, len)
+    }
+
+    fn storage(&self) -> Storage {
+        self.child.storage()
     }
 
     fn chain_depth(&self) -> usize {

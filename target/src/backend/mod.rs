@@ -1,12 +1,13 @@
 //! Storage behind a logical unit: the asynchronous [`Backend`] interface and its implementations.
 //!
 //! * [`file`](mod@file) opens and locks files and block devices of the host.
-//! * `disk` is the backend for every [`Disk`]: reads and writes of mapped ranges go to the LUN's io_uring
-//!   (`ring`), everything else to its thread `pool`.
+//! * `disk` is the backend for every [`Disk`]: a `job` runs on its connection's event loop, in the
+//!   io_uring of its file system (`ring`), or on the thread `pool`.
 //! * [`into_disk`] lets a server use any other backend.
 //!
 //! Backends know nothing of SCSI or iSCSI.
 
+mod backoff;
 pub(crate) mod batch;
 mod blocking;
 mod buffer;
@@ -14,14 +15,15 @@ mod disk;
 pub mod file;
 mod flush_queue;
 mod interface;
+mod job;
 mod merging;
 pub(crate) mod pool;
 mod request;
 mod ring;
+mod scheduler;
 mod swappable;
 #[cfg(test)]
 mod tests;
-mod threads;
 mod uring;
 
 use std::sync::Arc;
@@ -37,7 +39,8 @@ pub use swappable::{ExchangeError, Exchanged, SwappableDisk};
 
 use crate::image::Disk;
 
-/// The backend of a LUN that is configured with `disk`.
-pub(crate) fn open(disk: &Arc<dyn Disk>, engine: IoEngine) -> Arc<dyn Backend> {
-    blocking::backend_of(&**disk).unwrap_or_else(|| Arc::new(disk::DiskBackend::new(disk.clone(), engine)))
+/// The backend of a LUN that is configured with `disk`. Its blocking calls go to `pool`.
+pub(crate) fn open(disk: &Arc<dyn Disk>, engine: IoEngine, pool: pool::Pool) -> Arc<dyn Backend> {
+    blocking::backend_of(&**disk)
+        .unwrap_or_else(|| Arc::new(disk::DiskBackend::new(disk.clone(), engine, pool)))
 }

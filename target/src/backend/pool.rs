@@ -1,65 +1,90 @@
-//! A LUN's threads for blocking calls.
+//! The process's threads for blocking calls. Each LUN submits to a queue of its own, and the
+//! [`Scheduler`] limits how many threads hung storage can take.
 //!
-//! Every pool may run [`UNIT_THREADS`] threads whatever happens elsewhere, so hung LUNs cannot stall a
-//! healthy one. Further threads count against a process-wide limit. Threads start on demand and exit when
-//! idle.
+//! Threads start on demand and exit when idle, except for those that a server has reserved. If none can be
+//! started, jobs wait.
 //!
 //! Only one thread is woken at a time. It wakes the next if it finds more than its own job, so a queue of
 //! short jobs is served by few threads, while a job that blocks never holds up the ones behind it.
 
-use std::collections::VecDeque;
 use std::io;
+use std::num::NonZeroU64;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::task::Wake;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
 use super::batch;
 use super::request::Request;
-use crate::image::DiskError;
-use crate::limits::{SHARED_THREADS, UNIT_OPERATIONS_MAX, UNIT_THREADS};
+use super::scheduler::{Class, Group, SPARE_MAX, Scheduler};
+use crate::image::{DiskError, Storage};
+use crate::limits::TASKS_NEEDED;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Permits for threads beyond each pool's guaranteed number.
-static SHARED: Semaphore = Semaphore::const_new(SHARED_THREADS);
+/// Threads that stay while a server runs. They suffice for two jobs on one device.
+const RESERVED_THREADS: usize = SPARE_MAX + 2;
 
-/// A queued job. If no thread can be started, it is called with the error and must not block.
-type Job = Box<dyn FnOnce(io::Result<()>) + Send>;
+/// After a thread has failed to start, the pool shrinks by this much for [`SHORTAGE_TIME`], so that the rest
+/// of the process can start threads.
+const SHORTAGE_THREADS: usize = 8;
+const SHORTAGE_TIME: Duration = Duration::from_secs(2);
+const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A handle of a pool.
-#[derive(Clone)]
-pub(crate) struct Pool(Arc<Inner>);
+static WORKERS: LazyLock<Arc<Workers>> = LazyLock::new(Arc::default);
 
-struct Inner {
-    state: Mutex<State>,
-    work: Condvar,
-    /// The threads enter this runtime, because a `Disk` may use it.
+/// A job, and the runtime that it enters because a `Disk` may use it.
+type Job = (Box<dyn FnOnce() + Send>, Option<Handle>);
+
+/// A handle of one queue.
+#[derive(Clone, Debug)]
+pub(crate) struct Pool(Arc<Queue>);
+
+#[derive(Debug)]
+struct Queue {
+    id: u64,
+    class: Class,
+    storage: AtomicU64,
     runtime: Option<Handle>,
 }
 
-#[derive(Default)]
-struct State {
-    jobs: VecDeque<Job>,
-    threads: usize,
-    idle: usize,
-    /// A thread is about to check the queue.
-    waking: bool,
-}
-
-impl std::fmt::Debug for Pool {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pool").finish_non_exhaustive()
-    }
-}
-
 impl Pool {
+    /// A queue for I/O. It counts as storage of its own until [`Pool::set_storage`] is called.
     pub(crate) fn new() -> Self {
-        let runtime = Handle::try_current().ok();
-        Self(Arc::new(Inner { state: Mutex::default(), work: Condvar::new(), runtime }))
+        Self::of_class(Class::Data)
+    }
+
+    /// A queue for the state of a LUN on `storage`. It gets threads even if I/O has taken all others.
+    pub(crate) fn for_state(storage: Storage) -> Self {
+        let pool = Self::of_class(Class::State);
+        pool.set_storage(storage);
+        pool
+    }
+
+    /// A queue for work that must go on when the state's storage hangs, and that never waits long itself.
+    pub(crate) fn for_reports() -> Self {
+        Self::for_state(Storage { id: Some(NonZeroU64::MAX), ..Storage::default() })
+    }
+
+    fn of_class(class: Class) -> Self {
+        // Counts down, to stay clear of device numbers.
+        static NEXT_ID: AtomicU64 = AtomicU64::new(u64::MAX - 1);
+        let id = NEXT_ID.fetch_sub(1, Ordering::Relaxed);
+        Self(Arc::new(Queue { id, class, storage: id.into(), runtime: Handle::try_current().ok() }))
+    }
+
+    /// Groups the queue with the others on `storage`, if that is known.
+    pub(super) fn set_storage(&self, storage: Storage) {
+        if let Some(id) = storage.id.map(u64::from).filter(|id| *id != self.storage()) {
+            self.0.storage.store(id, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn storage(&self) -> u64 {
+        self.0.storage.load(Ordering::Relaxed)
     }
 
     /// Runs `work` on a thread of the pool.
@@ -68,104 +93,191 @@ impl Pool {
         work: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
     ) -> Request<T> {
         let (completer, request) = Request::pending();
-        self.spawn(|thread| completer.complete(thread.map_err(DiskError::Write).and_then(|()| work())));
+        self.spawn(|| completer.complete(work()));
         request
     }
 
-    /// Queues a [`Job`].
-    pub(super) fn spawn(&self, job: impl FnOnce(io::Result<()>) + Send + 'static) {
-        let mut state = self.0.lock();
-        state.jobs.push_back(Box::new(job));
+    /// Like [`Pool::run`], for work that has no storage error. Returns `None` if it panicked.
+    pub(crate) async fn call<T: Send + Unpin + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        self.run(|| Ok(work())).await.ok()
+    }
+
+    /// Like [`Pool::run`], without a result.
+    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+        let group = Group { class: self.0.class, storage: self.storage() };
+        let job: Job = (Box::new(job), self.0.runtime.clone());
+        let mut state = WORKERS.lock();
+        state.scheduler.push(self.0.id, group, job);
         if !std::mem::replace(&mut state.waking, true) {
             drop(state);
-            batch::wake(self.0.clone().into());
+            batch::wake(WORKERS.clone().into());
         }
     }
 }
 
-impl Wake for Inner {
-    /// Wakes or starts one more thread to check the queue. The caller has set `waking`.
+/// Keeps enough threads running that jobs never depend on starting one.
+#[derive(Debug)]
+pub(crate) struct ReservedThreads(());
+
+impl ReservedThreads {
+    pub(crate) fn start() -> io::Result<Self> {
+        WORKERS.lock().reservations += 1;
+        let reserved = Self(());
+        loop {
+            let state = WORKERS.lock();
+            if state.threads >= RESERVED_THREADS {
+                return Ok(reserved);
+            }
+            WORKERS.start_thread(state)?;
+        }
+    }
+}
+
+impl Drop for ReservedThreads {
+    fn drop(&mut self) {
+        WORKERS.lock().reservations -= 1;
+        WORKERS.work.notify_all();
+    }
+}
+
+#[derive(Default)]
+struct Workers {
+    state: Mutex<State>,
+    work: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    scheduler: Scheduler<Job>,
+    threads: usize,
+    idle: usize,
+    /// A thread is about to check the queues.
+    waking: bool,
+    /// Number of [`ReservedThreads`].
+    reservations: usize,
+    /// When a thread last failed to start, and the number of threads to shrink to.
+    shortage: Option<(Instant, usize)>,
+    logged_at: Option<Instant>,
+}
+
+impl State {
+    fn threads_max(&self) -> usize {
+        self.shortage.filter(|(at, _)| at.elapsed() < SHORTAGE_TIME).map_or(usize::MAX, |(_, most)| most)
+    }
+
+    fn may_exit(&self) -> bool {
+        let running = self.scheduler.running();
+        let kept = if self.reservations > 0 { RESERVED_THREADS } else { 0 };
+        self.threads > kept && (running == 0 || self.threads > running + SPARE_MAX)
+    }
+}
+
+impl Wake for Workers {
+    /// Wakes or starts one more thread to check the queues. The caller has set `waking`.
     fn wake(self: Arc<Self>) {
         let mut state = self.lock();
-        if state.jobs.is_empty() {
-            state.waking = false;
-            return;
-        }
-        if state.idle > 0 {
+        if state.idle > 0 && state.scheduler.is_ready(state.threads) {
             drop(state);
             return self.work.notify_one();
         }
-        let may_start = state.threads < UNIT_THREADS
-            || state.threads < UNIT_OPERATIONS_MAX
-                && SHARED.try_acquire().map(|permit| permit.forget()).is_ok();
-        if !may_start {
+        if state.threads >= state.threads_max().max(1) || !state.scheduler.is_ready(usize::MAX) {
             // The running threads take the jobs when they are done.
             state.waking = false;
             return;
         }
-        state.threads += 1;
-        drop(state);
-        let pool = self.clone();
-        if let Err(error) = std::thread::Builder::new().name("lun-worker".into()).spawn(move || pool.work()) {
+        if let Err(error) = self.start_thread(state) {
             self.failed_to_start(&error);
         }
     }
 }
 
-impl Inner {
+impl Workers {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failed_to_start(self: Arc<Self>, error: &io::Error) {
-        let mut state = self.lock();
-        state.thread_ended();
-        if state.idle > 0 {
-            return self.work.notify_one();
-        }
-        state.waking = false;
-        let stranded = if state.threads == 0 { std::mem::take(&mut state.jobs) } else { VecDeque::new() };
+    fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> io::Result<()> {
+        state.threads += 1;
         drop(state);
-        for job in stranded {
-            job(Err(io::Error::other(format!("cannot start an I/O thread: {error}"))));
-        }
+        let workers = self.clone();
+        let thread = std::thread::Builder::new().name("io-worker".into());
+        thread.spawn(move || workers.work(IDLE_TIMEOUT)).map(drop).inspect_err(|_| self.lock().threads -= 1)
     }
 
-    fn work(self: Arc<Self>) {
-        let _runtime = self.runtime.as_ref().map(Handle::enter);
+    fn failed_to_start(self: &Arc<Self>, error: &io::Error) {
+        let mut state = self.lock();
+        let now = Instant::now();
+        let most = state.threads.saturating_sub(SHORTAGE_THREADS).max(state.threads.min(RESERVED_THREADS));
+        state.shortage = Some((now, most));
+        if state.logged_at.is_none_or(|at| now - at >= SHORTAGE_LOG_INTERVAL) {
+            state.logged_at = Some(now);
+            tracing::warn!(
+                %error, threads = state.threads,
+                "cannot start another I/O thread, so requests wait longer; \
+                 raise the task limit (TasksMax, --pids-limit, ulimit -u) by {TASKS_NEEDED}"
+            );
+        }
+        state.waking = false;
+        if state.threads > 0 {
+            return self.work.notify_one();
+        }
+        // No server is running, so the caller is a tool and may block.
+        state.threads += 1;
+        drop(state);
+        self.work(Duration::ZERO);
+    }
+
+    fn work(self: &Arc<Self>, idle_timeout: Duration) {
         let mut state = self.lock();
         state.waking = false;
+        let mut timed_out = false;
         loop {
-            if let Some(job) = state.jobs.pop_front() {
-                let wake_next = !state.jobs.is_empty() && !std::mem::replace(&mut state.waking, true);
+            if state.threads > state.threads_max() && state.may_exit() {
+                state.threads -= 1;
+                // Another thread takes the job that this one may have been woken for.
+                return self.work.notify_one();
+            }
+            let threads = state.threads;
+            let next = state.scheduler.pop(threads);
+            let has_more = state.scheduler.is_ready(usize::MAX);
+            let wake_next = has_more && !std::mem::replace(&mut state.waking, true);
+            if next.is_some() || wake_next {
                 drop(state);
                 if wake_next {
                     self.clone().wake();
                 }
-                // A panic drops the job's completer, which fails its request.
-                drop(catch_unwind(AssertUnwindSafe(|| job(Ok(())))));
+                let queue = next.map(|(queue, (job, runtime))| {
+                    let _runtime = runtime.as_ref().map(Handle::enter);
+                    // A panic drops the job's completer, which fails its request.
+                    drop(catch_unwind(AssertUnwindSafe(job)));
+                    queue
+                });
                 state = self.lock();
-                continue;
+                queue.into_iter().for_each(|queue| state.scheduler.finish(queue));
+                if queue.is_some() || state.scheduler.is_ready(state.threads) {
+                    timed_out = false;
+                    continue;
+                }
             }
+            if timed_out && !has_more && state.may_exit() {
+                state.threads -= 1;
+                return;
+            }
+            let is_reserved = state.reservations > 0 && state.threads <= RESERVED_THREADS;
             state.idle += 1;
-            let (guard, wait) =
-                self.work.wait_timeout(state, IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
-            state = guard;
+            (state, timed_out) = if is_reserved && !has_more {
+                (self.work.wait(state).unwrap_or_else(PoisonError::into_inner), false)
+            } else {
+                let waited = self.work.wait_timeout(state, idle_timeout);
+                let (state, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+                (state, wait.timed_out())
+            };
             state.idle -= 1;
             state.waking = false;
-            if wait.timed_out() && state.jobs.is_empty() {
-                return state.thread_ended();
-            }
         }
-    }
-}
-
-impl State {
-    fn thread_ended(&mut self) {
-        if self.threads > UNIT_THREADS {
-            SHARED.add_permits(1);
-        }
-        self.threads -= 1;
     }
 }
 
@@ -175,6 +287,7 @@ mod tests {
 
     use super::*;
     use crate::backend::request::BackendError;
+    use crate::limits::{SHARED_THREADS, UNIT_OPERATIONS_MAX, UNIT_THREADS};
 
     #[test]
     fn blocking_jobs_run_concurrently() {
@@ -199,7 +312,7 @@ mod tests {
         }
         assert!((0..30_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
-            SHARED.available_permits() == 0
+            WORKERS.lock().scheduler.running() >= SHARED_THREADS
         }));
         assert_eq!(Pool::new().run(|| Ok(7)).wait().unwrap(), 7);
         drop(closed);

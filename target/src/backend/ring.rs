@@ -1,30 +1,27 @@
-//! A LUN's io_uring and the thread that drives it.
+//! The io_uring of one host file system, and the thread that drives it.
 //!
-//! Each LUN has its own thread because the kernel's workers belong to the submitting thread: with a shared
-//! one, writes that hang on one file would hold up others (io-wq serialises buffered writes whose inodes hash
-//! alike). The thread starts with the first request and exits when idle.
+//! Rings are not shared between file systems, because a submission can block and the kernel's workers belong
+//! to the submitting thread. The thread starts with the first request and exits when idle.
 //!
-//! A request that has no [`Extent`](crate::image::Extent), is transferred only in part or is rejected by
-//! io_uring itself is retried on the thread pool.
+//! A request that is transferred only in part, or that io_uring itself rejects, is retried on the thread pool.
 
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 
 use super::batch::{self, Batch};
 use super::buffer::Buffer;
-use super::threads::{Job, Op, Threads};
 use super::uring::{self, Finished, Transfer, Uring};
-use crate::image::{Access, DiskError};
+use crate::image::{DiskError, Extent};
+use crate::store::files::descriptors;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,16 +45,58 @@ pub(super) fn unavailable() -> Option<&'static io::Error> {
     PROBE.as_ref()
 }
 
-pub(super) struct Ring {
-    threads: Threads,
+/// The rings by device number.
+static RINGS: LazyLock<RwLock<FxHashMap<u64, Arc<Ring>>>> = LazyLock::new(RwLock::default);
+
+/// The last start of a ring failed.
+static FAILED: AtomicBool = AtomicBool::new(false);
+
+/// A read or write, as a ring sees it.
+pub(super) trait RingJob: Send {
+    fn len(&self) -> usize;
+
+    /// The buffer to read into, or the data to write.
+    fn memory(&self, alignment: usize) -> Transfer;
+
+    /// `result` holds the buffer of a read.
+    fn complete(self: Box<Self>, result: Result<Option<Buffer>, DiskError>);
+
+    fn run_on_pool(self: Box<Self>);
+}
+
+type Job = Box<dyn RingJob>;
+
+/// False while the thread pool runs the jobs, because a ring could not be started.
+pub(super) fn is_working() -> bool {
+    !FAILED.load(Ordering::Relaxed)
+}
+
+/// Queues a job for the ring of the file system that holds `extent`.
+pub(super) fn submit(extent: Extent, job: Job) {
+    let known = RINGS.read().unwrap_or_else(PoisonError::into_inner).get(&extent.device()).cloned();
+    let ring = known.unwrap_or_else(|| {
+        RINGS.write().unwrap_or_else(PoisonError::into_inner).entry(extent.device()).or_default().clone()
+    });
+    let mut state = ring.lock();
+    if state.failed_at.is_some_and(|at| at.elapsed() < RESTART_DELAY) {
+        drop((state, extent));
+        return job.run_on_pool();
+    }
+    state.queue.push_back((extent, job));
+    if !std::mem::replace(&mut state.notified, true) {
+        drop(state);
+        batch::wake(ring.into());
+    }
+}
+
+#[derive(Default)]
+struct Ring {
     state: Mutex<State>,
-    /// The last start failed.
-    failed: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
-    queue: VecDeque<Job>,
+    queue: VecDeque<(Extent, Job)>,
     /// The eventfd that wakes the thread, while it is running.
     doorbell: Option<Arc<OwnedFd>>,
     /// The thread will check the queue without another wake-up.
@@ -66,36 +105,17 @@ struct State {
 }
 
 impl Ring {
-    pub(super) fn new(threads: Threads) -> Arc<Self> {
-        Arc::new(Self { threads, state: Mutex::default(), failed: AtomicBool::new(false) })
-    }
-
-    /// False while the thread pool runs every job, because the ring could not be started.
-    pub(super) fn is_working(&self) -> bool {
-        !self.failed.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn submit(self: &Arc<Self>, job: Job) {
-        let mut state = self.lock();
-        if state.failed_at.is_some_and(|at| at.elapsed() < RESTART_DELAY) {
-            drop(state);
-            return self.threads.run(job);
-        }
-        state.queue.push_back(job);
-        if !std::mem::replace(&mut state.notified, true) {
-            drop(state);
-            batch::wake(self.clone().into());
-        }
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn start(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
         let doorbell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        if descriptors::is_scarce(&*doorbell) {
+            return Err(Errno::MFILE.into());
+        }
         let (ring, own) = (self.clone(), doorbell.clone());
-        let thread = std::thread::Builder::new().name("lun-uring".into()).stack_size(STACK_SIZE);
+        let thread = std::thread::Builder::new().name("io-uring".into()).stack_size(STACK_SIZE);
         thread.spawn(move || match Uring::new(own) {
             Ok(uring) => ring.drive(uring),
             Err(error) => ring.failed_to_start(&error),
@@ -105,18 +125,21 @@ impl Ring {
     }
 
     fn failed_to_start(&self, error: &io::Error) {
-        if !self.failed.swap(true, Ordering::Relaxed) {
-            tracing::warn!(%error, "cannot set up io_uring for a LUN; it uses threads meanwhile");
+        if !FAILED.swap(true, Ordering::Relaxed) {
+            tracing::warn!(%error, "cannot set up io_uring; using threads meanwhile");
         }
         let mut state = self.lock();
         (state.doorbell, state.notified, state.failed_at) = (None, false, Some(Instant::now()));
         let queue = std::mem::take(&mut state.queue);
         drop(state);
-        queue.into_iter().for_each(|job| self.threads.run(job));
+        for (extent, job) in queue {
+            drop(extent);
+            job.run_on_pool();
+        }
     }
 
     fn drive(&self, mut uring: Uring<Job>) {
-        self.failed.store(false, Ordering::Relaxed);
+        FAILED.store(false, Ordering::Relaxed);
         let (mut backlog, mut finished) = (VecDeque::new(), Vec::new());
         let mut timed_out = false;
         loop {
@@ -129,7 +152,7 @@ impl Ring {
                 backlog.append(&mut state.queue);
                 state.notified = false;
             }
-            self.queue_batch(&mut uring, &mut backlog);
+            queue_batch(&mut uring, &mut backlog);
             let timeout = if !backlog.is_empty() && uring.has_room() {
                 Some(Duration::ZERO)
             } else {
@@ -145,55 +168,42 @@ impl Ring {
             };
             uring.reap(&mut finished);
             let _batch = Batch::begin();
-            finished.drain(..).for_each(|finished| self.finish(finished));
+            finished.drain(..).for_each(finish);
         }
     }
+}
 
-    fn queue_batch(&self, uring: &mut Uring<Job>, backlog: &mut VecDeque<Job>) {
-        let _batch = Batch::begin();
-        let (mut requests, mut bytes) = (0, 0);
-        while requests < SUBMIT_REQUESTS
-            && bytes < SUBMIT_BYTES
-            && uring.has_room()
-            && let Some(job) = backlog.pop_front()
-        {
-            (requests, bytes) = (requests + 1, bytes + len_of(&job));
-            // A panic drops the job, which fails its request.
-            drop(catch_unwind(AssertUnwindSafe(|| self.queue(uring, job))));
-        }
-    }
-
-    fn queue(&self, uring: &mut Uring<Job>, job: Job) {
-        let access = if matches!(job.op, Op::Read { .. }) { Access::ReadOnly } else { Access::ReadWrite };
-        let Some(extent) = job.disk.map(job.offset, len_of(&job) as u64, access) else {
-            return self.threads.run(job);
-        };
-        let transfer = match (&job.op, extent.alignment()) {
-            (Op::Read { len, .. }, alignment) => Transfer::Read(Buffer::aligned(*len, alignment)),
-            (Op::Write { data, .. }, 1) => Transfer::Write(data.iter().cloned().collect()),
-            (Op::Write { data, .. }, alignment) => {
-                Transfer::Write([Buffer::gather(data, alignment).freeze(())].into_iter().collect())
-            }
-        };
+fn queue_batch(uring: &mut Uring<Job>, backlog: &mut VecDeque<(Extent, Job)>) {
+    let (mut requests, mut bytes) = (0, 0);
+    while requests < SUBMIT_REQUESTS
+        && bytes < SUBMIT_BYTES
+        && uring.has_room()
+        && let Some((extent, job)) = backlog.pop_front()
+    {
+        (requests, bytes) = (requests + 1, bytes + job.len());
+        let transfer = job.memory(extent.alignment());
         if let Err(job) = uring.push(extent, transfer, job) {
-            self.threads.run(job);
+            job.run_on_pool();
         }
     }
+}
 
-    fn finish(&self, Finished { read, result, context: job }: Finished<Job>) {
-        let is_transient = |error: &io::Error| {
-            let transient = [Errno::AGAIN, Errno::INTR, Errno::CANCELED, Errno::INVAL, Errno::OPNOTSUPP];
-            Errno::from_io_error(error).is_some_and(|errno| transient.contains(&errno))
-        };
-        match result {
-            Ok(transferred) if transferred == len_of(&job) => self.threads.complete(job, Ok(read)),
-            // Do not retry: some file systems report an earlier failure only once, and a retry would hide it.
-            Err(error) if !is_transient(&error) => {
-                let error = if read.is_some() { DiskError::Read(error) } else { DiskError::of_write(error) };
-                self.threads.complete(job, Err(error));
-            }
-            _ => self.threads.run(job),
+fn finish(Finished { read, result, context: job }: Finished<Job>) {
+    let is_transient = |error: &io::Error| {
+        let transient = [Errno::AGAIN, Errno::INTR, Errno::CANCELED, Errno::INVAL, Errno::OPNOTSUPP];
+        Errno::from_io_error(error).is_some_and(|errno| transient.contains(&errno))
+    };
+    match result {
+        Ok(transferred) if transferred == job.len() => job.complete(Ok(read)),
+        // Do not retry: some file systems report an earlier failure only once, and a retry would hide it.
+        Err(error) if !is_transient(&error) => {
+            job.complete(Err(if read.is_some() {
+                DiskError::Read(error)
+            } else {
+                DiskError::of_write(error)
+            }));
         }
+        _ => job.run_on_pool(),
     }
 }
 
@@ -211,12 +221,5 @@ impl Wake for Ring {
             drop(state);
             self.failed_to_start(&error);
         }
-    }
-}
-
-fn len_of(job: &Job) -> usize {
-    match &job.op {
-        Op::Read { len, .. } => *len,
-        Op::Write { data, .. } => data.iter().map(Bytes::len).sum(),
     }
 }

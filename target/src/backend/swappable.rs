@@ -5,12 +5,12 @@
 //! open it again.
 
 use std::io::{self, IoSlice};
-use std::num::NonZeroU128;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::num::{NonZeroU64, NonZeroU128};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans};
+use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans, Storage};
 
 /// How often a swap checks whether extents are still in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -41,6 +41,8 @@ pub struct SwappableDisk {
     /// Extents of the current disk that are in use.
     pins: Loans,
     has_extents: AtomicBool,
+    /// The identifier of the current or last disk's storage; zero if it is unknown.
+    storage: AtomicU64,
     /// Whether direct I/O is enabled. It applies to later disks too.
     direct_io: AtomicBool,
 }
@@ -94,6 +96,7 @@ impl SwappableDisk {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         let (geometry, depth, discard_zeroes) = (disk.geometry(), disk.chain_depth(), disk.discard_zeroes());
         let has_extents = AtomicBool::new(disk.has_extents());
+        let storage = AtomicU64::new(disk.storage().id.map_or(0, u64::from));
         let state = State {
             disk: Some(disk),
             geometry,
@@ -108,6 +111,7 @@ impl SwappableDisk {
             changed: Condvar::new(),
             pins: Loans::new(1),
             has_extents,
+            storage,
             direct_io: AtomicBool::new(false),
         }
     }
@@ -240,6 +244,7 @@ impl ResumeGuard<'_> {
         let mut state = self.0.lock();
         if let Some(disk) = &disk {
             self.0.has_extents.store(disk.has_extents(), Ordering::Relaxed);
+            self.0.storage.store(disk.storage().id.map_or(0, u64::from), Ordering::Relaxed);
             (state.geometry, state.depth) = (disk.geometry(), disk.chain_depth());
             state.discard_zeroes = disk.discard_zeroes();
         }
@@ -271,6 +276,10 @@ impl Disk for SwappableDisk {
             Some(entered) => entered.disk()?.read_cached_at(buf, offset),
             None => Ok(false),
         }
+    }
+
+    fn storage(&self) -> Storage {
+        Storage { id: NonZeroU64::new(self.storage.load(Ordering::Relaxed)), is_direct: self.is_direct_io() }
     }
 
     fn has_extents(&self) -> bool {

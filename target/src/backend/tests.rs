@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use super::pool::Pool;
 use super::*;
 use crate::backend::file::{HostEnvironment, HostFile};
 use crate::image::{Access, BlockFile, BlockStatus, CreateOptions, DiskError, Environment, Extent, Format};
@@ -37,6 +38,9 @@ impl BlockFile for Counted {
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         self.writes.fetch_add(1, SeqCst);
         self.file.write_all_vectored_at(bufs, offset)
+    }
+    fn storage(&self) -> crate::image::Storage {
+        self.file.storage()
     }
     fn has_extents(&self) -> bool {
         self.file.has_extents()
@@ -85,6 +89,10 @@ fn new_image(format: Format) -> (Arc<Counted>, Arc<dyn Disk>) {
         .unwrap();
     let disk = open_image(format, &file);
     (file, disk)
+}
+
+fn open(disk: &Arc<dyn Disk>, engine: IoEngine) -> Arc<dyn Backend> {
+    super::open(disk, engine, Pool::new())
 }
 
 fn filled(byte: u8, len: usize) -> Vec<Bytes> {
@@ -151,8 +159,9 @@ fn flush_covers_io_uring_writes() {
     {
         let (file, disk) = new_image(format);
         let backend = open(&disk, engine);
-        let uses_ring = engine == IoEngine::Auto && IoEngine::io_uring_error().is_none();
-        assert_eq!(backend.engine(), if uses_ring { "io_uring" } else { "threads" });
+        let has_ring = engine == IoEngine::Auto && IoEngine::io_uring_error().is_none();
+        assert_eq!(backend.engine(), if has_ring { "io_uring" } else { "threads" });
+        let uses_ring = disk.set_direct_io(true).is_ok() && has_ring;
         backend.write(0, filled(1, 4096), true).wait().unwrap();
         let (writes, syncs) = (file.writes.load(SeqCst), file.syncs.load(SeqCst));
         backend.write(0, filled(2, 4096), false).wait().unwrap();
@@ -251,20 +260,4 @@ fn direct_io_handles_unaligned_metadata() {
         assert!(found == model[1..] && file.len().unwrap() == model.len() as u64, "{offset}");
     }
     assert_eq!(file.read_exact_at(&mut [0; 2], 6000).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-}
-
-#[test]
-fn inline_miss_starts_no_io() {
-    let (image, _) = new_image(Format::Raw);
-    image.file.write_all_at(&[1; 4096], 0).unwrap();
-    image.file.sync_data().unwrap();
-    let file = image.file.host_file().unwrap().unwrap();
-    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
-    // Had the first attempt started a read, a later one would find the page.
-    let hits = (0..50).map(|_| {
-        std::thread::sleep(std::time::Duration::from_millis(2));
-        image.file.read_cached_at(&mut [0; 4096], 0).unwrap()
-    });
-    let hits: Vec<bool> = hits.collect();
-    assert!(hits.iter().all(|hit| *hit == hits[0]), "{hits:?}");
 }

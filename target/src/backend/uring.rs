@@ -10,18 +10,16 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode, squeue};
 use rustix::io::Errno;
-use smallvec::SmallVec;
 
 use super::buffer::Buffer;
 use crate::image::Extent;
 
 /// Size of the submission queue. The completion queue has twice as many entries, and the kernel keeps what
 /// overflows it.
-const ENTRIES: u32 = 128;
+const ENTRIES: u32 = 512;
 
 /// `user_data` of the poll on the doorbell.
 const DOORBELL: u64 = u64::MAX;
@@ -30,7 +28,7 @@ const DOORBELL: u64 = u64::MAX;
 #[derive(Debug)]
 pub(super) enum Transfer {
     Read(Buffer),
-    Write(SmallVec<[Bytes; 1]>),
+    Write(Buffer),
 }
 
 /// A request that the kernel has finished.
@@ -44,7 +42,6 @@ pub(super) struct Finished<T> {
 
 struct InFlight<T> {
     transfer: Transfer,
-    _vectors: Vec<libc::iovec>,
     /// Keeps the descriptor open.
     _extent: Extent,
     context: T,
@@ -102,35 +99,26 @@ impl<T> Uring<T> {
         let (fd, offset) = (Fd(extent.file().as_raw_fd()), extent.offset());
         // A clamped length gives a short transfer, which the caller detects.
         let count = |len: usize| u32::try_from(len).unwrap_or(u32::MAX);
-        let mut vectors = Vec::new();
         let entry = match &mut transfer {
             Transfer::Read(buffer) => {
                 opcode::Read::new(fd, buffer.as_mut_ptr(), count(buffer.len())).offset(offset).build()
             }
-            Transfer::Write(parts) if parts.len() == 1 => {
-                opcode::Write::new(fd, parts[0].as_ptr(), count(parts[0].len())).offset(offset).build()
-            }
-            Transfer::Write(parts) => {
-                let vector = |part: &Bytes| libc::iovec {
-                    iov_base: part.as_ptr().cast_mut().cast(),
-                    iov_len: part.len(),
-                };
-                vectors.extend(parts.iter().map(vector));
-                opcode::Writev::new(fd, vectors.as_ptr(), count(vectors.len())).offset(offset).build()
+            Transfer::Write(buffer) => {
+                opcode::Write::new(fd, buffer.as_ptr(), count(buffer.len())).offset(offset).build()
             }
         };
         let slot = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
-        // SAFETY: the entry points into heap memory of `transfer` and `vectors`, which does not move with
-        // them, and names the descriptor of `extent`. All three stay untouched in their slot until `reap` has
-        // seen the completion, and `drop` waits for that or leaks them.
+        // SAFETY: the entry points into heap memory of `transfer`, which does not move with it, and names the
+        // descriptor of `extent`. Both stay untouched in their slot until `reap` has seen the completion, and
+        // `drop` waits for that or leaks them.
         if unsafe { self.ring.submission().push(&entry.user_data(slot as u64)) }.is_err() {
             self.free_slots.push(slot);
             return Err(context);
         }
-        self.slots[slot] = Some(InFlight { transfer, _vectors: vectors, _extent: extent, context });
+        self.slots[slot] = Some(InFlight { transfer, _extent: extent, context });
         Ok(())
     }
 

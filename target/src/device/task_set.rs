@@ -229,6 +229,10 @@ impl TaskSet {
         }
     }
 
+    pub(super) fn contains(&self, task: TaskId) -> bool {
+        self.tasks.contains_key(&task)
+    }
+
     /// Whether the task is a queued reservation command.
     pub(super) fn is_queued(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|task| matches!(task.phase, Phase::Queued))

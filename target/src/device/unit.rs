@@ -27,6 +27,11 @@ use super::task_order::{RESERVATION_COMMANDS, TaskOrder, obeys_ordering};
 use super::task_set::{Aborted, DormantCommand, GATEWAY, Phase, TaskSet, Then};
 
 mod lost_writes;
+mod orphans;
+
+/// Commands that do not wait for the writes of an earlier session, so that a scan can finish.
+const NEVER_DELAYED: OpcodeSet =
+    OpcodeSet::of(&[Operation::Inquiry, Operation::ReportLuns, Operation::RequestSense]);
 
 /// The kind of a reset (SAM-5 §6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +75,7 @@ pub struct LogicalUnit {
     pub(super) tasks: TaskSet,
     order: TaskOrder,
     lost: lost_writes::LostWrites,
+    pub(super) orphans: orphans::Orphans,
     pub(super) reservations: Reservations,
     pub(super) copies: CopyRecords,
     /// The abort generation, incremented by each attach and task set abort.
@@ -96,6 +102,7 @@ impl LogicalUnit {
             tasks,
             order: TaskOrder::default(),
             lost: lost_writes::LostWrites::default(),
+            orphans: orphans::Orphans::default(),
             reservations: Reservations::default(),
             copies: CopyRecords::default(),
             aborts: 0,
@@ -123,6 +130,10 @@ impl LogicalUnit {
         let aborted = self.abort(|_, nexus| nexus == id, |_| None);
         if let Some(attached) = self.nexuses.remove(&id) {
             self.attentions.detach(attached.slot);
+            aborted
+                .draining
+                .iter()
+                .for_each(|write| self.orphans.adopt(write.task, id, attached.nexus.clone()));
         }
         self.reservations.nexus_lost(id);
         self.state.preventing.remove(&id);
@@ -144,7 +155,11 @@ impl LogicalUnit {
             return Step::Done(Completion::without_data(Status::TaskSetFull));
         }
         let Command { nexus, task, attribute, expected_in, expected_out, knows_unit, now_ms, .. } = command;
-        if obeys_ordering(opcode, attribute) && !self.order.enter(task, nexus, attribute) {
+        let is_delayed = self.awaits_orphans(nexus) && !NEVER_DELAYED.contains(opcode);
+        if is_delayed {
+            self.orphans.delay(task, nexus);
+        }
+        if is_delayed || obeys_ordering(opcode, attribute) && !self.order.enter(task, nexus, attribute) {
             let cdb = command.cdb.to_vec();
             let knows = knows_unit.then(|| self.attentions.reports(attached.slot));
             let held = DormantCommand { cdb, attribute, expected_in, expected_out, knows, now_ms };
@@ -159,46 +174,53 @@ impl LogicalUnit {
     /// a task, or make it wait for data.
     #[must_use]
     pub fn resume(&mut self) -> Vec<Resumed> {
-        let mut resumed = Vec::new();
+        let mut resumed = self.resume_delayed();
         loop {
             let turns = self.order.enable();
             if turns.is_empty() {
                 return resumed;
             }
             for task in turns {
-                let Some((nexus, held)) = self.tasks.take_dormant(task) else {
-                    self.order.leave(task);
-                    continue;
-                };
-                let Some(attached) = self.nexuses.get(&nexus).cloned() else {
-                    let step = self.track_step(task, Step::Aborted);
-                    resumed.push(Resumed { nexus, task, step });
-                    continue;
-                };
-                let DormantCommand { cdb, attribute, expected_in, expected_out, knows, now_ms } = held;
-                // Only REPORT LUNS needs the inventory, and it is never dormant.
-                let luns = &[];
-                let command = Command {
-                    nexus,
-                    task,
-                    cdb: &cdb,
-                    attribute,
-                    expected_in,
-                    expected_out,
-                    knows_unit: knows == Some(self.attentions.reports(attached.slot)),
-                    now_ms,
-                    luns,
-                };
-                let step = self.begin_in_turn(&attached, &command);
-                resumed.push(Resumed { nexus, task, step });
+                match self
+                    .wake_dormant(task, |unit, attached, command| unit.begin_in_turn(attached, &command))
+                {
+                    Some(step) => resumed.push(step),
+                    None => self.order.leave(task),
+                }
             }
         }
     }
 
-    /// Whether any task is blocked by task ordering.
+    /// Starts a dormant task with `begin`; `None` if it was aborted.
+    fn wake_dormant(
+        &mut self,
+        task: TaskId,
+        begin: impl FnOnce(&mut Self, &Attached, Command<'_>) -> Step,
+    ) -> Option<Resumed> {
+        let (nexus, held) = self.tasks.take_dormant(task)?;
+        let Some(attached) = self.nexuses.get(&nexus).cloned() else {
+            return Some(Resumed { nexus, task, step: self.track_step(task, Step::Aborted) });
+        };
+        let DormantCommand { cdb, attribute, expected_in, expected_out, knows, now_ms } = held;
+        let command = Command {
+            nexus,
+            task,
+            cdb: &cdb,
+            attribute,
+            expected_in,
+            expected_out,
+            knows_unit: knows == Some(self.attentions.reports(attached.slot)),
+            now_ms,
+            // Only REPORT LUNS needs the inventory, and it is never dormant.
+            luns: &[],
+        };
+        Some(Resumed { nexus, task, step: begin(self, &attached, command) })
+    }
+
+    /// Whether any task is blocked by task ordering, or by a write of an earlier session.
     #[must_use]
     pub fn has_dormant(&self) -> bool {
-        self.order.has_dormant()
+        self.order.has_dormant() || self.orphans.has_delayed()
     }
 
     /// Starts a command that task ordering has enabled.
@@ -303,13 +325,15 @@ impl LogicalUnit {
 
     /// ABORT TASK (SAM-5 §7.2). Does nothing if the task does not exist or belongs to another nexus.
     pub fn abort_task(&mut self, nexus: NexusId, task: TaskId) -> Aborted {
-        self.abort(|id, owner| id == task && owner == nexus, |_| None)
+        let orphans = self.orphans_of(nexus);
+        self.abort(|id, owner| id == task && owner == nexus || orphans.contains(&id), |_| None)
     }
 
     /// ABORT TASK SET (SAM-5 §7.3): aborts every task of this nexus.
     pub fn abort_task_set(&mut self, nexus: NexusId) -> Aborted {
         self.end_copies_of(|id| id == nexus);
-        self.abort(|_, owner| owner == nexus, |_| None)
+        let orphans = self.orphans_of(nexus);
+        self.abort(|id, owner| owner == nexus || orphans.contains(&id), |_| None)
     }
 
     /// CLEAR TASK SET (SAM-5 §7.5): aborts every task, and notifies the other nexuses that had tasks.

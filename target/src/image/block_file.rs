@@ -65,6 +65,12 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
     }
 
+    /// The host storage below it. Must not block.
+    #[doc(hidden)]
+    fn storage(&self) -> super::Storage {
+        super::Storage::default()
+    }
+
     /// Whether [`BlockFile::extent`] can succeed at all. Must not block.
     fn has_extents(&self) -> bool {
         false

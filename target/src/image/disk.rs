@@ -83,7 +83,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// [`DiskError::Read`] on an I/O error, [`DiskError::Corrupt`] if the metadata is invalid.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError>;
 
-    /// Like [`Disk::read_at`], but returns `Ok(false)`, leaving `buf` unspecified, if the read would block.
+    /// Like [`Disk::read_at`], but returns `Ok(false)`, leaving `buf` unspecified, if the data is not cached.
     ///
     /// # Errors
     /// As [`Disk::read_at`].
@@ -95,6 +95,12 @@ pub trait Disk: Send + Sync + fmt::Debug {
     #[doc(hidden)]
     fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
         Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
+    }
+
+    /// The host storage below it. Must not block.
+    #[doc(hidden)]
+    fn storage(&self) -> super::Storage {
+        super::Storage::default()
     }
 
     /// Whether [`Disk::map`] can succeed at all. Must not block.

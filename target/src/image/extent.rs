@@ -14,6 +14,7 @@ use super::loan::{Loans, PinGuard};
 #[derive(Debug)]
 pub struct Extent {
     file: Arc<File>,
+    device: u64,
     offset: u64,
     alignment: usize,
     /// One pin for the image block, and one for the whole disk.
@@ -22,8 +23,8 @@ pub struct Extent {
 }
 
 impl Extent {
-    pub(crate) const fn new(file: Arc<File>, offset: u64, alignment: usize) -> Self {
-        Self { file, offset, alignment, pins: [None, None], unsynced: None }
+    pub(crate) const fn new(file: Arc<File>, device: u64, offset: u64, alignment: usize) -> Self {
+        Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
     }
 
     /// Pins counter `place` of `loans` until the extent is dropped. Returns `None` if both pins are in use,
@@ -41,6 +42,11 @@ impl Extent {
 
     pub(crate) fn file(&self) -> &File {
         &self.file
+    }
+
+    /// The device number of the file system.
+    pub(crate) const fn device(&self) -> u64 {
+        self.device
     }
 
     pub(crate) const fn offset(&self) -> u64 {

@@ -11,7 +11,7 @@ use imago::{FormatAccess, Mapping};
 
 use super::chain::Backing;
 use super::imago_file::ImagoFile;
-use super::{BlockStatus, Disk, DiskError, Geometry};
+use super::{BlockStatus, Disk, DiskError, Geometry, Storage};
 
 /// Largest supported disk, the same as for the writable formats.
 pub(super) const SIZE_MAX: u64 = 64 << 40;
@@ -36,6 +36,7 @@ pub(super) struct ImagoDisk {
     size: u64,
     allocation_unit: u32,
     backing: Option<Backing>,
+    storage: Storage,
     /// Whether holes in the host files count as unallocated, for a format without allocation tables.
     uses_holes: bool,
     panicked: AtomicBool,
@@ -49,14 +50,19 @@ impl fmt::Debug for ImagoDisk {
 
 impl ImagoDisk {
     /// An image with clusters, whose unallocated clusters are read from `backing`.
-    pub(super) fn clustered(inner: FormatAccess<ImagoFile>, cluster: u32, backing: Option<Backing>) -> Self {
+    pub(super) fn clustered(
+        inner: FormatAccess<ImagoFile>,
+        storage: Storage,
+        cluster: u32,
+        backing: Option<Backing>,
+    ) -> Self {
         let (size, panicked) = (inner.size(), AtomicBool::new(false));
-        Self { inner, size, allocation_unit: cluster, backing, uses_holes: false, panicked }
+        Self { inner, size, allocation_unit: cluster, backing, storage, uses_holes: false, panicked }
     }
 
     /// An image that consists of raw files.
-    pub(super) fn flat(inner: FormatAccess<ImagoFile>) -> Self {
-        Self { uses_holes: true, ..Self::clustered(inner, 4096, None) }
+    pub(super) fn flat(inner: FormatAccess<ImagoFile>, storage: Storage) -> Self {
+        Self { uses_holes: true, ..Self::clustered(inner, storage, 4096, None) }
     }
 
     fn call<T>(&self, work: impl FnOnce() -> io::Result<T>) -> Result<T, DiskError> {
@@ -168,6 +174,10 @@ impl Disk for ImagoDisk {
         }
         let (source, len) = self.source(offset, len)?;
         Ok((!matches!(source, Source::Backing(_)), len))
+    }
+
+    fn storage(&self) -> Storage {
+        self.storage.above(self.backing.as_ref())
     }
 
     fn chain_depth(&self) -> usize {

@@ -30,6 +30,7 @@ pub mod raw;
 pub mod rebase;
 pub mod remnant;
 pub mod report;
+mod storage;
 pub mod tools;
 pub mod vhd;
 pub mod vhdx;
@@ -50,3 +51,5 @@ pub use measure::FileSize;
 pub use memory_file::MemoryFile;
 pub use remnant::Remnant;
 pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};
+#[doc(hidden)]
+pub use storage::Storage;

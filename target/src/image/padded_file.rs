@@ -5,7 +5,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{BlockFile, Deallocation};
+use super::{BlockFile, Deallocation, Storage};
 
 const SECTOR: u64 = 512;
 
@@ -43,6 +43,10 @@ impl BlockFile for PaddedFile {
 
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         self.0.write_all_vectored_at(bufs, offset)
+    }
+
+    fn storage(&self) -> Storage {
+        self.0.storage()
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -311,6 +311,7 @@ pub fn open(
     }
     let header = Header::read(&*file)?;
     header.check_length(&*file)?;
+    let storage = file.storage();
     let file = ImagoFile::new(file, "the image").map_err(|e| OpenError::io(Format::Qcow2, "file", e))?;
     let opened =
         guarded(|| Qcow2::<ImagoFile>::builder(file).backing(None).open(DenyImplicitOpenGate::default()));
@@ -324,7 +325,7 @@ pub fn open(
     }
     let cluster_size = u32::try_from(header.cluster_size).unwrap_or(1 << 21);
     let backing = header.backing.map(|backing| backing.open(lineage, env)).transpose()?;
-    Ok(Arc::new(ImagoDisk::clustered(inner, cluster_size, backing)))
+    Ok(Arc::new(ImagoDisk::clustered(inner, storage, cluster_size, backing)))
 }
 
 /// The error for any attempt to change a qcow2 image.

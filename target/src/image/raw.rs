@@ -11,7 +11,7 @@ use super::Health;
 use super::{
     Access, Allocation, BlockFile, BlockStatus, CheckReport, CreateError, CreateOptions, Deallocation, Disk,
     DiskError, Environment, Extent, FileSize, FlushGate, Format, Geometry, ImageInfo, Lineage, OpenError,
-    Severity,
+    Severity, Storage,
 };
 
 /// The smallest allocation unit of file systems and devices. Smaller ranges are zeroed, not freed.
@@ -228,6 +228,10 @@ impl Disk for RawDisk {
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
         self.health.readable()?;
         self.file.read_cached_at(buf, offset).map_err(DiskError::Read)
+    }
+
+    fn storage(&self) -> Storage {
+        self.file.storage()
     }
 
     fn has_extents(&self) -> bool {

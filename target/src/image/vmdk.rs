@@ -64,7 +64,7 @@ pub(crate) fn open(
     });
     let damaged = |detail: &dyn ToString| error(OpenErrorKind::Damaged, detail.to_string());
     let image = opened.map_err(|e| damaged(&e))?.map_err(|e| damaged(&e))?;
-    Ok(Some(Arc::new(ImagoDisk::flat(image))))
+    Ok(Some(Arc::new(ImagoDisk::flat(image, file.storage()))))
 }
 
 /// Reduces a descriptor to its version and extents, in the form that imago accepts and with line numbers

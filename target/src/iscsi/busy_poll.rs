@@ -5,7 +5,7 @@
 //!
 //! * After a miss, the connection skips the next 1, 2, 4 ... polls, so an idle or distant peer costs nothing.
 //! * No connection polls while another is active, since that one may need the same thread.
-//! * After [`MAX_SPIN`], the task yields to the runtime.
+//! * After [`MAX_SPIN`], the task yields to its event loop.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    /// Creates the state for a runtime with this many worker threads.
+    /// Creates the state for a server with this many event loops.
     pub(super) const fn new(threads: usize) -> Self {
         Self { count: AtomicU64::new(0), may_poll: threads > 1 }
     }

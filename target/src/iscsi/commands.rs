@@ -245,6 +245,9 @@ impl Transport for Sessions {
                 session.wake();
             }
             (None, Step::Erase(erase)) => erase::start(nexus, unit, *erase, waits),
+            (None, step @ (Step::Fence(_) | Step::Record(_))) => {
+                reservations::resume(unit, Resumed { nexus, task, step }, waits);
+            }
             // All other tasks were aborted when their session ended, and must not run.
             (None, Step::Media(_)) => {
                 let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::{Digests, FrameError, FrameLimits, Framer};
-use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
@@ -27,6 +26,7 @@ use super::trace::Route;
 use super::transmit::TransmitBuffer;
 use super::wire::Wire;
 use super::{dispatch, lifecycle};
+use crate::reactor::Socket;
 use crate::session::ConnectionFault;
 
 /// Size limit of the transmit buffer, enough for several maximum bursts. Further responses stay in the
@@ -64,11 +64,19 @@ pub(crate) async fn serve(
     place: LoginPlace,
 ) {
     tracing::debug!(%peer, "connection accepted");
-    match log_in(&shared, portal, stream, peer, place).await {
-        Ok(Some(connection)) => connection.serve().await,
-        Ok(None) => report(&shared, peer, Ok(())),
-        Err(error) => report(&shared, peer, Err(error)),
-    }
+    let socket = match stream.into_std().and_then(|stream| shared.reactors.register(stream)) {
+        Ok(socket) => socket,
+        Err(error) => return report(&shared, peer, Err(error.into())),
+    };
+    let reactor = socket.reactor().clone();
+    let serve = async move {
+        match log_in(&shared, portal, socket, peer, place).await {
+            Ok(Some(connection)) => connection.serve().await,
+            Ok(None) => report(&shared, peer, Ok(())),
+            Err(error) => report(&shared, peer, Err(error)),
+        }
+    };
+    reactor.run(serve).await;
 }
 
 /// Logs and counts the end of a connection.
@@ -88,15 +96,15 @@ fn report(shared: &Shared, peer: SocketAddr, outcome: Result<(), ConnectionError
 async fn log_in(
     shared: &Arc<Shared>,
     portal: usize,
-    stream: TcpStream,
+    socket: Socket,
     peer: SocketAddr,
     place: LoginPlace,
 ) -> Result<Option<Connection>, ConnectionError> {
-    stream.set_nodelay(true)?;
-    let route = Route { initiator: peer, target: stream.local_addr()? };
+    socket.stream().set_nodelay(true)?;
+    let route = Route { initiator: peer, target: socket.stream().local_addr()? };
     let mut wire = Wire {
         route,
-        stream,
+        socket,
         framer: Framer::new(FrameLimits::default()),
         out: TransmitBuffer::default(),
         digests: Digests::NONE,
@@ -180,10 +188,13 @@ impl Connection {
             }
         }
         let received = receive(session, link.cid, wire);
+        if let Some(is_serial) = session.lock().take_serial() {
+            wire.socket.record_commands(is_serial);
+        }
         while dispatch::pump(session, shared) {
             // Process every event even if the socket has failed. `respond` gets the same error again.
             wire.fill(&mut session.lock(), &session.tap, link.cid, TRANSMIT_HIGH_WATER);
-            if wire.out.write_to(&wire.stream).unwrap_or(false) {
+            if wire.out.write_to(&wire.socket).unwrap_or(false) {
                 session.lock().handle_progress(link.cid, Instant::now());
             }
         }
@@ -205,7 +216,7 @@ impl Connection {
             let deadline = machine.poll_timeout(cid, Instant::now());
             (more, machine.has_events(), reads, machine.is_finished(cid), busy, deadline)
         };
-        if wire.out.write_to(&wire.stream)? {
+        if wire.out.write_to(&wire.socket)? {
             session.lock().handle_progress(cid, Instant::now());
         }
         link.is_full.store(wire.out.len() >= TRANSMIT_HIGH_WATER, Ordering::Release);
@@ -230,8 +241,7 @@ impl Connection {
         if timer.is_elapsed() || deadline < timer.deadline() {
             timer.as_mut().reset(deadline);
         }
-        let Wire { stream, framer, out, .. } = &mut *wire;
-        let (mut receiver, sender) = stream.split();
+        let Wire { socket, framer, out, .. } = &mut *wire;
         tokio::select! {
             biased;
             () = link.cancel.cancelled() => {
@@ -244,9 +254,8 @@ impl Connection {
                 return Ok(ControlFlow::Break(()));
             }
             () = session.memory_granted.0.notified() => session.lock().handle_memory(),
-            ready = sender.writable(), if !out.is_empty() => ready?,
-            // After a short read, tokio knows that the socket is empty without another system call.
-            read = async { receiver.read_buf(&mut framer.room()).await }, if reads => {
+            () = socket.writable(), if !out.is_empty() => {}
+            read = async { socket.read(&mut framer.room()).await }, if reads => {
                 if read? == 0 {
                     return Ok(ControlFlow::Break(()));
                 }
@@ -276,7 +285,7 @@ impl Connection {
         }
         if matches!(outcome, Err(ConnectionError::Cut)) {
             // Send a TCP reset and discard unsent data.
-            let _ = socket2::SockRef::from(&wire.stream).set_linger(Some(Duration::ZERO));
+            let _ = socket2::SockRef::from(wire.socket.stream()).set_linger(Some(Duration::ZERO));
         } else {
             // The queued PDUs give the peer the reason, but a peer that does not read must not block the
             // close.

@@ -105,15 +105,24 @@ fn end_tasks(
     task_management::drop_gone(shared, ended)
 }
 
-/// Waits without a time limit for the tasks to drain. Until then the initiator must not log in again, or its
-/// old writes could overwrite its new ones.
+/// Frees the nexus of a cancelled session for a new login. The session closes when its writes have drained,
+/// and until then their LUNs delay the new session's commands.
+pub(super) fn supersede(session: &SessionHandle, shared: &Arc<Shared>) {
+    let _paused = session.pumping();
+    session.lock().end();
+    // The session's own teardown waits for these writes.
+    drop(detach(session, shared));
+    shared.sessions.release_nexus(session);
+}
+
+/// Waits without a time limit for the tasks to drain.
 async fn await_drain(session: &SessionHandle, shared: &Arc<Shared>, draining: Draining) {
     let left = task_management::drained_fully(shared, draining);
     tokio::pin!(left);
     if tokio::time::timeout(shared.settings.drain_timeout, &mut left).await.is_err() {
         tracing::error!(
             initiator = %session.initiator,
-            "I/O of a closed connection is still in progress; the initiator cannot log in again until it completes"
+            "I/O of a closed connection is still in progress; the initiator cannot use that LUN until it completes"
         );
         left.await;
     }

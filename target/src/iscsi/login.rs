@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use super::config::Redirect;
 use super::directory::ConnectionDirectory;
-use super::lifecycle::Joining;
+use super::lifecycle::{self, Joining};
 use super::session::{Link, NewSession, Origin, SessionHandle};
 use super::sessions::Admission;
 use super::shared::Shared;
@@ -33,6 +33,9 @@ use crate::telemetry::events::EventKind;
 
 /// Time, beyond the drain timeout, that a reinstating login waits for the old session to close.
 const REINSTATEMENT_MARGIN: Duration = Duration::from_secs(5);
+
+/// How long a login waits for the old session of its nexus to close, before it leaves that to its hung writes.
+const SUPERSEDE_AFTER: Duration = Duration::from_secs(1);
 
 /// Why a login failed.
 #[derive(Debug, thiserror::Error)]
@@ -189,7 +192,11 @@ pub(super) async fn establish(
             return Err(LoginFailure::Refused { error: failure.error, initiator });
         }
     };
-    queue(wire, reply.respond(session.tsih, session.lock().window()));
+    let machine = session.lock();
+    let mut response = reply.respond(session.tsih, machine.window());
+    response.header.max_cmd_sn = machine.max_cmd_sn();
+    drop(machine);
+    queue(wire, response);
     let target = session.target.as_ref().map(ToString::to_string);
     let (tsih, cid) = (session.tsih.0, link.cid.0);
     tracing::info!(%peer, initiator = %outcome.initiator, target, tsih, cid, "connection established");
@@ -213,8 +220,7 @@ async fn begin(
         }
     };
     let key = port.clone().map(|port| (outcome.initiator.clone(), port));
-    let deadline = Instant::now() + shared.settings.drain_timeout + REINSTATEMENT_MARGIN;
-    let connection = new_connection(shared, wire, outcome)?;
+    let connection = new_connection(shared, wire, outcome);
     let source = Arc::new(peer.ip());
     let mut reinstates = false;
     loop {
@@ -258,6 +264,7 @@ async fn begin(
                     credentials: outcome.authenticated_as.clone(),
                     peer: Arc::downgrade(&source),
                     machine,
+                    reactor: wire.socket.reactor().clone(),
                     cancel,
                     place,
                     account: shared.budget.open(shared.settings.session_buffer_bytes.into()),
@@ -281,7 +288,9 @@ async fn begin(
             Admission::Occupied(old) => {
                 tracing::info!(initiator = %outcome.initiator, "session reinstatement ends the old session");
                 old.cancel.cancel();
-                wait_closed(&old.closed, deadline).await?;
+                if wait_closed(&old.closed, Instant::now() + SUPERSEDE_AFTER).await.is_err() {
+                    lifecycle::supersede(&old, shared);
+                }
                 reinstates = true;
             }
         }
@@ -330,7 +339,7 @@ async fn join(
         session.add_peer(&source);
         session.add_credentials(outcome.authenticated_as.clone());
     }
-    let link = session.connect(new_connection(shared, wire, outcome)?, source)?;
+    let link = session.connect(new_connection(shared, wire, outcome), source)?;
     Ok((session, link))
 }
 
@@ -340,11 +349,7 @@ async fn wait_closed(closed: &watch::Sender<bool>, deadline: Instant) -> Result<
     if matches!(gone, Ok(Ok(_))) { Ok(()) } else { Err(LoginRefusal::ServiceUnavailable) }
 }
 
-fn new_connection(
-    shared: &Arc<Shared>,
-    wire: &Wire,
-    outcome: &LoginOutcome,
-) -> Result<NewConnection, LoginRefusal> {
+fn new_connection(shared: &Arc<Shared>, wire: &Wire, outcome: &LoginOutcome) -> NewConnection {
     let own = match &outcome.session {
         LoginSession::Discovery => None,
         LoginSession::Normal { target, .. } => Some(target.clone()),
@@ -353,11 +358,11 @@ fn new_connection(
         shared: shared.clone(),
         initiator: outcome.initiator.name.clone(),
         own,
-        local: wire.stream.local_addr().map_err(|_| LoginRefusal::TargetError)?,
+        local: wire.route.target,
         peer: wire.route.initiator.ip(),
     });
     let (cid, parameters, stat_sn) = (outcome.cid, outcome.connection.clone(), outcome.next_stat_sn);
-    Ok(NewConnection { cid, parameters, stat_sn, directory })
+    NewConnection { cid, parameters, stat_sn, directory }
 }
 
 /// The access and authentication policy for one login.
@@ -446,7 +451,6 @@ impl Policy<'_> {
         if !machine.admits(identity.cid) {
             return Err(LoginRefusal::TooManyConnections);
         }
-        let window = machine.window();
-        Ok(SessionNumbers { exp_cmd_sn: window.exp_cmd_sn(), max_cmd_sn: window.max_cmd_sn() })
+        Ok(SessionNumbers { exp_cmd_sn: machine.window().exp_cmd_sn(), max_cmd_sn: machine.max_cmd_sn() })
     }
 }

@@ -24,6 +24,7 @@ use crate::device::{AbortedTask, Completion, NexusId, TaskId};
 use crate::limits::COPIES_PER_SESSION_MAX;
 use crate::lun::executor::Executor;
 use crate::lun::unit::LunView;
+use crate::reactor::Reactor;
 use crate::session::{NewConnection, Session, TaskHandle, TaskResult};
 use crate::telemetry::counters::SessionCounters;
 
@@ -118,6 +119,8 @@ pub(crate) struct NewSession {
     /// The source address of its first connection.
     pub(crate) peer: Weak<IpAddr>,
     pub(crate) machine: Session,
+    /// The event loop of its first connection.
+    pub(crate) reactor: Reactor,
     pub(crate) cancel: CancellationToken,
     /// A discovery session's slot. Eviction closes the session.
     pub(crate) place: Option<LoginPlace>,
@@ -146,7 +149,7 @@ impl SessionHandle {
             closed: watch::Sender::new(false),
             account: new.account,
             memory_granted,
-            executor: Executor::default(),
+            executor: Executor::new(new.reactor),
             copies: Arc::new(Semaphore::new(COPIES_PER_SESSION_MAX.into())),
             counters: new.counters,
             faults: new.faults,

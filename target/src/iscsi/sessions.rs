@@ -116,10 +116,12 @@ impl Sessions {
         Admission::Added(session)
     }
 
-    pub(crate) fn remove(&self, session: &SessionHandle) {
+    /// Lets another session have the nexus of this one.
+    pub(super) fn release_nexus(&self, session: &SessionHandle) {
         let seen = session.view.now();
         let mut tables = self.tables();
-        if let (Some(_), Some(target)) = (tables.by_nexus.remove(&session.nexus), &session.target)
+        let had_nexus = tables.by_key.extract_if(|_, present| present.nexus == session.nexus).count() > 0;
+        if let (true, Some(target)) = (had_nexus, &session.target)
             && !session.has_left.load(Ordering::Relaxed)
         {
             let node = node_name_of(&session.initiator, target);
@@ -128,8 +130,14 @@ impl Sessions {
             tables.absent.keep(node, disks);
             tables.absent.keep(name_of(&session.initiator, target), seen.known_disks());
         }
-        tables.by_tsih.remove(&session.tsih);
-        tables.by_key.retain(|_, present| present.nexus != session.nexus);
+    }
+
+    pub(crate) fn remove(&self, session: &SessionHandle) {
+        self.release_nexus(session);
+        let mut tables = self.tables();
+        if tables.by_nexus.remove(&session.nexus).is_some() {
+            tables.by_tsih.remove(&session.tsih);
+        }
     }
 
     pub(crate) fn of_nexus(&self, nexus: NexusId) -> Option<Arc<SessionHandle>> {

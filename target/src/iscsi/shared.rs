@@ -8,7 +8,6 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Wea
 use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::login::offer::ValidOffer;
 use lunkeep_common::login::target_side::Authentication;
-use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -24,6 +23,7 @@ use crate::budget::Budget;
 use crate::limits::DISCOVERY_SESSIONS_MAX;
 use crate::lun::context::Context;
 use crate::lun::unit::Transport;
+use crate::reactor::Reactors;
 use crate::session::TaskNumbers;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::events::Events;
@@ -53,6 +53,7 @@ pub(crate) struct Shared {
     pub(crate) logins: Arc<Logins>,
     /// Discovery sessions.
     pub(crate) discoveries: Arc<Logins>,
+    pub(super) reactors: Arc<Reactors>,
     pub(super) activity: Activity,
     pub(crate) numbers: TaskNumbers,
     /// All of the server's tasks. Shutdown waits for them.
@@ -95,7 +96,8 @@ impl Shared {
             traces: Arc::default(),
             logins: Arc::new(Logins::new(settings.logins_max)),
             discoveries: Arc::new(Logins::new(DISCOVERY_SESSIONS_MAX)),
-            activity: Activity::new(Handle::current().metrics().num_workers()),
+            reactors: context.reactors.clone(),
+            activity: Activity::new(context.reactors.most()),
             settings,
             offer,
             numbers: TaskNumbers::default(),

@@ -9,13 +9,14 @@ use lunkeep_common::name::IscsiName;
 
 use super::config::LunConfig;
 use super::error::StartError;
+use crate::backend::pool::Pool;
 use crate::device::LogicalUnit;
 use crate::device::reservation::Record;
 use crate::image::Disk;
+use crate::image::Storage;
 use crate::lun::claims;
 use crate::lun::config::UnitConfig;
 use crate::lun::record_keeper::RecordKeeper;
-use crate::lun::reservations::on_own_thread;
 use crate::store::LunStateError;
 use crate::telemetry::events::Events;
 
@@ -81,10 +82,9 @@ impl LoadPlan {
         let Some((name, number)) = exports.first().map(|export| export.first.clone()) else {
             return Ok(Stored { units: Vec::new(), departures });
         };
-        let loaded =
-            on_own_thread(move || exports.into_iter().map(|export| load_unit(export, &events)).collect());
-        let units = loaded.await.unwrap_or_else(|| {
-            let source = LunStateError::NotOwner("cannot start a thread to load its state".into());
+        let load = move || exports.into_iter().map(|export| load_unit(export, &events)).collect();
+        let units = Pool::for_state(Storage::default()).call(load).await.unwrap_or_else(|| {
+            let source = LunStateError::NotOwner("internal error (panic) while loading its state".into());
             Err(StartError::Reservations { name, number, source })
         })?;
         Ok(Stored { units, departures })

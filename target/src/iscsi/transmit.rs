@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 
 use lunkeep_common::pdu::{Segment, WirePdu};
-use tokio::net::TcpStream;
+
+use crate::reactor::Socket;
 
 /// PDUs per vectored write, at three slices each. Linux accepts 1024 slices, but more than a few dozen gain
 /// nothing.
@@ -38,7 +39,7 @@ impl TransmitBuffer {
 
     /// Writes until the buffer is empty or the socket would block. Returns true if a previously full socket
     /// accepted data, which shows that the peer has acknowledged some.
-    pub(super) fn write_to(&mut self, stream: &TcpStream) -> io::Result<bool> {
+    pub(super) fn write_to(&mut self, socket: &Socket) -> io::Result<bool> {
         let was_blocked = std::mem::take(&mut self.is_blocked);
         let mut progressed = false;
         while !self.pdus.is_empty() {
@@ -47,7 +48,7 @@ impl TransmitBuffer {
                     self.pdus.iter().take(PDUS_MAX).flat_map(WirePdu::slices).collect();
                 let mut slices = slices.as_mut_slice();
                 IoSlice::advance_slices(&mut slices, self.sent_of_first);
-                stream.try_write_vectored(slices)
+                socket.try_write(slices)
             };
             match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),

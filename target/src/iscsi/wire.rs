@@ -11,11 +11,10 @@ use lunkeep_common::pdu::framer::READ_CHUNK;
 use lunkeep_common::pdu::{Digests, FrameLimits, Framer};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
-use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 
 use super::trace::{Route, Tap};
 use super::transmit::TransmitBuffer;
+use crate::reactor::Socket;
 use crate::session::Session;
 
 /// Maximum bytes read by one busy poll: a command with an 8 KiB write.
@@ -25,7 +24,7 @@ const POLL_BYTES: usize = 48 + (8 << 10);
 #[derive(Debug)]
 pub(super) struct Wire {
     pub(super) route: Route,
-    pub(super) stream: TcpStream,
+    pub(super) socket: Socket,
     pub(super) framer: Framer,
     pub(super) out: TransmitBuffer,
     pub(super) digests: Digests,
@@ -54,17 +53,17 @@ impl Wire {
 
     /// Reads from the socket. Returns false if the peer closed the connection.
     pub(super) async fn read(&mut self) -> io::Result<bool> {
-        Ok(self.stream.read_buf(&mut self.framer.room()).await? > 0)
+        Ok(self.socket.read(&mut self.framer.room()).await? > 0)
     }
 
     /// Spins on the socket until data arrives or `until`. Returns the bytes read, or `None` on timeout. This
-    /// blocks the thread and bypasses the runtime, which then gets a harmless spurious wake-up.
+    /// blocks the thread and bypasses the event loop.
     pub(super) fn poll_until(&mut self, until: Instant) -> io::Result<Option<usize>> {
         let mut room = self.framer.room();
         let mut bytes = [MaybeUninit::uninit(); POLL_BYTES];
         let most = room.remaining_mut().min(POLL_BYTES);
         loop {
-            match recv(&self.stream, &mut bytes[..most], RecvFlags::DONTWAIT) {
+            match recv(self.socket.stream(), &mut bytes[..most], RecvFlags::DONTWAIT) {
                 Ok(((came, _), _)) => {
                     room.put_slice(came);
                     return Ok(Some(came.len()));
@@ -79,11 +78,11 @@ impl Wire {
     /// Writes until the queue is empty.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
         loop {
-            self.out.write_to(&self.stream)?;
+            self.out.write_to(&self.socket)?;
             if self.out.is_empty() {
                 return Ok(());
             }
-            self.stream.writable().await?;
+            self.socket.writable().await;
         }
     }
 

@@ -1,5 +1,6 @@
 //! State shared by all logical units of a server.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,8 +9,10 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 use crate::backend::IoEngine;
+use crate::backend::pool::ReservedThreads;
 use crate::device::TaskId;
 use crate::limits::COPIES_MAX;
+use crate::reactor::Reactors;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::events::Events;
 
@@ -24,11 +27,14 @@ pub(crate) struct Context {
     /// One permit for each third-party copy that may run at a time.
     pub(super) copies: Arc<Semaphore>,
     next_task: AtomicU64,
+    pub(crate) reactors: Arc<Reactors>,
+    _threads: ReservedThreads,
 }
 
 impl Context {
-    pub(crate) fn new(drain_timeout: Duration, io_engine: IoEngine) -> Self {
-        Self {
+    /// Starts the threads without which the server cannot run.
+    pub(crate) fn new(drain_timeout: Duration, io_engine: IoEngine) -> io::Result<Self> {
+        Ok(Self {
             tasks: TaskTracker::new(),
             drain_timeout,
             io_engine,
@@ -36,7 +42,9 @@ impl Context {
             events: Arc::default(),
             copies: Arc::new(Semaphore::new(COPIES_MAX.into())),
             next_task: AtomicU64::new(1 << 63),
-        }
+            reactors: Arc::new(Reactors::start()?),
+            _threads: ReservedThreads::start()?,
+        })
     }
 
     /// Allocates an ID for an internal task. These start at 2^63, which the transport's IDs never reach.

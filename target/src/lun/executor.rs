@@ -1,8 +1,8 @@
 //! Runs the requests of one session.
 //!
-//! A request is polled once where it is started, so a page cache hit never leaves the connection's task.
-//! Requests that must wait share one task, which handles all ready completions before the connection sends
-//! the responses. That task outlives the connections, so a request always runs to completion.
+//! A request is polled once where it is started, which keeps the order of arrival. Requests that must wait
+//! share one task on the event loop of the session's first connection. It handles all ready completions before
+//! the connection sends the responses, and outlives the connections, so a request always runs to completion.
 
 use std::pin::Pin;
 use std::sync::OnceLock;
@@ -14,23 +14,31 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::unconstrained;
 
 use crate::backend::batch::Batch;
+use crate::reactor::Reactor;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A session's request executor. Its queue is bounded by the task set limits.
-#[derive(Debug, Default)]
-pub(crate) struct Executor(OnceLock<UnboundedSender<Task>>);
+#[derive(Debug)]
+pub(crate) struct Executor {
+    reactor: Reactor,
+    queue: OnceLock<UnboundedSender<Task>>,
+}
 
 impl Executor {
+    pub(crate) const fn new(reactor: Reactor) -> Self {
+        Self { reactor, queue: OnceLock::new() }
+    }
+
     /// Starts `request`. Call it inside the runtime, and without locks that the request takes.
     pub(crate) fn start(&self, request: impl Future<Output = ()> + Send + 'static) {
         let mut task: Task = Box::pin(unconstrained(request));
         if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        let sender = self.0.get_or_init(|| {
+        let sender = self.queue.get_or_init(|| {
             let (sender, receiver) = unbounded_channel();
-            tokio::spawn(run(receiver));
+            tokio::spawn(self.reactor.run(run(receiver)));
             sender
         });
         // Sending fails only when the runtime shuts down.

@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 
 use super::claims;
 use super::notices::Pending;
-use super::reservations::{on_own_thread, resume};
+use super::reservations::resume;
 use super::unit::{Ended, Finishing, Unit};
 use crate::device::{AccessState, LogicalUnit, NexusId, PortGroup, Reset, Resumed};
 use crate::store::{Abort, Confirm, Follower, GatewayUnit, Notice};
@@ -36,7 +36,7 @@ pub(crate) async fn publish_abort(unit: &Unit, abort: Abort) -> bool {
     if !store.is_shared() {
         return true;
     }
-    let published = on_own_thread(move || store.publish_abort(abort)).await;
+    let published = unit.state_threads.call(move || store.publish_abort(abort)).await;
     if let Some(Err(error)) = &published {
         tracing::error!(lun = %unit.keeper.place, %error, "cannot abort the tasks of other gateways");
     }

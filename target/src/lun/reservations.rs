@@ -1,8 +1,8 @@
 //! Executes reservation changes: drains requests in flight, persists the record, and resumes the waiting
 //! commands.
 //!
-//! Each record is written by its own thread, because the LUN's I/O threads may all be stuck on a hung image,
-//! which is exactly when a cluster needs to fence.
+//! Records are written from a queue of their own, because the LUN's I/O threads may all be stuck on a hung
+//! image, which is exactly when a cluster needs to fence.
 //!
 //! A write that outlasts `drain_timeout` fails its command. The write is then abandoned before it replaces
 //! the record, or undone afterwards, and no other write begins until that is finished.
@@ -19,6 +19,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::record_keeper::{Arrival, Timing, log_change};
 use super::unit::{FenceWaits, Unit, Waits};
+use crate::backend::pool::Pool;
 use crate::device::reservation::Record;
 use crate::device::{
     Fence, FenceFailure, Followed, LogicalUnit, Recorded, ReservationEvent, Resumed, Step, TaskId,
@@ -55,8 +56,8 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
 
 async fn report_failure(unit: &Arc<Unit>, event: ReservationEvent, failure: FenceFailure) {
     let unit = unit.clone();
-    // A failure to write the audit trail does not change the outcome.
-    let _ = on_own_thread(move || unit.keeper.report(&event, Err(failure))).await;
+    // This blocks only briefly, and must not queue behind hung records. Its failure changes nothing.
+    let _ = Pool::for_reports().call(move || unit.keeper.report(&event, Err(failure))).await;
 }
 
 /// A change that is being made durable.
@@ -149,10 +150,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
             }
         }
     };
-    if !start_thread(work) {
-        tokio::spawn(async move { recording.end(Err(FenceFailure::Persist)) });
-        return;
-    }
+    unit.state_threads.spawn(work);
     tokio::spawn(async move {
         let late = tokio::time::timeout_at(deadline.into(), written).await.is_err();
         if late && timing.set(Arrival::Overdue).is_ok() {
@@ -165,24 +163,6 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
 fn is_heartbeat(event: &ReservationEvent, old: &Record) -> bool {
     event.action == OutAction::Register.name()
         && Record { generation: old.generation, ..Record::clone(&event.record) } == *old
-}
-
-/// Runs `work` on a new thread, since the pool may be full of operations on a stalled medium. Returns `None`
-/// if it did not complete.
-pub(crate) async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (sender, done) = oneshot::channel();
-    // The receiver is gone if the server was dropped.
-    start_thread(move || drop(sender.send(work())));
-    done.await.ok()
-}
-
-/// Spawns a thread for `work`, and returns whether that succeeded.
-fn start_thread(work: impl FnOnce() + Send + 'static) -> bool {
-    let started = std::thread::Builder::new().name("reservations".into()).spawn(work);
-    if let Err(error) = &started {
-        tracing::error!(%error, "cannot start a thread for a reservation change");
-    }
-    started.is_ok()
 }
 
 /// Waits until no fenced or aborted I/O can reach the medium.

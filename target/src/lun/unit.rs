@@ -48,8 +48,8 @@ pub(crate) struct Unit {
     pub(crate) keeper: RecordKeeper,
     pub(super) context: Arc<Context>,
     transport: Weak<dyn Transport>,
-    /// Separate threads for the state directory, which can hang independently of the image.
-    pub(super) state_threads: Pool,
+    /// A separate queue for the state directory, which can hang independently of the image.
+    pub(crate) state_threads: Pool,
 
     pub(crate) throttle: Throttle,
     /// One permit for each request that the backend may have at a time.
@@ -156,17 +156,18 @@ impl Unit {
         context: &Arc<Context>,
         transport: Weak<dyn Transport>,
     ) -> Self {
-        let backend = backend::open(&config.disk, context.io_engine);
+        let backend = backend::open(&config.disk, context.io_engine, Pool::new());
+        let storage = config.disk.storage();
         device.set_unmapped_reads_zero(backend.unmap_zeroes());
         Self {
             state: Mutex::new(device),
             config,
             backend,
-            metadata: metadata.map(|area| backend::open(&area, IoEngine::Threads)),
+            metadata: metadata.map(|area| backend::open(&area, IoEngine::Threads, Pool::for_state(storage))),
             keeper,
             context: context.clone(),
             transport,
-            state_threads: Pool::new(),
+            state_threads: Pool::for_state(storage),
             throttle: Throttle::default(),
             queue: Semaphore::new(UNIT_OPERATIONS_MAX),
             long_writes: Semaphore::new(LONG_WRITES_MAX),

@@ -20,6 +20,7 @@ use crate::iscsi::shared::{BoundPortal, Shared};
 use crate::iscsi::sources::Sources;
 use crate::iscsi::topology::Topology;
 use crate::limits::MEMORY_BUDGET_MIN;
+use crate::limits::TASKS_NEEDED;
 use crate::lun::context::Context;
 use crate::lun::gateway;
 use crate::store::files::descriptors;
@@ -80,7 +81,8 @@ impl Server {
         known: KnownDisks,
     ) -> Result<Self, StartError> {
         let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();
-        let context = Arc::new(Context::new(config.settings.drain_timeout, io.engine));
+        let context = Context::new(config.settings.drain_timeout, io.engine);
+        let context = Arc::new(context.map_err(|error| cannot_start_threads(&config.portals, &error))?);
         let sessions = Arc::new(Sessions::new(config.settings.sessions_max, known));
         let transport = Arc::downgrade(&sessions);
         let mut topology =
@@ -132,6 +134,15 @@ impl Server {
         let complete = tokio::time::timeout(grace, self.shared.tasks.wait()).await.is_ok();
         ShutdownReport { sessions, complete }
     }
+}
+
+/// [`StartError`] is released and has no variant for this.
+fn cannot_start_threads(portals: &[PortalConfig], error: &std::io::Error) -> StartError {
+    let reason = format!(
+        "cannot start the server's threads: {error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"
+    );
+    let source = std::io::Error::new(error.kind(), reason);
+    portals.first().map_or(StartError::NoPortal, |portal| StartError::Bind { address: portal.listen, source })
 }
 
 fn bind_all(portals: &[PortalConfig]) -> Result<Vec<TcpListener>, StartError> {

@@ -1,9 +1,8 @@
 //! Accounts for write data in the server's memory budget.
 //!
-//! Solicited data is throttled by delaying the R2T. Unsolicited data cannot be throttled: the command window
-//! cannot shrink (RFC 7143 §4.2.2.1), and not reading the socket would also stop task management. So a
-//! command whose unsolicited data exceeds the budget ends with TASK SET FULL (SAM-5 §5.3.1), and the
-//! initiator retries it.
+//! Solicited data is throttled by delaying the R2T, and unsolicited data through the command window
+//! (`window`). Immediate commands are outside that window. One whose data exceeds the budget ends with TASK SET
+//! FULL (SAM-5 §5.3.1), and the initiator retries it.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -51,6 +50,11 @@ impl Memory {
         };
         if bytes == 0 {
             return Admission::Kept(None);
+        }
+        if matches!(&pdu.header, InitiatorHeader::ScsiCommand(command) if !command.immediate)
+            && bytes <= first_burst_length as usize
+        {
+            return Admission::Kept(Some(self.account.take_promised(lun.0, bytes as u64)));
         }
         let lease = self.account.try_take(lun.0, bytes as u64);
         if lease.is_none() {

@@ -35,6 +35,7 @@ mod tests;
 mod text;
 mod transmit;
 mod unseen;
+mod window;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -62,6 +63,7 @@ use task::Task;
 use task_management::Cutoff;
 use transmit::{Item, Message};
 use unseen::Unseen;
+use window::FlowControl;
 
 use crate::budget::{Account, Kind};
 
@@ -148,6 +150,7 @@ pub struct Session {
     bursts: BurstLimits,
     settings: SessionSettings,
     window: CommandWindow,
+    flow: FlowControl,
     /// The CmdSNs of rejected requests, oldest first.
     rejected: VecDeque<CmdSn>,
     /// MaxCmdSN of the last PDU sent.
@@ -185,6 +188,8 @@ pub struct Session {
     fenced: FxHashSet<InitiatorTaskTag>,
     /// Task management functions that overtook commands which they must abort.
     cutoffs: Vec<Cutoff>,
+    /// See [`Session::take_serial`].
+    serial: Option<bool>,
     /// The session is being closed.
     ending: bool,
     /// Number of protocol errors so far, to limit logging.
@@ -243,6 +248,7 @@ impl Session {
             settings,
             rejected: VecDeque::new(),
             advertised_max_cmd_sn: window.max_cmd_sn(),
+            flow: FlowControl::new(&window),
             window,
             held: FxHashMap::default(),
             early_data: FxHashMap::default(),
@@ -265,6 +271,7 @@ impl Session {
             unseen: Vec::new(),
             fenced: FxHashSet::default(),
             cutoffs: Vec::new(),
+            serial: None,
             ending: false,
             protocol_errors: 0,
         }
@@ -273,6 +280,7 @@ impl Session {
     /// Counts write data in `account`. After `waker` is woken, [`Session::handle_memory`] must be called.
     pub(crate) fn set_account(&mut self, account: Arc<Account>, waker: Waker) {
         self.memory = Some(Memory { account, waker });
+        self.open_window();
     }
 
     /// Sends R2Ts for the tasks whose memory has been granted.
@@ -328,6 +336,12 @@ impl Session {
         self.connections.iter().filter(move |own| all || own.has_item()).map(|ready| ready.cid)
     }
 
+    /// Whether the initiator had received every earlier response when it sent its last command. `None` if it
+    /// has sent none since the last call.
+    pub(crate) const fn take_serial(&mut self) -> Option<bool> {
+        self.serial.take()
+    }
+
     /// Whether [`Session::poll_event`] has an event.
     #[must_use]
     pub fn has_events(&self) -> bool {
@@ -348,7 +362,7 @@ impl Session {
         let settings = self.settings;
         let gap = !self.held.is_empty() && self.recovers();
         let watches = self.recovers() || self.fences.is_active();
-        let overdue = self.next_overdue(cid, now);
+        let overdue = self.next_overdue(cid, now).into_iter().chain(self.window_timeout(now)).min();
         let connection = self.connection_mut(cid)?;
         let resync = gap || watches && connection.is_unacknowledged();
         let timeout = connection.next_timeout(&settings, resync, now);
@@ -361,6 +375,7 @@ impl Session {
     /// Returns [`ConnectionFault::PingTimeout`] if the ping was not answered in time.
     pub fn handle_timeout(&mut self, cid: Cid, now: Instant) -> Result<(), ConnectionFault> {
         self.recover_overdue(cid, now);
+        self.handle_closed_window(now);
         let (settings, recovers) = (self.settings, self.recovers());
         let ttt = self.allocate_ttt();
         match self.connection_mut(cid) {
@@ -501,7 +516,7 @@ impl Session {
         self.connection(cid).is_some_and(|connection| connection.leaving.is_some() || connection.finished)
     }
 
-    /// The command window, for the last login response.
+    /// The command window of the queue depth. A server's memory budget may hold MaxCmdSN back further.
     #[must_use]
     pub fn window(&self) -> &CommandWindow {
         &self.window
@@ -578,9 +593,7 @@ impl Session {
         }
         self.waiting_for_quota.retain(|waiting| *waiting != handle);
         self.release_quota(task.solicited);
-        if task.holds_window_slot {
-            self.window.reopen();
-        }
+        self.release_slot(&task);
         Some(task)
     }
 

@@ -73,6 +73,9 @@ impl Session {
             return self.deliver(cid, bhs, pdu);
         };
         self.forget_cutoffs();
+        if !immediate && self.is_beyond_window(cmd_sn) {
+            return Ok(());
+        }
         let arrival = self.window.arrive(cmd_sn, immediate);
         if self.is_cut_off(&pdu.header) {
             return self.skip(arrival);
@@ -230,7 +233,12 @@ impl Session {
         self.held.insert(cmd_sn, (cid, bhs, pdu, admission));
     }
 
-    fn admit(&self, pdu: &mut InitiatorPdu) -> Admission {
+    fn admit(&mut self, pdu: &mut InitiatorPdu) -> Admission {
+        if matches!(&pdu.header, InitiatorHeader::ScsiCommand(command) if !self.flow.admits(command, pdu.data.len()))
+        {
+            pdu.data = Bytes::new();
+            return Admission::Refused;
+        }
         let first_burst_length = self.bursts.first_burst_length;
         self.memory.as_ref().map_or(Admission::Kept(None), |memory| memory.admit(pdu, first_burst_length))
     }
@@ -366,7 +374,7 @@ impl Session {
         // not get it.
         let early_data = self.early_data.remove(&command.itt).unwrap_or_default();
         // RFC 7143 §4.2.2.1: the window does not cover immediate commands, so the target limits them itself.
-        let immediate_tasks = self.tasks.values().filter(|task| !task.holds_window_slot);
+        let immediate_tasks = self.tasks.values().filter(|task| !task.holds_window_slot && !task.is_hung);
         if command.immediate && immediate_tasks.count() >= limits::IMMEDIATE_COMMANDS_MAX {
             return Err(RejectReason::ImmediateCommandReject);
         }
@@ -380,6 +388,8 @@ impl Session {
         let (expected_in, expected_out) = expected_lengths(&command, ahs);
         let unsolicited_follows = !command.is_final;
         self.check_unsolicited(&command, expected_out, &immediate)?;
+        let is_acknowledged = self.connection(cid).is_some_and(|own| own.stat_sn == command.exp_stat_sn);
+        self.serial = Some(is_acknowledged && self.tasks.is_empty());
         let handle = self.numbers.next();
         let cdb = SmallVec::from_slice(&command.full_cdb(ahs));
         let mut out = DataOutTransfer::new(expected_out, immediate, unsolicited_follows);
@@ -409,6 +419,7 @@ impl Session {
                 leases,
                 is_exempt: memory::is_exempt(&command),
                 holds_window_slot: !command.immediate,
+                is_hung: false,
                 answer: None,
                 answering: false,
                 answered: None,

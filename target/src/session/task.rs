@@ -94,6 +94,8 @@ pub(super) struct Task {
     pub(super) is_exempt: bool,
     /// It holds a command window slot. Immediate commands do not.
     pub(super) holds_window_slot: bool,
+    /// It has kept the command window closed.
+    pub(super) is_hung: bool,
     pub(super) answer: Option<Answer>,
     /// The answer is queued for transmission.
     pub(super) answering: bool,

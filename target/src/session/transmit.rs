@@ -143,17 +143,13 @@ impl Session {
     /// The next PDU for a connection; `None` when nothing is due.
     pub fn poll_transmit(&mut self, cid: Cid) -> Option<OutgoingPdu> {
         let pdu = self.next_queued(cid).or_else(|| self.window_update(cid))?;
-        self.advertised_max_cmd_sn = self.window.max_cmd_sn();
+        self.advertised_max_cmd_sn = self.max_cmd_sn();
         Some(pdu)
-    }
-
-    /// Whether MaxCmdSN has advanced since the last PDU. This happens when a command ends without a response.
-    pub(super) fn has_window_update(&self) -> bool {
-        self.advertised_max_cmd_sn != self.window.max_cmd_sn() && !self.ending
     }
 
     /// RFC 7143 §11.4.11: if no other PDU carries a new MaxCmdSN, a NOP-In must.
     fn window_update(&mut self, cid: Cid) -> Option<OutgoingPdu> {
+        self.update_window();
         let is_due = self.has_window_update() && !self.connection(cid)?.finished;
         let ttt = TargetTransferTag::RESERVED;
         is_due.then(|| self.encode(cid, Item::NopIn { answer_to: None, ttt, data: Bytes::new() })).flatten()
@@ -403,9 +399,10 @@ impl Session {
         Some(pdu)
     }
 
-    fn numbers(&self, cid: Cid) -> Option<Numbers> {
+    fn numbers(&mut self, cid: Cid) -> Option<Numbers> {
+        self.update_window();
         let stat_sn = self.connection(cid)?.stat_sn;
-        Some(Numbers { stat_sn, exp_cmd_sn: self.window.exp_cmd_sn(), max_cmd_sn: self.window.max_cmd_sn() })
+        Some(Numbers { stat_sn, exp_cmd_sn: self.window.exp_cmd_sn(), max_cmd_sn: self.max_cmd_sn() })
     }
 
     fn consume_stat_sn(&mut self, cid: Cid) -> Option<Numbers> {

@@ -117,7 +117,8 @@ pub(crate) fn device_config(
         },
         medium: shape_of(geometry),
         commands: CommandLimits::default(),
-        tasks: TaskLimits::default(),
+        // The sessions' command windows bound the tasks, without refusing any.
+        tasks: TaskLimits { per_nexus: usize::MAX, total: usize::MAX },
         task_aborted_status: false,
         removable,
         saved: None,

@@ -52,6 +52,7 @@ const UNLISTED: &[(&str, usize)] = &[
     ("nbd", 7),
     ("node_daemon", 12),
     ("random", 0),
+    ("reactor", 4),
     ("redirect", 3),
     ("redirect_driver", 7),
     ("supervisor", 4),

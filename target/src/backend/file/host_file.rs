@@ -7,6 +7,7 @@
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice, IoSliceMut};
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -22,7 +23,7 @@ use self::cache_record::CacheState;
 use self::device::Device;
 use self::direct::Direct;
 use super::{host_lock, lock_holder};
-use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey};
+use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, Storage};
 use crate::store::claims::ImageId;
 
 mod cache_record;
@@ -35,6 +36,10 @@ mod zeroing;
 
 /// Maximum number of buffers per system call (`UIO_MAXIOV`).
 const MAX_BUFFERS: usize = 1024;
+
+/// FUSE, CIFS and SMB2 (`linux/magic.h`). io_uring runs their I/O on a few shared kernel threads, which one
+/// hung file would use up. Block devices use no ring either: Proxmox has seen it hang on LVM and krbd.
+const WITHOUT_RING: [u32; 3] = [0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
 /// Timeout and polling interval for a lock whose process has exited.
 const ORPHANED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,6 +113,8 @@ pub struct HostFile {
     id: Option<ImageId>,
     /// `None` for a regular file.
     device: Option<Device>,
+    /// The number of the block device or of the file system; zero unless the file is locked.
+    device_number: u64,
     is_ramfs: OnceLock<bool>,
     cannot_read_without_waiting: AtomicBool,
     cannot_punch: AtomicBool,
@@ -124,7 +131,6 @@ pub struct HostFile {
     /// Linux).
     is_on_nfs: bool,
     writeback_failed: AtomicBool,
-    cannot_ask_cache: AtomicBool,
     cache: CacheState,
 }
 
@@ -195,11 +201,15 @@ impl HostFile {
         disable_atime(&file);
         let mut found = Self::unlocked(file, path);
         (found.device, found.id) = (device, Some(ImageId::of(&metadata)));
-        found.is_on_nfs =
-            found.device.is_none() && fstatfs(&found.file).is_ok_and(|fs| fs.f_type == NFS_SUPER_MAGIC);
+        found.device_number = if found.device.is_some() { metadata.rdev() } else { metadata.dev() };
+        let file_system = fstatfs(&found.file).ok().filter(|_| found.device.is_none()).map(|fs| fs.f_type);
+        found.is_on_nfs = file_system == Some(NFS_SUPER_MAGIC);
         // On ramfs a plain read of a hole allocates it. On NFS, writes must go through this file so that it
         // sees their errors.
-        found.has_extents = lock_holder::is_locked(&found.file) && !found.is_on_ramfs() && !found.is_on_nfs;
+        found.has_extents = file_system.is_some_and(|kind| !WITHOUT_RING.contains(&(kind as u32)))
+            && lock_holder::is_locked(&found.file)
+            && !found.is_on_ramfs()
+            && !found.is_on_nfs;
         Ok(found)
     }
 
@@ -211,11 +221,11 @@ impl HostFile {
             direct: Direct::default(),
             is_on_nfs: false,
             writeback_failed: AtomicBool::new(false),
-            cannot_ask_cache: AtomicBool::new(false),
             cache: CacheState::default(),
             path: path.to_owned(),
             key: OnceLock::new(),
             device: None,
+            device_number: 0,
             is_ramfs: OnceLock::new(),
             cannot_read_without_waiting: AtomicBool::new(false),
             cannot_punch: AtomicBool::new(false),
@@ -325,15 +335,6 @@ impl BlockFile for HostFile {
             return Ok(false);
         }
         let len = buf.len();
-        // On recent kernels a miss submits the read even with RWF_NOWAIT, and that waits while the device's
-        // queue is full.
-        if !self.cannot_ask_cache.load(Ordering::Relaxed) {
-            match sys::is_cached(&self.file, offset, len as u64) {
-                Ok(true) => {}
-                Ok(false) => return Ok(false),
-                Err(_) => self.cannot_ask_cache.store(true, Ordering::Relaxed),
-            }
-        }
         match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             // A short read is a partial miss or the end of the file. The blocking read handles both.
             Ok(n) => Ok(n == len),
@@ -346,6 +347,10 @@ impl BlockFile for HostFile {
         }
     }
 
+    fn storage(&self) -> Storage {
+        Storage { id: NonZeroU64::new(self.device_number), is_direct: self.direct.alignment().is_some() }
+    }
+
     fn has_extents(&self) -> bool {
         self.has_extents
     }
@@ -353,7 +358,8 @@ impl BlockFile for HostFile {
     fn extent(&self, offset: u64, len: u64) -> Option<Extent> {
         let alignment = self.direct.alignment().unwrap_or(1);
         let is_aligned = (offset | len).is_multiple_of(alignment as u64);
-        (self.has_extents && is_aligned).then(|| Extent::new(self.file.clone(), offset, alignment))
+        (self.has_extents && is_aligned)
+            .then(|| Extent::new(self.file.clone(), self.device_number, offset, alignment))
     }
 
     fn set_direct_io(&self, block: Option<u32>) -> io::Result<()> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::HostFile;
-use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry};
+use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Storage};
 
 #[derive(Debug)]
 pub(crate) struct TrackedDisk {
@@ -86,6 +86,10 @@ impl Disk for TrackedDisk {
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
         self.disk.read_cached_at(buf, offset)
+    }
+
+    fn storage(&self) -> Storage {
+        self.disk.storage()
     }
 
     fn has_extents(&self) -> bool {

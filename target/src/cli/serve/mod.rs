@@ -8,6 +8,7 @@ mod io;
 mod known_disks;
 mod log;
 pub(crate) mod notify;
+mod resources;
 mod signals;
 
 use std::io::ErrorKind;
@@ -75,8 +76,8 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
         output::error(error);
         return Exit::Failure;
     }
-    raise_open_files();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    resources::raise_open_files();
+    let runtime = match resources::runtime() {
         Ok(runtime) => runtime,
         Err(error) => {
             output::error(format_args!("cannot start the worker threads: {error}"));
@@ -100,18 +101,6 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     spec.check_addresses()?;
     spec.notes.extend(connect::windows_secret_note(&spec));
     Ok(spec)
-}
-
-/// Each session and each image needs a file descriptor; the usual soft limit of 1024 is soon used up.
-fn raise_open_files() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    let mut limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        limit.current = limit.maximum;
-        if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::debug!(%error, "cannot raise the open file limit");
-        }
-    }
 }
 
 async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exit {
@@ -152,6 +141,7 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
         }
     };
     prepared.notes.iter().for_each(output::note);
+    resources::low_limits(spec.settings.sessions_max).iter().for_each(|advice| tracing::warn!("{advice}"));
     let control = match bind_control(spec, &prepared) {
         Ok(control) => control,
         Err(error) => {

@@ -553,14 +553,12 @@ impl LogicalUnit {
         }
     }
 
-    /// The tasks with writes in flight that `next` would reject. Writes of detached nexuses are included,
-    /// because their identity is no longer known.
+    /// The tasks with writes in flight that `next` would reject, and those of unknown nexuses.
     fn excluded_tasks(&self, next: &Gate) -> Vec<TaskId> {
         let stays = |id: NexusId, rule: ReservationRule| {
-            let attached = self.nexuses.get(&id);
-            attached.is_some_and(|attached| {
-                next.refuses(id, rule, |record| record.relation(&attached.nexus)).is_none()
-            })
+            let ended = || self.orphans.sessions().find(|(ended, _)| **ended == id).map(|(_, nexus)| nexus);
+            let nexus = self.nexuses.get(&id).map(|attached| &attached.nexus).or_else(ended);
+            nexus.is_some_and(|nexus| next.refuses(id, rule, |record| record.relation(nexus)).is_none())
         };
         let changing = self.tasks.changing().into_iter();
         changing.filter(|&(_, id, rule)| !stays(id, rule)).map(|(task, ..)| task).collect()
@@ -572,7 +570,9 @@ impl LogicalUnit {
             return Aborted::default();
         }
         let nexuses: HashSet<&Nexus> = nexuses.iter().collect();
-        let preempted = self.nexuses.iter().filter(|(_, attached)| nexuses.contains(&*attached.nexus));
+        let sessions =
+            self.nexuses.iter().map(|(id, attached)| (id, &attached.nexus)).chain(self.orphans.sessions());
+        let preempted = sessions.filter(|(_, nexus)| nexuses.contains(&***nexus));
         let ids: HashSet<NexusId> = preempted.map(|(id, _)| *id).collect();
         self.end_copies_of(|id| ids.contains(&id));
         // SPC-4 §5.13.11.2.6: as if each had allowed the removal of the medium.

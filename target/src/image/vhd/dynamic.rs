@@ -33,7 +33,7 @@ use super::table::{Fullness, Table};
 use crate::image::chain::Backing;
 use crate::image::io_slices::IoCursor;
 use crate::image::{
-    Access, BlockFile, BlockStatus, Disk, DiskError, Extent, FlushGate, Geometry, Health, Loans,
+    Access, BlockFile, BlockStatus, Disk, DiskError, Extent, FlushGate, Geometry, Health, Loans, Storage,
 };
 
 /// Number of block locks: more than the threads likely to allocate blocks at the same time.
@@ -319,6 +319,10 @@ impl Disk for DynamicDisk {
             }
         }
         Ok(true)
+    }
+
+    fn storage(&self) -> Storage {
+        self.file.storage().above(self.backing.as_ref())
     }
 
     fn has_extents(&self) -> bool {

@@ -22,7 +22,7 @@ use crate::image::OpenErrorKind;
 use crate::image::chain::Backing;
 use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Environment, FlushGate, Format, Geometry, Health,
-    Lineage, Loans, OpenError, Remnant,
+    Lineage, Loans, OpenError, Remnant, Storage,
 };
 use crate::limits::MAX_VHDX_FREE_PLACES;
 
@@ -364,6 +364,10 @@ impl Disk for Vhdx {
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
         transfer::read_cached(self, buf, offset)
+    }
+
+    fn storage(&self) -> Storage {
+        self.file.storage().above(self.backing.as_ref())
     }
 
     fn has_extents(&self) -> bool {

@@ -11,7 +11,6 @@ use super::sessions::closed_by;
 use super::{ChangeError, ServerHandle, Which, find};
 use crate::iscsi::faults::{Disturbance, Fault, FaultStatus, TooManyFaults};
 use crate::iscsi::session::SessionHandle;
-use crate::lun::reservations::on_own_thread;
 use crate::store::LunStateError;
 use crate::telemetry::events::EventKind;
 
@@ -152,12 +151,12 @@ impl ServerHandle {
             let left = record.survivor(!only_aptpl || record.activate_persist);
             let left = (left != record).then_some(left);
             if let Some(left) = left.clone() {
-                let unit = unit.clone();
-                let kept = on_own_thread(move || unit.keeper.replace(&left)).await;
+                let own = unit.clone();
+                let kept = unit.state_threads.call(move || own.keeper.replace(&left)).await;
                 kept.ok_or(FaultError::NoThread)??;
             }
             let disk = unit.config.disk.clone();
-            on_own_thread(move || disk.reset_cache_id()).await.ok_or(FaultError::NoThread)?;
+            unit.state_threads.call(move || disk.reset_cache_id()).await.ok_or(FaultError::NoThread)?;
             // There are no sessions, and so no tasks to abort.
             drop(unit.abort(|unit| unit.power_on(left)));
         }

@@ -2,15 +2,19 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 
 /// Number of spare descriptors. Each writer needs one at a time, and keeps it while its file system hangs.
 const SPARES: usize = 8;
+
+/// Descriptors that optional users, such as io_uring, leave free.
+const KEPT_FOR_LOGINS: u64 = 128;
 
 /// When all spares are in use, wait for one in steps of [`RETRY_PAUSE`].
 const RETRIES: usize = 500;
@@ -27,6 +31,13 @@ pub(crate) fn reserve() {
     let mut pool = pool();
     let missing = SPARES - pool.len();
     pool.extend((0..missing).map_while(|_| eventfd(0, EventfdFlags::CLOEXEC).ok()));
+}
+
+/// Whether so few descriptors are left above the new `descriptor` that they are needed for logins. The kernel
+/// assigns the lowest free one (open(2)).
+pub(crate) fn is_scarce(descriptor: &impl AsRawFd) -> bool {
+    let number = u64::from(descriptor.as_raw_fd().unsigned_abs());
+    getrlimit(Resource::Nofile).current.is_some_and(|limit| number + KEPT_FOR_LOGINS > limit)
 }
 
 /// Whether the process or the host is out of descriptors.

@@ -77,7 +77,10 @@ fn enable(file: &File, cached: OFlags, block: usize) -> io::Result<usize> {
     let unsupported = |reason: String| io::Error::new(io::ErrorKind::Unsupported, reason);
     let no_direct_io = || unsupported("its file system does not support direct I/O".into());
     fcntl_setfl(file, cached | OFlags::DIRECT).map_err(|_| no_direct_io())?;
-    let alignment = reported_alignment(file).or_else(|| probed_alignment(file)).ok_or_else(no_direct_io)?;
+    // From Linux 6.14, XFS reports its block size for a file that has shared blocks, but accepts sectors.
+    let reported = reported_alignment(file);
+    let usable = reported.filter(|alignment| *alignment <= block).or_else(|| probed_alignment(file));
+    let alignment = usable.or(reported).ok_or_else(no_direct_io)?;
     if alignment > block {
         return Err(unsupported(format!(
             "direct I/O on its storage needs blocks of {alignment} bytes, and the LUN has blocks of {block}"

@@ -1,6 +1,6 @@
 //! The system calls of [`super::HostFile`] that rustix does not wrap safely.
 
-#![expect(unsafe_code, reason = "no safe wrapper exists for BLKDISCARD, mincore, cachestat and write hints")]
+#![expect(unsafe_code, reason = "no safe wrapper exists for BLKDISCARD, mincore and write hints")]
 
 use std::fs::File;
 use std::io;
@@ -61,23 +61,4 @@ pub(super) fn resident_pages(file: &File, first: u64, count: usize) -> io::Resul
         error.map_or(Ok(()), Err)?;
     }
     Ok(pages.into_iter().map(|page| page & 1 == 1).collect())
-}
-
-/// Whether the page cache has every page of a range (cachestat(2), from Linux 6.5). This starts no I/O.
-pub(super) fn is_cached(file: &File, offset: u64, len: u64) -> io::Result<bool> {
-    /// The system call number on every architecture that Rust supports, except MIPS, where the call fails.
-    const SYS_CACHESTAT: libc::c_long = 451;
-    if len == 0 {
-        // To the kernel, a length of zero means the whole file.
-        return Ok(true);
-    }
-    let (range, mut counts) = ([offset, len], [0_u64; 5]);
-    // SAFETY: the kernel reads a `struct cachestat_range` of two u64 and writes a `struct cachestat` of five;
-    // both arrays outlive the call.
-    if unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) } != 0
-    {
-        return Err(io::Error::last_os_error());
-    }
-    let page = page_size();
-    Ok(counts[0] >= offset.saturating_add(len).div_ceil(page) - offset / page)
 }

@@ -1,0 +1,54 @@
+//! Keeps slow calls off the event loops, where they would run one at a time and delay other connections.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+/// Attempts that are skipped after a call that took the time limit. Longer calls count in proportion.
+const SKIPS_PER_LIMIT: u32 = 16;
+const SKIPS_MAX: u32 = 1024;
+
+/// The record of one kind of call on one LUN.
+#[derive(Debug)]
+pub(super) struct Backoff {
+    limit: Duration,
+    skips: AtomicU32,
+}
+
+impl Backoff {
+    pub(super) const fn new(limit: Duration) -> Self {
+        Self { limit, skips: AtomicU32::new(0) }
+    }
+
+    /// Makes the call, unless a recent one exceeded the limit.
+    pub(super) fn attempt<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
+        if self.skips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |skips| skips.checked_sub(1)).is_ok()
+        {
+            return None;
+        }
+        let start = Instant::now();
+        let result = call();
+        self.record(start.elapsed());
+        Some(result)
+    }
+
+    fn record(&self, time: Duration) {
+        if time >= self.limit {
+            let skips = time.as_nanos() * u128::from(SKIPS_PER_LIMIT) / self.limit.as_nanos();
+            self.skips.store(skips.try_into().unwrap_or(SKIPS_MAX).min(SKIPS_MAX), Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skips_grow_with_the_delay() {
+        let backoff = Backoff::new(Duration::from_secs(60));
+        for (seconds, skips) in [(59, 0), (60, 16), (600, 160), (1 << 40, 1024)] {
+            backoff.record(Duration::from_secs(seconds));
+            assert_eq!((0..2000).take_while(|_| backoff.attempt(|| ()).is_none()).count(), skips);
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Reads and writes of a [`Disk`], and the choice of the thread that performs them.
+
+use std::io::IoSlice;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::backoff::Backoff;
+use super::buffer::Buffer;
+use super::flush_queue::FlushQueue;
+use super::pool::Pool;
+use super::request::Completer;
+use super::ring::{self, RingJob};
+use super::uring::Transfer;
+use crate::image::{Access, Disk, DiskError};
+use crate::reactor::{self, Call};
+
+/// The longest transfers on an event loop. A read is sent from the same processor's cache, so longer ones pay.
+const INLINE_READ_MAX: usize = 1 << 20;
+const INLINE_WRITE_MAX: usize = 128 << 10;
+
+/// A write that takes longer has waited for a device.
+const CACHED_WRITE_TIME: Duration = Duration::from_micros(200);
+
+/// What the jobs of one LUN share.
+#[derive(Debug)]
+pub(super) struct Queues {
+    pub(super) pool: Pool,
+    pub(super) flushes: Arc<FlushQueue>,
+    pub(super) uses_ring: bool,
+    /// Reads that wait for another thread.
+    queued_reads: AtomicUsize,
+    cached_writes: Backoff,
+    lone_transfers: Backoff,
+}
+
+impl Queues {
+    pub(super) fn new(pool: Pool, uses_ring: bool) -> Arc<Self> {
+        Arc::new(Self {
+            flushes: FlushQueue::new(pool.clone()),
+            pool,
+            uses_ring,
+            queued_reads: AtomicUsize::new(0),
+            cached_writes: Backoff::new(CACHED_WRITE_TIME),
+            lone_transfers: Backoff::new(reactor::TICK),
+        })
+    }
+}
+
+/// A submitted read or write.
+///
+/// Only jobs refer to the disk, not threads, and a job drops its reference before it completes. The disk and
+/// its file lock are therefore released as soon as the last user drops it.
+#[derive(Debug)]
+pub(super) struct Job {
+    disk: Arc<dyn Disk>,
+    queues: Arc<Queues>,
+    offset: u64,
+    len: usize,
+    is_direct: bool,
+    op: Op,
+    queued: Option<QueuedRead>,
+}
+
+#[derive(Debug)]
+pub(super) enum Op {
+    Read { done: Completer<Buffer> },
+    Write { data: Vec<Bytes>, fua: bool, done: Completer<()> },
+}
+
+/// Counts in `Queues::queued_reads` until it is dropped.
+#[derive(Debug)]
+struct QueuedRead(Arc<Queues>);
+
+impl Drop for QueuedRead {
+    fn drop(&mut self) {
+        self.0.queued_reads.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Job {
+    pub(super) fn submit(disk: Arc<dyn Disk>, queues: Arc<Queues>, offset: u64, len: usize, op: Op) {
+        let storage = disk.storage();
+        queues.pool.set_storage(storage);
+        let is_inline = match op {
+            // While reads are waiting for the device, the next one probably misses the cache too.
+            Op::Read { .. } => len <= INLINE_READ_MAX && queues.queued_reads.load(Ordering::Relaxed) == 0,
+            Op::Write { .. } => len <= INLINE_WRITE_MAX,
+        };
+        let is_direct = storage.is_direct;
+        let job = Box::new(Self { disk, queues, offset, len, is_direct, op, queued: None });
+        if is_inline { reactor::defer(job) } else { job.hand_over() }
+    }
+
+    /// Transfers the data with blocking calls. Returns the buffer of a read.
+    fn transfer(&self) -> Result<Option<Buffer>, DiskError> {
+        match &self.op {
+            Op::Read { .. } => {
+                let mut data = Buffer::new(self.len);
+                self.disk.read_at(&mut data, self.offset).map(|()| Some(data))
+            }
+            Op::Write { data, .. } => write(&*self.disk, self.offset, data).map(|()| None),
+        }
+    }
+
+    /// Transfers the data now if that is unlikely to wait for a device.
+    fn transfer_cached(&self) -> Option<Result<Option<Buffer>, DiskError>> {
+        match self.op {
+            _ if self.is_direct => None,
+            Op::Read { .. } if self.queues.queued_reads.load(Ordering::Relaxed) > 0 => None,
+            Op::Read { .. } => {
+                let mut data = Buffer::new(self.len);
+                // Errors are ignored here: the queued read that follows reports them.
+                matches!(self.disk.read_cached_at(&mut data, self.offset), Ok(true)).then_some(Ok(Some(data)))
+            }
+            Op::Write { .. } => self.queues.cached_writes.attempt(|| self.transfer()),
+        }
+    }
+}
+
+impl Call for Job {
+    fn storage(&self) -> u64 {
+        self.queues.pool.storage()
+    }
+
+    fn run(self: Box<Self>, is_alone: bool) {
+        let lone = is_alone.then(|| self.queues.lone_transfers.attempt(|| self.transfer())).flatten();
+        match lone.or_else(|| self.transfer_cached()) {
+            Some(result) => self.complete(result),
+            None => self.hand_over(),
+        }
+    }
+
+    fn hand_over(mut self: Box<Self>) {
+        let access = match self.op {
+            Op::Read { .. } => {
+                self.queues.queued_reads.fetch_add(1, Ordering::Relaxed);
+                self.queued = Some(QueuedRead(self.queues.clone()));
+                Some(Access::ReadOnly)
+            }
+            // io_uring would only pass a buffered write to a thread of its own.
+            Op::Write { .. } => self.is_direct.then_some(Access::ReadWrite),
+        };
+        let access = access.filter(|_| self.queues.uses_ring);
+        match access.and_then(|access| self.disk.map(self.offset, self.len as u64, access)) {
+            Some(extent) => ring::submit(extent, self),
+            None => self.run_on_pool(),
+        }
+    }
+}
+
+impl RingJob for Job {
+    fn len(&self) -> usize {
+        self.len
+    }
+
+    fn memory(&self, alignment: usize) -> Transfer {
+        match &self.op {
+            Op::Read { .. } => Transfer::Read(Buffer::aligned(self.len, alignment)),
+            Op::Write { data, .. } => Transfer::Write(Buffer::gather(data, alignment)),
+        }
+    }
+
+    /// A FUA write moves on to the flush queue.
+    fn complete(self: Box<Self>, result: Result<Option<Buffer>, DiskError>) {
+        let Self { disk, queues, op, queued, .. } = *self;
+        match op {
+            Op::Read { done } => {
+                drop((disk, queued));
+                let missing = || DiskError::Read(std::io::ErrorKind::UnexpectedEof.into());
+                done.complete(result.and_then(|data| data.ok_or_else(missing)));
+            }
+            Op::Write { fua: true, done, .. } if result.is_ok() => queues.flushes.push(disk, done),
+            Op::Write { data, done, .. } => {
+                drop((disk, data));
+                done.complete(result.map(drop));
+            }
+        }
+    }
+
+    fn run_on_pool(self: Box<Self>) {
+        self.queues.pool.clone().spawn(move || {
+            let result = self.transfer();
+            self.complete(result);
+        });
+    }
+}
+
+pub(super) fn write(disk: &dyn Disk, offset: u64, data: &[Bytes]) -> Result<(), DiskError> {
+    let slices: SmallVec<[_; 4]> = data.iter().map(|part| IoSlice::new(part)).collect();
+    disk.write_at(&slices, offset)
+}

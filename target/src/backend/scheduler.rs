@@ -1,0 +1,193 @@
+//! Decides which queued job gets a thread. Pure accounting: it starts no threads.
+//!
+//! A job on hung storage keeps its thread. So the running jobs are limited per LUN and per [`Group`], and
+//! each kind of job leaves some threads to the more urgent kinds.
+
+use std::collections::VecDeque;
+
+use rustc_hash::FxHashMap;
+
+use crate::limits::{GROUP_THREADS_MAX, GROUP_THREADS_SHARED, SHARED_THREADS, UNIT_THREADS};
+
+/// The most threads that a job must leave free.
+pub(super) const SPARE_MAX: usize = 4;
+
+/// What a job works on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Class {
+    /// An image.
+    Data,
+    /// Reservations and other state. A fence needs these even while the image hangs.
+    State,
+}
+
+/// The queues that hang together, because they use the same storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Group {
+    pub(super) class: Class,
+    pub(super) storage: u64,
+}
+
+#[derive(Default)]
+struct GroupState {
+    running: usize,
+    /// The queues that have jobs, in round-robin order.
+    waiting: VecDeque<u64>,
+}
+
+struct Queue<J> {
+    group: Group,
+    running: usize,
+    jobs: VecDeque<J>,
+}
+
+/// The jobs of all LUNs. Queues and groups exist only while they have jobs.
+pub(super) struct Scheduler<J> {
+    queues: FxHashMap<u64, Queue<J>>,
+    groups: FxHashMap<Group, GroupState>,
+    /// The groups that have waiting jobs, in round-robin order.
+    waiting: VecDeque<Group>,
+    running: usize,
+}
+
+impl<J> Default for Scheduler<J> {
+    fn default() -> Self {
+        let (queues, groups, waiting) = Default::default();
+        Self { queues, groups, waiting, running: 0 }
+    }
+}
+
+impl<J> Scheduler<J> {
+    pub(super) const fn running(&self) -> usize {
+        self.running
+    }
+
+    /// Appends a job to queue `id`. A queue that has jobs stays in its old group.
+    pub(super) fn push(&mut self, id: u64, group: Group, job: J) {
+        let queue = self.queues.entry(id).or_insert(Queue { group, running: 0, jobs: VecDeque::new() });
+        if queue.jobs.is_empty() {
+            let state = self.groups.entry(queue.group).or_default();
+            if state.waiting.is_empty() {
+                self.waiting.push_back(queue.group);
+            }
+            state.waiting.push_back(id);
+        }
+        queue.jobs.push_back(job);
+    }
+
+    /// Whether a job could start if the pool had `threads` threads.
+    pub(super) fn is_ready(&self, threads: usize) -> bool {
+        self.find(threads).is_some()
+    }
+
+    /// The positions of the next group and of its next queue.
+    fn find(&self, threads: usize) -> Option<(usize, usize)> {
+        self.waiting.iter().enumerate().find_map(|(at, group)| {
+            let state = self.groups.get(group)?;
+            let spare = match (group.class, state.running) {
+                _ if self.running == 0 => 0,
+                (Class::State, 0) => 0,
+                (Class::State, _) => 1,
+                (Class::Data, 0) => 2,
+                (Class::Data, _) => SPARE_MAX,
+            };
+            if self.running + spare >= threads || state.running >= GROUP_THREADS_MAX {
+                return None;
+            }
+            let has_shared = state.running < GROUP_THREADS_SHARED && self.running < SHARED_THREADS;
+            let may_run = |id: &u64| has_shared || self.queues[id].running < UNIT_THREADS;
+            Some((at, state.waiting.iter().position(may_run)?))
+        })
+    }
+
+    /// Starts the next job. Call [`Scheduler::finish`] with the returned queue when it has ended.
+    pub(super) fn pop(&mut self, threads: usize) -> Option<(u64, J)> {
+        let (group_at, queue_at) = self.find(threads)?;
+        let group = self.waiting.remove(group_at)?;
+        let state = self.groups.get_mut(&group)?;
+        let id = state.waiting.remove(queue_at)?;
+        let queue = self.queues.get_mut(&id)?;
+        let job = queue.jobs.pop_front()?;
+        if !queue.jobs.is_empty() {
+            state.waiting.push_back(id);
+        }
+        if !state.waiting.is_empty() {
+            self.waiting.push_back(group);
+        }
+        queue.running += 1;
+        state.running += 1;
+        self.running += 1;
+        Some((id, job))
+    }
+
+    pub(super) fn finish(&mut self, id: u64) {
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        let group = queue.group;
+        queue.running -= 1;
+        self.running -= 1;
+        if queue.running == 0 && queue.jobs.is_empty() {
+            self.queues.remove(&id);
+        }
+        let Some(state) = self.groups.get_mut(&group) else { return };
+        state.running -= 1;
+        if state.running == 0 && state.waiting.is_empty() {
+            self.groups.remove(&group);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn data(storage: u64) -> Group {
+        Group { class: Class::Data, storage }
+    }
+
+    /// Queues `jobs` for each of `queues`, and returns how many start. None of them ends.
+    fn hang(
+        scheduler: &mut Scheduler<()>,
+        threads: usize,
+        group: Group,
+        queues: std::ops::Range<u64>,
+        jobs: usize,
+    ) -> usize {
+        queues.for_each(|id| (0..jobs).for_each(|_| scheduler.push(id, group, ())));
+        std::iter::from_fn(|| scheduler.pop(threads)).count()
+    }
+
+    #[test]
+    fn hung_device_takes_bounded_threads() {
+        let scheduler = &mut Scheduler::default();
+        assert_eq!(hang(scheduler, usize::MAX, data(1), 0..1000, 4), GROUP_THREADS_MAX);
+        assert_eq!(hang(scheduler, usize::MAX, data(2), 1000..1001, 8), 8);
+    }
+
+    #[test]
+    fn hung_lun_leaves_threads_on_its_device() {
+        let scheduler = &mut Scheduler::default();
+        assert_eq!(hang(scheduler, usize::MAX, data(1), 0..1, 1000), GROUP_THREADS_SHARED);
+        assert_eq!(hang(scheduler, usize::MAX, data(1), 1..2, 8), UNIT_THREADS);
+    }
+
+    #[test]
+    fn last_threads_go_to_other_devices_and_state() {
+        let (scheduler, state) = (&mut Scheduler::default(), Group { class: Class::State, storage: 1 });
+        assert_eq!(hang(scheduler, 10, data(1), 0..50, 4), 6);
+        let others: usize = (2..9).map(|id| hang(scheduler, 10, data(id), 100 + id..101 + id, 4)).sum();
+        assert_eq!(others, 2);
+        assert_eq!(hang(scheduler, 10, state, 200..210, 1), 1);
+        assert_eq!(hang(scheduler, 10, Group { storage: 2, ..state }, 300..301, 1), 1);
+    }
+
+    #[test]
+    fn queues_take_turns_and_are_forgotten() {
+        let mut scheduler = Scheduler::default();
+        for (id, storage) in [(1, 1), (1, 1), (1, 1), (2, 1), (3, 2)] {
+            scheduler.push(id, data(storage), ());
+        }
+        let order = std::iter::from_fn(|| scheduler.pop(1).inspect(|(id, ())| scheduler.finish(*id)));
+        assert_eq!(order.map(|(id, ())| id).collect::<Vec<_>>(), [1, 3, 2, 1, 1]);
+        assert!(scheduler.queues.is_empty() && scheduler.groups.is_empty() && scheduler.running() == 0);
+    }
+}

@@ -1,0 +1,106 @@
+//! The threads and file descriptors of the server process.
+
+use std::io;
+use std::num::NonZeroUsize;
+use std::path::Path;
+use std::sync::{Arc, RwLock, mpsc};
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit, getuid, setrlimit};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::limits::TASKS_NEEDED;
+
+/// Workers of the runtime. They run fences, timers and the control interface, but no connections.
+const WORKERS_MAX: usize = 4;
+
+/// Threads for the blocking steps of `ctl` requests that are started in advance, and the most in all.
+const CONTROL_THREADS: usize = 4;
+const CONTROL_THREADS_MAX: usize = 64;
+
+/// Free file descriptors below which the limit is reported.
+const FILES_FREE_MIN: u64 = 256;
+
+/// Each session and each image needs a file descriptor; the usual soft limit of 1024 is soon used up.
+pub(super) fn raise_open_files() {
+    let mut limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum {
+        limit.current = limit.maximum;
+        if let Err(error) = setrlimit(Resource::Nofile, limit) {
+            tracing::debug!(%error, "cannot raise the open file limit");
+        }
+    }
+}
+
+/// Starts the runtime. Its blocking threads never exit, so `ctl` works when no further one can be started.
+pub(super) fn runtime() -> io::Result<Runtime> {
+    let workers = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).min(WORKERS_MAX);
+    // tokio panics if it cannot start a worker, and the requests below would wait for ever.
+    probe_threads(workers + CONTROL_THREADS).map_err(|error| {
+        io::Error::other(format!("{error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"))
+    })?;
+    let mut builder = Builder::new_multi_thread();
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        builder.worker_threads(workers);
+    }
+    let runtime = builder
+        .max_blocking_threads(CONTROL_THREADS_MAX)
+        .thread_keep_alive(Duration::from_secs(u32::MAX.into()))
+        .enable_all()
+        .build()?;
+    let gate = Arc::new(RwLock::new(()));
+    let closed = gate.write();
+    for _ in 0..CONTROL_THREADS {
+        let (gate, (started, has_started)) = (gate.clone(), mpsc::channel::<()>());
+        runtime.spawn_blocking(move || {
+            drop(started);
+            drop(gate.read());
+        });
+        let _ = has_started.recv_timeout(Duration::from_secs(1));
+    }
+    drop(closed);
+    Ok(runtime)
+}
+
+/// Fails unless `count` more threads can exist at once.
+fn probe_threads(count: usize) -> io::Result<()> {
+    let gate = RwLock::new(());
+    std::thread::scope(|scope| {
+        let closed = gate.write();
+        let spawn = |_| std::thread::Builder::new().spawn_scoped(scope, || drop(gate.read()));
+        let threads: io::Result<Vec<_>> = (0..count).map(spawn).collect();
+        drop(closed);
+        threads.map(|threads| threads.into_iter().for_each(|thread| drop(thread.join())))
+    })
+}
+
+/// Advice for each limit that is too low for a server with this session limit. Call it when the images are
+/// open.
+pub(super) fn low_limits(sessions: usize) -> Vec<String> {
+    let tasks = task_limit().filter(|limit| *limit < TASKS_NEEDED).map(|limit| {
+        format!(
+            "the limit of {limit} tasks can slow down I/O; raise it to {TASKS_NEEDED} (TasksMax, --pids-limit, ulimit -u)"
+        )
+    });
+    let open = std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
+    let files = getrlimit(Resource::Nofile).current.filter(|limit| *limit < open + FILES_FREE_MIN).map(|limit| {
+        let needed = (open + sessions as u64 + FILES_FREE_MIN).next_power_of_two();
+        format!(
+            "the limit of {limit} open files leaves {} for sessions; raise it to {needed} (LimitNOFILE, --ulimit nofile, ulimit -n)",
+            limit.saturating_sub(open)
+        )
+    });
+    tasks.into_iter().chain(files).collect()
+}
+
+/// The lowest of the user's process limit, which does not bind root, and the limits of the process's cgroups.
+fn task_limit() -> Option<u64> {
+    let user = getrlimit(Resource::Nproc).current.filter(|_| !getuid().is_root());
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let own = cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+    let limit = |group: &Path| {
+        let text = std::fs::read_to_string(Path::new("/sys/fs/cgroup").join(group).join("pids.max")).ok()?;
+        text.trim().parse().ok()
+    };
+    Path::new(own).ancestors().filter_map(limit).chain(user).min()
+}

@@ -1,0 +1,177 @@
+//! The threads of an event loop: the leader runs it, and the standby takes it over when a call hangs.
+//!
+//! For the time of a call the leader leaves the loop in a slot. If the standby finds the same call there on
+//! two ticks, it takes the loop and becomes the leader. The old leader becomes the standby when its call
+//! returns. Without a standby every call is handed over, so nothing depends on starting a thread.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::event_loop::{Call, EventLoop};
+
+/// How often the standby looks at a busy leader. A call delays the loop by at most two ticks.
+pub(crate) const TICK: Duration = Duration::from_millis(2);
+
+/// How long a call must hang before a new standby is started.
+const REPLACE_AFTER: Duration = Duration::from_millis(500);
+
+/// Hung calls at which no further standby is started.
+const HUNG_MAX: usize = 4;
+
+/// The most calls, and the longest time, after which the tasks are polled, so that responses leave while
+/// later requests are still being processed.
+const SLICE_CALLS: usize = 16;
+const SLICE_TIME: Duration = Duration::from_micros(150);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standby {
+    MissingSince(Instant),
+    /// It has seen no call for a tick, and must be woken.
+    Sleeping,
+    Watching,
+}
+
+struct State {
+    /// The loop and the storage of the leader's call, during that call.
+    slot: Option<(Box<EventLoop>, u64)>,
+    /// Changes with every call and takeover.
+    sequence: u64,
+    standby: Standby,
+    /// The storage of each call whose thread has lost the loop.
+    hung: Vec<u64>,
+    has_ended: bool,
+}
+
+struct Watchdog {
+    state: Mutex<State>,
+    woken: Condvar,
+}
+
+/// Starts the threads of a loop. It fails only if the leader cannot be started.
+pub(super) fn start(event_loop: Box<EventLoop>) -> io::Result<()> {
+    let standby = Standby::MissingSince(Instant::now());
+    let state = State { slot: None, sequence: 0, standby, hung: Vec::new(), has_ended: false };
+    let watchdog = Arc::new(Watchdog { state: Mutex::new(state), woken: Condvar::new() });
+    watchdog.spawn(Some(event_loop))?;
+    watchdog.start_standby(&mut watchdog.lock());
+    Ok(())
+}
+
+impl Watchdog {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts the leader of `event_loop`, or with `None` a standby.
+    fn spawn(self: &Arc<Self>, mut event_loop: Option<Box<EventLoop>>) -> io::Result<()> {
+        let watchdog = self.clone();
+        let work = move || {
+            while let Some(own) = event_loop.take().or_else(|| watchdog.watch()) {
+                if !watchdog.lead(own) {
+                    return;
+                }
+            }
+        };
+        std::thread::Builder::new().name("reactor".into()).spawn(work).map(drop)
+    }
+
+    fn start_standby(self: &Arc<Self>, state: &mut State) {
+        let missing = |_| Standby::MissingSince(Instant::now());
+        state.standby = self.spawn(None).map_or_else(missing, |()| Standby::Watching);
+    }
+
+    /// Runs the loop until it ends or is taken over. Returns whether this thread is now the standby.
+    fn lead(self: &Arc<Self>, mut event_loop: Box<EventLoop>) -> bool {
+        let runtime = event_loop.shared.runtime.clone();
+        let _context = runtime.enter();
+        while event_loop.turn() {
+            let is_alone = event_loop.calls.len() == 1 && event_loop.shared.sockets.is_serial();
+            let start = Instant::now();
+            for _ in 0..SLICE_CALLS {
+                let Some(call) = event_loop.calls.pop_front() else { break };
+                event_loop = match self.call(event_loop, call, is_alone) {
+                    Ok(event_loop) => event_loop,
+                    Err(is_standby) => return is_standby,
+                };
+                if start.elapsed() > SLICE_TIME {
+                    break;
+                }
+            }
+        }
+        self.lock().has_ended = true;
+        self.woken.notify_all();
+        false
+    }
+
+    /// Makes one call. If the loop was taken over meanwhile, the error says whether this thread is now the
+    /// standby.
+    fn call(
+        self: &Arc<Self>,
+        event_loop: Box<EventLoop>,
+        call: Box<dyn Call>,
+        is_alone: bool,
+    ) -> Result<Box<EventLoop>, bool> {
+        let storage = call.storage();
+        let mut state = self.lock();
+        if let Standby::MissingSince(since) = state.standby
+            && state.hung.len() < HUNG_MAX
+            && since.elapsed() > REPLACE_AFTER
+        {
+            self.start_standby(&mut state);
+        }
+        if matches!(state.standby, Standby::MissingSince(_)) || state.hung.contains(&storage) {
+            drop(state);
+            drop(catch_unwind(AssertUnwindSafe(|| call.hand_over())));
+            return Ok(event_loop);
+        }
+        let was_sleeping = std::mem::replace(&mut state.standby, Standby::Watching) == Standby::Sleeping;
+        state.sequence += 1;
+        state.slot = Some((event_loop, storage));
+        let sequence = state.sequence;
+        drop(state);
+        if was_sleeping {
+            self.woken.notify_one();
+        }
+        // A panic drops the call's completer, which fails its request.
+        drop(catch_unwind(AssertUnwindSafe(|| call.run(is_alone))));
+        let mut state = self.lock();
+        if state.sequence == sequence
+            && let Some((event_loop, _)) = state.slot.take()
+        {
+            return Ok(event_loop);
+        }
+        state.hung.retain(|hung| *hung != storage);
+        let is_standby = matches!(state.standby, Standby::MissingSince(_));
+        if is_standby {
+            state.standby = Standby::Watching;
+        }
+        Err(is_standby)
+    }
+
+    /// Waits until a call hangs, and takes the loop. Returns `None` when the loop has ended.
+    fn watch(&self) -> Option<Box<EventLoop>> {
+        let mut state = self.lock();
+        loop {
+            let sequence = state.sequence;
+            let ticked = self.woken.wait_timeout_while(state, TICK, |state| !state.has_ended);
+            state = ticked.unwrap_or_else(PoisonError::into_inner).0;
+            if state.has_ended {
+                return None;
+            }
+            if state.sequence != sequence {
+                continue;
+            }
+            if let Some((event_loop, storage)) = state.slot.take() {
+                state.sequence += 1;
+                state.standby = Standby::MissingSince(Instant::now());
+                state.hung.push(storage);
+                return Some(event_loop);
+            }
+            state.standby = Standby::Sleeping;
+            let sleeps = |state: &mut State| state.standby == Standby::Sleeping && !state.has_ended;
+            state = self.woken.wait_while(state, sleeps).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Flow control through the command window.
+//!
+//! Each open slot lets the initiator send up to FirstBurstLength bytes unasked, and MaxCmdSN cannot decrease
+//! (RFC 7143 §4.2.2.1). So a slot opens only when the memory budget has promised room for that data.
+//!
+//! Commands on a hung LUN keep their slots. When they have closed the window, a few more slots open for
+//! reservations and for the session's other LUNs.
+
+use std::time::{Duration, Instant};
+
+use lunkeep_common::pdu::ScsiCommand;
+use lunkeep_common::scsi::Lun;
+use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
+use lunkeep_common::serial::CmdSn;
+use lunkeep_common::window::CommandWindow;
+use rustc_hash::FxHashMap;
+
+use super::task::Task;
+use super::{Session, SessionKind};
+
+/// Commands that keep the window closed for this long count as hung.
+const HUNG_AFTER: Duration = Duration::from_secs(2);
+
+/// Slots that open beside hung commands.
+const SPARE_SLOTS: u32 = 16;
+
+/// Window updates after which the promise is renewed, so that it follows the number of sessions.
+const RENEW_AFTER: u32 = 64;
+
+/// Commands that do not need the LUN's storage.
+const WITHOUT_STORAGE: OpcodeSet = OpcodeSet::of(&[
+    Operation::Inquiry,
+    Operation::ReportLuns,
+    Operation::PersistentReserveInReadKeys,
+    Operation::PersistentReserveOutRegister,
+]);
+
+#[derive(Debug)]
+pub(super) struct FlowControl {
+    /// At most that of the [`CommandWindow`], which counts only the queue depth.
+    max_cmd_sn: CmdSn,
+    /// The window's ExpCmdSN and MaxCmdSN at the last update.
+    updated_for: (CmdSn, CmdSn),
+    /// Slots for which the budget has promised memory.
+    promised: u32,
+    /// Updates and unsolicited bytes since then.
+    updates: u32,
+    received: u64,
+    closed_since: Option<Instant>,
+    /// The number of hung commands of each LUN.
+    hung: FxHashMap<Lun, usize>,
+    /// The first LUN that got a media command, and whether another one did.
+    first_lun: Option<Lun>,
+    has_several_luns: bool,
+}
+
+impl FlowControl {
+    pub(super) fn new(window: &CommandWindow) -> Self {
+        Self {
+            max_cmd_sn: window.max_cmd_sn(),
+            updated_for: (window.exp_cmd_sn(), window.max_cmd_sn()),
+            promised: 0,
+            updates: 0,
+            received: 0,
+            closed_since: None,
+            hung: FxHashMap::default(),
+            first_lun: None,
+            has_several_luns: false,
+        }
+    }
+
+    /// Records a command with `bytes` of immediate data. Returns false if it would take a spare slot from the
+    /// session's other LUNs. With one LUN, waiting is better: QEMU fails a command after seven refusals.
+    pub(super) fn admits(&mut self, command: &ScsiCommand, bytes: usize) -> bool {
+        self.received +=
+            if command.is_final { bytes as u64 } else { command.expected_data_transfer_length.into() };
+        if WITHOUT_STORAGE.contains(command.cdb[0]) {
+            return true;
+        }
+        self.has_several_luns |= *self.first_lun.get_or_insert(command.lun) != command.lun;
+        !self.has_several_luns || self.hung.is_empty() || !self.hung.contains_key(&command.lun)
+    }
+}
+
+impl Session {
+    /// The last CmdSN that the initiator may use.
+    pub(crate) const fn max_cmd_sn(&self) -> CmdSn {
+        self.flow.max_cmd_sn
+    }
+
+    /// The number of slots from ExpCmdSN up to `last`.
+    fn slots_up_to(&self, last: CmdSn) -> u32 {
+        let next = self.window.exp_cmd_sn();
+        if last >= next { last.next().distance_from(next) } else { 0 }
+    }
+
+    /// Sets the first window. Call it before any MaxCmdSN has been sent.
+    pub(super) fn open_window(&mut self) {
+        self.flow.max_cmd_sn = self.window.exp_cmd_sn();
+        self.renew_window();
+        self.advertised_max_cmd_sn = self.flow.max_cmd_sn;
+    }
+
+    fn is_window_stale(&self) -> bool {
+        self.flow.updated_for != (self.window.exp_cmd_sn(), self.window.max_cmd_sn())
+    }
+
+    /// Whether `cmd_sn` lies beyond MaxCmdSN, even after an update.
+    pub(super) fn is_beyond_window(&mut self, cmd_sn: CmdSn) -> bool {
+        if cmd_sn > self.flow.max_cmd_sn {
+            self.update_window();
+        }
+        cmd_sn > self.flow.max_cmd_sn
+    }
+
+    /// Advances MaxCmdSN as far as the queue depth and the memory budget allow.
+    pub(super) fn update_window(&mut self) {
+        if !self.is_window_stale() {
+            return;
+        }
+        self.flow.updates += 1;
+        let is_covered = self.slots_up_to(self.window.max_cmd_sn()) <= self.flow.promised
+            && self.flow.received < self.bursts.first_burst_length.into()
+            && self.flow.updates < RENEW_AFTER;
+        if is_covered { self.advance_to(self.window.max_cmd_sn()) } else { self.renew_window() }
+    }
+
+    /// Renews the budget's promise, and opens the slots that it covers.
+    pub(super) fn renew_window(&mut self) {
+        let takes_data = self.parameters.immediate_data || !self.parameters.initial_r2t;
+        let (open, wanted) =
+            (self.slots_up_to(self.flow.max_cmd_sn), self.slots_up_to(self.window.max_cmd_sn()));
+        let promised = match &self.memory {
+            Some(memory) if takes_data && self.kind == SessionKind::Normal => {
+                let hung: usize = self.flow.hung.values().sum();
+                let healthy = u32::try_from(self.tasks.len() - hung).unwrap_or(u32::MAX);
+                let spare = if hung > 0 { SPARE_SLOTS.saturating_sub(healthy).min(wanted) } else { 0 };
+                let slots = open.max(spare)..=self.window.depth();
+                memory.account.promise(self.bursts.first_burst_length.into(), slots)
+            }
+            _ => u32::MAX,
+        };
+        (self.flow.promised, self.flow.updates, self.flow.received) = (promised, 0, 0);
+        self.advance_to(CmdSn(self.window.exp_cmd_sn().plus(wanted.min(promised)).0.wrapping_sub(1)));
+    }
+
+    fn advance_to(&mut self, last: CmdSn) {
+        self.flow.updated_for = (self.window.exp_cmd_sn(), self.window.max_cmd_sn());
+        if last > self.flow.max_cmd_sn {
+            (self.flow.max_cmd_sn, self.flow.closed_since) = (last, None);
+        }
+    }
+
+    /// Whether MaxCmdSN may have to be sent although no response is due.
+    pub(super) fn has_window_update(&self) -> bool {
+        let (known, last) = (self.advertised_max_cmd_sn, self.flow.max_cmd_sn);
+        // A window that memory limits advances with every command. Responses report that often enough.
+        let is_needed =
+            last == self.window.max_cmd_sn() || 2 * self.slots_up_to(known) < self.slots_up_to(last);
+        !self.ending
+            && (self.is_window_stale() && last != self.window.max_cmd_sn() || known != last && is_needed)
+    }
+
+    /// When to call [`Session::handle_closed_window`].
+    pub(super) fn window_timeout(&mut self, now: Instant) -> Option<Instant> {
+        let is_closed = self.slots_up_to(self.flow.max_cmd_sn) == 0;
+        is_closed.then(|| *self.flow.closed_since.get_or_insert(now) + HUNG_AFTER)
+    }
+
+    /// Opens the spare slots if the window has stayed closed.
+    pub(super) fn handle_closed_window(&mut self, now: Instant) {
+        if self.flow.closed_since.take_if(|since| now >= *since + HUNG_AFTER).is_none() {
+            return;
+        }
+        // An initiator that does not read its responses has closed the window itself.
+        if self.flow.hung.is_empty()
+            && !self.tasks.is_empty()
+            && !self.tasks.values().any(|task| task.has_result())
+        {
+            for task in self.tasks.values_mut() {
+                task.is_hung = true;
+                *self.flow.hung.entry(task.lun).or_default() += 1;
+            }
+            // The spare slots are those of some hung commands, returned early.
+            for task in
+                self.tasks.values_mut().filter(|task| task.holds_window_slot).take(SPARE_SLOTS as usize)
+            {
+                task.holds_window_slot = false;
+                self.window.reopen();
+            }
+        }
+        self.renew_window();
+    }
+
+    /// Frees the slot of a task that has ended.
+    pub(super) fn release_slot(&mut self, task: &Task) {
+        if task.is_hung {
+            self.flow.hung.retain(|lun, count| {
+                *count -= usize::from(*lun == task.lun);
+                *count > 0
+            });
+        }
+        if task.holds_window_slot {
+            self.window.reopen();
+        }
+    }
+}
