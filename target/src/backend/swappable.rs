@@ -264,7 +264,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 impl Disk for SwappableDisk {
     /// The geometry of the current or last disk. It changes only in an exchange.
     fn geometry(&self) -> Geometry {
-        self.lock().geometry
+        let state = self.lock();
+        // A backend changes its size without a swap.
+        state.disk.as_deref().and_then(super::blocking::backend_of).map_or(state.geometry, |it| it.geometry())
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
