@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::config::{ClientConfig, EarlyArguments};
 use super::error::{CephError, Errno};
-use super::ffi::{self, Change, Cluster, IoCtx};
+use super::ffi::{self, Change, Cluster, IoCtx, Open};
 use super::{Image, ImageName, Result};
 
 /// Timeout of one call to the monitors.
@@ -38,7 +38,12 @@ pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     ("rbd_non_blocking_aio", "true"),
 ];
 
-const CLIENT_OPTIONS: [(&str, &str); 5] = [
+/// Reads go to the primary OSD. Where a pool or an image overrides this, each read is confirmed by a
+/// [`Probe`](super::Probe).
+pub(super) const PRIMARY_READS: (&str, &str) = ("rbd_read_from_replica_policy", "default");
+
+const CLIENT_OPTIONS: [(&str, &str); 6] = [
+    PRIMARY_READS,
     // A write that timed out could still land after a fence.
     ("rados_osd_op_timeout", "0"),
     ("rados_mon_op_timeout", "5"),
@@ -59,7 +64,7 @@ pub(crate) struct Client {
 
 #[derive(Debug)]
 struct Facts {
-    /// Only the pool and the namespace matter.
+    /// The image only appears in messages.
     place: ImageName,
     address: String,
     /// Cloned by each call to the monitors, to count them.
@@ -72,6 +77,17 @@ impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Client").field(&self.facts).finish()
     }
+}
+
+/// What has become of the image with a given identifier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    Listed,
+    InTrash,
+    /// It is the source of a migration that is not committed yet.
+    Migrated,
+    /// Also while `rbd rm` is running.
+    Removed,
 }
 
 /// A watch on an object. Dropping it unwatches, and must not happen in its own callback.
@@ -191,21 +207,21 @@ impl Client {
     }
 
     /// Atomically sets the data and the attribute `version` if that is `expected`, or with `None` if the
-    /// object does not exist. Returns whether it did.
+    /// object does not exist. Also sets `attributes`. Returns whether it did.
     pub(crate) fn replace(
         &self,
         object: &str,
         expected: Option<u64>,
         version: u64,
         data: &[u8],
+        attributes: &[(&str, &[u8])],
     ) -> Result<bool> {
         let (expected, version) = (expected.map(|version| version.to_string()), version.to_string());
         let guard =
             expected.as_ref().map_or(Change::Create, |text| Change::ExpectXattr(VERSION, text.as_bytes()));
-        match self
-            .io
-            .change(object, &[guard, Change::SetXattr(VERSION, version.as_bytes()), Change::Replace(data)])
-        {
+        let mut changes = vec![guard, Change::SetXattr(VERSION, version.as_bytes()), Change::Replace(data)];
+        changes.extend(attributes.iter().map(|(name, value)| Change::SetXattr(name, value)));
+        match self.io.change(object, &changes) {
             Ok(()) => Ok(true),
             Err(Errno(libc::ECANCELED | libc::EEXIST)) => Ok(false),
             Err(errno) => Err(self.failed(errno, "write", object)),
@@ -247,9 +263,49 @@ impl Client {
 
     /// Takes no lock. A read-only image does not notice later changes of its size or snapshots.
     pub(crate) fn open_image(&self, name: &str, block_len: u32, read_only: bool) -> Result<Image> {
-        let image = ffi::OpenImage::new(self.io.clone(), name, read_only)
+        let which = if read_only { Open::NameReadOnly(name) } else { Open::Name(name) };
+        let image = ffi::OpenImage::new(self.io.clone(), which)
             .map_err(|errno| self.image_failed(errno, "open", name))?;
         Image::new(image, self.full_name(name), block_len, read_only)
+    }
+
+    /// Opens the image that this client was connected for by its identifier, whatever its name is now. Takes
+    /// no lock. Even a read-only image is watched, so it follows changes and `rbd rm` refuses it.
+    pub(crate) fn attach_image(&self, id: &str, block_len: u32, read_only: bool) -> Result<Image> {
+        let name = &self.facts.place;
+        let opened = ffi::OpenImage::new(self.io.clone(), Open::Id(id));
+        // librbd also opens images in the trash.
+        self.check_image(id)?;
+        let image = opened.map_err(|errno| self.image_failed(errno, "open", &name.image))?;
+        Image::new(image, name.clone(), block_len, read_only)
+    }
+
+    /// Asks the OSDs. `rbd rm` and `rbd migration` first move an image to the trash, and delete that entry
+    /// after the header, so the order of the two reads matters.
+    pub(crate) fn presence(&self, id: &str) -> Result<Presence> {
+        match self.io.trash_entry(id) {
+            Err(Errno(libc::ENOENT)) => match self.read_header(id) {
+                Err(error) if error.is_not_found() => Ok(Presence::Removed),
+                read => read.map(|()| Presence::Listed),
+            },
+            entry => entry.map_err(|errno| self.failed(errno, "read", "rbd_trash")),
+        }
+    }
+
+    /// Fails unless the image is [`Presence::Listed`].
+    pub(super) fn check_image(&self, id: &str) -> Result<()> {
+        let fate = match self.presence(id)? {
+            Presence::Listed => return Ok(()),
+            Presence::InTrash => "is in the trash; restore it with `rbd trash restore`",
+            Presence::Migrated => "is being migrated; remove the LUN and add it again",
+            Presence::Removed => "was removed or replaced by another image; remove the LUN",
+        };
+        Err(CephError::new(format!("{} (identifier {id}) {fate}", self.facts.place)))
+    }
+
+    /// One round trip to the primary OSD of an image's header.
+    pub(super) fn read_header(&self, id: &str) -> Result<()> {
+        self.read(&format!("rbd_header.{id}"), 0, 1).map(drop)
     }
 
     /// Fails if `to` exists.
@@ -313,6 +369,8 @@ fn configure(config: &ClientConfig, early: &EarlyArguments) -> Result<Cluster> {
             .set(option, value)
             .map_err(|errno| invalid(&format!("set the Ceph option {option}"), errno))?;
     }
+    // Only recent releases have this option, which applies to all objects.
+    _ = cluster.set("rados_replica_read_policy", "default");
     Ok(cluster)
 }
 

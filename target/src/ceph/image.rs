@@ -3,13 +3,14 @@
 //! librbd's cache is off, so a request completes when the OSDs have committed it, and FUA needs nothing more.
 
 use std::io;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
-use super::client::IMAGE_OPTIONS;
+use super::client::{IMAGE_OPTIONS, PRIMARY_READS};
 use super::error::{CephError, Errno};
 use super::ffi::{Handle, OpenImage};
 use super::{ImageName, Result};
@@ -31,6 +32,7 @@ pub(crate) struct Image {
     size: Arc<AtomicU64>,
     /// The bytes of one set of objects that data is striped over.
     period: u64,
+    uncached_stripe_unit: Option<NonZeroU64>,
     /// For the calls that librbd has no asynchronous form of.
     threads: Pool,
 }
@@ -53,8 +55,12 @@ impl std::fmt::Debug for Image {
 impl Image {
     pub(super) fn new(rbd: OpenImage, name: ImageName, block_len: u32, read_only: bool) -> Result<Self> {
         let failed = |errno: Errno| errno.during(format_args!("open {name}"));
+        let mut uncached = !rbd.has_parent().map_err(failed)?;
         for (option, value) in rbd.options().map_err(failed)? {
-            if !read_only && IMAGE_OPTIONS.iter().any(|&(known, needed)| option == known && value != needed) {
+            let differs = |&(known, needed): &(&str, &str)| option == known && value != needed;
+            let is_unsafe = IMAGE_OPTIONS.iter().any(differs);
+            uncached &= !is_unsafe && !differs(&PRIMARY_READS);
+            if is_unsafe && !read_only {
                 return Err(CephError::new(format!(
                     "{name} or its pool sets {option} to {value}, which is unsafe here; remove that with `rbd config image remove` or `rbd config pool remove`"
                 )));
@@ -73,6 +79,7 @@ impl Image {
             id: rbd.id().map_err(failed)?,
             has_exclusive_lock: rbd.has_exclusive_lock_feature().map_err(failed)?,
             period: object_size.saturating_mul(rbd.stripe_count().map_err(failed)?).max(1),
+            uncached_stripe_unit: NonZeroU64::new(rbd.stripe_unit().map_err(failed)?).filter(|_| uncached),
             size: Arc::new(size.into()),
             threads: Pool::new(),
             geometry,
@@ -84,6 +91,23 @@ impl Image {
     /// Stays the same when the image is renamed, and differs for a new image of the same name.
     pub(crate) fn id(&self) -> String {
         self.id.clone()
+    }
+
+    /// The length of the aligned ranges that lie in one object each. `None` if data can come from elsewhere
+    /// than the primary OSD of that object: from a parent, a replica or a cache.
+    pub(super) const fn uncached_stripe_unit(&self) -> Option<NonZeroU64> {
+        self.uncached_stripe_unit
+    }
+
+    pub(crate) fn metadata(&self, key: &str) -> Result<Option<String>> {
+        match self.rbd.metadata(key) {
+            Err(Errno(libc::ENOENT)) => Ok(None),
+            value => value.map(Some).map_err(self.failed("read the metadata of")),
+        }
+    }
+
+    pub(crate) fn set_metadata(&self, key: &str, value: &str) -> Result<()> {
+        self.rbd.set_metadata(key, value).map_err(self.failed("write the metadata of"))
     }
 
     /// The current size in whole blocks, which [`Backend::geometry`] reports from now on.
@@ -109,7 +133,7 @@ impl Image {
         self.rbd.locker().map_err(self.failed("list the locks of"))
     }
 
-    /// Queries the OSD. Like the methods below it fails on an image that was opened read-only.
+    /// Queries the OSD. Like the methods below it fails on a read-only image that was opened by name.
     pub(crate) fn lock_owners(&self) -> Result<Vec<String>> {
         match self.rbd.lock_owners() {
             Err(Errno(libc::ENOENT)) => Ok(Vec::new()),
@@ -155,6 +179,19 @@ impl Image {
         Ok(found.into_iter().map(|(id, name, size)| Snapshot { id, name, size }).collect())
     }
 
+    /// Submits a request that changes the image. librbd does not know that an attached image is read-only.
+    fn change(
+        &self,
+        submit: impl FnOnce(Box<dyn FnOnce(std::result::Result<usize, Errno>) + Send>),
+    ) -> Request<()> {
+        if self.geometry.read_only {
+            return Request::ready(Err(DiskError::ReadOnly));
+        }
+        let (completer, request) = Request::pending();
+        submit(Box::new(|result| completer.complete(result.map(drop).map_err(write_error))));
+        request
+    }
+
     fn failed(&self, verb: &'static str) -> impl Fn(Errno) -> CephError {
         move |errno| errno.during(format_args!("{verb} {}", self.name))
     }
@@ -169,13 +206,6 @@ fn write_error(errno: Errno) -> DiskError {
         libc::EROFS => DiskError::ReadOnly,
         _ => DiskError::of_write(errno.during("write to RBD").into()),
     }
-}
-
-/// Submits a request that changes the image.
-fn change(submit: impl FnOnce(Box<dyn FnOnce(std::result::Result<usize, Errno>) + Send>)) -> Request<()> {
-    let (completer, request) = Request::pending();
-    submit(Box::new(|result| completer.complete(result.map(drop).map_err(write_error))));
-    request
 }
 
 fn read(
@@ -250,11 +280,15 @@ impl Backend for Image {
     }
 
     fn write(&self, offset: u64, data: Vec<Bytes>, _fua: bool) -> Request<()> {
-        change(|done| self.rbd.write(offset, data, done))
+        self.change(|done| self.rbd.write(offset, data, done))
     }
 
     fn flush(&self) -> Request<()> {
-        change(|done| self.rbd.flush(done))
+        // librbd would take the exclusive lock.
+        if self.geometry.read_only {
+            return Request::ready(Ok(()));
+        }
+        self.change(|done| self.rbd.flush(done))
     }
 
     /// `rbd_aio_discard` skips the parts of objects that are not aligned to `rbd_discard_granularity_bytes`,
@@ -264,7 +298,7 @@ impl Backend for Image {
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_unmap: bool) -> Request<()> {
-        change(|done| match usize::try_from(len) {
+        self.change(|done| match usize::try_from(len) {
             Ok(len) => self.rbd.write_zeroes(offset, len, !may_unmap, done),
             Err(_) => done(Err(Errno(libc::EOVERFLOW))),
         })
@@ -277,6 +311,9 @@ impl Backend for Image {
         data: Vec<Bytes>,
         _fua: bool,
     ) -> Request<Option<u64>> {
+        if self.geometry.read_only {
+            return Request::ready(Err(DiskError::ReadOnly));
+        }
         let (completer, request) = Request::pending();
         let (rbd, expected, data) =
             (self.rbd.clone(), Bytes::from(expected.concat()), Bytes::from(data.concat()));
@@ -307,6 +344,9 @@ impl Backend for Image {
 
     /// Only grows.
     fn resize(&self, size: u64) -> Request<()> {
+        if self.geometry.read_only {
+            return Request::ready(Err(DiskError::ReadOnly));
+        }
         let (rbd, known) = (self.rbd.clone(), self.size.clone());
         self.threads.run(move || {
             if rbd.sizes().map_err(write_error)?.0 > size {

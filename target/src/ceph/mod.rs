@@ -13,14 +13,16 @@ mod error;
 mod ffi;
 mod image;
 mod name;
+mod probe;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use client::{Client, Watch};
+pub(crate) use client::{Client, Presence, Watch};
 pub(crate) use config::ClientConfig;
 pub(crate) use error::CephError;
 pub(crate) use ffi::exit_if_loaded;
 pub(crate) use image::Image;
 pub(crate) use name::ImageName;
+pub(crate) use probe::Probe;
 
 type Result<T> = std::result::Result<T, CephError>;

@@ -28,6 +28,8 @@ pub(crate) struct LunConfig {
     /// Further settings that must be equal on all gateways. They are stored in RADOS and shown in errors, so
     /// they hold no secrets.
     pub(crate) settings: BTreeMap<String, String>,
+    /// A digest of the LUN masks that apply to this LUN, which must be equal too.
+    pub(crate) masks: String,
 }
 
 impl LunConfig {

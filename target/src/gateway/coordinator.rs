@@ -12,8 +12,8 @@ use super::placement::{Candidate, FailureDetector, Placement};
 use super::shared::{PERIOD, SILENCE_MAX, Shared};
 use super::state::State;
 use super::sync::lock;
-use super::{reservations, resets};
-use crate::ceph::{Client, Watch};
+use super::{origin, reservations, resets};
+use crate::ceph::{Client, Image, Probe, Watch};
 use crate::device::AccessState;
 
 /// Periods of silence after which a standby is evicted even though no fence waits for it.
@@ -263,26 +263,41 @@ impl Coordinator {
         // Another gateway may have done the blocklisting. With the latest map, our requests make each OSD
         // catch up before it serves them.
         client.wait_for_latest_osdmap()?;
-        let image = client.open_image(&config.image.image, self.state.block_len, config.read_only)?;
-        if image.id() != self.shared.image_id {
-            return Err(GatewayError::Refused(format!(
-                "{} was replaced by another image; restart this server",
-                config.image
-            )));
-        }
-        if image.has_exclusive_lock() && !config.read_only {
-            for holder in image.lock_owners()? {
-                if !self.state.lock_holders.contains(&holder) {
-                    return Err(GatewayError::Refused(format!(
-                        "{} is locked by the RBD client at {holder}; stop it, or remove a stale lock with `rbd lock rm`",
-                        config.image
-                    )));
-                }
-                image.break_lock(&holder)?;
+        let image = client.attach_image(&self.shared.image_id, self.state.block_len, config.read_only)?;
+        let locked = image.has_exclusive_lock() && !config.read_only;
+        let lock_is_free = match self.break_own_locks(&image) {
+            Ok(()) if locked => Ok(image.acquire_lock()?),
+            Err(error) if locked => return Err(error),
+            other => other,
+        };
+        if !origin::is_recorded(config, &image)? {
+            // Neither a full pool nor a read-only LUN whose image cannot be changed is a reason not to serve.
+            if let Err(error) = lock_is_free.and_then(|()| origin::record(config, &image)) {
+                tracing::warn!(image = %config.image, %error, "cannot mark the image as served; a migration would go unnoticed");
             }
-            image.acquire_lock()?;
+            if !locked {
+                drop(image.release_lock());
+            }
         }
-        self.shared.gate.open(image, self.link.clone());
+        let probe = Probe::new(client.clone(), &image, locked);
+        self.shared.gate.open(image, probe, self.link.clone());
+        Ok(())
+    }
+
+    /// Breaks the lock of a former owner, which has left or is blocklisted. Fails if another client has it.
+    fn break_own_locks(&self, image: &Image) -> Result<()> {
+        if !image.has_exclusive_lock() {
+            return Ok(());
+        }
+        for holder in image.lock_owners()? {
+            if !self.state.lock_holders.contains(&holder) {
+                return Err(GatewayError::Refused(format!(
+                    "{} is locked by the RBD client at {holder}; stop it, or remove a stale lock with `rbd lock rm`",
+                    self.shared.config.image
+                )));
+            }
+            image.break_lock(&holder)?;
+        }
         Ok(())
     }
 

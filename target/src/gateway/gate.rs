@@ -18,7 +18,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::link::Link;
 use super::sync::lock;
 use crate::backend::{Backend, BackendError, Buffer, Request};
-use crate::ceph::{CephError, Image};
+use crate::ceph::{CephError, Image, Probe};
 use crate::device::AccessState;
 use crate::image::{BlockStatus, DiskError, Geometry};
 
@@ -67,6 +67,7 @@ impl Access {
 pub(super) struct OpenImage {
     pub(super) image: Arc<Image>,
     pub(super) link: Arc<Link>,
+    probe: Arc<Probe>,
     requests: TaskTracker,
 }
 
@@ -107,8 +108,9 @@ impl Gate {
         self.with(|open| (open.clone(), open.requests.token()))
     }
 
-    pub(super) fn open(&self, image: Image, link: Arc<Link>) {
-        let open = OpenImage { image: Arc::new(image), link, requests: TaskTracker::new() };
+    pub(super) fn open(&self, image: Image, probe: Probe, link: Arc<Link>) {
+        let open =
+            OpenImage { image: Arc::new(image), link, probe: Arc::new(probe), requests: TaskTracker::new() };
         *self.open.write().unwrap_or_else(PoisonError::into_inner) = Some(open);
     }
 
@@ -145,11 +147,18 @@ impl Gate {
         lock(&self.geometry).size = size;
     }
 
-    fn submit<T: Send + Unpin + 'static>(&self, submit: impl FnOnce(&Image) -> Request<T>) -> Request<T> {
-        let submitted = self.with(|open| (open.requests.token(), submit(&open.image), open.link.clone()));
+    /// A result that `is_proven` does not accept as coming from the OSDs waits for a probe.
+    fn submit<T: Send + Unpin + 'static>(
+        &self,
+        is_read: bool,
+        submit: impl FnOnce(&Image) -> Request<T>,
+        is_proven: impl FnOnce(&Probe, &T) -> bool + Send + 'static,
+    ) -> Request<T> {
+        let submitted = self
+            .with(|open| (open.requests.token(), submit(&open.image), open.link.clone(), open.probe.clone()));
         let ((completer, result), access) = (Request::pending(), self.access.clone());
         let runtime = Handle::try_current().unwrap_or_else(|_| self.runtime.clone());
-        let Some((token, request, link)) = submitted else {
+        let Some((token, request, link, probe)) = submitted else {
             let Some(hold) = lock(&self.hold).clone() else { return Request::ready(Err(not_owner())) };
             runtime.spawn(async move {
                 hold.cancelled().await;
@@ -158,15 +167,19 @@ impl Gate {
             return result;
         };
         runtime.spawn(async move {
-            let result = match link.lost.run_until_cancelled(request).await {
-                Some(Ok(value)) => Ok(value),
-                Some(Err(BackendError::Storage(error))) if !is_blocklisted(&error) => Err(error),
+            let at_once = is_read && probe.accompanies_reads();
+            let confirmed = probe.confirm(request, at_once, |value| is_proven(&probe, value));
+            let result = match link.lost.run_until_cancelled(confirmed).await {
+                Some(Ok(Ok(value))) => Ok(value),
+                Some(Ok(Err(BackendError::Storage(error)))) if !is_blocklisted(&error) => Err(error),
                 _ => {
                     access.lose(&link);
                     Err(not_owner())
                 }
             };
             completer.complete(result);
+            // The coordinator must hold the last reference to the client, whose shutdown blocks.
+            drop((probe, link));
             drop(token);
         });
         result
@@ -193,21 +206,29 @@ impl Backend for Gate {
     }
 
     fn read(&self, offset: u64, len: usize) -> Request<Buffer> {
-        self.submit(|image| image.read(offset, len))
+        self.submit(
+            true,
+            |image| image.read(offset, len),
+            move |probe, data| probe.is_from_osds(offset, data),
+        )
     }
 
     fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()> {
-        self.submit(|image| image.write(offset, data, fua))
+        self.submit(false, |image| image.write(offset, data, fua), |_, ()| true)
     }
 
-    /// Without librbd's cache a write is durable when it completes, so there is nothing to flush where the
-    /// image is closed.
+    /// Without librbd's cache a write is durable when it completes, so GOOD is true even from a former
+    /// owner, and where the image is closed.
     fn flush(&self) -> Request<()> {
-        if self.with(|_| ()).is_none() { Request::ready(Ok(())) } else { self.submit(Image::flush) }
+        if self.with(|_| ()).is_none() {
+            Request::ready(Ok(()))
+        } else {
+            self.submit(false, Image::flush, |_, ()| true)
+        }
     }
 
     fn unmap(&self, offset: u64, len: u64) -> Request<()> {
-        self.submit(|image| image.unmap(offset, len))
+        self.submit(false, |image| image.unmap(offset, len), |_, ()| false)
     }
 
     fn unmap_zeroes(&self) -> bool {
@@ -215,7 +236,7 @@ impl Backend for Gate {
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_unmap: bool) -> Request<()> {
-        self.submit(|image| image.write_zeroes(offset, len, may_unmap))
+        self.submit(false, |image| image.write_zeroes(offset, len, may_unmap), |_, ()| false)
     }
 
     fn compare_and_write(
@@ -225,11 +246,16 @@ impl Backend for Gate {
         data: Vec<Bytes>,
         fua: bool,
     ) -> Request<Option<u64>> {
-        self.submit(|image| image.compare_and_write(offset, expected, data, fua))
+        // After a match the OSDs have accepted the write.
+        self.submit(
+            false,
+            |image| image.compare_and_write(offset, expected, data, fua),
+            |_, mismatch| mismatch.is_none(),
+        )
     }
 
     fn block_status(&self, offset: u64, len: u64) -> Request<(BlockStatus, u64)> {
-        self.submit(|image| image.block_status(offset, len))
+        self.submit(false, |image| image.block_status(offset, len), |_, _| false)
     }
 
     /// Completed writes are durable, so no restart or change of owner loses any.
@@ -238,6 +264,6 @@ impl Backend for Gate {
     }
 
     fn resize(&self, size: u64) -> Request<()> {
-        self.submit(|image| Backend::resize(image, size))
+        self.submit(false, |image| Backend::resize(image, size), |_, ()| false)
     }
 }

@@ -67,7 +67,12 @@ pub(super) fn join(
         state.version += 1;
         dead.iter().for_each(|id| state.evict(*id));
         let difference = difference(&state, config);
-        let in_the_way = |other: &str| other == name || difference.is_some();
+        let masks = object.attributes()?.masks;
+        let has_other_masks = |other: &str| {
+            let instance = state.gateways.get(other).and_then(|gateway| gateway.instance.as_ref());
+            instance.and_then(|instance| masks.get(&instance.id)).is_some_and(|it| *it != config.masks)
+        };
+        let in_the_way = |other: &str| other == name || difference.is_some() || has_other_masks(other);
         if let Some(other) = running(&object, &state, in_the_way)? {
             return Err(GatewayError::Refused(match difference {
                 _ if config.gateway.is_none() && other == name => {
@@ -76,6 +81,10 @@ pub(super) fn join(
                 Some(difference) if other != name => {
                     format!("the configuration conflicts with gateway {other}: {difference}")
                 }
+                None if other != name => format!(
+                    "the configuration conflicts with gateway {other}: an initiator's `luns` hide LUN {} or give it another number on only one of the two",
+                    config.number
+                ),
                 _ => format!("a gateway named {name} is already serving this image"),
             }));
         }
@@ -91,8 +100,9 @@ pub(super) fn join(
             state.block_len = config.block_len.unwrap_or(state.block_len);
         }
         let id = add_member(&mut state, config, portals, object.client.address())?;
-        if object.swap(Some(expected), &state)? {
-            return Ok((Link { object, name: name.into(), id, lost: Default::default() }, state));
+        let link = Link { object: object.clone(), name: name.into(), id, lost: Default::default() };
+        if object.admit(expected, &state, &link, &config.masks)? {
+            return Ok((link, state));
         }
     }
     Err(GatewayError::Contended)

@@ -18,6 +18,7 @@ const SWAP_ATTEMPTS_MAX: u32 = 100;
 /// Ten years. With Ceph's default of one hour, a gateway that was paused for longer could still write.
 const BLOCKLIST_SECONDS: u32 = 10 * 365 * 24 * 3600;
 const HEARTBEAT_PREFIX: &str = "gateway.";
+const MASKS_PREFIX: &str = "masks.";
 
 /// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
 /// reservation change.
@@ -37,12 +38,22 @@ pub(super) struct Heartbeat {
     pub(super) initiators: std::collections::BTreeSet<u32>,
 }
 
+/// The attribute that a gateway sets as it joins. It is not among the state's settings, because release 0.1.1
+/// refuses a group that has a setting which it lacks.
+#[derive(Debug, Serialize, Deserialize)]
+struct Masks {
+    instance: u64,
+    digest: String,
+}
+
 /// The attributes of the state object at one instant.
 #[derive(Debug)]
 pub(super) struct Attributes {
     pub(super) version: Option<u64>,
     /// By instance.
     pub(super) heartbeats: BTreeMap<u64, Heartbeat>,
+    /// The digests of the LUN masks, by instance. Older releases have none.
+    pub(super) masks: BTreeMap<u64, String>,
 }
 
 /// A LUN's state object.
@@ -85,8 +96,19 @@ impl StateObject {
 
     /// Replaces the state that had version `expected`. Returns false if another gateway was faster.
     pub(super) fn swap(&self, expected: Option<u64>, state: &State) -> Result<bool> {
+        self.replace(expected, state, &[])
+    }
+
+    /// Swaps in the state in which `link` has joined, together with the digest of its masks.
+    pub(super) fn admit(&self, expected: u64, state: &State, link: &Link, digest: &str) -> Result<bool> {
+        let masks = Masks { instance: link.id, digest: digest.into() };
+        let json = serde_json::to_vec(&masks).map_err(|error| self.damaged(error))?;
+        self.replace(Some(expected), state, &[(&format!("{MASKS_PREFIX}{}", link.name), &json)])
+    }
+
+    fn replace(&self, expected: Option<u64>, state: &State, attributes: &[(&str, &[u8])]) -> Result<bool> {
         let bytes = record::encode(state, 0).map_err(|error| self.damaged(error))?;
-        let swapped = self.client.replace(&self.name, expected, state.version, &bytes)?;
+        let swapped = self.client.replace(&self.name, expected, state.version, &bytes, attributes)?;
         if swapped {
             // Only a hint to poll now: a gateway whose watch has timed out is in no list of a notification's
             // replies.
@@ -103,7 +125,13 @@ impl StateObject {
         let version = attributes.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok());
         let heartbeats = attributes.iter().filter(|(name, _)| name.starts_with(HEARTBEAT_PREFIX));
         let heartbeats = heartbeats.filter_map(|(_, json)| serde_json::from_slice::<Heartbeat>(json).ok());
-        Ok(Attributes { version, heartbeats: heartbeats.map(|beat| (beat.instance, beat)).collect() })
+        let masks = attributes.iter().filter(|(name, _)| name.starts_with(MASKS_PREFIX));
+        let masks = masks.filter_map(|(_, json)| serde_json::from_slice::<Masks>(json).ok());
+        Ok(Attributes {
+            version,
+            heartbeats: heartbeats.map(|beat| (beat.instance, beat)).collect(),
+            masks: masks.map(|masks| (masks.instance, masks.digest)).collect(),
+        })
     }
 
     /// Applies `change` to the current state, whose version is already incremented. `change` may run several

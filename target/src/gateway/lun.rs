@@ -17,7 +17,7 @@ use super::reservations::Store;
 use super::shared::Shared;
 use super::state::State;
 use super::sync::{lock, wait_until};
-use super::{heartbeat, join};
+use super::{heartbeat, join, origin};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, Image};
 use crate::device::AccessState;
@@ -81,19 +81,21 @@ impl GatewayLun {
         let (client, name) = (Client::connect(&config.client, &config.image)?, &config.image.image);
         let created = config.create.map_or(Ok(false), |size| client.create_image(name, size))?;
         let block_len = config.block_len.unwrap_or(512);
-        let (image_id, size) = {
-            let image = client.open_image(name, block_len, true)?;
-            (image.id(), image.geometry().size)
-        };
+        let image = client.open_image(name, block_len, true)?;
+        let image_id = image.id();
         let object = StateObject::of(client.clone(), &image_id);
+        if object.read()?.is_none() {
+            origin::check(&config, &image)?;
+        }
         if config.gateway.is_some() {
             join::check_lun_number(&object, &config, &image_id)?;
         }
-        join::create_state(&object, size, block_len)?;
+        join::create_state(&object, image.geometry().size, block_len)?;
         let stored = object.read()?.ok_or_else(|| object.missing())?;
-        let image = client.open_image(name, config.block_len.unwrap_or(stored.block_len), true)?;
-        let (geometry, unmap_zeroes) =
-            (Geometry { read_only: config.read_only, ..image.geometry() }, image.unmap_zeroes());
+        let logical_block = config.block_len.unwrap_or(stored.block_len);
+        let size = image.exact_size() - image.exact_size().checked_rem(logical_block.into()).unwrap_or(0);
+        let geometry = Geometry { size, logical_block, read_only: config.read_only, ..image.geometry() };
+        let unmap_zeroes = image.unmap_zeroes();
         drop(image);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime =

@@ -1,12 +1,14 @@
 //! Serves an RBD image from one or several gateways, with one of them active.
 //!
 //! The gateways of a LUN share one RADOS object ([`state`]), which they replace by compare-and-swap. Each
-//! writes a heartbeat into an attribute of that object. Safety rests on three rules, and on no timing:
+//! writes a heartbeat into an attribute of that object. Safety rests on four rules, and on no timing:
 //!
 //! 1. A member that leaves the state without draining is listed for blocklisting in the same update.
 //! 2. An owner opens the image only after that list was blocklisted and it has the latest OSD map.
 //! 3. A reservation change completes only after every member in the state has acknowledged it and that list
 //!    was blocklisted.
+//! 4. A result that librbd may have produced without an OSD is delivered only after a
+//!    [`Probe`](crate::ceph::Probe) has passed.
 //!
 //! Each LUN has its own RADOS client, so a fence affects only that LUN. A blocklisted gateway rejoins with a
 //! new client.
@@ -21,6 +23,7 @@ mod link;
 mod lun;
 mod members;
 mod metadata;
+mod origin;
 mod placement;
 mod reservations;
 mod resets;

@@ -14,6 +14,7 @@ use crate::image::Disk as _;
 use crate::settings::addresses;
 use crate::settings::ceph;
 use crate::settings::model::TargetSpec;
+use crate::settings::plan::Plan;
 use crate::settings::spec::LunSpec;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::{PreparedLun, gateway_of};
@@ -65,18 +66,31 @@ impl Manager {
         opening.await.map_err(|error| Refusal::failed(error.to_string()))?
     }
 
-    /// Rejects changes to the CHAP users or initiators of a target shared with other gateways. The group
-    /// would still record the old ones, and refuse this gateway at its next start.
-    pub(crate) fn check_group_logins(&self, name: &IscsiName, spec: &TargetSpec) -> Result<(), Refusal> {
-        let is_gateway = self.configuration.active().ceph.gateway.is_some();
-        let luns = self.served_where(|lun| lun.target == *name);
-        let is_shared = is_gateway && luns.iter().any(|(_, lun)| gateway_of(lun).is_some());
-        if is_shared && self.logins(name)? != Logins::new(&spec.authentication, &spec.access) {
+    /// Rejects changes to the CHAP users, initiators or LUN masks of a target shared with other gateways. The
+    /// group would still record the old ones, and refuse this gateway at its next start.
+    pub(crate) fn check_group_logins(
+        &self,
+        plan: &Plan,
+        name: &IscsiName,
+        spec: &TargetSpec,
+    ) -> Result<(), Refusal> {
+        let mut shared = self.inventoried();
+        shared.retain(|(at, lun)| at.target == *name && gateway_of(lun).is_some());
+        if shared.is_empty() || self.configuration.active().ceph.gateway.is_none() {
+            return Ok(());
+        }
+        let (old, new) = (self.logins(name)?, Logins::new(&spec.authentication, &spec.access));
+        if !old.admits_the_same(&new) {
             return Err(Refusal::conflict(format!(
                 "the CHAP users and allowed initiators of {name} must be equal on all gateways; to change them, stop all gateways first"
             )));
         }
-        Ok(())
+        match shared.iter().find(|(at, _)| plan.keeps(at) && old.masks(at.number) != new.masks(at.number)) {
+            Some((at, _)) => Err(Refusal::conflict(format!(
+                "the initiators that see LUN {at} must be equal on all gateways; to change them, remove the LUN from all gateways first"
+            ))),
+            None => Ok(()),
+        }
     }
 }
 

@@ -296,7 +296,8 @@ impl Manager {
         let names = plan.added_targets.iter().map(|(name, _)| name);
         let names = names.filter(|name| self.inventory().contains_key(*name));
         wrong.extend(names.map(|name| format!("target {name} was added by `ctl` already: remove it first")));
-        let regrouped = plan.changed_targets.iter().map(|(name, spec)| self.check_group_logins(name, spec));
+        let regrouped =
+            plan.changed_targets.iter().map(|(name, spec)| self.check_group_logins(plan, name, spec));
         wrong.extend(regrouped.filter_map(Result::err).map(|refusal| refusal.reason));
         let ceph = self.configuration.active().ceph.clone();
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());

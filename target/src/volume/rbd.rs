@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
+use sha2::{Digest as _, Sha256};
 
 use super::error::PrepareError;
 use super::lun::gateway_of;
@@ -24,7 +25,7 @@ use crate::settings::ceph::{CephSpec, image_of, refused};
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::paths::is_rbd;
-use crate::settings::spec::{Access, Authentication, LunSpec};
+use crate::settings::spec::{Access, Authentication, LunSpec, LunView};
 use crate::store::{LunFolder, StateLocation};
 
 const PREFIX: &str = ImageName::PREFIX;
@@ -40,8 +41,11 @@ pub(crate) struct Export {
 
 /// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored
 /// in RADOS.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Logins(BTreeMap<String, String>);
+#[derive(Clone)]
+pub(crate) struct Logins {
+    settings: BTreeMap<String, String>,
+    access: Access,
+}
 
 impl Logins {
     pub(crate) fn new(authentication: &Authentication, access: &Access) -> Self {
@@ -68,7 +72,28 @@ impl Logins {
         let mutual = list(mutual.iter().map(|own| own.name.as_str()).collect());
         let settings =
             [("CHAP users", list(users)), ("mutual CHAP user", mutual), ("allowed initiators", allowed)];
-        Self(settings.map(|(key, value)| (key.to_owned(), value)).into())
+        Self { settings: settings.map(|(key, value)| (key.to_owned(), value)).into(), access: access.clone() }
+    }
+
+    pub(crate) fn admits_the_same(&self, other: &Self) -> bool {
+        self.settings == other.settings
+    }
+
+    /// A digest of the numbers under which each initiator sees a LUN. Gateways compare it, so the function
+    /// must never change.
+    pub(crate) fn masks(&self, lun: u16) -> String {
+        let mut digest = Sha256::new();
+        if let Access::Only(allowed) = &self.access {
+            for (name, view) in allowed {
+                let LunView::Map(map) = view else { continue };
+                let seen = map.iter().filter(|(_, own)| **own == lun).map(|(seen, _)| seen.to_string());
+                let seen = seen.collect::<Vec<_>>().join(",");
+                if seen != lun.to_string() {
+                    digest.update(format!("{name}\0{seen}\0"));
+                }
+            }
+        }
+        data_encoding::HEXLOWER.encode(&digest.finalize())
     }
 }
 
@@ -130,7 +155,8 @@ pub(crate) fn open(
         target: export.target.map_or_else(unnamed, Ok)?,
         number: export.number,
         portals: Vec::new(),
-        settings: export.logins.0,
+        masks: export.logins.masks(export.number),
+        settings: export.logins.settings,
     };
     let lun = GatewayLun::join(config).map_err(|error| refused(spec, error))?;
     let (naa, serial) = (lun.naa(), lun.serial());

@@ -116,6 +116,11 @@ fn added_lun_keeps_data_and_snapshots() {
     assert_refused(site.ctl(&["lun", "snapshot", "1", "--name", "a@b"]), "cannot be the name");
     site.write(&url(&target, 1), 3);
 
+    for size in [8 << 20, 12 << 20] {
+        assert_eq!(site.json(&["lun", "grow", "1", "+4M"])["size"], size);
+    }
+    assert_eq!(pool.rbd_json(&["info", &pool.spec("a")])["size"], 12 << 20);
+
     assert_eq!(site.json(&["lun", "remove", "1"])["closed"], true);
     assert_eq!(pool.rbd_json(&["lock", "ls", &pool.spec("a")]), json!([]));
     for (name, byte) in [("a@1", 1), ("a@nightly", 2), ("a", 3)] {
@@ -237,6 +242,32 @@ fn added_lun_joins_gateway_group() {
     b.assert_holds(&url(&second, 1), 1);
     first.stop();
     second.stop();
+}
+
+#[test]
+fn lun_masks_must_match_in_group() {
+    let Some(pool) = Pool::shared() else { return };
+    let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));
+    let tables = |mask: &str| {
+        format!("{FILE_LUN}{}[[target.initiator]]\nname = '{OTHER_IQN}'\n{mask}\n", rbd_lun(&pool, "d", ""))
+    };
+    let first = a.serve(&tables("luns = [0]"));
+    // Other releases compare it.
+    let object = format!("lunkeep.lun.{}", pool.rbd_json(&["info", &pool.spec("d")])["id"].as_str().unwrap());
+    let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
+    assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());
+    b.configure(&tables(""));
+    assert_refused(b.run(&["serve", "serve.toml"]), "conflicts with gateway a");
+    a.configure(&tables("luns = [0, 1]"));
+    assert_refused(a.ctl(&["reload"]), "must be equal on all gateways");
+
+    // Only the effect on the shared LUN counts.
+    first.stop();
+    let first = a.serve(&tables("luns = [1]"));
+    b.serve(&tables("")).stop();
+    a.configure(&tables("luns = [0, 1]"));
+    a.json(&["reload"]);
+    first.stop();
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::OnceLock;
 
-use libc::{iovec, timespec};
+use libc::{iovec, time_t, timespec};
 use libloading::Library;
 
 use super::super::error::CephError;
@@ -15,7 +15,10 @@ pub(super) const LIBRADOS_CREATE_EXCLUSIVE: c_int = 1;
 pub(super) const LIBRADOS_CMPXATTR_OP_EQ: u8 = 1;
 pub(super) const LIBRADOS_OPERATION_FULL_FORCE: c_int = 128;
 pub(super) const RBD_FEATURE_EXCLUSIVE_LOCK: u64 = 4;
+pub(super) const RBD_FEATURE_MIGRATING: u64 = 512;
 pub(super) const RBD_LOCK_MODE_EXCLUSIVE: u32 = 0;
+pub(super) const RBD_TRASH_IMAGE_SOURCE_MIGRATION: u32 = 2;
+pub(super) const RBD_TRASH_IMAGE_SOURCE_REMOVING: u32 = 3;
 pub(super) const RBD_WRITE_ZEROES_FLAG_THICK_PROVISION: c_int = 1;
 
 type Ptr = *mut c_void;
@@ -52,6 +55,15 @@ pub(super) struct rbd_image_info_t {
     pub(super) block_name_prefix: [c_char; 24],
     pub(super) parent_pool: i64,
     pub(super) parent_name: [c_char; 96],
+}
+
+#[repr(C)]
+pub(super) struct rbd_trash_image_info_t {
+    pub(super) id: *mut c_char,
+    pub(super) name: *mut c_char,
+    pub(super) source: u32,
+    pub(super) deletion_time: time_t,
+    pub(super) deferment_end_time: time_t,
 }
 
 macro_rules! api {
@@ -116,6 +128,9 @@ api! {
         fn rbd_rename(Ptr, Str, Str) -> c_int;
         fn rbd_remove(Ptr, Str) -> c_int;
         fn rbd_namespace_exists(Ptr, Str, *mut bool) -> c_int;
+        fn rbd_trash_get(Ptr, Str, *mut rbd_trash_image_info_t) -> c_int;
+        fn rbd_trash_get_cleanup(*mut rbd_trash_image_info_t);
+        fn rbd_open_by_id(Ptr, Str, *mut Ptr, Str) -> c_int;
         fn rbd_open(Ptr, Str, *mut Ptr, Str) -> c_int;
         fn rbd_open_read_only(Ptr, Str, *mut Ptr, Str) -> c_int;
         fn rbd_close(Ptr) -> c_int;
@@ -123,6 +138,10 @@ api! {
         fn rbd_get_id(Ptr, *mut c_char, usize) -> c_int;
         fn rbd_get_features(Ptr, *mut u64) -> c_int;
         fn rbd_get_stripe_count(Ptr, *mut u64) -> c_int;
+        fn rbd_get_stripe_unit(Ptr, *mut u64) -> c_int;
+        fn rbd_get_overlap(Ptr, *mut u64) -> c_int;
+        fn rbd_metadata_get(Ptr, Str, *mut c_char, *mut usize) -> c_int;
+        fn rbd_metadata_set(Ptr, Str, Str) -> c_int;
         fn rbd_config_image_list(Ptr, *mut rbd_config_option_t, *mut c_int) -> c_int;
         fn rbd_config_image_list_cleanup(*mut rbd_config_option_t, c_int);
         fn rbd_resize2(Ptr, u64, bool, ProgressCallback, Ptr) -> c_int;

@@ -9,11 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use bytes::Bytes;
 
 use super::api::{
-    Api, RBD_FEATURE_EXCLUSIVE_LOCK, RBD_LOCK_MODE_EXCLUSIVE, RBD_WRITE_ZEROES_FLAG_THICK_PROVISION,
-    rbd_config_option_t, rbd_image_info_t, rbd_snap_info_t,
+    Api, RBD_FEATURE_EXCLUSIVE_LOCK, RBD_FEATURE_MIGRATING, RBD_LOCK_MODE_EXCLUSIVE,
+    RBD_TRASH_IMAGE_SOURCE_MIGRATION, RBD_TRASH_IMAGE_SOURCE_REMOVING, RBD_WRITE_ZEROES_FLAG_THICK_PROVISION,
+    rbd_config_option_t, rbd_image_info_t, rbd_snap_info_t, rbd_trash_image_info_t,
 };
 use super::{Errno, IoCtx, Raw, Result, c_string, check, copied, filled};
 use crate::backend::Buffer;
+use crate::ceph::Presence;
 
 impl IoCtx {
     /// Creates an image with the features and object size that the Ceph configuration gives.
@@ -41,6 +43,34 @@ impl IoCtx {
         check(unsafe { (self.api.rbd_namespace_exists)(self.raw.0, name.as_ptr(), &raw mut exists) })?;
         Ok(exists)
     }
+
+    /// Why the image with this identifier is in the trash. Fails with `ENOENT` if it is not.
+    pub(in super::super) fn trash_entry(&self, id: &str) -> Result<Presence> {
+        let id = c_string(id)?;
+        // SAFETY: the structure consists of integers and pointers. On success librbd allocates its strings,
+        // and frees them in the second call.
+        let source = unsafe {
+            let mut info: rbd_trash_image_info_t = std::mem::zeroed();
+            check((self.api.rbd_trash_get)(self.raw.0, id.as_ptr(), &raw mut info))?;
+            let source = info.source;
+            (self.api.rbd_trash_get_cleanup)(&raw mut info);
+            source
+        };
+        Ok(match source {
+            RBD_TRASH_IMAGE_SOURCE_MIGRATION => Presence::Migrated,
+            RBD_TRASH_IMAGE_SOURCE_REMOVING => Presence::Removed,
+            _ => Presence::InTrash,
+        })
+    }
+}
+
+/// Which image to open, and how.
+#[derive(Clone, Copy)]
+pub(in super::super) enum Open<'a> {
+    Name(&'a str),
+    /// Sets no watch on the header.
+    NameReadOnly(&'a str),
+    Id(&'a str),
 }
 
 /// Owns an open image. Dropping it waits until every clone of its [`Handle`] is gone, and closes the image.
@@ -66,9 +96,13 @@ pub(in super::super) struct Handle {
 }
 
 impl OpenImage {
-    pub(in super::super) fn new(io: Arc<IoCtx>, name: &str, read_only: bool) -> Result<Self> {
-        let (api, name, mut raw) = (io.api, c_string(name)?, null_mut());
-        let open = if read_only { api.rbd_open_read_only } else { api.rbd_open };
+    pub(in super::super) fn new(io: Arc<IoCtx>, which: Open<'_>) -> Result<Self> {
+        let (api, mut raw) = (io.api, null_mut());
+        let (open, name) = match which {
+            Open::Name(name) => (api.rbd_open, c_string(name)?),
+            Open::NameReadOnly(name) => (api.rbd_open_read_only, c_string(name)?),
+            Open::Id(id) => (api.rbd_open_by_id, c_string(id)?),
+        };
         // SAFETY: the pointers are valid for the call; null selects no snapshot.
         check(unsafe { open(io.raw.0, name.as_ptr(), &raw mut raw, null()) })?;
         let (raw, (alive, dropped)) = (Raw(raw), mpsc::channel());
@@ -142,18 +176,44 @@ impl Handle {
         filled(|buffer, len| unsafe { (self.api.rbd_get_id)(self.raw.0, buffer, len) })
     }
 
-    pub(in super::super) fn has_exclusive_lock_feature(&self) -> Result<bool> {
-        let mut features = 0;
+    /// Calls one of the `rbd_get_*` functions that return a number.
+    fn number(&self, get: unsafe extern "C" fn(*mut c_void, *mut u64) -> c_int) -> Result<u64> {
+        let mut number = 0;
         // SAFETY: the handle is live and the pointer is valid for the call.
-        check(unsafe { (self.api.rbd_get_features)(self.raw.0, &raw mut features) })?;
-        Ok(features & RBD_FEATURE_EXCLUSIVE_LOCK != 0)
+        check(unsafe { get(self.raw.0, &raw mut number) })?;
+        Ok(number)
+    }
+
+    pub(in super::super) fn has_exclusive_lock_feature(&self) -> Result<bool> {
+        Ok(self.number(self.api.rbd_get_features)? & RBD_FEATURE_EXCLUSIVE_LOCK != 0)
+    }
+
+    /// Whether absent objects are read from a parent, or from the source of a migration.
+    pub(in super::super) fn has_parent(&self) -> Result<bool> {
+        let migrating = self.number(self.api.rbd_get_features)? & RBD_FEATURE_MIGRATING != 0;
+        Ok(migrating || self.number(self.api.rbd_get_overlap)? > 0)
     }
 
     pub(in super::super) fn stripe_count(&self) -> Result<u64> {
-        let mut count = 0;
-        // SAFETY: the handle is live and the pointer is valid for the call.
-        check(unsafe { (self.api.rbd_get_stripe_count)(self.raw.0, &raw mut count) })?;
-        Ok(count)
+        self.number(self.api.rbd_get_stripe_count)
+    }
+
+    pub(in super::super) fn stripe_unit(&self) -> Result<u64> {
+        self.number(self.api.rbd_get_stripe_unit)
+    }
+
+    pub(in super::super) fn metadata(&self, key: &str) -> Result<String> {
+        let key = c_string(key)?;
+        // SAFETY: the handle is live and the buffer has `len` bytes.
+        filled(|buffer, mut len| unsafe {
+            (self.api.rbd_metadata_get)(self.raw.0, key.as_ptr(), buffer, &raw mut len)
+        })
+    }
+
+    pub(in super::super) fn set_metadata(&self, key: &str, value: &str) -> Result<()> {
+        let (key, value) = (c_string(key)?, c_string(value)?);
+        // SAFETY: the handle is live and the strings are valid for the call.
+        check(unsafe { (self.api.rbd_metadata_set)(self.raw.0, key.as_ptr(), value.as_ptr()) }).map(drop)
     }
 
     /// The options in effect, with the overrides that the pool and the image store.

@@ -57,12 +57,14 @@ fn objects_and_attributes_are_stored() {
 fn concurrent_replacements_lose_no_update() {
     let Some(lab) = Lab::shared() else { return };
     let client = lab.client();
-    assert!(client.replace("o", Some(0), 1, b"").unwrap_err().is_not_found());
-    assert!(client.replace("o", None, 0, b"longer than the rest").unwrap());
-    assert!(!client.replace("o", None, 0, b"").unwrap());
+    assert!(client.replace("o", Some(0), 1, b"", &[]).unwrap_err().is_not_found());
+    assert!(client.replace("o", None, 0, b"longer than the rest", &[]).unwrap());
+    assert!(!client.replace("o", None, 0, b"", &[]).unwrap());
     let race = || {
         let client = lab.client();
-        (0..120).filter(|&n| client.replace("o", Some(n), n + 1, n.to_string().as_bytes()).unwrap()).count()
+        (0..120)
+            .filter(|&n| client.replace("o", Some(n), n + 1, n.to_string().as_bytes(), &[]).unwrap())
+            .count()
     };
     let wins: usize = std::thread::scope(|scope| {
         [scope.spawn(race), scope.spawn(race), scope.spawn(race)]
@@ -153,7 +155,7 @@ fn full_pool_and_lost_monitor_fail() {
     assert!(client.create_image("more", MIB).unwrap_err().to_string().contains("pool is full"));
 
     // Reads, shared state, a move to another gateway and freeing space still work.
-    assert!(client.replace("record", None, 1, b"fence").unwrap());
+    assert!(client.replace("record", None, 1, b"fence", &[]).unwrap());
     let _watch = other.watch("record", || ()).unwrap();
     drop(image);
     other.wait_for_latest_osdmap().unwrap();

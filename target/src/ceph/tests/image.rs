@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::super::Image;
+use super::super::{Image, Probe};
 use super::{Lab, MIB};
 use crate::backend::{Backend, BackendError};
 use crate::image::BlockStatus::{self, Deallocated, Mapped};
@@ -171,6 +171,30 @@ fn image_resize_and_snapshots() {
     image.release_lock().unwrap();
     lab.tool("rbd", "resize --size 16M ~/disk");
     assert_eq!((image.size().unwrap(), image.geometry().size), (16 * MIB, 16 * MIB));
+}
+
+#[test]
+fn only_data_in_every_object_needs_no_probe() {
+    let Some(lab) = Lab::shared() else { return };
+    let probe = |name| {
+        let client = lab.client();
+        Probe::new(client.clone(), &client.open_image(name, 512, true).unwrap(), true)
+    };
+    drop(create(&lab, "--size 8M --stripe-unit 8K --stripe-count 2"));
+    let (plain, mut data) = (probe("disk"), vec![0; 12 << 10]);
+    // From offset 6K, these are the last, the first and the last byte in three stripe units.
+    for at in [(2 << 10) - 1, 2 << 10, (12 << 10) - 1] {
+        assert!(!plain.is_from_osds(6 << 10, &data));
+        data[at] = 1;
+    }
+    assert!(plain.is_from_osds(6 << 10, &data));
+
+    lab.tool("rbd", "snap create ~/disk@base");
+    lab.tool("rbd", "clone --rbd-default-clone-format 2 ~/disk@base ~/clone");
+    lab.tool("rbd", "config image set ~/disk rbd_read_from_replica_policy balance");
+    for name in ["clone", "disk"] {
+        assert!(!probe(name).is_from_osds(0, &[1; 512]), "{name}");
+    }
 }
 
 #[test]

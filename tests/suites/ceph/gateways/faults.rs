@@ -1,5 +1,5 @@
-//! The active gateway fails under stamped writes. No acknowledged write may be lost, and no stale write may
-//! land.
+//! The active gateway fails under stamped writes. No acknowledged write may be lost, no stale write may land,
+//! and no path may give an outdated answer.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -13,8 +13,9 @@ use lunkeep_tests::report::{full, skip, table};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::group::{Group, NAMES, wait_for};
+use super::group::{Group, NAMES, create_image, wait_for};
 use super::load::{Load, stamps};
+use super::questions::{Questions, session};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -75,19 +76,31 @@ impl Fence {
     }
 }
 
-/// Checks that I/O continues through another gateway after `fault`. Returns the length of the pause.
-fn fail_over(group: &mut Group, fault: Fault) -> Duration {
+/// Checks that I/O continues through another gateway after `fault`, and that no path hides its writes.
+/// Returns the length of the pause.
+fn fail_over(group: &mut Group, fault: Fault, round: usize) -> Duration {
     let claim = Arc::new(group.claim(1));
     let load = Load::start(group, &claim);
     load.advances();
     let active = group.settled();
+    let former = matches!(fault, Fault::Pause).then(|| session(group, active));
     fault.inject(group, active);
     let pause = load.advances();
+    let questions =
+        Questions::prepare(round, |offset, data| group.runtime.block_on(claim.write(offset, data)).unwrap());
+    let former = former.map(|peer| questions.ask(peer));
+    for other in (0..NAMES.len()).filter(|other| *other != active || matches!(fault, Fault::CutFromCeph)) {
+        questions.ask(session(group, other)).check(group);
+    }
     let (acknowledged, error) = load.stop(group);
     assert!(error.is_none(), "{fault:?}: {error:?}");
     assert_eq!(stamps(group), acknowledged, "{fault:?}");
     fault.repair(group, active);
     assert_eq!(stamps(group), acknowledged, "{fault:?}: a stale write landed");
+    if let Some(former) = former {
+        former.check(group);
+    }
+    questions.ask(session(group, active)).check(group);
     group.runtime.block_on(claim.park()).unwrap();
     pause
 }
@@ -129,8 +142,10 @@ fn gateway_failover_loses_no_write() {
         .map_or(if full() { 25 } else { 1 }, |text| text.parse().unwrap());
     let mut report = String::new();
     for (number, fault) in FAULTS.into_iter().enumerate() {
-        let round =
-            |round| (fail_over(&mut group, fault), fence(&mut group, fault, round * FAULTS.len() + number));
+        let round = |round| {
+            let round = round * FAULTS.len() + number;
+            (fail_over(&mut group, fault, round), fence(&mut group, fault, round))
+        };
         let (mut pauses, mut fences): (Vec<_>, Vec<_>) = (0..rounds).map(round).unzip();
         pauses.sort();
         fences.sort();
@@ -153,6 +168,33 @@ fn gateway_failover_loses_no_write() {
     let now = 1970 + std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / (365 * 24 * 3600);
     let entries = entries.as_array().unwrap();
     assert!(!entries.is_empty() && entries.iter().all(|entry| year(entry) > now + 5), "{entries:?}");
+}
+
+/// Without a claim, whose reservation would reject the commands that write.
+#[test]
+fn former_owner_gives_no_outdated_answer() {
+    let Some(pool) = Pool::shared() else { return };
+    create_image(&pool);
+    let mut group = Group::on(pool, 2);
+    for round in 0..if full() { 10 } else { 1 } {
+        let active = group.settled();
+        group.ctl(active, &["gateway", "move", "0", NAMES[active]]);
+        let former = session(&group, active);
+        Fault::Pause.inject(&mut group, active);
+        let mut successor = wait_for("the takeover", || {
+            Some(session(&group, 1 - active)).and_then(|mut it| it.is_ready(0).then_some(it))
+        });
+        let questions = Questions::prepare(round, |offset, data| {
+            assert_eq!(successor.write16(0, offset / 512, &data, 512).status, 0);
+        });
+        let asked = questions.ask(former);
+        group.gateway(active).daemon().signal(Signal::CONT);
+        assert_eq!(asked.check(&group), 0);
+        // The control: the owner fails only the comparison with zeros.
+        group.settled();
+        group.ctl(active, &["gateway", "move", "0", NAMES[1 - active]]);
+        assert_eq!(questions.ask(session(&group, 1 - active)).check(&group), 6);
+    }
 }
 
 /// Queues writes in a gateway that is cut off from Ceph, and lets `sabotage` fence the writer. Returns
@@ -182,7 +224,7 @@ fn fencing_needs_blocklist_and_drain() {
     let Some(mut group) = Group::with_network() else { return };
     // Allocate the objects first. The first write to an object also updates the object map, which would stop
     // a stale write.
-    fail_over(&mut group, Fault::Kill);
+    fail_over(&mut group, Fault::Kill, 0);
     assert!(!lands_late(&mut group, |group, fence| drop(fence.preempt(group).expect_success())));
 
     let without_blocklist = |group: &Group, fence: &Fence| {

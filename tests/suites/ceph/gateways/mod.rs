@@ -2,7 +2,9 @@
 
 mod faults;
 mod group;
+mod images;
 mod load;
 mod membership;
 mod operation;
+mod questions;
 mod resets;

@@ -1,0 +1,112 @@
+//! Confirms the results that librbd may have produced without asking an OSD.
+//!
+//! The blocklist stops only requests that reach an OSD. librbd answers reads and discards of absent objects,
+//! and block status, from its copy of the object map, which is outdated once another client has taken over.
+//! It also reads a removed image as zeros.
+//!
+//! A probe reads the image's header. A successor gets the OSD map with our blocklist entry before it opens
+//! the image, so from then on the header's OSD rejects us. A probe that is sent during a command and passes
+//! therefore proves that no successor had changed the image when the command began.
+
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use super::Client;
+use crate::backend::pool::Pool;
+use crate::backend::{BackendError, Request};
+use crate::image::DiskError;
+
+/// The probes of one open image. One is in flight at a time, and serves all requests that began before it.
+pub(crate) struct Probe {
+    client: Client,
+    image_id: String,
+    /// We hold the exclusive lock, so `rbd rm` has to blocklist us first.
+    locked: bool,
+    /// See [`Image::uncached_stripe_unit`](super::Image::uncached_stripe_unit).
+    stripe_unit: Option<NonZeroU64>,
+    /// The numbers of the last probe that was sent, and of the last that passed.
+    sent: AtomicU64,
+    passed: AtomicU64,
+    turn: tokio::sync::Mutex<()>,
+    threads: Pool,
+}
+
+impl std::fmt::Debug for Probe {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Probe").field("image_id", &self.image_id).finish_non_exhaustive()
+    }
+}
+
+impl Probe {
+    pub(crate) fn new(client: Client, image: &super::Image, locked: bool) -> Self {
+        Self {
+            client,
+            image_id: image.id(),
+            locked,
+            stripe_unit: image.uncached_stripe_unit(),
+            sent: AtomicU64::new(0),
+            passed: AtomicU64::new(0),
+            turn: tokio::sync::Mutex::new(()),
+            threads: Pool::new(),
+        }
+    }
+
+    /// Whether the result of a read needs no probe: a byte other than zero shows that its object was read
+    /// from the primary OSD.
+    pub(crate) fn is_from_osds(&self, offset: u64, data: &[u8]) -> bool {
+        let Some(unit) = self.stripe_unit else { return false };
+        let len = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let (first, rest) = data.split_at(data.len().min(len(unit.get() - offset % unit)));
+        std::iter::once(first).chain(rest.chunks(len(unit.get()))).all(has_data)
+    }
+
+    /// Whether a read should have its probe sent at once, because it will need one.
+    pub(crate) const fn accompanies_reads(&self) -> bool {
+        self.locked && self.stripe_unit.is_none()
+    }
+
+    /// Awaits `request`, and a probe unless its result `is_proven`. With `at_once` the two run concurrently.
+    /// The outer error means that the result may be outdated.
+    pub(crate) async fn confirm<T: Unpin>(
+        &self,
+        request: Request<T>,
+        at_once: bool,
+        is_proven: impl FnOnce(&T) -> bool,
+    ) -> Result<Result<T, BackendError>, BackendError> {
+        let before = self.sent.load(SeqCst);
+        let result = if at_once {
+            let (result, probed) = futures_util::future::join(request, self.pass_after(before)).await;
+            probed?;
+            result
+        } else {
+            request.await
+        };
+        if !result.as_ref().is_ok_and(is_proven) {
+            // Without the lock, the image can be removed between an earlier probe and the request.
+            self.pass_after(if self.locked { before } else { self.sent.load(SeqCst) }).await?;
+        }
+        Ok(result)
+    }
+
+    /// Waits until a probe with a number above `number` has passed.
+    async fn pass_after(&self, number: u64) -> Result<(), BackendError> {
+        if self.passed.load(SeqCst) > number {
+            return Ok(());
+        }
+        let _turn = self.turn.lock().await;
+        if self.passed.load(SeqCst) > number {
+            return Ok(());
+        }
+        let own = self.sent.fetch_add(1, SeqCst) + 1;
+        let (client, id, locked) = (self.client.clone(), self.image_id.clone(), self.locked);
+        let probe = move || if locked { client.read_header(&id) } else { client.check_image(&id) };
+        self.threads.run(move || probe().map_err(|error| DiskError::Read(error.into()))).await?;
+        self.passed.store(own, SeqCst);
+        Ok(())
+    }
+}
+
+fn has_data(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).any(|chunk| !ZEROS.starts_with(chunk))
+}

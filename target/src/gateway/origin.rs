@@ -1,0 +1,64 @@
+//! Notices that an image has replaced one that was served, whose identity and reservations would be lost.
+//!
+//! A LUN's state is named after the image's identifier, which `rbd migration` changes. So the owner writes the
+//! location of the state into the image's metadata, which a migration carries over. Clones and copies inherit
+//! it too, and must get a new identity. Once the original is gone nothing tells the two cases apart, so the
+//! administrator has to decide.
+
+use super::config::LunConfig;
+use super::error::{GatewayError, Result};
+use super::link::StateObject;
+use crate::ceph::{Client, Image, ImageName, Presence};
+
+/// Its value is `rbd:POOL/[NAMESPACE/]IMAGE-ID`.
+const KEY: &str = "lunkeep.lun";
+
+fn location(config: &LunConfig, image: &Image) -> ImageName {
+    ImageName { image: image.id(), ..config.image.clone() }
+}
+
+pub(super) fn is_recorded(config: &LunConfig, image: &Image) -> Result<bool> {
+    Ok(image.metadata(KEY)? == Some(location(config, image).to_string()))
+}
+
+/// Records that `image` is served. librbd takes the exclusive lock for that, if we do not hold it.
+pub(super) fn record(config: &LunConfig, image: &Image) -> Result<()> {
+    Ok(image.set_metadata(KEY, &location(config, image).to_string())?)
+}
+
+/// Checks that `image`, which has no state, may get a new identity.
+pub(super) fn check(config: &LunConfig, image: &Image) -> Result<()> {
+    let own = location(config, image);
+    let origin = image.metadata(KEY)?.and_then(|text| text.parse::<ImageName>().ok());
+    let Some(origin) = origin.filter(|origin| *origin != own) else { return Ok(()) };
+    let doubt = match has_left_state(config, &origin) {
+        Ok(false) => return Ok(()),
+        Ok(true) => "which is no longer listed".into(),
+        Err(error) => format!("which cannot be examined ({error})"),
+    };
+    let place = |name: &ImageName, pool: &str, namespace: &str| match &name.namespace {
+        Some(space) => format!("{pool} {} {namespace} {space}", name.pool),
+        None => format!("{pool} {}", name.pool),
+    };
+    let (from, to) = (place(&origin, "-p", "-N"), place(&own, "--target-pool", "--target-nspace"));
+    let copy = |kind: &str| {
+        format!("`rados {from} cp lunkeep.{kind}.{} lunkeep.{kind}.{} {to}`", origin.image, own.image)
+    };
+    let (name, claims, state) = (config.image.to_string(), copy("claims"), copy("lun"));
+    Err(GatewayError::Refused(format!(
+        "{name} was migrated or copied from a LUN's image with identifier {}, {doubt}. To keep that LUN's identity and \
+         reservations, commit the migration and run {claims} (if that object exists) and {state}. To serve a new disk \
+         without them, run `rbd image-meta remove {} {KEY}`",
+        origin.image,
+        name.trim_start_matches(ImageName::PREFIX),
+    )))
+}
+
+/// Whether `origin` has been migrated or removed, and its state remains.
+fn has_left_state(config: &LunConfig, origin: &ImageName) -> Result<bool> {
+    let client = Client::connect(&config.client, origin)?;
+    Ok(match client.presence(&origin.image)? {
+        Presence::Listed | Presence::InTrash => false,
+        Presence::Migrated | Presence::Removed => StateObject::of(client, &origin.image).read()?.is_some(),
+    })
+}

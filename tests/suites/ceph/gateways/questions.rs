@@ -1,0 +1,144 @@
+//! Commands whose answers show whether a gateway has seen the writes of another. Each concerns an object of
+//! its own that did not exist before, which librbd can answer for without an OSD.
+
+use std::collections::BTreeMap;
+
+use lunkeep_tests::wire::{Peer, opcode, rw16};
+
+use super::group::{Group, IMAGE, IQN, OBJECT_LEN};
+
+const LEN: usize = 1024;
+const BLOCKS: u32 = 2;
+/// The objects that are used in turn. Those below belong to [`Load`](super::load::Load).
+const OBJECTS: std::ops::Range<usize> = 128..1024;
+const MISCOMPARE: u8 = 0xe;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Question {
+    Read,
+    VerifyZeros,
+    VerifyData,
+    BlockStatus,
+    CompareAndWrite,
+    Unmap,
+    WriteSame,
+}
+
+const QUESTIONS: [Question; 7] = [
+    Question::Read,
+    Question::VerifyZeros,
+    Question::VerifyData,
+    Question::BlockStatus,
+    Question::CompareAndWrite,
+    Question::Unmap,
+    Question::WriteSame,
+];
+
+impl Question {
+    /// The CDB, the data to send and the length of the data to receive.
+    fn command(self, lba: u64, written: &[u8]) -> (Vec<u8>, Vec<u8>, usize) {
+        let cdb = |operation, flags, blocks| {
+            let mut cdb = rw16(operation, lba, blocks).to_vec();
+            cdb[1] = flags;
+            cdb
+        };
+        match self {
+            Self::Read => (cdb(0x88, 0, BLOCKS), vec![], LEN),
+            Self::VerifyZeros => (cdb(0x8f, 2, BLOCKS), vec![0; LEN], 0),
+            Self::VerifyData => (cdb(0x8f, 2, BLOCKS), written.to_vec(), 0),
+            Self::BlockStatus => (cdb(0x9e, 0x12, 24), vec![], 24),
+            Self::CompareAndWrite => (cdb(0x89, 0, BLOCKS), written.repeat(2), 0),
+            Self::Unmap => {
+                let list =
+                    [&[0, 22, 0, 16, 0, 0, 0, 0][..], &lba.to_be_bytes(), &BLOCKS.to_be_bytes(), &[0; 4]];
+                (vec![0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], list.concat(), 0)
+            }
+            Self::WriteSame => (cdb(0x93, 8, BLOCKS), vec![0; 512], 0),
+        }
+    }
+}
+
+/// The data of one round.
+pub(super) struct Questions {
+    round: usize,
+}
+
+/// Questions that were sent on one connection, by task tag.
+pub(super) struct Asked<'a> {
+    questions: &'a Questions,
+    peer: Peer,
+    open: BTreeMap<u32, Question>,
+}
+
+/// A session without unit attentions, which would answer the first questions.
+pub(super) fn session(group: &Group, gateway: usize) -> Peer {
+    let mut peer = Peer::login(group.portal(gateway).parse().unwrap(), IQN, 9);
+    peer.is_ready(0);
+    peer
+}
+
+impl Questions {
+    /// Has `write` store the data.
+    pub(super) fn prepare(round: usize, mut write: impl FnMut(u64, Vec<u8>)) -> Self {
+        let questions = Self { round };
+        for question in QUESTIONS {
+            write(questions.offset(question) as u64, questions.data());
+        }
+        questions
+    }
+
+    fn offset(&self, question: Question) -> usize {
+        (OBJECTS.start + (self.round * QUESTIONS.len() + question as usize) % OBJECTS.len()) * OBJECT_LEN
+    }
+
+    fn data(&self) -> Vec<u8> {
+        vec![u8::try_from(self.round % 255).unwrap() + 1; LEN]
+    }
+
+    /// Sends all questions without waiting for answers.
+    pub(super) fn ask(&self, mut peer: Peer) -> Asked<'_> {
+        let mut open = BTreeMap::new();
+        for question in QUESTIONS {
+            let (cdb, out, len_in) = question.command(self.offset(question) as u64 / 512, &self.data());
+            let flags = if out.is_empty() { 0xc1 } else { 0xa1 };
+            open.insert(peer.tag, question);
+            let frame = peer.command_frame(0, &cdb, flags, (out.len() + len_in).try_into().unwrap());
+            peer.send(&frame.data(out));
+        }
+        Asked { questions: self, peer, open }
+    }
+}
+
+impl Asked<'_> {
+    /// Checks each answer; a refusal is always acceptable. Returns the number of GOOD answers.
+    #[track_caller]
+    pub(super) fn check(mut self, group: &Group) -> usize {
+        let (mut received, mut answers) = (BTreeMap::new(), Vec::new());
+        while !self.open.is_empty() {
+            let Some(frame) = self.peer.receive() else { break };
+            let (tag, is_data) = (frame.word_at(16), frame.opcode() == opcode::DATA_IN);
+            if is_data {
+                received.insert(tag, frame.data.clone());
+            }
+            if frame.opcode() == opcode::SCSI_RESPONSE || is_data && frame.bhs[1] & 1 != 0 {
+                let miscompare = !is_data && frame.data.get(4).is_some_and(|key| key & 0xf == MISCOMPARE);
+                let data = received.remove(&tag).unwrap_or_default();
+                answers.push((self.open.remove(&tag).unwrap(), frame.bhs[3] == 0, miscompare, data));
+            }
+        }
+        let image = std::cell::LazyCell::new(|| group.pool.export(IMAGE));
+        let is_false = |(question, good, miscompare, data): &&(Question, bool, bool, Vec<u8>)| match question
+        {
+            Question::Read => *good && *data != self.questions.data(),
+            Question::VerifyZeros => *good,
+            Question::VerifyData | Question::CompareAndWrite => *miscompare,
+            Question::BlockStatus => *good && data[20] & 0xf == 1,
+            Question::Unmap | Question::WriteSame => {
+                *good && image[self.questions.offset(*question)..][..LEN] != [0; LEN]
+            }
+        };
+        let wrong: Vec<_> = answers.iter().filter(is_false).map(|answer| answer.0).collect();
+        assert!(wrong.is_empty(), "outdated answers to {wrong:?}");
+        answers.iter().filter(|answer| answer.1).count()
+    }
+}
