@@ -252,14 +252,14 @@ fn lun_masks_must_match_in_group() {
         format!("{FILE_LUN}{}[[target.initiator]]\nname = '{OTHER_IQN}'\n{mask}\n", rbd_lun(&pool, "d", ""))
     };
     let first = a.serve(&tables("luns = [0]"));
-    // Other releases compare it.
-    let object = format!("lunkeep.lun.{}", pool.rbd_json(&["info", &pool.spec("d")])["id"].as_str().unwrap());
-    let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
-    assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());
     b.configure(&tables(""));
     assert_refused(b.run(&["serve", "serve.toml"]), "conflicts with gateway a");
     a.configure(&tables("luns = [0, 1]"));
     assert_refused(a.ctl(&["reload"]), "must be equal on all gateways");
+    // Other releases compare it.
+    let object = format!("lunkeep.lun.{}", pool.rbd_json(&["info", &pool.spec("d")])["id"].as_str().unwrap());
+    let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
+    assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());
 
     // Only the effect on the shared LUN counts.
     first.stop();

@@ -13,7 +13,7 @@ use lunkeep_tests::report::{full, skip, table};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::group::{Group, NAMES, create_image, wait_for};
+use super::group::{Group, NAMES, wait_for};
 use super::load::{Load, stamps};
 use super::questions::{Questions, session};
 
@@ -133,6 +133,30 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
     took
 }
 
+/// Questions a replaced owner that resumes without contact to Ceph, and so still considers itself the owner.
+/// There is no claim, whose reservation would reject the commands that write.
+fn question_former_owner(group: &mut Group, round: usize) {
+    let active = group.settled();
+    group.ctl(active, &["gateway", "move", "0", NAMES[active]]);
+    let former = session(group, active);
+    Fault::Pause.inject(group, active);
+    Fault::CutFromCeph.inject(group, active);
+    let (next, mut successor) = wait_for("the takeover", || {
+        let mut others = (0..NAMES.len()).filter(|other| *other != active).map(|at| (at, session(group, at)));
+        others.find_map(|(at, mut peer)| peer.is_ready(0).then_some((at, peer)))
+    });
+    group.ctl(next, &["gateway", "move", "0", NAMES[next]]);
+    let questions = Questions::prepare(round, |offset, data| {
+        assert_eq!(successor.write16(0, offset / 512, &data, 512).status, 0);
+    });
+    let asked = questions.ask(former);
+    group.gateway(active).daemon().signal(Signal::CONT);
+    assert_eq!(asked.check(group), 0);
+    // The control: the owner fails only the comparison with zeros.
+    assert_eq!(questions.ask(session(group, next)).check(group), 6);
+    Fault::CutFromCeph.repair(group, active);
+}
+
 const LOST: lunkeep_initiator::cluster::claim::Phase = lunkeep_initiator::cluster::claim::Phase::Lost;
 
 #[test]
@@ -140,6 +164,7 @@ fn gateway_failover_loses_no_write() {
     let Some(mut group) = Group::with_network() else { return };
     let rounds = std::env::var("LUNKEEP_GATEWAY_ROUNDS")
         .map_or(if full() { 25 } else { 1 }, |text| text.parse().unwrap());
+    (0..rounds).for_each(|round| question_former_owner(&mut group, rounds * FAULTS.len() + round));
     let mut report = String::new();
     for (number, fault) in FAULTS.into_iter().enumerate() {
         let round = |round| {
@@ -168,33 +193,6 @@ fn gateway_failover_loses_no_write() {
     let now = 1970 + std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / (365 * 24 * 3600);
     let entries = entries.as_array().unwrap();
     assert!(!entries.is_empty() && entries.iter().all(|entry| year(entry) > now + 5), "{entries:?}");
-}
-
-/// Without a claim, whose reservation would reject the commands that write.
-#[test]
-fn former_owner_gives_no_outdated_answer() {
-    let Some(pool) = Pool::shared() else { return };
-    create_image(&pool);
-    let mut group = Group::on(pool, 2);
-    for round in 0..if full() { 10 } else { 1 } {
-        let active = group.settled();
-        group.ctl(active, &["gateway", "move", "0", NAMES[active]]);
-        let former = session(&group, active);
-        Fault::Pause.inject(&mut group, active);
-        let mut successor = wait_for("the takeover", || {
-            Some(session(&group, 1 - active)).and_then(|mut it| it.is_ready(0).then_some(it))
-        });
-        let questions = Questions::prepare(round, |offset, data| {
-            assert_eq!(successor.write16(0, offset / 512, &data, 512).status, 0);
-        });
-        let asked = questions.ask(former);
-        group.gateway(active).daemon().signal(Signal::CONT);
-        assert_eq!(asked.check(&group), 0);
-        // The control: the owner fails only the comparison with zeros.
-        group.settled();
-        group.ctl(active, &["gateway", "move", "0", NAMES[1 - active]]);
-        assert_eq!(questions.ask(session(&group, 1 - active)).check(&group), 6);
-    }
 }
 
 /// Queues writes in a gateway that is cut off from Ceph, and lets `sabotage` fence the writer. Returns

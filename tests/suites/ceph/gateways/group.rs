@@ -19,7 +19,7 @@ pub(super) const PROGRAMS: Programs = programs!();
 pub(super) const IQN: &str = "iqn.2026-11.org.example:gateways";
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 pub(super) const IMAGE: &str = "disk";
-/// The object size of [`create_image`].
+/// The object size of [`Group::with_network`].
 pub(super) const OBJECT_LEN: usize = 4096;
 
 pub(super) struct Group {
@@ -45,11 +45,6 @@ pub(super) fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T
     }
 }
 
-/// Creates the image with Ceph's default features, and with many objects.
-pub(super) fn create_image(pool: &Pool) {
-    pool.rbd(&["create", "--size", "4M", "--object-size", &OBJECT_LEN.to_string(), &pool.spec(IMAGE)]);
-}
-
 impl Group {
     /// Starts `count` gateways on loopback.
     pub(super) fn on(pool: Pool, count: usize) -> Self {
@@ -60,7 +55,8 @@ impl Group {
     pub(super) fn with_network() -> Option<Self> {
         let network = Network::enter()?;
         let pool = network.ceph(&[])?.pool();
-        create_image(&pool);
+        // Default features, and many objects.
+        pool.rbd(&["create", "--size", "4M", "--object-size", &OBJECT_LEN.to_string(), &pool.spec(IMAGE)]);
         Some(Self::start_all(pool, Some(network), NAMES.len()))
     }
 

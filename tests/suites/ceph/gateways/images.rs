@@ -42,8 +42,7 @@ fn migrated_image_keeps_identity_or_is_refused() {
     let (before, spec) = (serial(group.gateway(0)), group.pool.spec(IMAGE));
     group.operator(0, &["pr", "register"], &["--key", "7"]).expect_success();
     group.take(0).stop();
-    let location = group.object().replace("lunkeep.lun.", &group.pool.image(""));
-    assert_eq!(group.pool.rbd(&["image-meta", "get", &spec, "lunkeep.lun"]).trim(), location);
+    let origin = group.object().replace("lunkeep.lun.", &group.pool.image(""));
 
     // A copy has the same metadata, but is another disk.
     for copy in ["early", "late"] {
@@ -67,6 +66,7 @@ fn migrated_image_keeps_identity_or_is_refused() {
     for step in ["execute", "commit"] {
         group.pool.rbd(&["migration", step, &spec]);
     }
+    assert_eq!(group.pool.rbd(&["image-meta", "get", &spec, "lunkeep.lun"]).trim(), origin);
     run(&refused("late")[2]);
     assert_ne!(serial(&serve(&group.pool, &group.folder, &group.pool.image("late"))), before);
     run(&refused(IMAGE)[1]);

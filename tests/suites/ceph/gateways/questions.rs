@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lunkeep_tests::wire::{Peer, opcode, rw16};
+use lunkeep_tests::wire::{Frame, Peer, opcode, rw16};
 
 use super::group::{Group, IMAGE, IQN, OBJECT_LEN};
 
@@ -116,6 +116,11 @@ impl Asked<'_> {
         let (mut received, mut answers) = (BTreeMap::new(), Vec::new());
         while !self.open.is_empty() {
             let Some(frame) = self.peer.receive() else { break };
+            if frame.opcode() == opcode::NOP_IN {
+                // Unanswered, the ping would end the session while commands wait.
+                let reply = Frame::new(0x40 | opcode::NOP_OUT).flags(0x80).put(8, &frame.bhs[8..24]);
+                self.peer.send_what_fits(&reply.word(24, self.peer.cmd_sn).word(28, self.peer.exp_stat_sn));
+            }
             let (tag, is_data) = (frame.word_at(16), frame.opcode() == opcode::DATA_IN);
             if is_data {
                 received.insert(tag, frame.data.clone());
