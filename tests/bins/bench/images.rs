@@ -17,6 +17,9 @@ use crate::loads::Cache;
 /// Limit for converting an image.
 const CONVERSION: Duration = Duration::from_secs(3600);
 
+/// File name of the differencing disk of a clone load.
+const CLONE: &str = "clone.vhdx";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
     Raw,
@@ -35,7 +38,7 @@ impl Format {
 /// The images in one directory. All subjects with the same format use the same file in turn.
 pub(crate) struct Images {
     dir: PathBuf,
-    /// The `lunkeep-target` that converts raw to VHDX.
+    /// The `lunkeep-target` that converts raw to VHDX and creates clones.
     converter: String,
     /// Bytes per write that brings a warm image into the page cache.
     pieces: usize,
@@ -58,6 +61,10 @@ impl Images {
             if !path.exists() {
                 self.create(&stem, size)?;
             }
+            if (format, cache) == (Format::Vhdx, Cache::Cold) {
+                // Left by an interrupted run.
+                self.remove_clone(&path)?;
+            }
             match cache {
                 Cache::Warm => self.warm(&path),
                 Cache::Cold => evict(&path),
@@ -65,6 +72,27 @@ impl Images {
         };
         prepare().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         path
+    }
+
+    /// Calls `measure` with a new differencing disk on `parent`, which is deleted afterwards.
+    pub(crate) fn with_clone<T>(&self, parent: &Path, measure: impl FnOnce(&Path) -> T) -> T {
+        let clone = self.dir.join(CLONE);
+        let mut create = Command::new(&self.converter);
+        run(create.args(["image", "create", "--parent"]).args([parent, &clone]), PATIENCE).expect_success();
+        let result = measure(&clone);
+        self.remove_clone(parent).unwrap_or_else(|error| panic!("{}: {error}", clone.display()));
+        result
+    }
+
+    /// Deletes the clone, if there is one. Its parent cannot be written to until it has forgotten the clone.
+    fn remove_clone(&self, parent: &Path) -> io::Result<()> {
+        match fs::remove_file(self.dir.join(CLONE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            removed => removed?,
+        }
+        run(Command::new(&self.converter).args(["image", "forget"]).arg(parent), PATIENCE).expect_success();
+        // The next subject must not wait for the file system to commit the deletion.
+        sync(&self.dir)
     }
 
     /// Creates both formats. The VHDX comes from fresh data, because a load may write zeroes, which a

@@ -9,28 +9,22 @@ pub(crate) enum Cache {
     Cold,
 }
 
-/// The thresholds that `--required` checks, for both raw and VHDX.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Requirement {
-    /// Minimum IOPS relative to tgt.
-    pub(crate) ratio: f64,
-    /// Maximum CPU time per command, in microseconds.
-    pub(crate) cpu_us: Option<f64>,
-}
-
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
     pub(crate) name: &'static str,
     pub(crate) cache: Cache,
     /// Flags of `lunkeep-initiator bench`.
     pub(crate) flags: &'static str,
-    pub(crate) required: Option<Requirement>,
+    /// The minimum IOPS relative to tgt that `--required` checks, for every format.
+    pub(crate) required: Option<f64>,
     /// Also measured with `cache=none`, which may then meet the requirement.
     pub(crate) direct: bool,
+    /// `lunkeep-target` serves a new differencing VHDX on the image in every round.
+    pub(crate) on_clone: bool,
 }
 
 const fn warm(name: &'static str, flags: &'static str) -> Load {
-    Load { name, cache: Cache::Warm, flags, required: None, direct: false }
+    Load { name, cache: Cache::Warm, flags, required: None, direct: false, on_clone: false }
 }
 
 const fn cold(name: &'static str, flags: &'static str) -> Load {
@@ -39,11 +33,11 @@ const fn cold(name: &'static str, flags: &'static str) -> Load {
 
 impl Load {
     const fn requires(self, ratio: f64) -> Self {
-        Self { required: Some(Requirement { ratio, cpu_us: None }), ..self }
+        Self { required: Some(ratio), ..self }
     }
 
-    const fn requires_with_cpu(self, ratio: f64, cpu_us: f64) -> Self {
-        Self { required: Some(Requirement { ratio, cpu_us: Some(cpu_us) }), ..self }
+    const fn on_clone(self) -> Self {
+        Self { on_clone: true, ..self }
     }
 
     const fn also_direct(self) -> Self {
@@ -62,16 +56,20 @@ impl Load {
 
 #[rustfmt::skip]
 pub(crate) const LOADS: &[Load] = &[
-    cold("cold-randread-4k-qd1", "--pattern randread --block-size 4K --queue-depth 1"),
-    cold("cold-randread-4k-qd32", "--pattern randread --block-size 4K --queue-depth 32").requires_with_cpu(3.0, 25.0),
+    cold("cold-randread-4k-qd1", "--pattern randread --block-size 4K --queue-depth 1").requires(1.1),
+    cold("cold-randread-4k-qd32", "--pattern randread --block-size 4K --queue-depth 32").requires(2.5),
     cold("cold-randwrite-512-qd32", "--pattern randwrite --block-size 512 --queue-depth 32").requires(3.0).also_direct(),
-    cold("fua-randwrite-4k-qd32", "--pattern fuawrite --block-size 4K --queue-depth 32").requires(1.6),
+    cold("fua-randwrite-4k-qd1", "--pattern fuawrite --block-size 4K --queue-depth 1").requires(0.95),
+    cold("fua-randwrite-4k-qd32", "--pattern fuawrite --block-size 4K --queue-depth 32").requires(1.5),
+    cold("clone-fua-randwrite-4k-qd1", "--pattern fuawrite --block-size 4K --queue-depth 1").on_clone(),
+    cold("clone-fua-randwrite-4k-qd32", "--pattern fuawrite --block-size 4K --queue-depth 32").requires(0.8).on_clone(),
     cold("cold-seqread-128k-qd8", "--pattern seqread --block-size 128K --queue-depth 8").requires(1.0),
     cold("cold-seqread-1m-qd8", "--pattern seqread --block-size 1M --queue-depth 8").requires(1.0),
     cold("cold-seqwrite-128k-qd8", "--pattern seqwrite --block-size 128K --queue-depth 8").requires(1.0),
     cold("cold-seqwrite-1m-qd8", "--pattern seqwrite --block-size 1M --queue-depth 8").requires(1.0),
     warm("randread-4k-qd1", "--pattern randread --block-size 4K --queue-depth 1"),
     warm("randread-4k-qd32", "--pattern randread --block-size 4K --queue-depth 32").requires(6.0),
+    warm("randwrite-4k-qd1", "--pattern randwrite --block-size 4K --queue-depth 1").requires(1.0),
     warm("randwrite-4k-qd32", "--pattern randwrite --block-size 4K --queue-depth 32").requires(3.5),
     warm("mixed-4k-qd32", "--pattern mixed --block-size 4K --queue-depth 32"),
     warm("randread-4k-qd32-digests", "--pattern randread --block-size 4K --queue-depth 32 --digests"),

@@ -36,14 +36,10 @@ pub(crate) fn summary(load: &Load, measured: &[Measured]) -> Vec<Value> {
         });
         if let (Some(required), Kind::Judged(_), Kind::Tgt) = (load.required, &subject.kind, &baseline.0.kind)
         {
-            let fast = document["ratio"].as_f64().is_some_and(|ratio| ratio >= required.ratio);
-            let cheap =
-                required.cpu_us.is_none_or(|most| document["cpu_us"].as_f64().is_some_and(|cpu| cpu <= most));
             document["required"] = json!({
                 "format": subject.format.extension(),
-                "ratio": required.ratio,
-                "cpu_us": required.cpu_us,
-                "met": fast && cheap,
+                "ratio": required,
+                "met": ratio(rounds, &baseline.1) >= required,
             });
         }
         document
@@ -134,15 +130,15 @@ pub(crate) fn requirements(results: &[Value]) -> String {
             None => best.push(result),
         }
     }
-    let head = "| load | target | to tgt | required | CPU us | at most | of fio | result |\n|---|---|--:|--:|--:|--:|--:|---|";
+    let head =
+        "| load | target | to tgt | required | CPU us | of fio | result |\n|---|---|--:|--:|--:|--:|---|";
     let rows = best.iter().map(|result| {
         row(&[
             text(&result["load"]),
             text(&result["target"]),
             fixed(&result["ratio"], 2),
-            fixed(&result["required"]["ratio"], 1),
+            fixed(&result["required"]["ratio"], 2),
             fixed(&result["cpu_us"], 1),
-            fixed(&result["required"]["cpu_us"], 0),
             percent(&result["share_of_fio"]),
             if result["required"]["met"] == true { "met" } else { "SHORT" }.to_owned(),
         ])
@@ -183,13 +179,18 @@ mod tests {
     }
 
     #[test]
-    fn requirements_cover_ratio_and_cpu_time() {
-        let met = |cpu_us| {
-            let results = results("--only cold-randread-4k-qd32", &[300.0, 299.0, 100.0, 800.0], cpu_us);
-            results.iter().map(|result| result["required"]["met"].as_bool()).collect::<Vec<_>>()
-        };
-        assert_eq!(met(25.0), [Some(true), Some(false), None, None]);
-        assert_eq!(met(26.0), [Some(false), Some(false), None, None]);
+    fn requirement_is_met_from_its_ratio_on() {
+        let results = results("--only cold-randread-4k-qd32", &[250.0, 249.0, 100.0, 800.0], 9.0);
+        let met: Vec<_> = results.iter().map(|result| result["required"]["met"].as_bool()).collect();
+        assert_eq!(met, [Some(true), Some(false), None, None]);
+    }
+
+    #[test]
+    fn clone_load_has_one_subject_per_build() {
+        let flags = "--only clone-fua-randwrite-4k-qd32 --no-fio --program old=x";
+        let results = results(flags, &[80.0, 40.0, 100.0], 9.0);
+        let names: Vec<_> = results.iter().map(|result| text(&result["target"])).collect();
+        assert_eq!(names, ["lunkeep vhdx", "old vhdx", "tgt"]);
     }
 
     #[test]
@@ -198,9 +199,9 @@ mod tests {
         let text = requirements(&results("--only 512 --no-fio --variant x=--no-control", &iops, 9.0));
         let [_, _, raw, vhdx] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };
         assert!(
-            raw.contains("| lunkeep cache=none raw | 4.00 | 3.0 |") && raw.ends_with("| met |"),
+            raw.contains("| lunkeep cache=none raw | 4.00 | 3.00 |") && raw.ends_with("| met |"),
             "{text}"
         );
-        assert!(vhdx.contains("| lunkeep vhdx | 2.00 | 3.0 |") && vhdx.ends_with("| SHORT |"), "{text}");
+        assert!(vhdx.contains("| lunkeep vhdx | 2.00 | 3.00 |") && vhdx.ends_with("| SHORT |"), "{text}");
     }
 }

@@ -14,10 +14,12 @@ Usage: tests/bench [--required | --quick] [--only TEXT]... [OPTION]...
        tests/bench --scale [--time SECONDS] [--size MIB] [--dir DIR] [--json]
 
 Compares lunkeep-target, on a raw file and on a dynamic VHDX, with tgt and with the disk (fio) under the loads of
-lunkeep-initiator bench. docs/performance.md describes the method.
+lunkeep-initiator bench. In the clone loads it serves a new differencing VHDX in every round, and tgt the raw file.
+docs/performance.md describes the method.
 
 Loads:
-  --required         the loads that have a required ratio to tgt; ends with a table of required and measured ratios
+  --required         the loads that have a required ratio to tgt; ends with a table of required and measured ratios.
+                     Implies --previous
   --quick            three warm loads, 2 rounds of 1 second
   --only TEXT        only loads whose name contains TEXT, or is NAME for =NAME; may be repeated
   --list             print the loads and exit
@@ -35,15 +37,17 @@ Images, which are kept for the next run:
                      folios, on which long writes are faster and short ones slower
 
 Subjects:
-  --format raw|vhdx  run lunkeep-target on this format only
+  --format raw|vhdx  run lunkeep-target on this format only; the clone loads always use VHDX
   --variant 'NAME=[DISK-OPTIONS] [SERVE-FLAG]...'  also run lunkeep-target with these options of --disk and flags of
                      serve, such as direct=cache=none or 'threads=--io-engine threads'; may be repeated
+  --previous         also run the previous release, which is built once from the history of this repository
   --program NAME=PATH  also run this build of lunkeep-target; may be repeated
   --target NAME=URL[,PID]  also run the warm loads on a target that is running already; it is WRITTEN TO. With PID its
                      CPU time is measured
   --no-tgt           leave out tgt; ratios are then to the first subject
   --no-fio           leave out fio
 
+  --profile release|dist  the Cargo profile of all builds (dist, as in packages); release builds sooner
   --json             print JSON, with every round
 
 Columns: IOPS, MB/s, the ratio of IOPS to tgt and their share of fio's (medians over the rounds), microseconds of the
@@ -232,8 +236,8 @@ mod tests {
         let count = |words: &[&str]| call(words).unwrap().loads().len();
         assert_eq!(count(&[]), LOADS.len());
         assert_eq!(count(&["--quick"]), QUICK.len());
-        assert_eq!(count(&["--required"]), 13);
-        assert_eq!(count(&["--required", "--only", "randread"]), 2);
+        assert_eq!(count(&["--required"]), 17);
+        assert_eq!(count(&["--required", "--only", "randread"]), 3);
         assert_eq!(count(&["--only", "=randread-4k-qd32"]), 1);
     }
 

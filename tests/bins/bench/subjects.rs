@@ -81,9 +81,10 @@ pub(crate) fn of(settings: &Settings, load: &Load) -> Vec<Subject> {
         disk_options: disk_options.map(str::to_owned),
         serve_flags: Vec::new(),
     };
+    let formats = if load.on_clone { &[Format::Vhdx] } else { &settings.formats[..] };
     let mut subjects = Vec::new();
     let mut each_format = |build: &Build, kind: fn(Build) -> Kind| {
-        subjects.extend(settings.formats.iter().map(|&format| Subject {
+        subjects.extend(formats.iter().map(|&format| Subject {
             name: format!("{} {}", build.name, format.extension()),
             format,
             kind: kind(build.clone()),
@@ -125,6 +126,15 @@ impl Build {
             .args(&self.serve_flags);
         command
     }
+
+    fn measure(&self, settings: &Settings, load: &Load, image: &Path) -> Value {
+        let mut target = Target::start(self.serve(settings, image));
+        let result = generate(settings, load, &target.url(0), Some(target.daemon().id()));
+        // Sync first: writing back gigabytes of dirty pages could exceed the stop timeout.
+        images::sync(image).expect("the image can be synced");
+        target.stop();
+        result
+    }
 }
 
 impl Subject {
@@ -154,14 +164,10 @@ impl Subject {
     ) -> Result<Value, String> {
         let image = images.prepare(self.format, load.cache, settings.size(load.cache));
         let result = match &self.kind {
-            Kind::Judged(build) | Kind::Other(build) => {
-                let mut target = Target::start(build.serve(settings, &image));
-                let result = generate(settings, load, &target.url(0), Some(target.daemon().id()));
-                // Sync first: writing back gigabytes of dirty pages could exceed the stop timeout.
-                images::sync(&image).expect("the image can be synced");
-                target.stop();
-                result
+            Kind::Judged(build) | Kind::Other(build) if load.on_clone => {
+                images.with_clone(&image, |clone| build.measure(settings, load, clone))
             }
+            Kind::Judged(build) | Kind::Other(build) => build.measure(settings, load, &image),
             Kind::Tgt => {
                 let tgt = Tgt::serve(&settings.dir, &image);
                 tgt.allow_digests();
