@@ -27,6 +27,7 @@ mod images {
     mod vhd_journal;
     mod vhdx_crashes;
     mod vhdx_malformed;
+    mod vhdx_overlap;
     mod vhdx_qemu;
     mod vhdx_ring;
     mod vmdk;

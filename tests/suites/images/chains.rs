@@ -39,7 +39,12 @@ fn open_shared(
 }
 
 /// An empty child of a base of just over three units, whose first two units have stamps in some even sectors.
-fn family(format: Format, unit: u64, base: &str, env: &Arc<dyn Environment>) -> (Folder, MemoryFile) {
+pub(super) fn family(
+    format: Format,
+    unit: u64,
+    base: &str,
+    env: &Arc<dyn Environment>,
+) -> (Folder, MemoryFile) {
     let size = 3 * unit + 1024;
     let file: Arc<dyn BlockFile> = Arc::new(MemoryFile::default());
     let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(size) };
@@ -109,6 +114,30 @@ fn zeroing_over_empty_parent_allocates_nothing() {
         disk.write_zeroes(2 * unit, unit + 1024, true).unwrap();
         disk.close().unwrap();
         assert_eq!(file.len().unwrap(), before, "{format}");
+    }
+}
+
+#[test]
+fn cached_read_mixes_child_and_parent() {
+    for (format, unit, base, name) in CHAINED {
+        let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
+        let file: Arc<dyn BlockFile> = Arc::new(child);
+        let open = || open_shared(&folder, format, name, &file, Access::ReadWrite).unwrap();
+        let disk = open();
+        let mut expected = content(&*disk).unwrap();
+        for at in [512, 3072, unit + 1024] {
+            disk.write_at(&[IoSlice::new(&[7; 1024])], at).unwrap();
+            expected[usize::try_from(at).unwrap()..][..1024].fill(7);
+        }
+        for (at, len) in [(0, 512), (512, 1024), (1024, 2560), (0, expected.len())] {
+            let mut buf = vec![0xEE; len];
+            assert!(disk.read_cached_at(&mut buf, at as u64).unwrap(), "{format} at {at}");
+            assert!(buf == expected[at..at + len], "{format} at {at}");
+        }
+        disk.close().unwrap();
+        let (disk, mut sector) = (open(), [0; 512]);
+        disk.read_at(&mut sector, 2 * unit).unwrap();
+        assert!(!disk.read_cached_at(&mut sector, 512).unwrap(), "{format}: the bitmap is not loaded");
     }
 }
 
@@ -299,6 +328,30 @@ fn differencing_vhdx_survives_power_cuts() {
         count += search_in(Format::Vhdx, &folder.lineage("child.vhdx"), &child, &script, how).unwrap();
     }
     println!("{count} power cuts");
+}
+
+/// Zeroing part of an inherited block allocates a slot and sets bits, but writes no payload to sync first.
+#[test]
+fn allocation_without_payload_survives_power_cuts() {
+    let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
+    let zero = |at, count| Step::Zero { at, count, may_deallocate: true };
+    let flush = Step::Flush;
+    // The last allocation reuses the first one's slot, which has held data at the same place.
+    let write = Step::Write { at: 2, count: 1 };
+    let script = [
+        zero(0, 1),
+        flush,
+        write,
+        flush,
+        zero(0, 2048),
+        flush,
+        Step::Write { at: 4096, count: 1 },
+        flush,
+        zero(2048 + 2, 1),
+        flush,
+    ];
+    let how = Search { syncs: Syncs::Honest, per_stretch: 6, seed: 1 };
+    search_in(Format::Vhdx, &folder.lineage("child.vhdx"), &child, &script, how).unwrap();
 }
 
 /// A flush of new sectors syncs twice: the data, then the metadata that marks it present. Both are needed.

@@ -75,6 +75,11 @@ impl Bitmaps {
         Ok(look(&self.entry(&mut entries, (block, at), load)?.bits))
     }
 
+    /// Like [`Bitmaps::with`], but returns `None` instead of blocking.
+    pub(super) fn try_with<T>(&self, block: u32, look: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        Some(look(&self.entries.try_read().ok()?.get(&block)?.bits))
+    }
+
     /// Sets the bits of `sectors`, whose data must already be written to the file. Calls `changed` if any was
     /// clear. Returns whether the first `of` bits are now all set.
     pub(super) fn set(

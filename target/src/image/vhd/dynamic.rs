@@ -229,6 +229,41 @@ impl DynamicDisk {
         Ok(())
     }
 
+    /// Reads `piece` unless that would block. The caller holds the block's lock.
+    fn read_cached_piece(&self, piece: &Piece, buf: &mut [u8]) -> Result<bool, DiskError> {
+        let read_parent = |buf: &mut [u8], within| match &self.backing {
+            Some(backing) => backing.read_cached(buf, self.disk_offset(piece.block, within)),
+            None => {
+                buf.fill(0);
+                Ok(true)
+            }
+        };
+        let Some(at) = self.table.get(piece.block) else { return read_parent(buf, piece.within) };
+        let read_payload = |buf: &mut [u8], within| {
+            self.file.read_cached_at(buf, self.payload(at, within)).map_err(DiskError::Read)
+        };
+        if self.fullness(piece.block, at, |buf, at| self.file.read_cached_at(buf, at))?
+            == Some(Fullness::Full)
+        {
+            return read_payload(buf, piece.within);
+        }
+        let sectors = piece.within / 512..(piece.within + piece.len) / 512;
+        let runs = self.bits.try_with(piece.block, |bits| bitmap::runs(bits, sectors).collect::<Vec<_>>());
+        let Some(runs) = runs else { return Ok(false) };
+        let mut rest = buf;
+        for (run, present) in runs {
+            let len = usize::try_from((run.end - run.start) * 512).unwrap_or(usize::MAX).min(rest.len());
+            let (now, later) = rest.split_at_mut(len);
+            rest = later;
+            let within = run.start * 512;
+            let is_read = if present { read_payload(now, within)? } else { read_parent(now, within)? };
+            if !is_read {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Whether this file supplies the start of `piece`, and the length of that run.
     fn is_present(&self, piece: &Piece) -> Result<(bool, u64), DiskError> {
         let _shared = self.lock_shared(piece.block);
@@ -300,21 +335,7 @@ impl Disk for DynamicDisk {
                 return Ok(false);
             };
             self.health.readable()?;
-            let Some(at) = self.table.get(piece.block) else {
-                match &self.backing {
-                    None => now.fill(0),
-                    Some(backing) => {
-                        if !backing.read_cached(now, self.disk_offset(piece.block, piece.within))? {
-                            return Ok(false);
-                        }
-                    }
-                }
-                continue;
-            };
-            let full = self.fullness(piece.block, at, |buf, at| self.file.read_cached_at(buf, at))?;
-            if full != Some(Fullness::Full)
-                || !self.file.read_cached_at(now, self.payload(at, piece.within)).map_err(DiskError::Read)?
-            {
+            if !self.read_cached_piece(&piece, now)? {
                 return Ok(false);
             }
         }

@@ -175,6 +175,16 @@ impl BatPages {
         }
     }
 
+    /// Like [`BatPages::look`], but returns `None` instead of blocking.
+    pub(super) fn try_look<T>(&self, page: u32, look: impl FnOnce(&[u64; PAGE_ENTRIES]) -> T) -> Option<T> {
+        let pages = self.shard(page).pages.try_read().ok()?;
+        let slot = pages.get(&page)?;
+        if !slot.used.load(Ordering::Relaxed) {
+            slot.used.store(true, Ordering::Relaxed);
+        }
+        Some(look(&slot.entries))
+    }
+
     /// Calls `change` to modify `words` of page `page`. It returns whether it changed anything.
     ///
     /// # Errors

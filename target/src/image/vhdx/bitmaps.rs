@@ -9,6 +9,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::PoisonError;
 
+use smallvec::SmallVec;
+
 use super::bat::{Entry, PAGE_ENTRIES};
 use super::bat_pages::BITMAP_PAGES;
 use super::disk::{Mapping, Vhdx};
@@ -19,7 +21,10 @@ use crate::image::{BlockStatus, DiskError};
 const PAGE_SECTORS: u64 = 64 * PAGE_ENTRIES as u64;
 
 /// A run of sectors in a block, and whether they are present in this file.
-pub(super) type Run = (Range<u64>, bool);
+type Run = (Range<u64>, bool);
+
+/// Consecutive runs. Most requests have only one.
+type Runs = SmallVec<[Run; 2]>;
 
 /// A run of a block's sectors within one bitmap page. `bit` is the position of the first sector in that page.
 struct Segment {
@@ -91,21 +96,23 @@ impl Vhdx {
     }
 
     /// Splits `sectors` of a partially present block into runs of present and absent sectors.
-    pub(super) fn runs(&self, block: u64, sectors: Range<u64>) -> Result<Vec<Run>, DiskError> {
+    pub(super) fn runs(&self, block: u64, sectors: Range<u64>) -> Result<Runs, DiskError> {
         self.require_bitmap(block)?;
-        let mut runs: Vec<Run> = Vec::new();
-        for segment in self.segments(block, sectors) {
-            let Segment { page, bit, sectors } = segment;
-            let all = |words: &_| bit_runs(words, bit, &sectors).collect::<Vec<_>>();
-            let part = self.bitmaps.look(page, all).map_err(DiskError::Read)?;
-            for (run, present) in part {
-                match runs.last_mut() {
-                    Some((last, same)) if *same == present && last.end == run.start => last.end = run.end,
-                    _ => runs.push((run, present)),
-                }
-            }
+        let mut runs = Runs::new();
+        for Segment { page, bit, sectors } in self.segments(block, sectors) {
+            let part = self.bitmaps.look(page, |words| bit_runs(words, bit, &sectors).collect());
+            append(&mut runs, part.map_err(DiskError::Read)?);
         }
         Ok(runs)
+    }
+
+    /// Like [`Vhdx::runs`], but returns `None` if that would block.
+    pub(super) fn cached_runs(&self, block: u64, sectors: Range<u64>) -> Option<Runs> {
+        let mut runs = Runs::new();
+        for Segment { page, bit, sectors } in self.segments(block, sectors) {
+            append(&mut runs, self.bitmaps.try_look(page, |words| bit_runs(words, bit, &sectors).collect())?);
+        }
+        Some(runs)
     }
 
     /// The first of the [`Vhdx::runs`], without computing the rest.
@@ -197,6 +204,16 @@ impl Vhdx {
     }
 }
 
+/// Appends the runs of the next page, joining a run that crosses the page boundary.
+fn append(runs: &mut Runs, next: Runs) {
+    for (run, present) in next {
+        match runs.last_mut() {
+            Some((last, same)) if *same == present => last.end = run.end,
+            _ => runs.push((run, present)),
+        }
+    }
+}
+
 fn word_of(bit: u64) -> (usize, u64) {
     (usize::try_from(bit / 64).unwrap_or(usize::MAX), 1 << (bit % 64))
 }
@@ -224,13 +241,16 @@ fn bit_runs<'a>(
 /// Sets `bits` to the value `to`. Returns whether any changed.
 fn fill(words: &mut [u64; PAGE_ENTRIES], bits: &Range<u64>, to: bool) -> bool {
     let mut changed = false;
-    for bit in bits.clone() {
-        let (word, mask) = word_of(bit);
-        if let Some(word) = words.get_mut(word) {
+    let mut bit = bits.start;
+    while bit < bits.end {
+        let count = (64 - bit % 64).min(bits.end - bit);
+        let mask = (u64::MAX >> (64 - count)) << (bit % 64);
+        if let Some(word) = words.get_mut(word_of(bit).0) {
             let now = if to { *word | mask } else { *word & !mask };
             changed |= now != *word;
             *word = now;
         }
+        bit += count;
     }
     changed
 }

@@ -196,21 +196,23 @@ impl Vhdx {
         let table = self.images(pages.iter().rev().map(|page| Page::Bat(*page)));
         let bitmaps = self.bitmaps.take_dirty().pages;
         let bitmaps_images = self.images(bitmaps.iter().map(|page| Page::Bitmap(*page)));
-        self.committing.store(!pages.is_empty() || !bitmaps.is_empty(), Ordering::SeqCst);
+        let has_pages = !pages.is_empty() || !bitmaps.is_empty();
+        self.committing.store(has_pages, Ordering::SeqCst);
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);
         // Images logged by an earlier, failed flush also need a sync.
-        if pages.is_empty() && bitmaps.is_empty() && !unsynced && writer.durable == writer.images.len() {
+        if !has_pages && !unsynced && writer.durable == writer.images.len() {
             return Ok(());
         }
+        // A writer sets `unsynced` before it changes a page. If the flag is clear, an earlier sync has therefore
+        // covered all payload that the copied pages expose.
+        let payload_first = self.backing.is_some() && has_pages && unsynced;
         let mut images = VecDeque::new();
         let logged = bitmaps_images
             .and_then(|bitmaps| {
                 images.extend(bitmaps.into_iter().chain(table?));
                 Ok(())
             })
-            .and_then(|()| {
-                if self.backing.is_some() && !images.is_empty() { self.sync(&mut writer) } else { Ok(()) }
-            })
+            .and_then(|()| if payload_first { self.sync(&mut writer) } else { Ok(()) })
             .and_then(|()| self.log_pages(&mut writer, &mut images))
             .and_then(|()| self.sync(&mut writer));
         if let Err(e) = logged {
@@ -312,6 +314,8 @@ impl Vhdx {
 
     fn sync(&self, writer: &mut Writer) -> Result<(), DiskError> {
         let (len, punched) = (self.space.len(), self.space.take_punched());
+        // Any sync covers the payload written before it, also that of writes which wait for the next flush.
+        self.unsynced.swap(false, Ordering::AcqRel);
         self.file.sync_data().map_err(|e| self.poison(e))?;
         if let Some(log) = &mut writer.log {
             log.synced();

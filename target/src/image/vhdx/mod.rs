@@ -28,8 +28,10 @@
 //! 5. *Unmap*: the entry becomes "zero" in memory. The slot is reused only after a flush, a hole punch and
 //!    another sync (see `space`).
 //! 6. *Differencing*: a BAT entry or sector bit hides the parent's data, so the payload must be durable
-//!    first. A flush copies the pages, syncs, logs them and syncs again. It logs the bitmaps before the BAT,
-//!    and the BAT from its end, because a chunk's bitmap entry follows the entries of its blocks.
+//!    first. A flush copies the pages, syncs, logs them and syncs again. It omits the first sync if no payload
+//!    was written since the last one began, so under load one sync serves the log of one flush and the
+//!    payload of the next. It logs the bitmaps before the BAT, and the BAT from its end, because a chunk's
+//!    bitmap entry follows the entries of its blocks.
 //! 7. *Process kill*: the unflushed pages are recovered from the sidecar ([`super::remnant`]) through the
 //!    killed session's log, before anything else is done. The sidecar is kept until all of them are in place.
 //! 8. *Close*: flush, write the pages in place, sync, and clear the log GUID in both headers.

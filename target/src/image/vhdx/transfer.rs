@@ -109,22 +109,47 @@ pub(super) fn read_cached(disk: &Vhdx, buf: &mut [u8], offset: u64) -> Result<bo
         let Some(_held) = disk.try_lock_shared(piece.block) else { return Ok(false) };
         disk.health.readable()?;
         let Some(mapping) = disk.cached_mapping(piece.block) else { return Ok(false) };
-        match mapping? {
-            Mapping::Zero => now.fill(0),
-            Mapping::Parent => {
-                let offset = piece.block * disk.shape.block_size() + piece.within;
-                if !disk.backing.as_ref().map_or(Ok(false), |backing| backing.read_cached(now, offset))? {
-                    return Ok(false);
-                }
+        let is_read = match mapping? {
+            Mapping::Zero => {
+                now.fill(0);
+                true
             }
-            Mapping::Partial(_) => return Ok(false),
-            Mapping::At(place) => {
-                let at = place + piece.within;
-                let whole = at.saturating_add(piece.len) <= disk.space.len();
-                if !whole || !disk.file.read_cached_at(now, at).map_err(DiskError::Read)? {
-                    return Ok(false);
-                }
-            }
+            Mapping::Parent => read_cached_parent(disk, now, piece.block, piece.within)?,
+            Mapping::Partial(place) => read_cached_partial(disk, now, piece, place)?,
+            Mapping::At(place) => read_cached_payload(disk, now, place + piece.within)?,
+        };
+        if !is_read {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn read_cached_payload(disk: &Vhdx, buf: &mut [u8], at: u64) -> Result<bool, DiskError> {
+    let whole = at.saturating_add(bytes_of(buf.len())) <= disk.space.len();
+    Ok(whole && disk.file.read_cached_at(buf, at).map_err(DiskError::Read)?)
+}
+
+fn read_cached_parent(disk: &Vhdx, buf: &mut [u8], block: u64, within: u64) -> Result<bool, DiskError> {
+    let offset = block * disk.shape.block_size() + within;
+    disk.backing.as_ref().map_or(Ok(false), |backing| backing.read_cached(buf, offset))
+}
+
+fn read_cached_partial(disk: &Vhdx, buf: &mut [u8], piece: Piece, place: u64) -> Result<bool, DiskError> {
+    let Some(runs) = disk.cached_runs(piece.block, disk.sectors_of(piece)) else { return Ok(false) };
+    let sector = disk.shape.sector_len();
+    let mut rest = buf;
+    for (run, present) in runs {
+        let len = usize::try_from((run.end - run.start) * sector).unwrap_or(usize::MAX).min(rest.len());
+        let (now, later) = rest.split_at_mut(len);
+        rest = later;
+        let is_read = if present {
+            read_cached_payload(disk, now, place + run.start * sector)?
+        } else {
+            read_cached_parent(disk, now, piece.block, run.start * sector)?
+        };
+        if !is_read {
+            return Ok(false);
         }
     }
     Ok(true)
@@ -140,7 +165,16 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
     if !disk.health.allows(access) || writes && !disk.started.load(Ordering::Acquire) {
         return None;
     }
-    match disk.cached_mapping(piece.block)?.ok()? {
+    let mapping = match disk.cached_mapping(piece.block)?.ok()? {
+        // Bits are cleared only when a block gets a new slot, which the pin prevents.
+        Mapping::Partial(place) => match disk.cached_runs(piece.block, disk.sectors_of(piece))?[..] {
+            [(_, true)] => Mapping::At(place),
+            [(_, false)] => Mapping::Parent,
+            _ => return None,
+        },
+        whole => whole,
+    };
+    match mapping {
         // The sidecar has failed, so writes must go through `write_at`, which flushes.
         Mapping::At(_) if writes && disk.is_unprotected() => None,
         Mapping::At(place) if (place + piece.within).saturating_add(len) <= disk.space.len() => {

@@ -210,6 +210,26 @@ fn cached_read_needs_cached_bat_page() {
 }
 
 #[test]
+fn partial_block_maps_uniform_ranges() {
+    let parent = created(&options(4 * MIB, MIB));
+    let disk = open(&parent);
+    write(&*disk, 0, &[1; 4096]);
+    disk.close().unwrap();
+    let (file, lineage) = child_of(ProbeFile::new(&parent), 4 * MIB);
+    let disk = super::super::open(ProbeFile::new(&file), Access::ReadWrite, &env(), &lineage).unwrap();
+    write(&*disk, 1024, &[2; 1024]);
+    // Loads the parent's BAT page.
+    read(&*disk, 0, 512);
+    let place = |at, len, access| disk.map(at, len, access).map(|extent| extent.offset());
+    for access in [Access::ReadOnly, Access::ReadWrite] {
+        assert_eq!(bytes_at(&*file, place(1024, 1024, access).unwrap(), 1024), [2; 1024]);
+        assert_eq!((place(512, 1024, access), place(1536, 1024, access)), (None, None), "mixed ranges");
+    }
+    assert_eq!(bytes_at(&*parent, place(2048, 2048, Access::ReadOnly).unwrap(), 2048), [1; 2048]);
+    assert_eq!(place(2048, 2048, Access::ReadWrite), None, "this write must set bits");
+}
+
+#[test]
 fn truncated_file_is_refused() {
     for len in [4 * MIB, 5 * MIB + 512, 7 * MIB] {
         let file = created(&options(16 * MIB, 4 * MIB));

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::image::{ChildOptions, FileKey, ParentFile, ParentFiles, ParentRecord, ParentSource};
 
 /// An image with a sidecar, in a simulated process that dies after a number of changes to either.
 #[derive(Clone, Debug)]
@@ -90,47 +89,12 @@ impl BlockFile for KillableFile {
     }
 }
 
-/// A parent source with a single file.
-#[derive(Clone, Debug)]
-struct Parent(Arc<MemoryFile>);
-
-impl ParentSource for Parent {
-    fn child(&self) -> Option<FileKey> {
-        None
-    }
-    fn find<'a>(&'a self, _name: &str, _below: &'a [FileKey]) -> ParentFiles<'a> {
-        let (file, key) = (Arc::clone(&self.0) as Arc<dyn BlockFile>, FileKey { device: 1, inode: 1 });
-        let parents = Arc::new(self.clone());
-        Box::new(std::iter::once(Ok(ParentFile { file, key, label: "parent".to_owned(), parents })))
-    }
-}
-
-/// Creates a child of an empty disk of `size` bytes.
-fn child(size: u64) -> (Arc<MemoryFile>, Lineage) {
-    let parent = created(&options(size, MIB));
-    let id = super::super::identity(&(Arc::clone(&parent) as Arc<dyn BlockFile>)).unwrap();
-    let options = ChildOptions {
-        parent: ParentRecord {
-            id,
-            relative: "parent".to_owned(),
-            absolute: "/parent".to_owned(),
-            modified: 0,
-        },
-        size,
-        block_size: Some(MIB),
-        logical_sector: 512,
-        physical_sector: 4096,
-    };
-    let file = Arc::new(MemoryFile::default());
-    super::super::create_child(&*file, &options, &TestEnvironment).unwrap();
-    (file, Lineage::new(Arc::new(Parent(parent))))
-}
-
 #[test]
 fn kill_during_recovery_loses_nothing() {
     // Each block is in its own BAT page, and there are more pages than fit in one log entry.
     let (apart, count) = (512 * MIB, 80);
-    for (file, lineage) in [(created(&options(count * apart, MIB)), Lineage::none()), child(count * apart)] {
+    let empty = || created(&options(count * apart, MIB));
+    for (file, lineage) in [(empty(), Lineage::none()), child_of(empty(), count * apart)] {
         let first = KillableFile::new(file, None, u64::MAX);
         let disk = first.open(&lineage).unwrap();
         let mut expected = BTreeMap::new();

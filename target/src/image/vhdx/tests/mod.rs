@@ -18,8 +18,8 @@ use uuid::Uuid;
 
 use super::MIB;
 use crate::image::{
-    Access, BlockFile, CheckReport, CreateOptions, Disk, Environment, Lineage, MemoryFile, OpenError,
-    Severity,
+    Access, BlockFile, CheckReport, ChildOptions, CreateOptions, Disk, Environment, Extent, FileKey, Lineage,
+    MemoryFile, OpenError, ParentFile, ParentFiles, ParentRecord, ParentSource, Severity,
 };
 
 /// Provides GUIDs that are unique within the test run, and a fixed clock.
@@ -96,6 +96,41 @@ fn killed(file: &MemoryFile) -> Arc<MemoryFile> {
     Arc::new(file.clone())
 }
 
+/// A parent source with a single file.
+#[derive(Clone, Debug)]
+struct Parent(Arc<dyn BlockFile>);
+
+impl ParentSource for Parent {
+    fn child(&self) -> Option<FileKey> {
+        None
+    }
+    fn find<'a>(&'a self, _name: &str, _below: &'a [FileKey]) -> ParentFiles<'a> {
+        let (file, key) = (Arc::clone(&self.0), FileKey { device: 1, inode: 1 });
+        let parents = Arc::new(self.clone());
+        Box::new(std::iter::once(Ok(ParentFile { file, key, label: "parent".to_owned(), parents })))
+    }
+}
+
+/// Creates a child of `parent`, a disk of `size` bytes.
+fn child_of(parent: Arc<dyn BlockFile>, size: u64) -> (Arc<MemoryFile>, Lineage) {
+    let id = super::identity(&parent).unwrap();
+    let options = ChildOptions {
+        parent: ParentRecord {
+            id,
+            relative: "parent".to_owned(),
+            absolute: "/parent".to_owned(),
+            modified: 0,
+        },
+        size,
+        block_size: Some(MIB),
+        logical_sector: 512,
+        physical_sector: 4096,
+    };
+    let file = Arc::new(MemoryFile::default());
+    super::create_child(&*file, &options, &TestEnvironment).unwrap();
+    (file, Lineage::new(Arc::new(Parent(parent))))
+}
+
 /// A failure that a [`ProbeFile`] injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -161,6 +196,9 @@ impl BlockFile for ProbeFile {
             Some(Fault::Write(from, to, kind)) if offset < to && from < end => Err(kind.into()),
             _ => self.inner.write_all_vectored_at(bufs, offset),
         }
+    }
+    fn extent(&self, offset: u64, _len: u64) -> Option<Extent> {
+        Some(Extent::new(Arc::new(std::fs::File::open("/dev/null").unwrap()), 0, offset, 1))
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
         match *self.fault.lock().unwrap() {
