@@ -184,6 +184,8 @@ pub struct Peer {
     pub cmd_sn: u32,
     /// ExpStatSN to acknowledge with.
     pub exp_stat_sn: u32,
+    /// MaxCmdSN of the last PDU received.
+    max_cmd_sn: u32,
     /// Initiator task tag of the next command.
     pub tag: u32,
     /// TSIH of the session, from the login.
@@ -207,7 +209,15 @@ impl Peer {
         stream.set_read_timeout(Some(PATIENCE)).expect("socket option");
         stream.set_write_timeout(Some(PATIENCE)).expect("socket option");
         stream.set_nodelay(true).expect("socket option");
-        Self { stream, digests: Digests::default(), cmd_sn: 1, exp_stat_sn: 0, tag: 1, tsih: 0 }
+        Self {
+            stream,
+            digests: Digests::default(),
+            cmd_sn: 1,
+            exp_stat_sn: 0,
+            max_cmd_sn: 0,
+            tag: 1,
+            tsih: 0,
+        }
     }
 
     /// Logs in to `target` as [`INITIATOR`], without authentication and digests. `isid` distinguishes
@@ -458,7 +468,15 @@ impl Peer {
             assert_eq!(self.read_digest(), expected, "data digest after {bhs:02x?}");
         }
         data.truncate(length);
-        Some(Frame { bhs, ahs, data, lie: None })
+        let frame = Frame { bhs, ahs, data, lie: None };
+        self.max_cmd_sn = frame.word_at(32);
+        Some(frame)
+    }
+
+    /// The number of commands that the window allows, as of the last PDU received.
+    #[must_use]
+    pub fn open_slots(&self) -> u32 {
+        self.max_cmd_sn.wrapping_add(1).wrapping_sub(self.cmd_sn)
     }
 
     fn read_digest(&mut self) -> u32 {

@@ -15,6 +15,8 @@ mod copy;
 mod endings;
 #[path = "engine/erase.rs"]
 mod erase;
+#[path = "engine/hung.rs"]
+mod hung;
 #[path = "engine/online.rs"]
 mod online;
 #[path = "engine/portals.rs"]
@@ -218,30 +220,6 @@ fn lun_reset_drains_and_notifies_all_sessions() {
         assert_eq!(peer.command_in(0, &[0; 6], 0).status, GOOD);
         assert_eq!(peer.command_in(1, &[0; 6], 0).status, GOOD, "the other unit was not reset");
     }
-}
-
-#[test]
-fn reinstatement_waits_for_old_writes() {
-    let bench = Bench::new();
-    let mut old = bench.login(1);
-    begin_write(&mut old, 0, 0);
-    bench.disks[0].await_writes(1);
-    let mut new = Peer::connect(bench.portal);
-    let keys = [
-        ("InitiatorName", lunkeep_tests::wire::INITIATOR),
-        ("TargetName", TARGET),
-        ("SessionType", "Normal"),
-    ];
-    new.send(&login_request(0x87, 1, &keys));
-    // The old connection closes at once, but its write is still stalled, so the new login has to wait.
-    old.until_closed();
-    assert_eq!(bench.disks[0].passed(), 0);
-    let disk = bench.disks[0].clone();
-    let opener = std::thread::spawn(move || disk.open());
-    let answer = new.receive().expect("a login response");
-    assert_eq!((answer.opcode(), answer.bhs[36]), (opcode::LOGIN_RESPONSE, 0));
-    assert_eq!(bench.disks[0].passed(), 1, "the old write was over when the new session began");
-    opener.join().unwrap();
 }
 
 #[test]

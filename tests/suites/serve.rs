@@ -36,6 +36,8 @@ mod numbers;
 mod optional;
 #[path = "serve/power_cuts.rs"]
 mod power_cuts;
+#[path = "serve/pressure.rs"]
+mod pressure;
 #[path = "serve/reload.rs"]
 mod reload;
 #[path = "serve/removals.rs"]

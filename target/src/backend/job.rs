@@ -18,9 +18,11 @@ use super::uring::Transfer;
 use crate::image::{Access, Disk, DiskError};
 use crate::reactor::{self, Call};
 
-/// The longest transfers on an event loop. A read is sent from the same processor's cache, so longer ones pay.
-const INLINE_READ_MAX: usize = 1 << 20;
-const INLINE_WRITE_MAX: usize = 128 << 10;
+/// The longest transfer on an event loop.
+const INLINE_MAX: usize = 1 << 20;
+
+/// A longer write is worth a hand-over if more are coming, because the loop receives those meanwhile.
+const CACHED_WRITE_MAX: usize = 32 << 10;
 
 /// A write that takes longer has waited for a device.
 const CACHED_WRITE_TIME: Duration = Duration::from_micros(200);
@@ -85,14 +87,11 @@ impl Job {
     pub(super) fn submit(disk: Arc<dyn Disk>, queues: Arc<Queues>, offset: u64, len: usize, op: Op) {
         let storage = disk.storage();
         queues.pool.set_storage(storage);
-        let is_inline = match op {
-            // While reads are waiting for the device, the next one probably misses the cache too.
-            Op::Read { .. } => len <= INLINE_READ_MAX && queues.queued_reads.load(Ordering::Relaxed) == 0,
-            Op::Write { .. } => len <= INLINE_WRITE_MAX,
-        };
+        // While reads are waiting for the device, the next one probably misses the cache too.
+        let is_miss = matches!(op, Op::Read { .. }) && queues.queued_reads.load(Ordering::Relaxed) > 0;
         let is_direct = storage.is_direct;
         let job = Box::new(Self { disk, queues, offset, len, is_direct, op, queued: None });
-        if is_inline { reactor::defer(job) } else { job.hand_over() }
+        if len <= INLINE_MAX && !is_miss { reactor::defer(job) } else { job.hand_over() }
     }
 
     /// Transfers the data with blocking calls. Returns the buffer of a read.
@@ -116,6 +115,7 @@ impl Job {
                 // Errors are ignored here: the queued read that follows reports them.
                 matches!(self.disk.read_cached_at(&mut data, self.offset), Ok(true)).then_some(Ok(Some(data)))
             }
+            Op::Write { .. } if self.len > CACHED_WRITE_MAX => None,
             Op::Write { .. } => self.queues.cached_writes.attempt(|| self.transfer()),
         }
     }

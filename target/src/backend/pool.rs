@@ -8,7 +8,6 @@
 //! short jobs is served by few threads, while a job that blocks never holds up the ones behind it.
 
 use std::io;
-use std::num::NonZeroU64;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -54,26 +53,25 @@ struct Queue {
 impl Pool {
     /// A queue for I/O. It counts as storage of its own until [`Pool::set_storage`] is called.
     pub(crate) fn new() -> Self {
-        Self::of_class(Class::Data)
+        Self::of_class(Class::Data, Storage::default())
     }
 
     /// A queue for the state of a LUN on `storage`. It gets threads even if I/O has taken all others.
     pub(crate) fn for_state(storage: Storage) -> Self {
-        let pool = Self::of_class(Class::State);
-        pool.set_storage(storage);
-        pool
+        Self::of_class(Class::State, storage)
     }
 
-    /// A queue for work that must go on when the state's storage hangs, and that never waits long itself.
-    pub(crate) fn for_reports() -> Self {
-        Self::for_state(Storage { id: Some(NonZeroU64::MAX), ..Storage::default() })
+    /// A queue for reports about a LUN on `storage`. They must not take the threads of its I/O or its state.
+    pub(crate) fn for_status(storage: Storage) -> Self {
+        Self::of_class(Class::Status, storage)
     }
 
-    fn of_class(class: Class) -> Self {
+    fn of_class(class: Class, storage: Storage) -> Self {
         // Counts down, to stay clear of device numbers.
-        static NEXT_ID: AtomicU64 = AtomicU64::new(u64::MAX - 1);
+        static NEXT_ID: AtomicU64 = AtomicU64::new(u64::MAX);
         let id = NEXT_ID.fetch_sub(1, Ordering::Relaxed);
-        Self(Arc::new(Queue { id, class, storage: id.into(), runtime: Handle::try_current().ok() }))
+        let storage = storage.id.map_or(id, u64::from).into();
+        Self(Arc::new(Queue { id, class, storage, runtime: Handle::try_current().ok() }))
     }
 
     /// Groups the queue with the others on `storage`, if that is known.

@@ -19,6 +19,8 @@ pub(super) enum Class {
     Data,
     /// Reservations and other state. A fence needs these even while the image hangs.
     State,
+    /// Audit trails and status reports.
+    Status,
 }
 
 /// The queues that hang together, because they use the same storage.
@@ -88,8 +90,8 @@ impl<J> Scheduler<J> {
                 _ if self.running == 0 => 0,
                 (Class::State, 0) => 0,
                 (Class::State, _) => 1,
-                (Class::Data, 0) => 2,
-                (Class::Data, _) => SPARE_MAX,
+                (Class::Data | Class::Status, 0) => 2,
+                (Class::Data | Class::Status, _) => SPARE_MAX,
             };
             if self.running + spare >= threads || state.running >= GROUP_THREADS_MAX {
                 return None;

@@ -191,13 +191,7 @@ impl Connection {
         if let Some(is_serial) = session.lock().take_serial() {
             wire.socket.record_commands(is_serial);
         }
-        while dispatch::pump(session, shared) {
-            // Process every event even if the socket has failed. `respond` gets the same error again.
-            wire.fill(&mut session.lock(), &session.tap, link.cid, TRANSMIT_HIGH_WATER);
-            if wire.out.write_to(&wire.socket).unwrap_or(false) {
-                session.lock().handle_progress(link.cid, Instant::now());
-            }
-        }
+        dispatch::pump(session, shared);
         received
     }
 

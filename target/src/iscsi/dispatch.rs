@@ -7,31 +7,18 @@ use lunkeep_common::scsi::{Lun, Sense};
 use super::session::SessionHandle;
 use super::shared::Shared;
 use super::{commands, lifecycle, task_management};
-use crate::backend::batch::Batch;
 use crate::device::{Completion, TaskId};
 use crate::lun::unit::Ended;
 use crate::session::{Event, TaskHandle};
 
-/// Limits on the commands and read bytes of one batch. Short batches let the initiator, the connection and
-/// the storage overlap.
-const BATCH_COMMANDS: usize = 16;
-const BATCH_READ_BYTES: usize = 256 << 10;
-
-/// Executes one batch of the session's events, submitting their I/O together. Returns whether there may be
-/// more.
-#[must_use]
-pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) -> bool {
-    let _batch = Batch::begin();
+/// Executes the session's events.
+pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
     let _one_at_a_time = session.pumping();
-    let (mut begun, mut bytes) = (0, 0);
-    while begun < BATCH_COMMANDS && bytes < BATCH_READ_BYTES {
+    loop {
         let event = session.lock().poll_event();
         match event {
-            None => return false,
-            Some(Event::Command(request)) => {
-                (begun, bytes) = (begun + 1, bytes + request.expected_in as usize);
-                commands::begin(session, request);
-            }
+            None => return,
+            Some(Event::Command(request)) => commands::begin(session, request),
             Some(Event::DataOut { task, lun, data }) => commands::data_out(session, task, lun, data),
             Some(Event::Abandon { task, lun, sense }) => abandon(session, shared, task, lun, sense),
             Some(Event::TaskManagement { cid, itt, function, scope }) => {
@@ -42,7 +29,6 @@ pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) -> bool {
             }
         }
     }
-    true
 }
 
 /// Fails a task that received invalid data. If its write is already in flight, the response waits for that.

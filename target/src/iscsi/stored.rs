@@ -107,7 +107,7 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
     let places: Vec<_> = export.places.iter().map(|(name, number)| format!("{name} LUN {number}")).collect();
     let place = places.join(", ");
     let metadata = claims::load(&mut device, reservations.store.claims(), &place);
-    let keeper = RecordKeeper::new(reservations.clone(), place, events.clone());
+    let keeper = RecordKeeper::new(reservations.clone(), place, events.clone(), export.unit.disk.storage());
     match keeper.load() {
         Ok(record) => Ok(StoredUnit { export, device, metadata, keeper, record }),
         Err(source) => Err(StartError::Reservations { name, number, source }),

@@ -1,11 +1,15 @@
 //! Writes the audit trail from a queue, so that a hung file does not hold up reservation commands.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use lunkeep_console::{Queue, Sink};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 
+use crate::backend::pool::Pool;
 use crate::device::{FenceFailure, ReservationEvent};
+use crate::image::Storage;
 use crate::store::AuditTrail;
 
 /// Maximum number of queued entries per logical unit.
@@ -19,37 +23,74 @@ const WAIT_AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 /// The audit trail of one logical unit.
 #[derive(Debug)]
-pub(crate) struct Audit(Queue<Writer>);
-
-impl Audit {
-    pub(crate) fn new(trail: Arc<AuditTrail>, lun: String) -> Self {
-        Self(Queue::new(Writer { trail, lun }, BACKLOG_MAX))
-    }
-
-    /// Queues an entry and waits briefly for it to be written.
-    pub(crate) fn append(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
-        self.0.push((SystemTime::now(), event.clone(), outcome), 1);
-        self.0.settle(if outcome.is_ok() { WAIT } else { WAIT_AFTER_FAILURE });
-    }
-}
-
-struct Writer {
+pub(crate) struct Audit {
     trail: Arc<AuditTrail>,
     lun: String,
+    pool: Pool,
+    backlog: Mutex<Backlog>,
 }
 
-impl Sink for Writer {
-    type Item = (SystemTime, ReservationEvent, Result<(), FenceFailure>);
+#[derive(Debug, Default)]
+struct Backlog {
+    entries: VecDeque<Entry>,
+    dropped: u64,
+    /// Since when the writer has had entries. `None` while it is not running.
+    since: Option<Instant>,
+}
 
-    fn write(&mut self, (time, event, outcome): Self::Item) -> bool {
-        if let Err(error) = self.trail.append(time, &event, outcome) {
-            tracing::error!(lun = %self.lun, %error, "a reservation change is missing from the audit trail");
-        }
-        true
+#[derive(Debug)]
+struct Entry {
+    time: SystemTime,
+    event: ReservationEvent,
+    outcome: Result<(), FenceFailure>,
+    _written: oneshot::Sender<()>,
+}
+
+impl Audit {
+    pub(crate) fn new(trail: Arc<AuditTrail>, lun: String, storage: Storage) -> Arc<Self> {
+        Arc::new(Self { trail, lun, pool: Pool::for_status(storage), backlog: Mutex::default() })
     }
 
-    fn report_dropped(&mut self, count: u64) -> bool {
-        tracing::error!(lun = %self.lun, count, "reservation changes are missing from the audit trail, which was blocked");
-        true
+    /// Queues an entry, and waits briefly for it to be written. The wait counts from the start of the backlog,
+    /// so a hung file delays commands only once.
+    pub(crate) async fn append(self: &Arc<Self>, event: ReservationEvent, outcome: Result<(), FenceFailure>) {
+        let (writing, written) = oneshot::channel();
+        let since = self.push(Entry { time: SystemTime::now(), event, outcome, _written: writing });
+        let _ = timeout_at(since + if outcome.is_ok() { WAIT } else { WAIT_AFTER_FAILURE }, written).await;
+    }
+
+    fn push(self: &Arc<Self>, entry: Entry) -> Instant {
+        let mut backlog = self.lock();
+        if backlog.entries.len() < BACKLOG_MAX {
+            backlog.entries.push_back(entry);
+        } else {
+            backlog.dropped += 1;
+        }
+        *backlog.since.get_or_insert_with(|| {
+            let audit = self.clone();
+            self.pool.spawn(move || audit.write_backlog());
+            Instant::now()
+        })
+    }
+
+    fn write_backlog(&self) {
+        let lun = &self.lun;
+        loop {
+            let mut backlog = self.lock();
+            let (count, next) = (std::mem::take(&mut backlog.dropped), backlog.entries.pop_front());
+            backlog.since.take_if(|_| next.is_none());
+            drop(backlog);
+            if count > 0 {
+                tracing::error!(%lun, count, "reservation changes are missing from the audit trail, which was blocked");
+            }
+            let Some(entry) = next else { return };
+            if let Err(error) = self.trail.append(entry.time, &entry.event, entry.outcome) {
+                tracing::error!(%lun, %error, "a reservation change is missing from the audit trail");
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Backlog> {
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,24 +1,23 @@
 //! Runs the requests of one session.
 //!
-//! A request is polled once where it is started, which keeps the order of arrival. Requests that must wait
-//! share one task on the event loop of the session's first connection. It handles all ready completions before
-//! the connection sends the responses, and outlives the connections, so a request always runs to completion.
+//! They share one task on the event loop of the session's first connection, and are first polled in order of
+//! arrival. That task handles all ready completions before the connection sends the responses. It outlives the
+//! connections, so a request always runs to completion.
 
 use std::pin::Pin;
 use std::sync::OnceLock;
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::task::unconstrained;
 
 use crate::backend::batch::Batch;
 use crate::reactor::Reactor;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A session's request executor. Its queue is bounded by the task set limits.
+/// A session's request executor. Its queue is bounded by the command window.
 #[derive(Debug)]
 pub(crate) struct Executor {
     reactor: Reactor,
@@ -30,19 +29,15 @@ impl Executor {
         Self { reactor, queue: OnceLock::new() }
     }
 
-    /// Starts `request`. Call it inside the runtime, and without locks that the request takes.
+    /// Starts `request`. Call it inside the runtime.
     pub(crate) fn start(&self, request: impl Future<Output = ()> + Send + 'static) {
-        let mut task: Task = Box::pin(unconstrained(request));
-        if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
-            return;
-        }
         let sender = self.queue.get_or_init(|| {
             let (sender, receiver) = unbounded_channel();
             tokio::spawn(self.reactor.run(run(receiver)));
             sender
         });
         // Sending fails only when the runtime shuts down.
-        drop(sender.send(task));
+        drop(sender.send(Box::pin(request)));
     }
 }
 

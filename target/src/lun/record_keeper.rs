@@ -12,6 +12,7 @@ use super::config::ReservationConfig;
 use super::notices::Notices;
 use crate::device::reservation::{Holder, Record};
 use crate::device::{AccessState, FenceFailure, Followed, ReservationEvent, TaskId};
+use crate::image::Storage;
 use crate::store::{LunStateError, Notice, SwapTicket};
 use crate::telemetry::events::{Event, EventKind, Events};
 
@@ -25,7 +26,7 @@ pub(crate) struct RecordKeeper {
     /// The logical unit's name in messages.
     pub(super) place: String,
     events: Arc<Events>,
-    audit: Option<Audit>,
+    audit: Option<Arc<Audit>>,
     /// The record in the store, with its version. Never locked during I/O.
     stored: Mutex<(SwapTicket, Record)>,
     pub(super) notices: Notices,
@@ -38,8 +39,13 @@ pub(crate) struct RecordKeeper {
 }
 
 impl RecordKeeper {
-    pub(crate) fn new(config: ReservationConfig, place: String, events: Arc<Events>) -> Self {
-        let audit = config.audit.clone().map(|trail| Audit::new(trail, place.clone()));
+    pub(crate) fn new(
+        config: ReservationConfig,
+        place: String,
+        events: Arc<Events>,
+        storage: Storage,
+    ) -> Self {
+        let audit = config.audit.clone().map(|trail| Audit::new(trail, place.clone(), storage));
         let (stored, notices, fence, writes) = Default::default();
         Self { config, place, events, audit, stored, notices, fence, writes, retired: AtomicBool::new(false) }
     }
@@ -195,12 +201,12 @@ impl RecordKeeper {
         self.persist(stored, &record, change, timing, written)
     }
 
-    /// Reports a change to the log, the event stream and the audit trail. The last may block briefly.
-    pub(super) fn report(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
+    /// Reports a change to the log, the event stream and the audit trail. Waits briefly for the last.
+    pub(super) async fn report(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
         log_change(&self.place, event, outcome);
         self.events.add(to_event(&self.place, event, outcome));
         if let Some(audit) = &self.audit {
-            audit.append(event, outcome);
+            audit.append(event.clone(), outcome).await;
         }
     }
 }
@@ -273,7 +279,7 @@ mod tests {
     #[test]
     fn retired_keeper_rejects_changes() {
         let config = ReservationConfig::in_memory();
-        let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default());
+        let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default(), Storage::default());
         let name = |text: &str| format!("iqn.2026-11.org.example:{text}").parse().unwrap();
         let record = Record { generation: 1, ..Record::default() };
         let event = ReservationEvent {

@@ -19,7 +19,6 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::record_keeper::{Arrival, Timing, log_change};
 use super::unit::{FenceWaits, Unit, Waits};
-use crate::backend::pool::Pool;
 use crate::device::reservation::Record;
 use crate::device::{
     Fence, FenceFailure, Followed, LogicalUnit, Recorded, ReservationEvent, Resumed, Step, TaskId,
@@ -38,7 +37,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
     unit.context.tasks.clone().spawn(async move {
         let outcome = drain(&unit, *waits.unwrap_or_default(), deadline).await;
         if let Err(failure) = outcome {
-            report_failure(&unit, event.clone(), failure).await;
+            unit.keeper.report(&event, Err(failure)).await;
         }
         // The drain may have finished just as the command was aborted.
         let mut over = false;
@@ -49,15 +48,9 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
         let go_on = |(resumed, waits)| resume(&unit, resumed, waits);
         unit.steps(drained, go_on);
         if over && outcome.is_ok() {
-            report_failure(&unit, event, FenceFailure::GivenUp).await;
+            unit.keeper.report(&event, Err(FenceFailure::GivenUp)).await;
         }
     });
-}
-
-async fn report_failure(unit: &Arc<Unit>, event: ReservationEvent, failure: FenceFailure) {
-    let unit = unit.clone();
-    // This blocks only briefly, and must not queue behind hung records. Its failure changes nothing.
-    let _ = Pool::for_reports().call(move || unit.keeper.report(&event, Err(failure))).await;
 }
 
 /// A change that is being made durable.
@@ -92,7 +85,7 @@ impl Recording {
         let Self { unit, task, .. } = &self;
         let lun = &unit.keeper.place;
         tracing::error!(%lun, "the state directory does not respond: reservation changes fail until it does");
-        report_failure(unit, event, FenceFailure::Persist).await;
+        unit.keeper.report(&event, Err(FenceFailure::Persist)).await;
         unit.steps(|unit| unit.record_overdue(*task), |(resumed, waits)| resume(unit, resumed, waits));
         unit.keeper.idle().await;
         unit.lock().overdue_record_ended();
@@ -100,8 +93,7 @@ impl Recording {
     }
 }
 
-/// Persists and applies a change. One thread does both, because under load each hand-over would wait for a
-/// processor.
+/// Persists, reports and applies a change.
 pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     let Recorded { persist, aborted, event, attentions, abort } = change;
     aborted.all().for_each(|task| unit.drop_task(task));
@@ -132,7 +124,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         move || {
             // Completing the change may spawn tasks.
             let _context = runtime.enter();
-            let _held = (writing, in_progress);
+            let held = (writing, in_progress);
             let keeper = &recording.unit.keeper;
             let written = || {
                 if is_shared {
@@ -143,10 +135,14 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
             if *timing.get_or_init(|| Arrival::InTime) == Arrival::InTime {
                 // After a panic, the state of the record is unknown.
                 let outcome = kept.unwrap_or(Err(FenceFailure::Persist));
-                if is_reported(outcome) {
-                    keeper.report(&event, outcome);
+                if !is_reported(outcome) {
+                    return recording.end(outcome);
                 }
-                recording.end(outcome);
+                tokio::spawn(async move {
+                    recording.unit.keeper.report(&event, outcome).await;
+                    recording.end(outcome);
+                    drop(held);
+                });
             }
         }
     };

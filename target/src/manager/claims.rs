@@ -11,6 +11,7 @@ use std::time::Duration;
 use lunkeep_common::claim_format::{ClaimKey, ClaimRecord, KeyFlags, KeyKind, Layout};
 
 use super::model;
+use crate::backend::pool::Pool;
 use crate::device::reservation::Record;
 use crate::image::Disk as _;
 use crate::server::ServerHandle;
@@ -60,9 +61,10 @@ impl Claims {
             }
             if !std::mem::replace(&mut self.seen().entry(lun.naa).or_default().reading, true) {
                 let claims = self.clone();
-                looks.push(tokio::task::spawn_blocking(move || {
+                looks.push(Pool::for_status(lun.disk.storage()).run(move || {
                     let record = read(&lun);
                     claims.seen().insert(lun.naa, Seen { record, reading: false });
+                    Ok(())
                 }));
             }
         }

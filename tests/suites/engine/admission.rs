@@ -8,7 +8,6 @@ use lunkeep_target::server::config::IoLimits;
 
 use super::*;
 
-const TASK_SET_FULL: u8 = 0x28;
 const RESERVATION_CONFLICT: u8 = 0x18;
 const PREEMPT: u8 = 4;
 const MIB: u32 = 1 << 20;
@@ -98,35 +97,34 @@ fn freed_memory_triggers_waiting_r2t() {
 }
 
 #[test]
-fn over_budget_unsolicited_data_gets_task_set_full() {
+fn unsolicited_data_closes_the_window() {
     const LEN: u32 = 256 << 10;
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
-    // This session uses enough memory that the next cannot fill its window.
-    let _other = stalled(&bench, 1, |peer| {
-        peer.command_frame(1, &rw10(0x2a, 0, 128), 0xa1, 64 << 10).data(vec![1; 64 << 10])
-    });
-    let before = 96 * (64 << 10);
-    wait_until("its data has arrived", || handle.memory().used == before);
-    let keys = [("FirstBurstLength", "262144")];
-    let mut peer = Peer::login_with(bench.portal, TARGET, 1, &keys).unwrap();
-    assert!(peer.is_ready(0));
-    // The gate is closed, so every accepted write keeps its data.
-    let sent = 127;
-    for _ in 0..sent {
-        let write = peer.command_frame(0, &rw10(0x2a, 0, 512), 0xa1, LEN).data(vec![1; LEN as usize]);
-        peer.send(&write);
-    }
-    let accepted = || (handle.memory().used - before) / u64::from(LEN);
-    let mut refused = 0;
-    while accepted() + refused < sent {
-        assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], TASK_SET_FULL);
-        refused += 1;
-    }
-    assert!(refused > 0 && handle.memory().used <= MEMORY_BUDGET_MIN / 2);
-    assert_eq!(reserve_out(&mut peer, 0, 0, 1), GOOD);
+    // Their queue depths add up to twice the memory for unsolicited data.
+    let login =
+        |isid| Peer::login_with(bench.portal, TARGET, isid, &[("FirstBurstLength", "262144")]).unwrap();
+    let mut peers: Vec<_> = (1..=8).map(login).collect();
+    let fill = |peer: &mut Peer| {
+        assert!(peer.is_ready(0));
+        let mut sent = 0;
+        // The gate is closed, so every write keeps its data.
+        while sent < 128 && peer.open_slots() > 0 {
+            let write = peer.command_frame(0, &rw10(0x2a, 0, 512), 0xa1, LEN).data(vec![1; LEN as usize]);
+            peer.send(&write);
+            peer.ping();
+            sent += 1;
+        }
+        sent
+    };
+    let sent: Vec<u64> = peers.iter_mut().map(fill).collect();
+    assert_eq!(handle.memory().used, sent.iter().sum::<u64>() * u64::from(LEN));
+    assert!(handle.memory().used <= MEMORY_BUDGET_MIN / 2 + 8 * 3 * u64::from(LEN), "{sent:?}");
+    assert_eq!(reserve_out(&mut bench.login(9), 0, 0, 1), GOOD);
     bench.disks[0].open();
-    (refused..sent).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
-    assert_eq!(bench.disks[0].passed() as u64, sent - refused);
+    for (peer, sent) in peers.iter_mut().zip(sent) {
+        (0..sent).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
+        assert!(sent > 0 && peer.open_slots() > 0);
+    }
 }
 
 /// A server whose LUN 0 has used up its bandwidth for the next eight minutes, and a registered session with

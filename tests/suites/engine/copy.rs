@@ -417,18 +417,16 @@ fn reinstatement_waits_for_old_copy() {
     let bench = Bench::new();
     let mut old = bench.login(1);
     stalled_copy(&bench, &mut old);
-    let mut new = Peer::connect(bench.portal);
-    let keys = [
-        ("InitiatorName", lunkeep_tests::wire::INITIATOR),
-        ("TargetName", TARGET),
-        ("SessionType", "Normal"),
-    ];
-    new.send(&login_request(0x87, 1, &keys));
+    let mut new = Peer::login(bench.portal, TARGET, 1);
     old.until_closed();
+    for lun in 0..2 {
+        let ready = new.command_frame(lun, &[0; 6], 0x81, 0);
+        new.send(&ready);
+    }
+    stays_unanswered(&mut new);
     assert_eq!(bench.disks[1].passed(), 0);
     bench.disks[1].open();
-    let answer = new.receive().expect("a login response");
-    assert_eq!((answer.opcode(), answer.bhs[36]), (opcode::LOGIN_RESPONSE, 0));
+    (0..2).for_each(|_| drop(new.expect(opcode::SCSI_RESPONSE)));
     // The copy may have progressed until the old session ended.
     let before = bench.disks[1].passed();
     let mut other = bench.login(2);

@@ -9,9 +9,6 @@ use super::*;
 
 const ISID: u16 = 1;
 
-/// Longer than the timeouts that these tests configure.
-const LONGER: Duration = Duration::from_millis(500);
-
 fn login_keys() -> [(&'static str, &'static str); 3] {
     [("InitiatorName", INITIATOR), ("TargetName", TARGET), ("SessionType", "Normal")]
 }
@@ -127,19 +124,18 @@ fn one_initiator_cannot_take_all_sessions() {
 }
 
 #[test]
-fn reinstatement_fails_while_old_write_hangs() {
+fn old_write_delays_commands_beyond_drain_timeout() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(20));
     let mut old = bench.login(ISID);
     begin_write(&mut old, 0, 0);
     bench.disks[0].await_writes(1);
     drop(old);
-    let mut new = begin_reinstatement(&bench, ISID);
-    std::thread::sleep(LONGER);
-    assert_eq!(bench.disks[0].passed(), 0);
-    assert!(new.until_quiet().is_empty(), "a session began beside a write of the one before it");
+    let mut new = Peer::login(bench.portal, TARGET, ISID);
+    let ready = new.command_frame(0, &[0; 6], 0x81, 0);
+    new.send(&ready);
+    assert!(new.until_quiet().is_empty(), "a command ran beside a write of the last session");
     bench.disks[0].open();
-    let answer = new.receive().expect("an answer");
-    assert_eq!((answer.opcode(), answer.bhs[36]), (opcode::LOGIN_RESPONSE, 0));
+    new.expect(opcode::SCSI_RESPONSE);
     assert_eq!(bench.disks[0].passed(), 1);
 }
 

@@ -91,8 +91,7 @@ fn fence_waits_for_hung_write() {
 
 #[test]
 fn hung_luns_spare_healthy_one() {
-    // More than the kernel has hash buckets for buffered writes, and with 8 writes each more than the shared
-    // threads.
+    // With 8 writes each, more than the threads of their device.
     const HUNG: u8 = 70;
     for engine in ENGINES {
         let folder = Folder::new();
@@ -105,7 +104,7 @@ fn hung_luns_spare_healthy_one() {
         for (lun, peer) in (1..).zip(&mut hung) {
             (0..8).for_each(|index| begin_write(peer, lun, index * 8, 7));
         }
-        wait_until("every LUN hangs", || hung_threads(&mut target) >= HUNG.into());
+        wait_until("the writes hang", || hung_threads(&mut target) >= 8);
         let mut healthy = login(&target, 1000, 0);
         assert_eq!(healthy.write_blocks(0, 0, &[9; 4096], 512).status, GOOD);
         assert_eq!(healthy.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, GOOD);

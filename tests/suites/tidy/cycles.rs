@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::floors::{SourceFile, heads, tokens};
 
-const LAYERS: [&str; 9] =
-    ["backend", "http", "iscsi", "lun", "manager", "server", "settings", "telemetry", "volume"];
+const LAYERS: [&str; 10] =
+    ["backend", "http", "iscsi", "lun", "manager", "reactor", "server", "settings", "telemetry", "volume"];
 
 type Imports = BTreeMap<String, BTreeSet<String>>;
 

@@ -136,12 +136,12 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
     {
         Ok(prepared) => prepared,
         Err(error) => {
-            output::error(error);
+            output::error(resources::advise(error, spec));
             return Exit::Failure;
         }
     };
     prepared.notes.iter().for_each(output::note);
-    resources::low_limits(spec.settings.sessions_max).iter().for_each(|advice| tracing::warn!("{advice}"));
+    resources::low_limits(spec).iter().for_each(|advice| tracing::warn!("{advice}"));
     let control = match bind_control(spec, &prepared) {
         Ok(control) => control,
         Err(error) => {

@@ -6,20 +6,24 @@ use std::path::Path;
 use std::sync::{Arc, RwLock, mpsc};
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, getuid, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::limits::TASKS_NEEDED;
+use crate::settings::model::ServeSpec;
 
 /// Workers of the runtime. They run fences, timers and the control interface, but no connections.
 const WORKERS_MAX: usize = 4;
 
-/// Threads for the blocking steps of `ctl` requests that are started in advance, and the most in all.
+/// Threads for the blocking steps of `ctl` requests that are started in advance.
 const CONTROL_THREADS: usize = 4;
-const CONTROL_THREADS_MAX: usize = 64;
 
 /// Free file descriptors below which the limit is reported.
 const FILES_FREE_MIN: u64 = 256;
+
+/// The image, its state directory, its sidecar and its metadata area.
+const FILES_PER_LUN: usize = 4;
 
 /// Each session and each image needs a file descriptor; the usual soft limit of 1024 is soon used up.
 pub(super) fn raise_open_files() {
@@ -43,11 +47,7 @@ pub(super) fn runtime() -> io::Result<Runtime> {
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         builder.worker_threads(workers);
     }
-    let runtime = builder
-        .max_blocking_threads(CONTROL_THREADS_MAX)
-        .thread_keep_alive(Duration::from_secs(u32::MAX.into()))
-        .enable_all()
-        .build()?;
+    let runtime = builder.thread_keep_alive(Duration::from_secs(u32::MAX.into())).enable_all().build()?;
     let gate = Arc::new(RwLock::new(()));
     let closed = gate.write();
     for _ in 0..CONTROL_THREADS {
@@ -74,23 +74,30 @@ fn probe_threads(count: usize) -> io::Result<()> {
     })
 }
 
-/// Advice for each limit that is too low for a server with this session limit. Call it when the images are
-/// open.
-pub(super) fn low_limits(sessions: usize) -> Vec<String> {
+/// Advice for each limit that is too low. Call it when the images are open.
+pub(super) fn low_limits(spec: &ServeSpec) -> Vec<String> {
     let tasks = task_limit().filter(|limit| *limit < TASKS_NEEDED).map(|limit| {
         format!(
             "the limit of {limit} tasks can slow down I/O; raise it to {TASKS_NEEDED} (TasksMax, --pids-limit, ulimit -u)"
         )
     });
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
-    let files = getrlimit(Resource::Nofile).current.filter(|limit| *limit < open + FILES_FREE_MIN).map(|limit| {
-        let needed = (open + sessions as u64 + FILES_FREE_MIN).next_power_of_two();
-        format!(
-            "the limit of {limit} open files leaves {} for sessions; raise it to {needed} (LimitNOFILE, --ulimit nofile, ulimit -n)",
-            limit.saturating_sub(open)
-        )
-    });
+    let free = getrlimit(Resource::Nofile).current.map(|limit| limit.saturating_sub(open));
+    let files = free.filter(|free| *free < FILES_FREE_MIN);
+    let files = files.map(|free| format!("only {free} more files can be opened; {}", file_advice(spec)));
     tasks.into_iter().chain(files).collect()
+}
+
+/// Adds the limit to set to the message of a start that ran out of descriptors.
+pub(super) fn advise(error: String, spec: &ServeSpec) -> String {
+    if error.contains(&Errno::MFILE.to_string()) { format!("{error}; {}", file_advice(spec)) } else { error }
+}
+
+fn file_advice(spec: &ServeSpec) -> String {
+    let luns: usize = spec.targets.iter().map(|target| target.luns.len()).sum();
+    let needed =
+        ((FILES_PER_LUN * luns + spec.settings.sessions_max) as u64 + FILES_FREE_MIN).next_power_of_two();
+    format!("raise the limit of open files to {needed} (LimitNOFILE, --ulimit nofile, ulimit -n)")
 }
 
 /// The lowest of the user's process limit, which does not bind root, and the limits of the process's cgroups.

@@ -1,0 +1,121 @@
+//! A session can use its other LUNs while one hangs, also after a new login.
+
+use super::*;
+
+const TASK_SET_FULL: u8 = 0x28;
+const REGISTER: u8 = 0;
+const PREEMPT_AND_ABORT: u8 = 5;
+
+fn reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) -> Frame {
+    let list = [key.to_be_bytes(), other.to_be_bytes(), [0; 8]].concat();
+    peer.command_frame(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], 0xa1, 24).data(list)
+}
+
+fn register(peer: &mut Peer, key: u64) {
+    let command = reserve_out(peer, REGISTER, 0, key);
+    peer.send(&command);
+    assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
+}
+
+/// A server, and a session with key 1 whose predecessor has left a write on LUN 0.
+fn logged_in_again() -> (Bench, Peer) {
+    let bench = Bench::new();
+    bench.disks[1].open();
+    let mut old = bench.login(1);
+    register(&mut old, 1);
+    begin_write(&mut old, 0, 0);
+    bench.disks[0].await_writes(1);
+    let new = Peer::login(bench.portal, TARGET, 1);
+    old.until_closed();
+    (bench, new)
+}
+
+#[test]
+fn new_session_waits_only_on_the_lun_of_the_old_write() {
+    let (bench, mut peer) = logged_in_again();
+    assert!(peer.is_ready(1));
+    assert_eq!(peer.write_blocks(1, 0, &[5; BLOCK], BLOCK).status, GOOD);
+    assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, GOOD, "INQUIRY");
+    let commands = [
+        peer.command_frame(0, &[0; 6], 0x81, 0),
+        peer.command_frame(0, &rw10(0x2a, 100, 1), 0xa1, 512).data([1; BLOCK]),
+        peer.command_frame(0, &rw10(0x35, 0, 0), 0x81, 0),
+        reserve_out(&mut peer, REGISTER, 1, 2),
+    ];
+    commands.iter().for_each(|command| peer.send(command));
+    stays_unanswered(&mut peer);
+    bench.disks[0].open();
+    // All were sent before the lost nexus was reported.
+    assert_eq!(commands.map(|_| peer.expect(opcode::SCSI_RESPONSE).bhs[3]), [CHECK_CONDITION; 4]);
+    assert_eq!(peer.write_blocks(0, 0, &[5; BLOCK], BLOCK).status, GOOD);
+    assert_eq!(bench.disks[0].passed(), 2);
+}
+
+#[test]
+fn aborts_and_resets_wait_for_the_old_write() {
+    let run = |function| {
+        let (bench, mut peer) = logged_in_again();
+        let delayed = begin_write(&mut peer, 0, 100);
+        let request = manage(&mut peer, function, 0, if function == 1 { delayed } else { u32::MAX });
+        stays_unanswered(&mut peer);
+        bench.disks[0].open();
+        assert_eq!(management_result(&mut peer, request), 0);
+        assert_eq!(bench.disks[0].passed(), 1, "function {function}");
+    };
+    // ABORT TASK, ABORT TASK SET and LOGICAL UNIT RESET.
+    std::thread::scope(|scope| drop([1, 2, 5].map(|function| scope.spawn(move || run(function)))));
+}
+
+#[test]
+fn only_a_fence_of_its_nexus_waits_for_the_old_write() {
+    let (bench, _new) = logged_in_again();
+    let mut other = bench.login(2);
+    register(&mut other, 2);
+    let fence = reserve_out(&mut other, PREEMPT_AND_ABORT, 2, 1);
+    other.send(&fence);
+    stays_unanswered(&mut other);
+    bench.disks[0].open();
+    assert_eq!(other.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
+    assert_eq!(bench.disks[0].passed(), 1);
+}
+
+/// Fills the command window with writes to LUN 0, and waits until it opens again. Returns their number.
+fn fill_window(peer: &mut Peer) -> u32 {
+    let slots = peer.open_slots();
+    (0..slots).for_each(|lba| _ = begin_write(peer, 0, lba));
+    assert_eq!(peer.open_slots(), 0);
+    while peer.open_slots() == 0 {
+        peer.expect(opcode::NOP_IN);
+    }
+    slots
+}
+
+#[test]
+fn hung_lun_leaves_window_for_other_luns() {
+    let bench = Bench::new();
+    bench.disks[1].open();
+    let mut peer = bench.login(1);
+    let hung = fill_window(&mut peer);
+    for _ in 0..hung {
+        assert_eq!(peer.read_blocks(0, 0, 1, 512).status, TASK_SET_FULL);
+        assert_eq!(peer.write_blocks(1, 0, &[5; BLOCK], BLOCK).status, GOOD);
+    }
+    register(&mut peer, 1);
+    bench.disks[0].open();
+    (0..hung).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).status, GOOD);
+    assert_eq!(peer.open_slots(), hung);
+}
+
+#[test]
+fn session_with_one_lun_is_never_refused() {
+    let bench = Bench::new();
+    let mut peer = Peer::login(bench.portal, TARGET, 1);
+    assert!(peer.is_ready(0));
+    let hung = fill_window(&mut peer);
+    register(&mut peer, 1);
+    begin_write(&mut peer, 0, hung);
+    stays_unanswered(&mut peer);
+    bench.disks[0].open();
+    (0..=hung).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
+}
