@@ -170,10 +170,18 @@ impl Client {
             .map_err(|errno| errno.during("get the latest OSD map"))
     }
 
-    fn ask_monitors(
+    /// Asks the monitors whether this client is on the blocklist. Needs no OSD.
+    pub(crate) fn is_blocklisted(&self) -> Result<bool> {
+        let list = self
+            .ask_monitors(|io| io.monitor_command(r#"{"prefix": "osd blocklist ls"}"#))
+            .map_err(|errno| errno.during("read the blocklist"))?;
+        Ok(list.split_whitespace().any(|word| plain_address(word) == self.facts.address))
+    }
+
+    fn ask_monitors<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&IoCtx) -> std::result::Result<(), Errno> + Send + 'static,
-    ) -> std::result::Result<(), Errno> {
+        call: impl FnOnce(&IoCtx) -> std::result::Result<T, Errno> + Send + 'static,
+    ) -> std::result::Result<T, Errno> {
         if Arc::strong_count(&self.facts.monitor_calls) > MONITOR_CALLS_MAX {
             return Err(Errno(libc::ETIMEDOUT));
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::backoff::Backoff;
 use super::error::{GatewayError, Result};
 use super::join::join;
 use super::link::{Attributes, Link, StateObject};
@@ -36,6 +37,10 @@ pub(super) struct Coordinator {
     holding_since: Option<Instant>,
     /// The reservation record at the time of joining, for which no fence has waited.
     joined_sequence: u64,
+    /// Delays the next check of an [unfit](Shared::unfit) gateway.
+    recovery: Backoff,
+    /// Delays a planned move after the monitors did not answer.
+    next_move: Backoff,
 }
 
 /// Runs until the gateway leaves.
@@ -83,6 +88,8 @@ impl Coordinator {
             better: None,
             holding_since: None,
             joined_sequence,
+            recovery: Backoff::default(),
+            next_move: Backoff::default(),
         }
     }
 
@@ -104,6 +111,7 @@ impl Coordinator {
             let result = if leaving { self.leave() } else { self.step() };
             self.shared.coordinator_stall.store(0, Ordering::SeqCst);
             match &result {
+                Ok(()) if self.shared.unfit.load(Ordering::SeqCst) => {}
                 Ok(()) => *lock(&self.shared.trouble) = None,
                 Err(error) => self.shared.complain(error),
             }
@@ -134,7 +142,7 @@ impl Coordinator {
         self.publish_state();
         let result = self.evict_silent(&attributes).and_then(|()| self.own(&attributes));
         self.publish_state();
-        result.and_then(|()| self.share_local_changes())
+        result.and_then(|()| self.share_local_changes()).and_then(|()| self.recover())
     }
 
     /// Publishes the state to the logical unit and to status requests.
@@ -177,7 +185,7 @@ impl Coordinator {
     fn evict_silent(&mut self, attributes: &Attributes) -> Result<()> {
         let silent = self.state.instances().filter(|(name, instance)| {
             let limit = if self.state.is_owner(name) { SILENCE_MAX } else { STANDBY_SILENCE_MAX };
-            self.detector.silence(instance.id) >= limit
+            self.detector.silence(instance.id) >= limit && self.shared.grace.load(Ordering::SeqCst) == 0
         });
         let silent: Vec<u64> = silent.map(|(_, instance)| instance.id).collect();
         if silent.is_empty() && self.state.owner.is_some() {
@@ -204,12 +212,61 @@ impl Coordinator {
         if self.state.active().is_none() || self.shared.gate.access.get() != AccessState::Active {
             let ready =
                 self.shared.unit().is_some() && lock(&self.shared.following).applied >= self.joined_sequence;
-            return if ready { self.activate() } else { Ok(()) };
+            return match ready.then(|| self.activate()) {
+                Some(Err(error)) if !error.is_fatal() => self.pass_on(attributes).and(Err(error)),
+                result => result.unwrap_or(Ok(())),
+            };
         }
-        if let Some(successor) = self.next_owner(attributes) {
+        let retiring = self.shared.retiring.load(Ordering::SeqCst);
+        if let Some(successor) = self.next_owner(attributes).filter(|_| retiring || self.next_move.is_over())
+        {
+            // Without the monitors no gateway could open the image again.
+            if !retiring {
+                self.link.object.client.wait_for_latest_osdmap().inspect_err(|_| self.next_move.extend())?;
+                self.next_move = Backoff::default();
+            }
             return self.hand_over(&successor);
         }
         self.link.blocklist_evicted(&mut self.state)
+    }
+
+    /// Gives a LUN that could not be activated to another gateway, if there is one that can take it.
+    fn pass_on(&mut self, attributes: &Attributes) -> Result<()> {
+        if !self.shared.unfit.swap(true, Ordering::SeqCst) {
+            self.recovery.extend();
+            self.shared.heartbeat.wake();
+        }
+        let own = &self.link.name;
+        let mut placement = self.placement(attributes);
+        placement.candidates.retain(|candidate| candidate.name != own);
+        // A drained gateway is better than none.
+        let ready = self.state.instances().find(|(name, instance)| {
+            name != own && attributes.heartbeats.get(&instance.id).is_some_and(|beat| beat.ready)
+        });
+        let Some(successor) = placement.successor().or(ready.map(|(name, _)| name)).map(str::to_owned) else {
+            return Ok(());
+        };
+        self.shared.gate.access.set(&self.link, AccessState::Standby);
+        self.close_image()?;
+        self.state = self.link.update(|state| {
+            state.assign(Some(&successor));
+            state.move_requested &= state.preferred.as_ref() != Some(own);
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    /// Makes an unfit standby eligible again once it reaches the monitors and can open the image.
+    fn recover(&mut self) -> Result<()> {
+        let is_due = self.shared.unfit.load(Ordering::SeqCst) && self.recovery.is_over();
+        if !is_due || self.state.is_owner(&self.link.name) {
+            return Ok(());
+        }
+        let (config, client) = (&self.shared.config, &self.link.object.client);
+        let open = |()| client.attach_image(&self.shared.image_id, self.state.block_len, config.read_only);
+        client.wait_for_latest_osdmap().and_then(open).inspect_err(|_| self.recovery.extend())?;
+        self.shared.unfit.store(false, Ordering::SeqCst);
+        Ok(())
     }
 
     fn next_owner(&mut self, attributes: &Attributes) -> Option<String> {
@@ -253,6 +310,8 @@ impl Coordinator {
             state.move_requested &= state.preferred.as_ref() != Some(name);
             Ok(())
         })?;
+        self.shared.unfit.store(false, Ordering::SeqCst);
+        self.recovery = Backoff::default();
         self.shared.takeovers.fetch_add(fences.into(), Ordering::Relaxed);
         Ok(())
     }

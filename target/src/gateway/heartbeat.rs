@@ -1,17 +1,23 @@
 //! Writes this gateway's heartbeats, and stops serving when Ceph stops responding.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::error::GatewayError;
-use super::link::Heartbeat;
+use super::link::{Heartbeat, Link};
 use super::shared::{PERIOD, Shared};
 use super::sync::lock;
 use crate::device::AccessState;
 
-/// Periods after which a gateway that cannot write its heartbeat fails its requests. The others have evicted
-/// it by then.
+/// Periods after which a gateway that cannot write its heartbeat asks the monitors whether it is fenced.
+const HEARTBEAT_STALL_SUSPECT: u32 = 2;
+/// Periods for which the others may stay silent after the OSDs were slow. A client can take several seconds
+/// longer than another to learn that an OSD has been replaced.
+const GRACE: u32 = 20;
+/// Periods after which a gateway that reaches neither its OSD nor the monitors fails its requests. The others
+/// have evicted it by then.
 const HEARTBEAT_STALL_MAX: u32 = 8;
 /// The same for a coordinator that is stuck, for example on an image that does not drain or open.
 const COORDINATOR_STALL_MAX: u32 = 60;
@@ -34,7 +40,9 @@ pub(super) fn run(shared: &Shared) {
         let aborts = shared.resets.drained.load(Ordering::SeqCst);
         if let Ok(link) = shared.link() {
             let unit = shared.unit();
-            let ready = unit.is_some() && !shared.retiring.load(Ordering::SeqCst);
+            let ready = unit.is_some()
+                && !shared.retiring.load(Ordering::SeqCst)
+                && !shared.unfit.load(Ordering::SeqCst);
             let names = unit.iter().flat_map(|unit| unit.initiators());
             if shared.gate.access.get() == AccessState::Active {
                 last_seen.clear();
@@ -60,10 +68,24 @@ pub(super) fn run(shared: &Shared) {
 
 /// Runs until the gateway has left. A LUN's only gateway waits for Ceph instead, since initiators have no
 /// other path.
-pub(super) async fn watchdog(shared: &Shared) {
+pub(super) async fn watchdog(shared: &Arc<Shared>) {
     while !shared.left.load(Ordering::SeqCst) {
         tokio::time::sleep(PERIOD).await;
-        let heartbeat = shared.heartbeat_stall.fetch_add(1, Ordering::SeqCst) >= HEARTBEAT_STALL_MAX;
+        _ = shared.grace.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        let stall = shared.heartbeat_stall.fetch_add(1, Ordering::SeqCst);
+        if stall == HEARTBEAT_STALL_SUSPECT
+            && shared.state().gateways.len() > 1
+            && let Ok(link) = shared.link()
+        {
+            let shared = shared.clone();
+            // Without a thread the gateway counts as cut off.
+            drop(
+                std::thread::Builder::new()
+                    .name("gateway-monitor".into())
+                    .spawn(move || ask_monitors(&shared, &link)),
+            );
+        }
+        let heartbeat = stall >= HEARTBEAT_STALL_MAX;
         let coordinator = shared.coordinator_stall.fetch_add(1, Ordering::SeqCst) >= COORDINATOR_STALL_MAX;
         if let (true, Ok(link)) = (heartbeat || coordinator, shared.link()) {
             shared.complain(&GatewayError::Timeout);
@@ -72,5 +94,25 @@ pub(super) async fn watchdog(shared: &Shared) {
                 shared.announce_ports();
             }
         }
+    }
+}
+
+/// Tells slow OSDs from a gateway that is cut off. Ceph takes 20 s to replace an OSD that has died, and no
+/// other gateway could serve meanwhile, so requests wait. If only this gateway cannot reach the OSDs, the
+/// others blocklist it.
+fn ask_monitors(shared: &Shared, link: &Link) {
+    match link.object.client.is_blocklisted() {
+        Ok(false) => {
+            shared.complain(&GatewayError::Timeout);
+            shared.grace.store(GRACE, Ordering::SeqCst);
+            shared.heartbeat_stall.store(0, Ordering::SeqCst);
+            shared.coordinator_stall.store(0, Ordering::SeqCst);
+        }
+        Ok(true) => {
+            shared.complain(&GatewayError::NotMember);
+            shared.gate.access.lose(link);
+            shared.announce_ports();
+        }
+        Err(error) => tracing::debug!(image = %shared.config.image, %error, "cannot ask the monitors"),
     }
 }

@@ -170,20 +170,22 @@ impl GatewayLun {
         }
     }
 
-    /// Changes the shared state, and waits until `done`.
+    /// Changes the shared state, and returns the first one that is `done`.
     fn request(
         &self,
         change: impl FnMut(&mut State) -> Result<()> + Send + 'static,
         done: impl Fn(&State) -> bool,
-    ) -> std::result::Result<(), String> {
+    ) -> std::result::Result<Arc<State>, String> {
         let changed =
             self.shared.link().and_then(|link| bounded(CHANGE_TIMEOUT, move || link.update(change)));
         let version = changed.map_err(|error| error.to_string())?.version;
         self.shared.coordinator.wake();
-        let finished = wait_until(CHANGE_TIMEOUT, || {
-            Some(self.shared.state()).is_some_and(|it| it.version >= version && done(&it))
+        let mut finished = None;
+        wait_until(CHANGE_TIMEOUT, || {
+            finished = Some(self.shared.state()).filter(|it| it.version >= version && done(it));
+            finished.is_some()
         });
-        finished.then_some(()).ok_or_else(|| "the LUN has not moved yet; see the logs of the gateways".into())
+        finished.ok_or_else(|| "the LUN has not moved yet; see the logs of the gateways".into())
     }
 
     /// Moves the LUN to `gateway`, which keeps it for as long as initiators reach it.
@@ -201,7 +203,15 @@ impl GatewayLun {
             };
             Err(GatewayError::Refused(format!("gateway {name} {problem}")))
         };
-        self.request(change, |state| state.active() == Some(gateway))
+        // A gateway that fails to open the image withdraws the request.
+        let has_ended =
+            |state: &State| state.active().is_some_and(|it| it == gateway || !state.move_requested);
+        match self.request(change, has_ended)?.active() {
+            Some(owner) if owner != gateway => {
+                Err(format!("gateway {gateway} did not take the LUN, which is on {owner}; see its log"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Moves the LUN off `gateway` and keeps it off, or allows it there again.
@@ -225,6 +235,7 @@ impl GatewayLun {
             Ok(())
         };
         self.request(change, |state| !drained || state.active().is_some_and(|owner| owner != gateway))
+            .map(drop)
     }
 
     /// Runs `work` on the image, which is open on the owner only. Blocks.

@@ -13,6 +13,7 @@
 //! Each LUN has its own RADOS client, so a fence affects only that LUN. A blocklisted gateway rejoins with a
 //! new client.
 
+mod backoff;
 mod config;
 mod coordinator;
 mod error;

@@ -60,6 +60,8 @@ pub(super) struct Shared {
     pub(super) takeovers: AtomicU64,
     /// This gateway is shutting down, and must not be given the LUN.
     pub(super) retiring: AtomicBool,
+    /// This gateway has failed to open the image, and must not be given the LUN until it has recovered.
+    pub(super) unfit: AtomicBool,
     pub(super) leaving: AtomicBool,
     pub(super) left: AtomicBool,
     pub(super) coordinator: Wakeup,
@@ -67,6 +69,8 @@ pub(super) struct Shared {
     /// Periods since the heartbeat thread and the coordinator last finished a round.
     pub(super) heartbeat_stall: AtomicU32,
     pub(super) coordinator_stall: AtomicU32,
+    /// Periods for which silent gateways are not evicted, because the OSDs were slow.
+    pub(super) grace: AtomicU32,
 }
 
 impl std::fmt::Debug for Shared {
@@ -94,12 +98,14 @@ impl Shared {
             events,
             takeovers,
             retiring,
+            unfit: AtomicBool::new(false),
             leaving,
             left,
             coordinator,
             heartbeat,
             heartbeat_stall,
             coordinator_stall,
+            grace: AtomicU32::new(0),
         }
     }
 

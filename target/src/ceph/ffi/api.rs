@@ -99,6 +99,7 @@ api! {
         fn rados_getaddrs(Ptr, *mut *mut c_char) -> c_int;
         fn rados_buffer_free(*mut c_char);
         fn rados_blocklist_add(Ptr, *mut c_char, u32) -> c_int;
+        fn rados_mon_command(Ptr, *mut Str, usize, Str, usize, *mut Buf, *mut usize, *mut Buf, *mut usize) -> c_int;
         fn rados_wait_for_latest_osdmap(Ptr) -> c_int;
         fn rados_ioctx_create(Ptr, Str, *mut Ptr) -> c_int;
         fn rados_ioctx_destroy(Ptr);

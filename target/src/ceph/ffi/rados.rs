@@ -121,6 +121,31 @@ impl IoCtx {
         check(unsafe { (self.api.rados_blocklist_add)(self.cluster.raw.0, address, seconds) }).map(drop)
     }
 
+    /// The output of a monitor command, which is given as JSON.
+    pub(in super::super) fn monitor_command(&self, command: &str) -> Result<String> {
+        let command = c_string(command)?;
+        let (mut commands, mut output, mut len) = ([command.as_ptr()], null_mut(), 0);
+        // SAFETY: the handle is live; the input and the status text are optional. `output` stays null or gets
+        // `len` bytes from malloc, also on failure.
+        unsafe {
+            let result = check((self.api.rados_mon_command)(
+                self.cluster.raw.0,
+                commands.as_mut_ptr(),
+                commands.len(),
+                null(),
+                0,
+                &raw mut output,
+                &raw mut len,
+                null_mut(),
+                null_mut(),
+            ));
+            let bytes = if output.is_null() { &[] } else { std::slice::from_raw_parts(output.cast(), len) };
+            let text = String::from_utf8_lossy(bytes).into_owned();
+            (self.api.rados_buffer_free)(output);
+            result.map(|_| text)
+        }
+    }
+
     pub(in super::super) fn wait_for_latest_osdmap(&self) -> Result<()> {
         // SAFETY: the handle is live.
         check(unsafe { (self.api.rados_wait_for_latest_osdmap)(self.cluster.raw.0) }).map(drop)

@@ -28,6 +28,8 @@ pub(super) struct Group {
     portals: Vec<String>,
     image_id: OnceCell<String>,
     pub(super) hosts: Vec<Host>,
+    /// The Ceph flags of the gateways that start from now on.
+    pub(super) flags: Vec<String>,
     pub(super) pool: Pool,
     pub(super) folder: Folder,
     _network: Option<Network>,
@@ -69,6 +71,7 @@ impl Group {
             portals: Vec::new(),
             image_id: OnceCell::new(),
             hosts,
+            flags: pool.flags().into(),
             pool,
             folder: Folder::new(),
             _network: network,
@@ -90,7 +93,7 @@ impl Group {
     /// The arguments of `serve` that all gateways have in common.
     pub(super) fn serve(&self, state: &str, listen: &str) -> Vec<String> {
         let words = ["serve", "--json", "--listen", listen, "--state", &self.folder.name(state)];
-        words.map(str::to_owned).into_iter().chain(self.pool.flags()).collect()
+        words.map(str::to_owned).into_iter().chain(self.flags.clone()).collect()
     }
 
     pub(super) fn start(&mut self, number: usize) {

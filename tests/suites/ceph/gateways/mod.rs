@@ -6,5 +6,6 @@ mod images;
 mod load;
 mod membership;
 mod operation;
+mod outages;
 mod questions;
 mod resets;

@@ -11,6 +11,7 @@ const LEN: usize = 1024;
 const BLOCKS: u32 = 2;
 /// The objects that are used in turn. Those below belong to [`Load`](super::load::Load).
 const OBJECTS: std::ops::Range<usize> = 128..1024;
+const PINGS_MAX: usize = 30;
 const MISCOMPARE: u8 = 0xe;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -77,6 +78,19 @@ pub(super) fn session(group: &Group, gateway: usize) -> Peer {
     peer
 }
 
+/// The next PDU other than a ping. Unanswered pings would end the session while a command waits.
+pub(super) fn receive(peer: &mut Peer) -> Option<Frame> {
+    for _ in 0..PINGS_MAX {
+        let frame = peer.receive()?;
+        if frame.opcode() != opcode::NOP_IN {
+            return Some(frame);
+        }
+        let reply = Frame::new(0x40 | opcode::NOP_OUT).flags(0x80).put(8, &frame.bhs[8..24]);
+        peer.send_what_fits(&reply.word(24, peer.cmd_sn).word(28, peer.exp_stat_sn));
+    }
+    panic!("the gateway does not answer");
+}
+
 impl Questions {
     /// Has `write` store the data.
     pub(super) fn prepare(round: usize, mut write: impl FnMut(u64, Vec<u8>)) -> Self {
@@ -115,12 +129,7 @@ impl Asked<'_> {
     pub(super) fn check(mut self, group: &Group) -> usize {
         let (mut received, mut answers) = (BTreeMap::new(), Vec::new());
         while !self.open.is_empty() {
-            let Some(frame) = self.peer.receive() else { break };
-            if frame.opcode() == opcode::NOP_IN {
-                // Unanswered, the ping would end the session while commands wait.
-                let reply = Frame::new(0x40 | opcode::NOP_OUT).flags(0x80).put(8, &frame.bhs[8..24]);
-                self.peer.send_what_fits(&reply.word(24, self.peer.cmd_sn).word(28, self.peer.exp_stat_sn));
-            }
+            let Some(frame) = receive(&mut self.peer) else { break };
             let (tag, is_data) = (frame.word_at(16), frame.opcode() == opcode::DATA_IN);
             if is_data {
                 received.insert(tag, frame.data.clone());
