@@ -100,9 +100,8 @@ pub(super) fn join(
             state.block_len = config.block_len.unwrap_or(state.block_len);
         }
         let id = add_member(&mut state, config, portals, object.client.address())?;
-        let link = Link { object: object.clone(), name: name.into(), id, lost: Default::default() };
-        if object.admit(expected, &state, &link, &config.masks)? {
-            return Ok((link, state));
+        if object.admit(expected, &state, config, id)? {
+            return Ok((Link { object, name: name.into(), id, lost: Default::default() }, state));
         }
     }
     Err(GatewayError::Contended)

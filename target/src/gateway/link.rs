@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
+use super::config::LunConfig;
 use super::error::{GatewayError, Result};
 use super::state::State;
 use crate::ceph::Client;
@@ -99,11 +100,17 @@ impl StateObject {
         self.replace(expected, state, &[])
     }
 
-    /// Swaps in the state in which `link` has joined, together with the digest of its masks.
-    pub(super) fn admit(&self, expected: u64, state: &State, link: &Link, digest: &str) -> Result<bool> {
-        let masks = Masks { instance: link.id, digest: digest.into() };
+    /// Swaps in the state in which `instance` has joined, together with the digest of its masks.
+    pub(super) fn admit(
+        &self,
+        expected: u64,
+        state: &State,
+        config: &LunConfig,
+        instance: u64,
+    ) -> Result<bool> {
+        let masks = Masks { instance, digest: config.masks.clone() };
         let json = serde_json::to_vec(&masks).map_err(|error| self.damaged(error))?;
-        self.replace(Some(expected), state, &[(&format!("{MASKS_PREFIX}{}", link.name), &json)])
+        self.replace(Some(expected), state, &[(&format!("{MASKS_PREFIX}{}", config.member()), &json)])
     }
 
     fn replace(&self, expected: Option<u64>, state: &State, attributes: &[(&str, &[u8])]) -> Result<bool> {

@@ -1,9 +1,9 @@
 //! Notices that an image has replaced one that was served, whose identity and reservations would be lost.
 //!
-//! A LUN's state is named after the image's identifier, which `rbd migration` changes. So the owner writes the
-//! location of the state into the image's metadata, which a migration carries over. Clones and copies inherit
-//! it too, and must get a new identity. Once the original is gone nothing tells the two cases apart, so the
-//! administrator has to decide.
+//! A LUN's state is named after the image's identifier, which `rbd migration` changes. So the owner writes
+//! the location of the state into the image's metadata, which a migration carries over. Clones and copies
+//! inherit it too, and must get a new identity. Once the original is gone nothing tells the two cases apart,
+//! so the administrator has to decide.
 
 use super::config::LunConfig;
 use super::error::{GatewayError, Result};

@@ -13,7 +13,7 @@ use lunkeep_tests::report::{full, skip, table};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::group::{Group, NAMES, wait_for};
+use super::group::{Group, IMAGE, NAMES, wait_for};
 use super::load::{Load, stamps};
 use super::questions::{Questions, session};
 
@@ -138,6 +138,9 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
 fn question_former_owner(group: &mut Group, round: usize) {
     let active = group.settled();
     group.ctl(active, &["gateway", "move", "0", NAMES[active]]);
+    // The successor has to open the image by its identifier.
+    let (name, renamed) = (group.pool.spec(IMAGE), group.pool.spec("renamed"));
+    group.pool.rbd(&["rename", &name, &renamed]);
     let former = session(group, active);
     Fault::Pause.inject(group, active);
     Fault::CutFromCeph.inject(group, active);
@@ -149,6 +152,7 @@ fn question_former_owner(group: &mut Group, round: usize) {
     let questions = Questions::prepare(round, |offset, data| {
         assert_eq!(successor.write16(0, offset / 512, &data, 512).status, 0);
     });
+    group.pool.rbd(&["rename", &renamed, &name]);
     let asked = questions.ask(former);
     group.gateway(active).daemon().signal(Signal::CONT);
     assert_eq!(asked.check(group), 0);

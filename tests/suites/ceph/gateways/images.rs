@@ -21,6 +21,9 @@ fn ready_session(target: &Target) -> Peer {
 
 #[test]
 fn renamed_image_still_moves() {
+    if !full() {
+        return skip("", "the failover test also renames its image: tests/run --full");
+    }
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 2);
     let claim = group.claim(1);

@@ -19,6 +19,9 @@ fn try_move(group: &Group, to: usize) -> Outcome {
 
 #[test]
 fn failed_move_returns_lun() {
+    if !full() {
+        return skip("", "waits for a move to fail: tests/run --full");
+    }
     let Some(pool) = Pool::shared() else { return };
     // This user can join the group, but not change the image.
     let (user, caps) = (pool.name().to_owned(), "profile rbd-read-only, allow rwx object_prefix lunkeep");
