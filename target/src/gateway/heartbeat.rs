@@ -103,8 +103,10 @@ pub(super) async fn watchdog(shared: &Arc<Shared>) {
 fn ask_monitors(shared: &Shared, link: &Link) {
     match link.object.client.is_blocklisted() {
         Ok(false) => {
-            shared.complain(&GatewayError::Timeout);
-            shared.grace.store(GRACE, Ordering::SeqCst);
+            // One slow heartbeat is no reason to report the LUN as failed.
+            if shared.grace.swap(GRACE, Ordering::SeqCst) > 0 {
+                shared.complain(&GatewayError::Timeout);
+            }
             shared.heartbeat_stall.store(0, Ordering::SeqCst);
             shared.coordinator_stall.store(0, Ordering::SeqCst);
         }

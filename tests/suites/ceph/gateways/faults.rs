@@ -60,7 +60,7 @@ struct Fence {
 impl Fence {
     fn prepare(group: &Group, round: usize) -> Self {
         let claim = Arc::new(group.claim(1));
-        let active = group.settled();
+        let active = group.pin();
         let other = (active + 1 + round % 2) % NAMES.len();
         group.operator(other, &["pr", "register"], &["--key", "1", "--ignore"]).expect_success();
         Self { claim, active, other }
@@ -136,8 +136,7 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
 /// Questions a replaced owner that resumes without contact to Ceph, and so still considers itself the owner.
 /// There is no claim, whose reservation would reject the commands that write.
 fn question_former_owner(group: &mut Group, round: usize) {
-    let active = group.settled();
-    group.ctl(active, &["gateway", "move", "0", NAMES[active]]);
+    let active = group.pin();
     // The successor has to open the image by its identifier.
     let (name, renamed) = (group.pool.spec(IMAGE), group.pool.spec("renamed"));
     group.pool.rbd(&["rename", &name, &renamed]);

@@ -166,6 +166,13 @@ impl Group {
         })
     }
 
+    /// As [`Group::settled`], and keeps the LUN from moving to a gateway that has just rejoined.
+    pub(super) fn pin(&self) -> usize {
+        let active = self.settled();
+        self.ctl(active, &["gateway", "move", "0", NAMES[active]]);
+        active
+    }
+
     /// Runs `lunkeep-initiator ACTION... URL FLAGS...` through one gateway, always as the same initiator
     /// port.
     pub(super) fn operator(&self, number: usize, action: &[&str], flags: &[&str]) -> Outcome {
