@@ -8,10 +8,11 @@
 //! * unsolicited data ([`Kind::Unsolicited`]), which is [promised](Account::promise) before the initiator may
 //!   send it.
 //!
-//! A stalled session does not return its memory, so each pool keeps headroom for later sessions. See
-//! [`Pool::threshold`].
+//! Stalled sessions and hung LUNs do not return their memory, so each gets a bounded share. See
+//! [`Pool::threshold`] and [`Pool::has_share`].
 
 use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,7 +24,7 @@ use rustc_hash::FxHashMap;
 const SLOTS_SURE: u64 = 2;
 
 /// What memory is used for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// Data read from storage that the initiator has not taken yet.
     Read,
@@ -39,8 +40,14 @@ impl Kind {
     }
 }
 
-/// A kind of memory, and a number that identifies the LUN within the session.
-pub(crate) type Class = (Kind, u64);
+/// Identifies a LUN and its storage among all sessions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct Owner {
+    pub(crate) lun: u64,
+    pub(crate) storage: u64,
+}
+
+pub(crate) type Class = (Kind, Owner);
 
 /// The budget of one server.
 #[derive(Debug)]
@@ -50,38 +57,72 @@ pub(crate) struct Budget(Mutex<State>);
 struct State {
     pools: [Pool; 2],
     accounts: FxHashMap<u64, Usage>,
-    /// The accounts that wait for the pool of requested data; the last is the next to be served.
+    /// The first waiter of each account and class; the last is the next to be served.
     waiting: BTreeSet<Rank>,
     last_id: u64,
     /// The sum of [`Usage::promised`].
     promised: u64,
 }
 
-/// An account's first waiter to be admitted: its [`Pool::threshold`], its ticket, and the account.
-type Rank = (u64, Reverse<u64>, u64);
+/// A waiter's [`Pool::threshold`], its ticket, its account and class, and its bytes.
+type Rank = (u64, Reverse<u64>, u64, Class, u64);
 
-#[derive(Clone, Copy, Debug)]
+/// Bytes by LUN or storage. Entries without bytes are not kept.
+#[derive(Debug, Default)]
+struct Tally(FxHashMap<u64, u64>);
+
+impl Tally {
+    fn of(&self, key: u64) -> u64 {
+        self.0.get(&key).copied().unwrap_or(0)
+    }
+
+    fn add(&mut self, key: u64, bytes: u64) {
+        *self.0.entry(key).or_default() += bytes;
+    }
+
+    fn remove(&mut self, key: u64, bytes: u64) {
+        if let Entry::Occupied(mut entry) = self.0.entry(key) {
+            *entry.get_mut() -= bytes;
+            if *entry.get() == 0 {
+                entry.remove();
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
 struct Pool {
     size: u64,
     /// Reserved for each session.
     floor: u64,
     used: u64,
+    luns: Tally,
+    storage: Tally,
 }
 
 impl Pool {
-    /// The most that may be in use for a session that holds `held` bytes to get `bytes` more. `first`: it
-    /// holds none for this LUN.
+    /// The most that may be in use for a session to get `bytes` more. It holds `held` bytes in all. If it holds
+    /// none for this LUN, `on_storage` is what it holds for the LUN's storage.
     ///
     /// Deep queues share the first half of the pool; a session stops growing when it holds as much as is left
     /// there. The third quarter admits one request per session and LUN, short ones for longer than long ones.
     /// The last quarter is divided among all possible sessions.
-    fn threshold(&self, held: u64, bytes: u64, first: bool) -> u64 {
+    fn threshold(&self, held: u64, on_storage: Option<u64>, bytes: u64) -> u64 {
         if held + bytes <= self.floor {
             return self.size - bytes;
         }
-        let limit = if first { self.size / 4 * 3 } else { self.size / 2 };
+        let limit = if on_storage.is_some() { self.size / 4 * 3 } else { self.size / 2 };
         let headroom = bytes.min((self.size / 4).saturating_sub(bytes));
-        limit.saturating_sub(held + bytes + headroom)
+        limit.saturating_sub(on_storage.unwrap_or(held) + bytes + headroom)
+    }
+
+    /// Whether `owner` may get a request with this threshold. Half of what its LUN holds over all sessions, or
+    /// a quarter of what its storage holds, counts twice. So a LUN gets at most half of the pool, and its storage
+    /// three fifths.
+    fn has_share(&self, owner: Owner, bytes: u64, threshold: u64) -> bool {
+        let extra = || (self.luns.of(owner.lun) / 2).max(self.storage.of(owner.storage) / 4);
+        let is_reserved = threshold == self.size - bytes;
+        is_reserved || self.used + extra() <= threshold
     }
 }
 
@@ -90,14 +131,16 @@ impl Pool {
 struct Usage {
     /// By pool.
     held: [u64; 2],
+    /// Requested data by storage.
+    storage: Tally,
     /// Unsolicited data that the initiator may still send.
     promised: u64,
     reads: u64,
     reads_max: u64,
     classes: FxHashMap<Class, Queue>,
     waiters: usize,
-    /// Its entry in `State::waiting`, and the class of that waiter.
-    rank: Option<(Rank, Class)>,
+    /// Its entries in `State::waiting`.
+    ranks: Vec<Rank>,
 }
 
 #[derive(Debug, Default)]
@@ -117,64 +160,87 @@ struct Waiter {
 impl Usage {
     /// [`Pool::threshold`] for a request; `None` while the session's own limit for reads forbids it.
     fn threshold(&self, pools: &[Pool; 2], class: Class, bytes: u64) -> Option<u64> {
-        let (kind, first) = (class.0, self.classes.get(&class).is_none_or(|queue| queue.held == 0));
-        // Reads on a hung LUN keep their memory, so other LUNs may exceed the limit by one read each.
-        let within_session = kind != Kind::Read
-            || self.reads + bytes <= self.reads_max
-            || first && self.reads < self.reads_max / 2 * 3;
-        within_session.then(|| pools[kind.pool()].threshold(self.held[kind.pool()], bytes, first))
+        let (kind, owner) = class;
+        // Commands on a hung LUN keep their memory, so each other LUN may have one whatever those hold.
+        let first = kind != Kind::Unsolicited && self.classes.get(&class).is_none_or(|queue| queue.held == 0);
+        let within_session = kind != Kind::Read || first || self.reads + bytes <= self.reads_max;
+        let on_storage = first.then(|| self.storage.of(owner.storage));
+        within_session.then(|| pools[kind.pool()].threshold(self.held[kind.pool()], on_storage, bytes))
     }
 
     /// Takes the memory if it is available now.
     fn take(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) -> bool {
-        let kind = class.0;
-        if self.threshold(pools, class, bytes).is_none_or(|threshold| pools[kind.pool()].used > threshold) {
-            return false;
+        let pool = &pools[class.0.pool()];
+        let fits = |threshold| pool.used <= threshold && pool.has_share(class.1, bytes, threshold);
+        let is_available = self.threshold(pools, class, bytes).is_some_and(fits);
+        if is_available {
+            self.add(pools, class, bytes);
         }
-        self.add(pools, class, bytes);
-        true
+        is_available
     }
 
     fn add(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) {
-        let kind = class.0;
-        pools[kind.pool()].used += bytes;
+        let ((kind, owner), pool) = (class, &mut pools[class.0.pool()]);
+        pool.used += bytes;
         self.held[kind.pool()] += bytes;
         self.classes.entry(class).or_default().held += bytes;
         self.reads += if kind == Kind::Read { bytes } else { 0 };
+        if kind != Kind::Unsolicited {
+            pool.luns.add(owner.lun, bytes);
+            pool.storage.add(owner.storage, bytes);
+            self.storage.add(owner.storage, bytes);
+        }
     }
 
-    /// Brings its entry in `waiting` up to date. Needed after every change.
-    fn update_rank(&mut self, id: u64, pools: &[Pool; 2], waiting: &mut BTreeSet<Rank>) {
-        if let Some((rank, _)) = self.rank.take() {
-            waiting.remove(&rank);
+    /// The inverse of [`Usage::add`], except for the class's queue.
+    fn remove(&mut self, pools: &mut [Pool; 2], (kind, owner): Class, bytes: u64) {
+        let pool = &mut pools[kind.pool()];
+        pool.used -= bytes;
+        self.held[kind.pool()] -= bytes;
+        self.reads -= if kind == Kind::Read { bytes } else { 0 };
+        if kind != Kind::Unsolicited {
+            pool.luns.remove(owner.lun, bytes);
+            pool.storage.remove(owner.storage, bytes);
+            self.storage.remove(owner.storage, bytes);
         }
+    }
+
+    /// Brings its entries in `waiting` up to date. Needed after every change.
+    fn update_ranks(&mut self, id: u64, pools: &[Pool; 2], waiting: &mut BTreeSet<Rank>) {
+        self.ranks.drain(..).for_each(|rank| _ = waiting.remove(&rank));
         if self.waiters == 0 {
             return;
         }
         let ranks = self.classes.iter().filter_map(|(class, queue)| {
             let head = queue.waiters.front()?;
-            Some(((self.threshold(pools, *class, head.bytes)?, Reverse(head.ticket), id), *class))
+            Some((self.threshold(pools, *class, head.bytes)?, Reverse(head.ticket), id, *class, head.bytes))
         });
-        self.rank = ranks.max_by_key(|(rank, _)| *rank);
-        waiting.extend(self.rank.map(|(rank, _)| rank));
+        self.ranks = ranks.collect();
+        waiting.extend(&self.ranks);
     }
 }
 
 impl State {
+    /// The account and class of the next waiter that fits.
+    fn next_waiter(&self) -> Option<(u64, Class)> {
+        let pool = &self.pools[Kind::Read.pool()];
+        let mut fitting = self.waiting.iter().rev().take_while(|(threshold, ..)| pool.used <= *threshold);
+        let next =
+            fitting.find(|&&(threshold, _, _, (_, owner), bytes)| pool.has_share(owner, bytes, threshold));
+        next.map(|&(_, _, id, class, _)| (id, class))
+    }
+
     /// Grants every waiter that fits, those of sessions that hold least first. Returns the wakers, to be
     /// called without the lock.
     fn grant(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
-        while let Some(&(threshold, _, id)) = self.waiting.last()
-            && self.pools[Kind::Read.pool()].used <= threshold
+        while let Some((id, class)) = self.next_waiter()
             && let Some(usage) = self.accounts.get_mut(&id)
-            && let Some((_, class)) = usage.rank
             && let Some(waiter) = usage.classes.get_mut(&class).and_then(|queue| queue.waiters.pop_front())
         {
-            // This succeeds, since the rank's threshold was just checked.
-            usage.take(&mut self.pools, class, waiter.bytes);
+            usage.add(&mut self.pools, class, waiter.bytes);
             usage.waiters -= 1;
-            usage.update_rank(id, &self.pools, &mut self.waiting);
+            usage.update_ranks(id, &self.pools, &mut self.waiting);
             wakers.extend(waiter.waker);
         }
         wakers
@@ -184,9 +250,15 @@ impl State {
 impl Budget {
     /// A budget of `bytes` for at most `sessions` sessions.
     pub(crate) fn new(bytes: u64, sessions: usize) -> Arc<Self> {
-        let pool = Pool { size: bytes / 2, floor: bytes / 8 / sessions.max(1) as u64, used: 0 };
+        let pool = || Pool { size: bytes / 2, floor: bytes / 8 / sessions.max(1) as u64, ..Pool::default() };
         let (accounts, waiting) = Default::default();
-        Arc::new(Self(Mutex::new(State { pools: [pool; 2], accounts, waiting, last_id: 0, promised: 0 })))
+        Arc::new(Self(Mutex::new(State {
+            pools: [pool(), pool()],
+            accounts,
+            waiting,
+            last_id: 0,
+            promised: 0,
+        })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -225,7 +297,7 @@ impl Account {
     /// busy session stops growing when it holds as much as is free.
     pub(crate) fn promise(&self, bytes: u64, slots: RangeInclusive<u32>) -> u32 {
         let state = &mut *self.budget.lock();
-        let (sessions, pool) = (state.accounts.len() as u64, state.pools[Kind::Unsolicited.pool()]);
+        let (sessions, pool) = (state.accounts.len() as u64, &state.pools[Kind::Unsolicited.pool()]);
         let usage = state.accounts.entry(self.id).or_default();
         state.promised -= usage.promised;
         let (free, held) =
@@ -239,16 +311,16 @@ impl Account {
     }
 
     /// Memory for unsolicited data that was promised.
-    pub(crate) fn take_promised(self: &Arc<Self>, lun: u64, bytes: u64) -> Lease {
-        let class = (Kind::Unsolicited, lun);
+    pub(crate) fn take_promised(self: &Arc<Self>, bytes: u64) -> Lease {
+        let class = (Kind::Unsolicited, Owner::default());
         let state = &mut *self.budget.lock();
         state.accounts.entry(self.id).or_default().add(&mut state.pools, class, bytes);
         Lease { account: self.clone(), class, bytes, ticket: None }
     }
 
     /// Memory for unsolicited data that was not promised, if it is available now.
-    pub(crate) fn try_take(self: &Arc<Self>, lun: u64, bytes: u64) -> Option<Lease> {
-        let class = (Kind::Unsolicited, lun);
+    pub(crate) fn try_take(self: &Arc<Self>, bytes: u64) -> Option<Lease> {
+        let class = (Kind::Unsolicited, Owner::default());
         let state = &mut *self.budget.lock();
         let taken = state.accounts.get_mut(&self.id)?.take(&mut state.pools, class, bytes);
         taken.then(|| Lease { account: self.clone(), class, bytes, ticket: None })
@@ -269,7 +341,7 @@ impl Account {
             usage.classes.entry(class).or_default().waiters.push_back(waiter);
             usage.waiters += 1;
         }
-        usage.update_rank(self.id, &state.pools, &mut state.waiting);
+        usage.update_ranks(self.id, &state.pools, &mut state.waiting);
         Lease { account: self.clone(), class, bytes, ticket }
     }
 }
@@ -322,21 +394,21 @@ impl Drop for Lease {
         let Some(usage) = state.accounts.get_mut(&self.account.id) else { return };
         let Some(queue) = usage.classes.get_mut(&self.class) else { return };
         let place = |ticket| queue.waiters.binary_search_by_key(&ticket, |waiter| waiter.ticket).ok();
-        let kind = self.class.0;
-        if let Some(at) = self.ticket.and_then(place) {
+        let waits = self.ticket.and_then(place);
+        if let Some(at) = waits {
             queue.waiters.remove(at);
             usage.waiters -= 1;
         } else {
             queue.held -= self.bytes;
-            usage.held[kind.pool()] -= self.bytes;
-            usage.reads -= if kind == Kind::Read { self.bytes } else { 0 };
-            state.pools[kind.pool()].used -= self.bytes;
         }
-        // Initiators choose the LUN numbers, so empty classes are not kept.
-        if queue.held == 0 && queue.waiters.is_empty() {
+        let is_empty = queue.held == 0 && queue.waiters.is_empty();
+        if waits.is_none() {
+            usage.remove(&mut state.pools, self.class, self.bytes);
+        }
+        if is_empty {
             usage.classes.remove(&self.class);
         }
-        usage.update_rank(self.account.id, &state.pools, &mut state.waiting);
+        usage.update_ranks(self.account.id, &state.pools, &mut state.waiting);
         let wakers = state.grant();
         drop(guard);
         wakers.into_iter().for_each(Waker::wake);

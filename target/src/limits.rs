@@ -152,7 +152,7 @@ pub const REJECTED_KEPT_MAX: usize = 128;
 /// arrived.
 pub const STALE_TRANSFER_TAGS_MAX: usize = 1024;
 
-/// Outstanding task management, text and logout requests per session.
+/// Outstanding task management, text and logout requests per session, besides one for each of its commands.
 pub const REQUESTS_PER_SESSION_MAX: usize = 32;
 
 /// Unacknowledged statuses retained per connection (error recovery level 1 and above). Each may retain the

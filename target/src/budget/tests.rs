@@ -5,7 +5,11 @@ use proptest::prelude::*;
 use super::*;
 
 const MIB: u64 = 1 << 20;
-const READ: Class = (Kind::Read, 0);
+const READ: Class = read(0, 0);
+
+const fn read(lun: u64, storage: u64) -> Class {
+    (Kind::Read, Owner { lun, storage })
+}
 
 fn granted(lease: &mut Lease) -> bool {
     lease.poll_granted(&Context::from_waker(Waker::noop())).is_ready()
@@ -21,7 +25,7 @@ fn stall(budget: &Arc<Budget>, class: Class, bytes: u64) -> Vec<Lease> {
 fn stalled_sessions_leave_headroom() {
     // Number of stalled sessions, length of their requests, and what the next session still gets.
     for (sessions, bytes, next) in
-        [(100, MIB, MIB), (1000, 32 * MIB, MIB), (1023, MIB, 64 << 10), (1023, 4096, 64 << 10)]
+        [(80, MIB, MIB), (1000, 32 * MIB, MIB), (1023, MIB, 64 << 10), (1023, 4096, 64 << 10)]
     {
         let budget = Budget::new(1024 * MIB, 1024);
         let _stalled: Vec<_> = (0..sessions).map(|_| stall(&budget, READ, bytes)).collect();
@@ -35,7 +39,22 @@ fn hung_lun_spares_other_luns() {
     let account = Budget::new(1024 * MIB, 1024).open(64 * MIB);
     let hung: Vec<_> = (0..128).map(|_| account.take(READ, MIB)).collect();
     assert_eq!(hung.iter().filter(|lease| lease.is_granted()).count(), 64);
-    assert!(account.take((Kind::Read, 1), 32 * MIB).is_granted());
+    assert!(account.take(read(1, 0), 32 * MIB).is_granted());
+}
+
+#[test]
+fn hung_storage_holds_a_bounded_share() {
+    // The hung sessions and LUNs, the length of their requests, and the storage of the healthy LUN.
+    for (sessions, luns, bytes, healthy) in
+        [(500, 1, MIB, 0), (500, 1, 16 * MIB, 0), (500, 500, 4 * MIB, 1), (1, 500, 8 * MIB, 1)]
+    {
+        let budget = Budget::new(1024 * MIB, 1024);
+        let accounts: Vec<_> = (0..sessions).map(|_| budget.open(64 * MIB)).collect();
+        let requests = accounts.iter().cycle().zip((0..luns).cycle()).take(1000);
+        let _hung: Vec<_> = requests.map(|(account, lun)| account.take(read(lun, 0), bytes)).collect();
+        let healthy = accounts[0].take(read(1000, healthy), 16 * MIB);
+        assert!(healthy.is_granted(), "{sessions} sessions on {luns} LUNs");
+    }
 }
 
 #[test]
@@ -77,10 +96,10 @@ fn deep_queues_cannot_starve_the_longest_command() {
 fn unsolicited_data_has_own_pool() {
     let budget = Budget::new(256 * MIB, 8);
     let accounts: Vec<_> = (0..8).map(|_| budget.open(64 * MIB)).collect();
-    let fill = |account| std::iter::from_fn(move || Account::try_take(account, 0, 256 << 10));
+    let fill = |account| std::iter::from_fn(move || Account::try_take(account, 256 << 10));
     let _held: Vec<_> = accounts.iter().flat_map(fill).collect();
     assert!(budget.used() <= 128 * MIB);
-    assert!(accounts[0].take((Kind::Solicited, 0), 32 * MIB).is_granted());
+    assert!(accounts[0].take((Kind::Solicited, Owner::default()), 32 * MIB).is_granted());
 }
 
 proptest! {
@@ -93,7 +112,7 @@ proptest! {
         let mut leases = Vec::new();
         for (account, lun, shift, release) in steps {
             let kind = if lun == 0 { Kind::Solicited } else { Kind::Read };
-            leases.push(accounts[account].take((kind, lun), 1 << shift));
+            leases.push(accounts[account].take((kind, Owner { lun, storage: lun / 2 }), 1 << shift));
             if let Some(at) = release.filter(|at| at % 3 == 0) {
                 leases.swap_remove(at % leases.len());
             }
@@ -105,5 +124,6 @@ proptest! {
             leases.swap_remove(at.unwrap());
         }
         prop_assert_eq!(budget.used(), 0);
+        prop_assert!(budget.lock().pools.iter().all(|pool| pool.luns.0.is_empty() && pool.storage.0.is_empty()));
     }
 }

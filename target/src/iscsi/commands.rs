@@ -173,7 +173,11 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
 /// Executes the step that the logical unit returned.
 fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step: Step, waits: Waits) {
     match step {
-        Step::DataOut(wanted) => session.lock().solicit(TaskHandle(task.0), wanted),
+        Step::DataOut(wanted) => {
+            let mut machine = session.lock();
+            machine.set_owner(TaskHandle(task.0), unit.owner());
+            machine.solicit(TaskHandle(task.0), wanted);
+        }
         Step::Media(op) => start_request(session, unit, task, op),
         Step::Fence(fence) => reservations::start_fence(unit, task, *fence, waits),
         Step::Record(change) => reservations::record(unit, task, *change),

@@ -46,7 +46,7 @@ pub(super) async fn admit<'a>(
     {
         Box::pin(throttle(unit, task, bytes)).await?;
     }
-    let class = (Kind::Read, Arc::as_ptr(unit).addr() as u64);
+    let class = (Kind::Read, unit.owner());
     let mut memory = account.zip(read_memory(op)).map(|(account, bytes)| account.take(class, bytes as u64));
     if let Some(lease) = memory.as_mut().filter(|lease| !lease.is_granted()) {
         Box::pin(wait_for_memory(unit, task, lease)).await?;

@@ -17,6 +17,7 @@ use super::record_keeper::RecordKeeper;
 use super::throttle::Throttle;
 use crate::backend::pool::Pool;
 use crate::backend::{self, Backend, IoEngine};
+use crate::budget::Owner;
 use crate::device::{
     Aborted, AbortedTask, ChangeRefusal, Completion, Interrupted, LogicalUnit, NexusId, Resumed, Step, TaskId,
 };
@@ -184,6 +185,12 @@ impl Unit {
             failures: LogLimit::default(),
             old_nodes: LogLimit::default(),
         }
+    }
+
+    /// Identifies the unit and its storage in the memory budget.
+    pub(crate) fn owner(&self) -> Owner {
+        let lun = std::ptr::from_ref(self).addr() as u64;
+        Owner { lun, storage: self.config.disk.storage().id.map_or(lun, u64::from) }
     }
 
     /// Sends the response to a task of any session.

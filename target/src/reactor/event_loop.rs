@@ -17,7 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use tokio::runtime::Handle;
 
-use super::socket::Sockets;
+use super::readiness::Sockets;
 
 /// The longest time for which a busy loop does not check its sockets.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);

@@ -1,7 +1,9 @@
 //! Event loops with calls that hang or panic.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
+
+use tokio::runtime::Handle;
 
 use super::*;
 

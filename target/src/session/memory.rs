@@ -10,7 +10,6 @@ use std::task::{Context, Waker};
 use bytes::Bytes;
 use lunkeep_common::limits::DATA_SEGMENT_LEN_DEFAULT;
 use lunkeep_common::pdu::{InitiatorHeader, InitiatorPdu, ScsiCommand};
-use lunkeep_common::scsi::Lun;
 use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
 
 use crate::budget::{Account, Lease};
@@ -34,7 +33,7 @@ pub(super) enum Admission {
 impl Memory {
     /// Accounts for the data of `pdu` and for the unsolicited data that it announces, or drops the data.
     pub(super) fn admit(&self, pdu: &mut InitiatorPdu, first_burst_length: u32) -> Admission {
-        let (lun, bytes) = match &pdu.header {
+        let bytes = match &pdu.header {
             InitiatorHeader::ScsiCommand(command)
                 if is_exempt(command) && pdu.data.len() <= RESERVATION_LIST_LEN_MAX as usize =>
             {
@@ -42,11 +41,11 @@ impl Memory {
             }
             InitiatorHeader::ScsiCommand(command) if !command.is_final => {
                 let announced = command.expected_data_transfer_length.min(first_burst_length);
-                (command.lun, pdu.data.len().max(announced as usize))
+                pdu.data.len().max(announced as usize)
             }
-            InitiatorHeader::ScsiCommand(command) => (command.lun, pdu.data.len()),
+            InitiatorHeader::ScsiCommand(_) => pdu.data.len(),
             _ if pdu.data.len() <= DATA_SEGMENT_LEN_DEFAULT as usize => return Admission::Kept(None),
-            _ => (Lun::default(), pdu.data.len()),
+            _ => pdu.data.len(),
         };
         if bytes == 0 {
             return Admission::Kept(None);
@@ -54,9 +53,9 @@ impl Memory {
         if matches!(&pdu.header, InitiatorHeader::ScsiCommand(command) if !command.immediate)
             && bytes <= first_burst_length as usize
         {
-            return Admission::Kept(Some(self.account.take_promised(lun.0, bytes as u64)));
+            return Admission::Kept(Some(self.account.take_promised(bytes as u64)));
         }
-        let lease = self.account.try_take(lun.0, bytes as u64);
+        let lease = self.account.try_take(bytes as u64);
         if lease.is_none() {
             pdu.data = Bytes::new();
             return Admission::Refused;

@@ -65,7 +65,7 @@ use transmit::{Item, Message};
 use unseen::Unseen;
 use window::FlowControl;
 
-use crate::budget::{Account, Kind};
+use crate::budget::{Account, Kind, Owner};
 
 pub use event::{Event, ManagementScope, ScsiRequest};
 pub use recovery::LostTask;
@@ -104,7 +104,8 @@ pub struct SessionSettings {
     /// Commands that may be outstanding at once; the command window's size.
     pub queue_depth: u32,
     /// Bytes of solicited write data, in transit or waiting for the medium, above which further commands get
-    /// no R2T. A LUN that holds none may still start one command, up to 1.5 times this limit. A command that
+    /// no R2T. A LUN that holds none may still start one command, up to 1.5 times this limit or the server's
+    /// memory budget. A command that
     /// starts below the limit solicits all of its data, so the session can exceed it by one command.
     pub solicited_bytes_max: u64,
     /// Idle time after which the target pings a connection with NOP-In.
@@ -281,6 +282,13 @@ impl Session {
     pub(crate) fn set_account(&mut self, account: Arc<Account>, waker: Waker) {
         self.memory = Some(Memory { account, waker });
         self.open_window();
+    }
+
+    /// Names the LUN that the task's solicited data counts against in the memory budget.
+    pub(crate) fn set_owner(&mut self, handle: TaskHandle, owner: Owner) {
+        if let Some(task) = self.tasks.get_mut(&handle) {
+            task.owner = owner;
+        }
     }
 
     /// Sends R2Ts for the tasks whose memory has been granted.
@@ -656,7 +664,7 @@ impl Session {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.solicited = wanted;
             self.solicited_bytes += wanted;
-            let class = (Kind::Solicited, task.lun.0);
+            let class = (Kind::Solicited, task.owner);
             task.leases.solicited = self.memory.as_ref().map(|memory| memory.account.take(class, wanted));
         }
         true
@@ -675,7 +683,8 @@ impl Session {
         if self.solicited_bytes < max {
             return tasks.next().map(|_| 0);
         }
-        if self.solicited_bytes >= max + max / 2 {
+        // A server's memory budget bounds these commands.
+        if self.memory.is_none() && self.solicited_bytes >= max + max / 2 {
             return None;
         }
         let holders = self.tasks.values().filter(|task| task.solicited > 0);

@@ -23,6 +23,7 @@ use super::state::AfterLogout;
 use super::task::{Task, TaskResult};
 use super::transmit::{Item, LogoutEnds};
 use super::{ConnectionFault, PendingRequest, Session, SessionKind};
+use crate::budget::Owner;
 use crate::limits;
 
 /// Opcode bits of the first byte of a header (RFC 7143 §11.2.1.2).
@@ -355,7 +356,8 @@ impl Session {
         if self.by_itt.contains_key(&itt) || self.requests.contains_key(&itt) {
             return Err(RejectReason::TaskInProgress);
         }
-        if self.requests.len() >= limits::REQUESTS_PER_SESSION_MAX {
+        // An initiator may abort all its commands at once.
+        if self.requests.len() >= limits::REQUESTS_PER_SESSION_MAX + self.tasks.len() {
             return Err(RejectReason::ImmediateCommandReject);
         }
         self.requests.insert(itt, PendingRequest { cid, logs_out: None });
@@ -420,6 +422,7 @@ impl Session {
                 is_exempt: memory::is_exempt(&command),
                 holds_window_slot: !command.immediate,
                 is_hung: false,
+                owner: Owner::default(),
                 answer: None,
                 answering: false,
                 answered: None,

@@ -14,6 +14,7 @@ use super::TaskHandle;
 use super::data_in::{DataInTransfer, residual};
 use super::data_out::DataOutTransfer;
 use super::memory::Leases;
+use crate::budget::Owner;
 
 /// How the device server ended a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +91,8 @@ pub(super) struct Task {
     /// Bytes of the session's solicitation quota that this task holds.
     pub(super) solicited: u64,
     pub(super) leases: Leases,
+    /// The LUN that its solicited data counts against.
+    pub(super) owner: Owner,
     /// Its data is exempt from the quota and the memory budget.
     pub(super) is_exempt: bool,
     /// It holds a command window slot. Immediate commands do not.

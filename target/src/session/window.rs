@@ -163,7 +163,9 @@ impl Session {
 
     /// When to call [`Session::handle_closed_window`].
     pub(super) fn window_timeout(&mut self, now: Instant) -> Option<Instant> {
-        let is_closed = self.slots_up_to(self.flow.max_cmd_sn) == 0;
+        // Our initiator keeps the last slot for reservations.
+        let is_closed = self.slots_up_to(self.flow.max_cmd_sn) <= 1 && !self.tasks.is_empty();
+        self.flow.closed_since.take_if(|_| !is_closed);
         is_closed.then(|| *self.flow.closed_since.get_or_insert(now) + HUNG_AFTER)
     }
 

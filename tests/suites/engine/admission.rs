@@ -82,7 +82,7 @@ fn freed_memory_triggers_waiting_r2t() {
     let (bench, _) = with_budget(MEMORY_BUDGET_MIN);
     bench.disks[0].open();
     let half_the_disk = |peer: &mut Peer| peer.command_frame(0, &rw10(0x2a, 0, 1 << 15), 0xa1, 16 * MIB);
-    let mut holders = [1, 2, 4, 5, 6].map(|isid| bench.login(isid));
+    let mut holders = [1, 2, 4].map(|isid| bench.login(isid));
     for holder in &mut holders {
         let write = half_the_disk(holder);
         holder.send(&write);

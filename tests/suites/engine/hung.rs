@@ -79,12 +79,12 @@ fn only_a_fence_of_its_nexus_waits_for_the_old_write() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// Fills the command window with writes to LUN 0, and waits until it opens again. Returns their number.
-fn fill_window(peer: &mut Peer) -> u32 {
-    let slots = peer.open_slots();
+/// Fills all but `kept` slots of the command window with writes to LUN 0, and waits until it opens again.
+/// Returns their number.
+fn fill_window(peer: &mut Peer, kept: u32) -> u32 {
+    let slots = peer.open_slots() - kept;
     (0..slots).for_each(|lba| _ = begin_write(peer, 0, lba));
-    assert_eq!(peer.open_slots(), 0);
-    while peer.open_slots() == 0 {
+    while peer.open_slots() == kept {
         peer.expect(opcode::NOP_IN);
     }
     slots
@@ -95,7 +95,7 @@ fn hung_lun_leaves_window_for_other_luns() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut peer = bench.login(1);
-    let hung = fill_window(&mut peer);
+    let hung = fill_window(&mut peer, 1);
     for _ in 0..hung {
         assert_eq!(peer.read_blocks(0, 0, 1, 512).status, TASK_SET_FULL);
         assert_eq!(peer.write_blocks(1, 0, &[5; BLOCK], BLOCK).status, GOOD);
@@ -104,7 +104,7 @@ fn hung_lun_leaves_window_for_other_luns() {
     bench.disks[0].open();
     (0..hung).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
     assert_eq!(peer.read_blocks(0, 0, 1, 512).status, GOOD);
-    assert_eq!(peer.open_slots(), hung);
+    assert_eq!(peer.open_slots(), hung + 1);
 }
 
 #[test]
@@ -112,10 +112,25 @@ fn session_with_one_lun_is_never_refused() {
     let bench = Bench::new();
     let mut peer = Peer::login(bench.portal, TARGET, 1);
     assert!(peer.is_ready(0));
-    let hung = fill_window(&mut peer);
+    let hung = fill_window(&mut peer, 0);
     register(&mut peer, 1);
     begin_write(&mut peer, 0, hung);
     stays_unanswered(&mut peer);
     bench.disks[0].open();
     (0..=hung).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
+}
+
+#[test]
+fn every_hung_command_can_be_aborted() {
+    let bench = Bench::new();
+    let mut peer = bench.login(1);
+    let writes: Vec<_> = (0..64).map(|lba| begin_write(&mut peer, 0, lba)).collect();
+    bench.disks[0].await_writes(64);
+    for write in &writes {
+        manage(&mut peer, 1, 0, *write);
+        peer.tag += 1;
+    }
+    stays_unanswered(&mut peer);
+    bench.disks[0].open();
+    writes.iter().for_each(|_| assert_eq!(peer.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], 0));
 }

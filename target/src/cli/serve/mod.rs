@@ -36,6 +36,7 @@ use crate::settings::address::ControlError;
 use crate::settings::addresses;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::PortalSpec;
+use crate::store::files::descriptors;
 use crate::volume::error::CloseError;
 use crate::volume::lun::Prepared;
 use crate::volume::lun::gateway_of;
@@ -77,6 +78,8 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
         return Exit::Failure;
     }
     resources::raise_open_files();
+    // Before any image, so that the spares are usable even if the limit is lowered later.
+    descriptors::reserve();
     let runtime = match resources::runtime() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -19,6 +19,9 @@ const WORKERS_MAX: usize = 4;
 /// Threads for the blocking steps of `ctl` requests that are started in advance.
 const CONTROL_THREADS: usize = 4;
 
+/// The threads of the first event loop, the pool, the health monitor, the known disks and the output.
+const OTHER_THREADS: usize = 16;
+
 /// Free file descriptors below which the limit is reported.
 const FILES_FREE_MIN: u64 = 256;
 
@@ -39,8 +42,8 @@ pub(super) fn raise_open_files() {
 /// Starts the runtime. Its blocking threads never exit, so `ctl` works when no further one can be started.
 pub(super) fn runtime() -> io::Result<Runtime> {
     let workers = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).min(WORKERS_MAX);
-    // tokio panics if it cannot start a worker, and the requests below would wait for ever.
-    probe_threads(workers + CONTROL_THREADS).map_err(|error| {
+    // Checked first, while a thread is left to print the error. tokio panics if it cannot start a worker.
+    probe_threads(workers + CONTROL_THREADS + OTHER_THREADS).map_err(|error| {
         io::Error::other(format!("{error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"))
     })?;
     let mut builder = Builder::new_multi_thread();

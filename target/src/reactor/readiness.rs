@@ -1,0 +1,76 @@
+//! What an event loop knows about its sockets. Only its own tasks wait on them, so a flag is never set and
+//! cleared at the same time.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::task::AtomicWaker;
+use rustc_hash::FxHashMap;
+use rustix::event::epoll::{self, EventFlags};
+
+/// Consecutive commands of one socket at queue depth 1 after which no other work is expected.
+const SERIAL_MIN: u32 = 4;
+
+#[derive(Debug, Default)]
+pub(super) struct Readiness {
+    pub(super) is_readable: AtomicBool,
+    pub(super) is_writable: AtomicBool,
+    /// The peer has closed its side, for which no further event comes.
+    pub(super) is_closed: AtomicBool,
+    pub(super) waker: AtomicWaker,
+}
+
+/// The sockets of one loop.
+#[derive(Default)]
+pub(super) struct Sockets {
+    by_token: Mutex<FxHashMap<u64, Arc<Readiness>>>,
+    last_token: AtomicU64,
+    /// The socket that last had commands, and for how many of them it has been at queue depth 1.
+    active: AtomicU64,
+    serial: AtomicU32,
+}
+
+impl Sockets {
+    fn lock(&self) -> MutexGuard<'_, FxHashMap<u64, Arc<Readiness>>> {
+        self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the token and the flags of a new socket. Tokens start at 1.
+    pub(super) fn add(&self) -> (u64, Arc<Readiness>) {
+        let (token, readiness) = (self.last_token.fetch_add(1, Relaxed) + 1, Arc::default());
+        self.lock().insert(token, Arc::clone(&readiness));
+        (token, readiness)
+    }
+
+    pub(super) fn remove(&self, token: u64) {
+        self.lock().remove(&token);
+    }
+
+    pub(super) fn record_commands(&self, token: u64, is_serial: bool) {
+        let goes_on = self.active.swap(token, Relaxed) == token && is_serial;
+        self.serial.store(if goes_on { self.serial.load(Relaxed).saturating_add(1) } else { 0 }, Relaxed);
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.lock().len()
+    }
+
+    /// Whether the only active initiator waits for each response before it sends the next command.
+    pub(super) fn is_serial(&self) -> bool {
+        self.serial.load(Relaxed) >= SERIAL_MIN
+    }
+
+    pub(super) fn dispatch(&self, events: &[epoll::Event]) {
+        let sockets = self.lock();
+        for &epoll::Event { flags, data, .. } in events {
+            let Some(socket) = sockets.get(&data.u64()) else { continue };
+            let has_failed = flags.intersects(EventFlags::ERR | EventFlags::HUP);
+            let is_closed = has_failed || flags.contains(EventFlags::RDHUP);
+            socket.is_closed.fetch_or(is_closed, Relaxed);
+            socket.is_readable.fetch_or(is_closed || flags.contains(EventFlags::IN), Relaxed);
+            socket.is_writable.fetch_or(has_failed || flags.contains(EventFlags::OUT), Relaxed);
+            socket.waker.wake();
+        }
+    }
+}
