@@ -30,6 +30,8 @@ mod kills;
 mod listing;
 #[path = "serve/metadata.rs"]
 mod metadata;
+#[path = "serve/moved.rs"]
+mod moved;
 #[path = "serve/numbers.rs"]
 mod numbers;
 #[path = "serve/optional.rs"]

@@ -17,6 +17,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 
 use super::files::descriptors::with_file;
+use super::files::followed::FollowedFiles;
 use crate::device::reservation::Holder;
 use crate::device::{FenceFailure, Nexus, ReservationEvent};
 use crate::limits::AUDIT_FILE_LEN_MAX;
@@ -24,6 +25,7 @@ use crate::limits::AUDIT_FILE_LEN_MAX;
 /// The audit trail of one LUN.
 #[derive(Debug)]
 pub struct AuditTrail {
+    pub(super) files: FollowedFiles,
     path: PathBuf,
     /// File length in bytes at which the log is rotated.
     limit: u64,
@@ -65,7 +67,7 @@ impl AuditTrail {
     }
 
     pub(super) const fn new(path: PathBuf, limit: u64) -> Self {
-        Self { path, limit, writing: Mutex::new(()) }
+        Self { files: FollowedFiles::FIXED, path, limit, writing: Mutex::new(()) }
     }
 
     /// Appends one event, rotating the file if necessary.
@@ -81,16 +83,17 @@ impl AuditTrail {
         let mut line = serde_json::to_vec(&Line::new(now, event, outcome))?;
         line.push(b'\n');
         let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let len = self.path.metadata().map_or(0, |metadata| metadata.len());
+        let path = self.files.locate(&self.path);
+        let len = path.metadata().map_or(0, |metadata| metadata.len());
         if len != 0 && len + line.len() as u64 > self.limit {
-            std::fs::rename(&self.path, self.path.with_extension("1.jsonl"))?;
+            std::fs::rename(&path, path.with_extension("1.jsonl"))?;
         }
         let append = |mut file: std::fs::File| {
             let end = file.metadata()?.len();
             // Remove a partial line, as left by a full disk, so that it does not corrupt the next one.
             file.write_all(&line).inspect_err(|_| drop(file.set_len(end)))
         };
-        with_file(|| OpenOptions::new().append(true).create(true).open(&self.path), append)
+        with_file(|| OpenOptions::new().append(true).create(true).open(&path), append)
     }
 }
 
@@ -102,7 +105,8 @@ impl AuditTrail {
     pub fn last(&self, limit: usize) -> io::Result<Vec<serde_json::Value>> {
         let mut lines = std::collections::VecDeque::new();
         let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        for path in [self.path.with_extension("1.jsonl"), self.path.clone()] {
+        let newest = self.files.locate(&self.path).into_owned();
+        for path in [newest.with_extension("1.jsonl"), newest] {
             let file = match std::fs::File::open(path) {
                 Ok(file) => file,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

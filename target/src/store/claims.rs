@@ -11,7 +11,8 @@ use std::time::UNIX_EPOCH;
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
-use super::files::{Files as _, HostFiles};
+use super::files::Files as _;
+use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use super::metadata_area::MetadataArea;
 use super::record::{self, Record};
@@ -76,21 +77,22 @@ impl ClaimStore for MemoryClaims {
 /// State in a LUN's state directory.
 #[derive(Debug)]
 pub(super) struct FileClaims {
+    files: FollowedFiles,
     folder: PathBuf,
     naa: Naa,
 }
 
 impl FileClaims {
-    pub(super) fn new(folder: &Path, naa: Naa) -> Self {
-        Self { folder: folder.into(), naa }
+    pub(super) fn new(files: FollowedFiles, folder: &Path, naa: Naa) -> Self {
+        Self { files, folder: folder.into(), naa }
     }
 
     fn content(&self) -> Result<Option<Content>, StoreError> {
-        record::load(&HostFiles, &self.folder.join(CONTENT))
+        record::load(&self.files, &self.folder.join(CONTENT))
     }
 
     fn save(&self, content: &Content) -> Result<(), StoreError> {
-        record::save(&HostFiles, &self.folder.join(CONTENT), content)
+        record::save(&self.files, &self.folder.join(CONTENT), content)
     }
 
     /// Renews the content identifier unless it belongs to `image`, which is about to be served, and that has
@@ -107,7 +109,7 @@ impl FileClaims {
         {
             tracing::warn!(%error, "cannot store the content identifier");
             // Removal works on a full file system, and changes the identifier to zero.
-            drop(HostFiles.remove(&self.folder.join(CONTENT)));
+            drop(self.files.remove(&self.folder.join(CONTENT)));
         }
     }
 
@@ -126,7 +128,7 @@ impl FileClaims {
 
 impl ClaimStore for FileClaims {
     fn open_area(&self) -> Arc<dyn Disk> {
-        Arc::new(MetadataArea::in_file(self.folder.join(AREA), self.naa))
+        Arc::new(MetadataArea::in_file(self.files.clone(), self.folder.join(AREA), self.naa))
     }
 
     fn content_id(&self) -> Result<u64, StoreError> {

@@ -2,6 +2,7 @@
 //! that loses unsynced changes.
 
 pub(crate) mod descriptors;
+pub(crate) mod followed;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -4,6 +4,7 @@ use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
@@ -12,6 +13,7 @@ use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
+use super::files::followed::FollowedFiles;
 use super::files::{Files, HostFiles, can_make_files_in};
 use super::identity::{LunIdentity, LunNumbers, Naa, SectorSize, ServedImage, TargetName};
 use super::lun_state::{LunStateError, LunStateStore as _};
@@ -124,10 +126,16 @@ pub struct LunFolder {
     path: PathBuf,
     identity: LunIdentity,
     access: Access,
-    lock: File,
+    lock: Arc<File>,
+    files: FollowedFiles,
 }
 
 impl LunFolder {
+    fn new(path: PathBuf, identity: LunIdentity, access: Access, lock: File) -> Self {
+        let lock = Arc::new(lock);
+        Self { path, identity, access, files: FollowedFiles::beside(&lock), lock }
+    }
+
     /// Finds and locks the state directory of the existing `image`, which will be served with `access`.
     ///
     /// The directory and the identity are created if there are none, and state found elsewhere is moved here.
@@ -158,7 +166,7 @@ impl LunFolder {
         }
         let mut place = StatePaths::find(location, image)?;
         let (lock, identity, is_begun) = place.settle(files, access, random)?;
-        let folder = Self { path: place.folder.clone(), identity, access, lock };
+        let folder = Self::new(place.folder.clone(), identity, access, lock);
         Ok(Settled { place, folder, random: (!is_begun).then_some(random), image_changed: false })
     }
 
@@ -169,7 +177,7 @@ impl LunFolder {
         let image = image.to_string_lossy().into_owned();
         let identity =
             LunIdentity { naa, serial: naa.to_string(), image, inode: 0, born: None, starts: [0; 2] };
-        Ok(Self { path, identity, access: Access::ReadWrite, lock })
+        Ok(Self::new(path, identity, Access::ReadWrite, lock))
     }
 
     /// Releases the lock. Nothing may be saved to the directory afterwards.
@@ -272,19 +280,20 @@ impl LunFolder {
     /// Records the sector size.
     pub(crate) fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
         let path = self.path.join(SECTOR_SIZE);
-        if record::load(&HostFiles, &path)?.map_or(raw::USUAL_BLOCK, |kept: SectorSize| kept.bytes) == bytes {
+        if record::load(&self.files, &path)?.map_or(raw::USUAL_BLOCK, |kept: SectorSize| kept.bytes) == bytes
+        {
             return Ok(());
         }
-        record::save(&HostFiles, &path, &SectorSize { bytes })
+        record::save(&self.files, &path, &SectorSize { bytes })
     }
 
     /// Records the LUN's number in `target`. Returns the previous one if it differs.
     pub(crate) fn keep_number(&self, target: &str, number: u16) -> Result<Option<u16>, StoreError> {
         let path = self.path.join(NUMBERS);
-        let mut numbers: LunNumbers = record::load(&HostFiles, &path)?.unwrap_or_default();
+        let mut numbers: LunNumbers = record::load(&self.files, &path)?.unwrap_or_default();
         match numbers.targets.insert(target.into(), number) {
             Some(before) if before == number => Ok(None),
-            before => record::save(&HostFiles, &path, &numbers).map(|()| before),
+            before => record::save(&self.files, &path, &numbers).map(|()| before),
         }
     }
 
@@ -294,15 +303,15 @@ impl LunFolder {
     /// Fails if the existing record is damaged or from a newer version, or on an I/O error.
     pub fn keep_image(&self, image: &ServedImage) -> Result<(), StoreError> {
         let path = self.path.join(IMAGE);
-        if record::load(&HostFiles, &path)?.as_ref() == Some(image) {
+        if record::load(&self.files, &path)?.as_ref() == Some(image) {
             return Ok(());
         }
-        record::save(&HostFiles, &path, image)
+        record::save(&self.files, &path, image)
     }
 
     /// Binds the LUN's content identifier to `image`. With `None`, the next start renews it.
     pub(crate) fn bind_content(&self, image: Option<ImageId>) {
-        FileClaims::new(&self.path, self.identity.naa).bind(image);
+        FileClaims::new(self.files.clone(), &self.path, self.identity.naa).bind(image);
     }
 
     /// The LUN's identity.
@@ -320,19 +329,21 @@ impl LunFolder {
     /// The store for the LUN's reservations.
     #[must_use]
     pub fn reservations(&self) -> FileState {
-        FileState::in_folder(&self.path, self.identity.naa)
+        FileState::in_folder(self.files.clone(), &self.path, self.identity.naa)
     }
 
     /// The store for the LUN's saved mode pages and other parameters.
     #[must_use]
     pub fn parameters(&self) -> FileParameters {
-        FileParameters::new(self.path.join(PARAMETERS))
+        FileParameters { files: self.files.clone(), path: self.path.join(PARAMETERS) }
     }
 
     /// The audit log of the LUN's reservation changes.
     #[must_use]
     pub fn audit_trail(&self) -> AuditTrail {
-        AuditTrail::in_folder(&self.path)
+        let mut trail = AuditTrail::in_folder(&self.path);
+        trail.files = self.files.clone();
+        trail
     }
 
     /// The relative target port identifiers of the ports that export, or once exported, this LUN.
@@ -341,7 +352,7 @@ impl LunFolder {
     /// Fails if the record is damaged or from a newer version, or on an I/O error.
     pub fn port_numbers(&self) -> Result<PortNumbers, StoreError> {
         let path = self.path.join(PORTS);
-        let kept = record::load::<KeptPorts>(&HostFiles, &path)?.unwrap_or_default();
+        let kept = record::load::<KeptPorts>(&self.files, &path)?.unwrap_or_default();
         kept.numbers().map_err(|reason| StoreError::Damaged { path, reason })
     }
 
@@ -350,7 +361,7 @@ impl LunFolder {
     /// # Errors
     /// [`StoreError::Host`] if the record cannot be written.
     pub fn keep_port_numbers(&self, numbers: &PortNumbers) -> Result<(), StoreError> {
-        record::save(&HostFiles, &self.path.join(PORTS), &KeptPorts::new(numbers))
+        record::save(&self.files, &self.path.join(PORTS), &KeptPorts::new(numbers))
     }
 
     /// Returns the stored name of this LUN's target. If there is none, stores and returns `proposal`.
@@ -359,10 +370,10 @@ impl LunFolder {
     /// Fails if the record is damaged or from a newer version, or on an I/O error.
     pub fn target_name(&self, proposal: &str) -> Result<String, StoreError> {
         let file = self.path.join(TARGET);
-        if let Some(kept) = record::load::<TargetName>(&HostFiles, &file)? {
+        if let Some(kept) = record::load::<TargetName>(&self.files, &file)? {
             return Ok(kept.name);
         }
-        record::save(&HostFiles, &file, &TargetName { name: proposal.into() })?;
+        record::save(&self.files, &file, &TargetName { name: proposal.into() })?;
         Ok(proposal.into())
     }
 }
@@ -396,7 +407,7 @@ impl Settled<'_> {
         let changed = self.image_changed;
         let folder = self.begin_in(&HostFiles)?;
         folder.reservations().allocate();
-        FileClaims::new(&folder.path, folder.identity.naa).start(image, changed);
+        FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
     }
 

@@ -29,6 +29,7 @@ use crc32c::{crc32c, crc32c_append};
 use lunkeep_common::claim_format::Layout;
 
 use self::file::{AreaFile, HostAreaFile};
+use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use crate::image::{BlockStatus, Disk, DiskError, Geometry};
 
@@ -81,8 +82,8 @@ impl std::fmt::Debug for MetadataArea {
 
 impl MetadataArea {
     /// The area of LUN `naa` at `path`. The file is read on first use and created by the first write.
-    pub(super) fn in_file(path: PathBuf, naa: Naa) -> Self {
-        Self::on(Box::new(HostAreaFile(path)), naa)
+    pub(super) fn in_file(files: FollowedFiles, path: PathBuf, naa: Naa) -> Self {
+        Self::on(Box::new(HostAreaFile { files, path }), naa)
     }
 
     fn on(file: Box<dyn AreaFile>, naa: Naa) -> Self {

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
-use super::files::HostFiles;
+use super::files::followed::FollowedFiles;
 use super::record::{self, Record};
 use crate::device::{EraseKind, ModeParameters, SavedParameters};
 
@@ -44,23 +44,26 @@ impl ParameterStore for MemoryParameters {
 
 /// A parameter store in a file in the LUN's state directory.
 #[derive(Debug)]
-pub struct FileParameters(PathBuf);
+pub struct FileParameters {
+    pub(super) files: FollowedFiles,
+    pub(super) path: PathBuf,
+}
 
 impl FileParameters {
     /// Creates the store for `path`, without accessing the file.
     #[must_use]
     pub const fn new(path: PathBuf) -> Self {
-        Self(path)
+        Self { files: FollowedFiles::FIXED, path }
     }
 }
 
 impl ParameterStore for FileParameters {
     fn load(&self) -> Result<Option<SavedParameters>, StoreError> {
-        Ok(record::load::<Kept>(&HostFiles, &self.0)?.map(SavedParameters::from))
+        Ok(record::load::<Kept>(&self.files, &self.path)?.map(SavedParameters::from))
     }
 
     fn save(&self, parameters: &SavedParameters) -> Result<(), StoreError> {
-        record::save(&HostFiles, &self.0, &Kept::from(parameters))
+        record::save(&self.files, &self.path, &Kept::from(parameters))
     }
 }
 

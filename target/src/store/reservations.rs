@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::claims::{ClaimStore, FileClaims};
 use super::error::StoreError;
-use super::files::{Files, HostFiles};
+use super::files::Files;
+use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use super::lun_state::{LunStateError, LunStateStore, SwapTicket};
 use super::record::{self, Replacer};
@@ -25,18 +26,19 @@ pub(super) const MARKER: &str = "has-reservations";
 
 /// The record of one LUN in one file.
 #[derive(Debug)]
-pub struct FileState(Mutex<RecordFile<HostFiles>>, Option<FileClaims>);
+pub struct FileState(Mutex<RecordFile<FollowedFiles>>, Option<FileClaims>);
 
 impl FileState {
     /// Creates the store at `path` for the LUN `naa`, without accessing the file.
     #[must_use]
     pub fn new(path: PathBuf, naa: Naa) -> Self {
-        Self(Mutex::new(RecordFile::new(HostFiles, path, naa)), None)
+        Self(Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)), None)
     }
 
     /// The record in a LUN's own state directory, which has its metadata area too.
-    pub(super) fn in_folder(folder: &Path, naa: Naa) -> Self {
-        Self(Self::new(file_in(folder), naa).0, Some(FileClaims::new(folder, naa)))
+    pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa) -> Self {
+        let record = RecordFile::new(files.clone(), file_in(folder), naa);
+        Self(Mutex::new(record), Some(FileClaims::new(files, folder, naa)))
     }
 
     /// Allocates the record's files now, so that reservation commands work after the file system has filled

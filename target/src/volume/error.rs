@@ -29,7 +29,10 @@ pub enum CloseError {
     #[error("I/O on it has not completed; recent writes may be lost")]
     Held,
     /// The image was replaced or deleted.
-    #[error("it was replaced or removed while being served: the data that initiators wrote to it is lost")]
+    #[error(
+        "it was replaced or removed while being served: unless the file has another name, \
+         the data that initiators wrote to it is lost"
+    )]
     Gone,
 }
 

@@ -184,8 +184,17 @@ impl PreparedLun {
             let mut image = self.image();
             (image.file.take(), image.spec.path.clone())
         };
-        if file.is_some_and(|file| !file.is_at(&path)) && !self.disk.geometry().read_only {
-            return Err(CloseError::Gone);
+        if let Some(file) = file.filter(|file| !file.is_at(&path) && !self.disk.geometry().read_only) {
+            let Some(moved) = file.current_path() else { return Err(CloseError::Gone) };
+            tracing::warn!(
+                "{} was moved to {} with its data; move it back, or serve it from there",
+                path.display(),
+                moved.display()
+            );
+            // The next start would serve that other file.
+            if path.exists() {
+                return Err(CloseError::Gone);
+            }
         }
         Ok(closed?)
     }

@@ -21,7 +21,7 @@ fn serve(folder: &Folder, engine: &str, disks: &[String]) -> Target {
     Target::serve(PROGRAMS, ["--io-engine", engine, "--state", &state].into_iter().chain(disks))
 }
 
-fn login(target: &Target, isid: u16, lun: u8) -> Peer {
+pub(super) fn login(target: &Target, isid: u16, lun: u8) -> Peer {
     let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
     assert!(peer.is_ready(lun));
     peer
@@ -35,17 +35,17 @@ fn begin_write(peer: &mut Peer, lun: u8, lba: u32, byte: u8) {
 }
 
 /// PERSISTENT RESERVE OUT for a Write Exclusive, Registrants Only reservation.
-fn send_reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) {
+pub(super) fn send_reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) {
     let list = [key.to_be_bytes(), other.to_be_bytes(), [0; 8]].concat();
     let command = peer.command_frame(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], 0xa1, 24).data(list);
     peer.send(&command);
 }
 
-fn status(peer: &mut Peer) -> u8 {
+pub(super) fn status(peer: &mut Peer) -> u8 {
     peer.expect(opcode::SCSI_RESPONSE).bhs[3]
 }
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let held = (0..6000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
         holds()

@@ -25,6 +25,7 @@ use self::direct::Direct;
 use super::{host_lock, lock_holder};
 use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, Storage};
 use crate::store::claims::ImageId;
+use crate::store::files::followed::current_path;
 
 mod cache_record;
 mod device;
@@ -100,6 +101,12 @@ fn disable_atime(file: &File) {
 /// The device and inode from `metadata`.
 pub(super) fn key_of(metadata: &Metadata) -> FileKey {
     FileKey { device: metadata.dev(), inode: metadata.ino() }
+}
+
+/// Whether this is what NFS, FUSE or SMB renames a deleted file to while it is open.
+pub(crate) fn is_silly_name(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    [".nfs", ".fuse_hidden", ".__smb"].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// An open, locked file or block device.
@@ -263,6 +270,11 @@ impl HostFile {
     #[must_use]
     pub fn is_at(&self, path: &Path) -> bool {
         path.metadata().is_ok_and(|found| self.key().is_ok_and(|key| key == key_of(&found)))
+    }
+
+    /// The path that the file has now, unless it was deleted. Blocks.
+    pub(crate) fn current_path(&self) -> Option<PathBuf> {
+        current_path(&self.file).filter(|path| !is_silly_name(path) && self.is_at(path))
     }
 
     /// Downgrades the lock to read-only, so that other readers can open the file.

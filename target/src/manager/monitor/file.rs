@@ -3,10 +3,9 @@
 //! The checks are more lenient on network file systems, where inode numbers, sizes and times can change
 //! although the file has not.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -17,8 +16,10 @@ use rustix::io::Errno;
 use super::volume::LOW_PERCENT;
 use crate::backend::Buffer;
 use crate::backend::file::HostFile;
+use crate::backend::file::host_file::is_silly_name;
 use crate::image::FileKey;
 use crate::lun::health::{Block, Finding, Health, State};
+use crate::store::files::followed::current_path;
 
 /// Asking for the modification time makes NFS write back all dirty pages (`nfs_getattr`), so the routine
 /// check leaves it out.
@@ -31,9 +32,6 @@ const BASIC: StatxFlags = StatxFlags::TYPE
 /// Where the sampled blocks are: a VHD header or a partition table, and the two VHDX headers, which every
 /// writer updates.
 const SAMPLES: [u64; 3] = [0, 64 << 10, 128 << 10];
-
-/// What NFS, FUSE and SMB rename a deleted file to while it is open.
-const SILLY_NAMES: [&str; 3] = [".nfs", ".fuse_hidden", ".__smb"];
 
 /// A file's role in its LUN.
 pub(super) enum Role {
@@ -348,10 +346,8 @@ impl Watch {
             }
             Ok(_) => Ok(Some(self.failed(Block::Writes, "was replaced by another file"))),
             Err(error) if is_gone(&error) => {
-                let current =
-                    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or_default();
-                let name = current.file_name().unwrap_or_default().to_string_lossy();
-                let is_silly = SILLY_NAMES.iter().any(|prefix| name.starts_with(prefix));
+                let current = current_path(file).unwrap_or_default();
+                let is_silly = is_silly_name(&current);
                 let is_moved = look_up(&current).is_ok_and(|named| is_same_file(own, &named, file_system));
                 // Reread the link count, since the file may have been deleted meanwhile. On SMB it is
                 // meaningless.
@@ -391,6 +387,7 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::time::{Duration, Instant};
 
     use super::*;

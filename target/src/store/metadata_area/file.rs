@@ -5,8 +5,9 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::store::files::Files as _;
 use crate::store::files::descriptors::with_file;
-use crate::store::files::{Files as _, HostFiles};
+use crate::store::files::followed::FollowedFiles;
 use crate::store::replace::open_record;
 
 pub(super) trait AreaFile: Send {
@@ -26,17 +27,20 @@ pub(super) trait AreaFile: Send {
 }
 
 /// The real file. It is opened for each operation, so that it holds no descriptor.
-pub(super) struct HostAreaFile(pub(super) PathBuf);
+pub(super) struct HostAreaFile {
+    pub(super) files: FollowedFiles,
+    pub(super) path: PathBuf,
+}
 
 impl HostAreaFile {
     fn sync_folder(&self) -> io::Result<()> {
-        HostFiles.sync_folder(self.0.parent().unwrap_or(Path::new(".")))
+        self.files.sync_folder(self.path.parent().unwrap_or(Path::new(".")))
     }
 }
 
 impl AreaFile for HostAreaFile {
     fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
     fn load(&mut self, len: usize) -> io::Result<Option<Vec<u8>>> {
@@ -45,7 +49,7 @@ impl AreaFile for HostAreaFile {
         let read = |file: std::fs::File| {
             file.sync_data().and_then(|()| file.take(len as u64).read_to_end(&mut bytes))
         };
-        match with_file(|| open_record(&self.0), read) {
+        match with_file(|| open_record(&self.files.locate(&self.path)), read) {
             Ok(_) => self.sync_folder().map(|()| Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -53,19 +57,20 @@ impl AreaFile for HostAreaFile {
     }
 
     fn create(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let new = self.0.with_extension("bin.new");
-        let created = HostFiles
+        let new = self.path.with_extension("bin.new");
+        let created = self
+            .files
             .write_reusable(&new, bytes)
-            .and_then(|()| HostFiles.sync_file(&new))
-            .and_then(|()| HostFiles.rename(&new, &self.0));
+            .and_then(|()| self.files.sync_file(&new))
+            .and_then(|()| self.files.rename(&new, &self.path));
         // Remove the partial file, which may have taken the last free space.
-        created.inspect_err(|_| drop(HostFiles.remove(&new)))?;
+        created.inspect_err(|_| drop(self.files.remove(&new)))?;
         self.sync_folder()
     }
 
     fn write(&mut self, parts: &[(usize, &[u8])], sync: bool) -> io::Result<()> {
         with_file(
-            || OpenOptions::new().write(true).open(&self.0),
+            || OpenOptions::new().write(true).open(self.files.locate(&self.path)),
             |file| {
                 parts.iter().try_for_each(|(offset, bytes)| file.write_all_at(bytes, *offset as u64))?;
                 if sync { file.sync_data() } else { Ok(()) }
@@ -74,6 +79,6 @@ impl AreaFile for HostAreaFile {
     }
 
     fn is_missing(&self) -> bool {
-        matches!(self.0.try_exists(), Ok(false))
+        matches!(self.files.locate(&self.path).try_exists(), Ok(false))
     }
 }

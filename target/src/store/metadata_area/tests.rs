@@ -123,7 +123,7 @@ fn failed_write_is_undone_before_read() {
 fn one_valid_copy_suffices() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("metadata.bin");
-    let open = |naa| MetadataArea::in_file(path.clone(), naa);
+    let open = |naa| MetadataArea::in_file(FollowedFiles::FIXED, path.clone(), naa);
     let area = open(NAA);
     assert_eq!(read(&area, 0, 512).unwrap(), [0; 512]);
     assert!(!path.exists(), "a read creates no file");
@@ -161,11 +161,11 @@ fn one_valid_copy_suffices() {
 fn deleted_file_is_recreated() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("metadata.bin");
-    let area = MetadataArea::in_file(path.clone(), NAA);
+    let area = MetadataArea::in_file(FollowedFiles::FIXED, path.clone(), NAA);
     area.write(&[1; 512], 0).unwrap();
     std::fs::remove_file(&path).unwrap();
     area.write(&[2; 512], 8192).unwrap();
-    let again = MetadataArea::in_file(path, NAA);
+    let again = MetadataArea::in_file(FollowedFiles::FIXED, path, NAA);
     assert_eq!(
         (read(&again, 0, 512).unwrap(), read(&again, 8192, 512).unwrap()),
         (vec![1; 512], vec![2; 512])

@@ -1,6 +1,7 @@
 //! The reservation record on disk: round trips, damage detection and power cuts.
 
 use super::*;
+use crate::store::files::HostFiles;
 use crate::store::record::tests::VolatileFiles;
 
 fn nexus(number: u8) -> Nexus {

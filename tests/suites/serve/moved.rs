@@ -1,0 +1,41 @@
+//! The directory of a served image is renamed.
+
+use std::fs;
+
+use super::hung::{login, send_reserve_out, status};
+use super::*;
+
+const GOOD: u8 = 0;
+const RESERVATION_CONFLICT: u8 = 0x18;
+const PREEMPT_AND_ABORT: u8 = 5;
+
+#[test]
+fn fence_is_recorded_in_renamed_directory() {
+    let folder = Folder::new();
+    fs::create_dir(folder.file("old")).unwrap();
+    let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("old/a.vhdx"))]);
+    let (mut victim, mut other) = (login(&target, 1, 0), login(&target, 2, 0));
+    for (peer, action, key, new) in [(0, 0, 0, 1), (1, 0, 0, 2), (0, 1, 1, 0)] {
+        let peer = if peer == 0 { &mut victim } else { &mut other };
+        send_reserve_out(peer, action, key, new);
+        assert_eq!(status(peer), GOOD);
+    }
+    fs::rename(folder.file("old"), folder.file("new")).unwrap();
+    // Another directory under the old name must not get the record.
+    fs::create_dir_all(folder.file("old/a.vhdx.lunkeep")).unwrap();
+    send_reserve_out(&mut other, PREEMPT_AND_ABORT, 2, 1);
+    assert_eq!(status(&mut other), GOOD);
+    assert!(victim.is_ready(0));
+    assert_eq!(victim.write_blocks(0, 0, &[1; 512], 512).status, RESERVATION_CONFLICT);
+    assert_eq!(other.write_blocks(0, 0, &[2; 512], 512).status, GOOD);
+    let record = fs::read_to_string(folder.file("new/a.vhdx.lunkeep/reservations.json")).unwrap();
+    assert_eq!(record.matches("\"isid\"").count(), 1, "{record}");
+    drop((victim, other));
+    // A shutdown that reported lost data would fail.
+    target.stop();
+    assert_eq!(fs::read_dir(folder.file("old/a.vhdx.lunkeep")).unwrap().count(), 0);
+
+    let target = Target::serve(PROGRAMS, ["--disk", &folder.name("new/a.vhdx")]);
+    assert_eq!(login(&target, 2, 0).read_blocks(0, 0, 1, 512).data, [2; 512]);
+    target.stop();
+}
