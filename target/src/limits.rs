@@ -84,6 +84,9 @@ pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 /// this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 
+/// How long a change waits for storage that it only has to look at. Enough for a disk to spin up.
+pub(crate) const OTHER_STORAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Busy I/O threads in the process above which a LUN gets only its guaranteed ones.
 pub const SHARED_THREADS: usize = 256;
 

@@ -73,6 +73,34 @@ impl Drop for Mount {
     }
 }
 
+/// A directory in which every access hangs, reads and lookups included, until this is dropped. Files that
+/// are already open keep working.
+#[derive(Debug)]
+pub struct Unresponsive {
+    // Closing the device fails the waiting calls, and must precede the unmount.
+    _device: fs::File,
+    _mount: Mount,
+}
+
+impl Unresponsive {
+    /// Covers the existing `folder` with a FUSE mount that has no server. `None`: the test is skipped.
+    #[must_use]
+    pub fn cover(folder: PathBuf) -> Option<Self> {
+        let mount = || {
+            let device = fs::File::options().read(true).write(true).open("/dev/fuse").ok()?;
+            let mut command = Command::new("mount");
+            command.args(["--internal-only", "--no-canonicalize", "-t", "fuse", "-o"]);
+            command.args(["fd=0,rootmode=40000,user_id=0,group_id=0", "unresponsive"]).arg(&folder);
+            command.stdin(device.try_clone().ok()?).output().ok()?.status.success().then_some(device)
+        };
+        let Some(device) = mount() else {
+            report::skip("", "cannot mount a FUSE file system");
+            return None;
+        };
+        Some(Self { _device: device, _mount: Mount(folder) })
+    }
+}
+
 /// Thaws the file system when it is dropped.
 #[derive(Debug)]
 pub struct Frozen<'a>(&'a Mount);

@@ -58,6 +58,8 @@ mod stalls;
 mod storage;
 #[path = "serve/trace.rs"]
 mod trace;
+#[path = "serve/unresponsive.rs"]
+mod unresponsive;
 
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, chown};

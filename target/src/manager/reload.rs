@@ -24,19 +24,19 @@ use super::targets::all_ended;
 use crate::image::Disk as _;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
-use crate::settings::paths::real_name;
+use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::plan::IoChange;
 use crate::settings::plan::{Plan, guards_changed};
 use crate::settings::spec::{LunAddress, Serial};
 use crate::volume::check::check_images;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, PreparedTarget, gateway_of};
-use crate::volume::media;
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Logins};
 use crate::volume::seen::Seen;
 use crate::volume::server_config::{authentication, target_settings};
 use crate::volume::writable::may_write;
+use crate::volume::{media, probe};
 
 /// Time allowed for checking the images of a new configuration: there may be many, and a disk may hang.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -121,6 +121,9 @@ impl Manager {
     /// Serves a configured LUN that could not be opened before.
     pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, Refusal> {
         let config = self.configuration.current();
+        if let Some(image) = config.image(address).filter(|image| !is_rbd(&image.path)) {
+            probe::check(image, &self.state).map_err(|error| Refusal::conflict(error.to_string()))?;
+        }
         let image = config.image(address).map(|image| Scope::image(&image.path));
         let _under_way =
             self.changes.begin([Scope::Lun(address.clone())].into_iter().chain(image).collect())?;

@@ -2,7 +2,8 @@
 //!
 //! Only the saved parts of the file come into force. Other edits in it still wait for a reload.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use super::refusal::Refusal;
 use super::requests::parsed;
 use super::state::Manager;
 use super::temporary::Temporary;
+use crate::backend::file::bounded;
 use crate::image::Disk as _;
 use crate::server::config::{PortalGroups, Redirect};
 use crate::settings::config::edit::{EditError, Editor};
@@ -60,6 +62,8 @@ enum SaveError {
     Invalid { file: PathBuf, source: EditError },
     #[error("{} would become invalid: {source}. `ctl save` saves all temporary changes together", file.display())]
     Incomplete { file: PathBuf, source: Conflict },
+    #[error("cannot check the images that the file names: {0}")]
+    Unresolved(io::Error),
     #[error("the LUN that {0} exports was removed")]
     NoOrigin(LunAddress),
     #[error("{}", .0.reason)]
@@ -168,8 +172,12 @@ impl Manager {
             self.edit(&mut editor, change)?;
         }
         let after = editor.parse().map_err(|source| SaveError::Invalid { file: file.into(), source })?;
-        self.check_images(changes, &after)
-            .map_err(|source| SaveError::Incomplete { file: file.into(), source })?;
+        // Limits and redirections depend on no image.
+        if !changes.iter().all(|change| matches!(change, Temporary::Limits(_) | Temporary::Redirect(_))) {
+            let names = self.real_names(&after, &in_force).map_err(SaveError::Unresolved)?;
+            self.check_images(changes, &after, &names)
+                .map_err(|source| SaveError::Incomplete { file: file.into(), source })?;
+        }
         editor.write()?;
         changes.iter().for_each(|change| self.adopt(change, &after));
         tracing::info!(file = %file.display(), changes = changes.len(), "configuration saved");
@@ -280,9 +288,35 @@ impl Manager {
         })
     }
 
+    /// The canonical path for each path in `spec`. Those of open files are known, so a hung LUN is not accessed.
+    fn real_names(&self, spec: &ServeSpec, in_force: &ServeSpec) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
+        let (mut names, added) = (BTreeMap::new(), self.configuration.additions().clone());
+        for (address, lun) in self.inventoried() {
+            let opened = added.lun(&address, &lun).unwrap_or_else(|| match in_force.lun(&address) {
+                Some(LunSource::Image(image)) => Some(image),
+                _ => None,
+            });
+            names.extend(opened.map(|image| (absolute(&image.path), lun.path.clone())));
+            let ancestors = lun.files(&self.parents).into_iter().skip(1);
+            names.extend(ancestors.map(|file| (file.path().to_owned(), file.path().to_owned())));
+        }
+        let mut real = BTreeMap::new();
+        for path in spec.images().flat_map(|image| image.from.iter().chain([&image.path])) {
+            let known = names.get(&absolute(path)).cloned();
+            real.insert(path.clone(), known.map_or_else(|| bounded::call(path, real_name), Ok)?);
+        }
+        Ok(real)
+    }
+
     /// Refuses what would fail or serve another disk at the next start, because it depends on a change that
     /// is not saved.
-    fn check_images(&self, changes: &[Temporary], spec: &ServeSpec) -> Result<(), Conflict> {
+    fn check_images(
+        &self,
+        changes: &[Temporary],
+        spec: &ServeSpec,
+        names: &BTreeMap<PathBuf, PathBuf>,
+    ) -> Result<(), Conflict> {
+        let real = |path: &Path| names.get(path).map_or(path, PathBuf::as_path).to_owned();
         let is_saved = |lun: &LunAddress| {
             changes.iter().any(|change| match change {
                 Temporary::TargetAdded(name) => *name == lun.target,
@@ -298,7 +332,7 @@ impl Manager {
                 let image = match source {
                     LunSource::Image(image) => image,
                     LunSource::SameAs(origin) => {
-                        let path = spec.image(&address).map(|image| real_name(&image.path));
+                        let path = spec.image(&address).map(|image| real(&image.path));
                         let differs = served.is_some_and(|lun| Some(&lun.path) != path.as_ref());
                         if differs && (is_saved(&address) || is_saved(origin)) {
                             return Err(Conflict::OtherImage(address));
@@ -306,7 +340,7 @@ impl Manager {
                         continue;
                     }
                 };
-                let path = real_name(&image.path);
+                let path = real(&image.path);
                 if !files.insert(path.clone()) {
                     return Err(Conflict::SameImage(path));
                 }
@@ -315,16 +349,15 @@ impl Manager {
                     return Err(Conflict::SameSerial(serial.as_str().into()));
                 }
                 written.extend((!image.read_only).then_some(path));
-                chains.extend(served.map(|lun| lun.files(&self.parents)));
+                chains.extend(served);
             }
         }
-        let named: BTreeSet<_> = spec.images().filter_map(|lun| lun.from.as_deref().map(real_name)).collect();
-        for chain in chains {
-            let mut files = chain.iter().map(|file| real_name(file.path()));
-            let Some(clone) = files.next() else { continue };
+        let named: BTreeSet<_> = spec.images().filter_map(|lun| lun.from.as_deref().map(real)).collect();
+        for lun in chains {
+            let clone = lun.image().spec.path.clone();
             // The files whose directories may hold parents.
             let mut roots = vec![clone.clone()];
-            for parent in files {
+            for parent in lun.files(&self.parents).iter().skip(1).map(|file| file.path().to_owned()) {
                 if written.contains(&parent) {
                     return Err(Conflict::WritableGolden(parent));
                 }

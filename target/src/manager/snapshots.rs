@@ -2,7 +2,7 @@
 
 pub(crate) mod model;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use super::model::{ForceLun, LunChanged, Snapshot, SnapshotLun};
 use super::rbd;
 use super::refusal::Refusal;
 use super::state::{Manager, Named};
+use crate::backend::file::bounded::{self, Call};
 use crate::backend::file::{HostEnvironment, ParentFolders};
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, Environment as _, Format};
-use crate::store::snapshots::{Action, Entry, file_of, name_of};
+use crate::store::snapshots::{Action, Catalog, Entry, file_of, name_of};
 use crate::telemetry::events::EventKind;
 use crate::volume::child;
 use crate::volume::dependents::Dependents;
@@ -82,9 +83,25 @@ struct Group {
     members: Vec<Member>,
     /// Why each remaining writable LUN cannot have snapshots.
     excluded: Vec<Refusal>,
+    hung: Hung,
 }
 
+/// The writable LUNs whose snapshots are unknown because their storage hangs, by number.
+type Hung = BTreeMap<u16, Refusal>;
+
 impl Group {
+    fn refuse_hung(&self) -> Result<(), Refusal> {
+        self.hung.values().next().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Whether every LUN of which the snapshot was taken is a member.
+    fn has_all_of(&self, name: &str) -> bool {
+        let entries: Vec<_> = self.entries(name).map(|(_, entry)| entry).collect();
+        let is_whole =
+            |entry: &&Entry| entries.iter().filter(|other| other.set == entry.set).count() >= entry.luns;
+        !entries.is_empty() && entries.iter().all(is_whole)
+    }
+
     fn entries<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a Member, &'a Entry)> {
         self.members.iter().filter_map(move |member| Some((member, member.catalog.entry(name)?)))
     }
@@ -106,6 +123,9 @@ impl Group {
 
     /// Keeps the members that have the snapshot, and checks that it is theirs.
     fn select(&mut self, name: &str) -> Result<(), Refusal> {
+        if !self.has_all_of(name) {
+            self.refuse_hung()?;
+        }
         self.members.retain(|member| member.catalog.entry(name).is_some());
         if self.members.is_empty() {
             return Err(Refusal::absent(format!("target {} has no snapshot {name}", self.target)));
@@ -134,13 +154,36 @@ impl Group {
 }
 
 impl Manager {
-    /// Collects the target's writable LUNs. With `settles`, first resolves transactions that an error left
-    /// pending. Blocks.
-    fn group(&self, target: IscsiName, settles: bool) -> Result<Group, Refusal> {
-        let (mut members, mut excluded) = (Vec::new(), Vec::new());
+    fn writable_luns(&self, target: &IscsiName) -> Vec<Named> {
         let luns = self.inventoried().into_iter();
-        let luns = luns.filter(|(at, lun)| at.target == target && !lun.disk.geometry().read_only);
-        for named in luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }) {
+        let luns = luns.filter(|(at, lun)| at.target == *target && !lun.disk.geometry().read_only);
+        luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }).collect()
+    }
+
+    /// Finds the target's LUNs whose catalogs cannot be read in time. Blocks.
+    fn hung(&self, target: &IscsiName) -> Hung {
+        let start = |named: Named| {
+            let call = Call::start(&named.lun.path, named.lun.disk.storage(), |image| {
+                bounded::ping(image);
+                drop(Catalog::load(image));
+            });
+            (named, call)
+        };
+        let luns = self.writable_luns(target).into_iter().filter(|named| Member::check(named).is_ok());
+        let calls: Vec<_> = luns.map(start).collect();
+        let failed = |(named, call): (Named, Call<()>)| {
+            let reason = format!("LUN {}: cannot read the snapshots of {}", named.name(), call.wait().err()?);
+            Some((named.number, Refusal::conflict(reason)))
+        };
+        calls.into_iter().filter_map(failed).collect()
+    }
+
+    /// Collects the target's writable LUNs that are not `hung`. With `settles`, first resolves transactions
+    /// that an error left pending. Blocks.
+    fn group(&self, target: IscsiName, hung: Hung, settles: bool) -> Result<Group, Refusal> {
+        let (mut members, mut excluded) = (Vec::new(), Vec::new());
+        for named in self.writable_luns(&target).into_iter().filter(|named| !hung.contains_key(&named.number))
+        {
             match Member::check(&named) {
                 Ok(()) => members.push(named),
                 Err(refusal) => excluded.push(refusal),
@@ -151,7 +194,13 @@ impl Manager {
             members.iter().try_for_each(|named| settle(&named.lun.path))?;
         }
         let members = members.into_iter().map(|named| Member::load(named, &self.parents));
-        Ok(Group { target, members: members.collect::<Result<_, _>>()?, excluded })
+        Ok(Group { target, members: members.collect::<Result<_, _>>()?, excluded, hung })
+    }
+
+    /// The group of a target, for a caller that changes nothing.
+    fn inspect(&self, target: IscsiName) -> Result<Group, Refusal> {
+        let hung = self.hung(&target);
+        self.group(target, hung, false)
     }
 
     /// The errors of a target's writable LUNs that could not be opened.
@@ -164,11 +213,13 @@ impl Manager {
     fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), Refusal> {
         let target = self.target(target)?;
         let touched = self.touched(&target);
+        // Before the change begins, so that the wait blocks no other.
+        let hung = self.hung(&target);
         let change = self.changes.begin(touched.clone())?;
         if self.touched(&target) != touched {
             return Err(Refusal::conflict(format!("the LUNs of target {target} have just changed; retry")));
         }
-        let group = self.group(target, true)?;
+        let group = self.group(target, hung, true)?;
         if group.members.len() > LUNS_MAX {
             return Err(Refusal::conflict(format!("a snapshot covers at most {LUNS_MAX} LUNs")));
         }
@@ -184,7 +235,10 @@ impl Manager {
             None => self.inventory().keys().cloned().collect(),
         };
         let list = move || {
-            let groups = targets.into_iter().map(|target| Ok(self.describe(&self.group(target, false)?)));
+            let groups = targets.into_iter().map(|target| {
+                let group = self.inspect(target)?;
+                group.refuse_hung().map(|()| self.describe(&group))
+            });
             let groups = groups.collect::<Result<Vec<_>, Refusal>>()?;
             Ok(model::TargetSnapshots { snapshots: groups.into_iter().flatten().collect() })
         };
@@ -233,6 +287,7 @@ impl Manager {
         request: model::CreateSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
+        group.refuse_hung()?;
         group.excluded.drain(..).next().map_or(Ok(()), Err)?;
         if group.members.is_empty() {
             return Err(Refusal::conflict(format!("target {} has no writable LUN", group.target)));
@@ -266,7 +321,12 @@ impl Manager {
         let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
         settle(&image.spec.path)?;
         let target = named.target.clone();
-        Ok(Group { target, members: vec![Member::load(named, &self.parents)?], excluded: Vec::new() })
+        Ok(Group {
+            target,
+            members: vec![Member::load(named, &self.parents)?],
+            excluded: Vec::new(),
+            hung: Hung::new(),
+        })
     }
 
     pub(crate) async fn snapshot_lun(self: Arc<Self>, request: SnapshotLun) -> Result<Snapshot, Refusal> {
@@ -374,6 +434,9 @@ impl Manager {
         request: model::RevertSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
+        if !request.partial || request.name.is_none() {
+            group.refuse_hung()?;
+        }
         let name = request.name.or_else(|| group.members.iter().find_map(|member| member.current()));
         let name =
             name.ok_or_else(|| Refusal::absent(format!("target {} has no current snapshot", group.target)))?;
@@ -441,7 +504,7 @@ impl Manager {
         }
         let event = format!("merge of snapshot {name} cancelled");
         self.server.events().tell(EventKind::Configuration, &target, "", event);
-        let mut group = self.group(target, false)?;
+        let mut group = self.inspect(target)?;
         group.members.retain(|member| member.catalog.entry(&name).is_some());
         Ok(group.changed(name))
     }
@@ -451,7 +514,7 @@ impl Manager {
         let targets: Vec<_> = self.inventory().keys().cloned().collect();
         let resume = async {
             for target in targets {
-                let Ok(group) = self.group(target.clone(), false) else { continue };
+                let Ok(group) = self.inspect(target.clone()) else { continue };
                 let entries = group.members.iter().flat_map(|member| &member.catalog.snapshots);
                 let names: BTreeSet<_> =
                     entries.filter(|entry| entry.deleting).map(|entry| &entry.name).collect();

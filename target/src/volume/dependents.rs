@@ -15,7 +15,7 @@ use rustix::fs::{Access, access};
 use uuid::Uuid;
 
 use crate::backend::file::new_file::imitate;
-use crate::backend::file::{HostEnvironment, HostFile, HostFileError, host_children, host_parents};
+use crate::backend::file::{HostEnvironment, HostFile, HostFileError, bounded, host_children, host_parents};
 use crate::image::advice::shell;
 use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind};
 use crate::settings::paths::{folder_of, real_name, relative};
@@ -173,7 +173,7 @@ impl Dependents {
         let places = missing.iter().flat_map(|record| &record.places).chain([&parent]);
         let folders =
             places.map(|place| folder_of(place).to_owned()).chain(host_children::noted_folders(&parent)?);
-        let folders: BTreeSet<_> = folders.filter_map(|folder| folder.canonicalize().ok()).collect();
+        let folders = responding(&folders.collect(), folder_of(&parent))?;
         let mut linked = BTreeMap::new();
         for folder in folders {
             let disks = match self.folders.entry((folder.clone(), format.name())) {
@@ -203,6 +203,18 @@ impl Dependents {
         });
         Ok(Family { children: linked.into_keys().collect(), missing })
     }
+}
+
+/// The canonical paths of those `folders` that exist. Fails if one other than `own` hangs, since it may
+/// hold a child.
+fn responding(folders: &BTreeSet<PathBuf>, own: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let resolve = |folder: &Path| {
+        bounded::ping(folder);
+        folder.canonicalize().ok()
+    };
+    let others = folders.iter().filter(|folder| *folder != own);
+    let others = others.filter_map(|folder| bounded::call(folder, resolve).transpose());
+    others.chain([Ok(own.to_owned())]).collect()
 }
 
 /// What is known of an image's children.
@@ -242,7 +254,8 @@ fn protect_snapshot(file: &Path, id: Uuid, is_named: impl Fn(&Path) -> bool) -> 
 
 /// The file that `child` would open as its parent.
 fn parent_of(child: &Path, link: &Link) -> Option<PathBuf> {
-    let mut files = link.names.iter().flat_map(|name| host_parents::candidates(folder_of(child), &[], name));
+    let files = link.names.iter().flat_map(|name| host_parents::candidates(folder_of(child), &[], name));
+    let mut files = files.flatten();
     files.find(|file| host_children::identity_at(file, link.format).is_ok_and(|id| link.ids.contains(&id)))
 }
 

@@ -17,7 +17,7 @@ mod made;
 pub(crate) mod media;
 pub(crate) mod parallel;
 pub(crate) mod prepare;
-mod probe;
+pub(crate) mod probe;
 pub(crate) mod rbd;
 pub(crate) mod recovery;
 pub(crate) mod sector_size;

@@ -1,19 +1,19 @@
-//! Finds the optional LUNs whose file system does not respond, before opening them would hold up the start.
+//! Finds the optional LUNs whose file system does not respond, before opening them would hold up a start or reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use crate::backend::file::bounded;
+use crate::limits::OTHER_STORAGE_TIMEOUT;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StateLocation;
 use crate::store::snapshots::Catalog;
-
-/// How long a start waits for the file system of an optional LUN.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What opening a LUN needs of its file system. A frozen one can still be read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +49,13 @@ fn is_ready(image: &Path) -> bool {
         && Catalog::load(&real_name(image)).ok().flatten().is_none_or(|catalog| catalog.pending.is_none())
 }
 
+/// Fails if the probe of `lun` hangs. For a running server, which may be asked any number of times.
+pub(crate) fn check(lun: &LunSettings, state: &StateLocation) -> io::Result<()> {
+    let probe = Probe::of(lun, state);
+    let (Probe::Write(path) | Probe::Read(path)) = probe.clone();
+    bounded::call(&path, move |_| probe.run())
+}
+
 /// The paths of those `luns` whose probe hangs. Each such probe keeps a thread until it ends.
 pub(super) fn unresponsive<'a>(
     luns: impl Iterator<Item = &'a LunSettings>,
@@ -58,7 +65,7 @@ pub(super) fn unresponsive<'a>(
     for lun in luns {
         probes.entry(Probe::of(lun, state)).or_default().push(&lun.path);
     }
-    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + TIMEOUT);
+    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + OTHER_STORAGE_TIMEOUT);
     probes.retain(|probe, _| {
         let (answer, probe) = (answer.clone(), probe.clone());
         let work = move || {

@@ -11,7 +11,7 @@ use super::images;
 use super::lun::{LunImage, PreparedLun, gateway_of};
 use super::media::is_child;
 use crate::backend::file::ParentFolders;
-use crate::image::{Access, BlockFile, chain};
+use crate::image::{Access, BlockFile, Disk as _, chain};
 use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::files::can_write;
@@ -50,6 +50,11 @@ pub(crate) fn may_write(
 
 /// Whether `path` is an ancestor of the LUN's image.
 fn descends_from(lun: &PreparedLun, parents: &Arc<ParentFolders>, path: &Path) -> bool {
+    // Reading the files would block on every hung LUN. Only during a merge are some of them unknown.
+    let open = lun.files(parents);
+    if open.len() == lun.disk.chain_depth() {
+        return open.iter().skip(1).any(|ancestor| ancestor.path() == path);
+    }
     let image = lun.image().clone();
     let Some(file) = image.file.filter(|_| is_child(lun)) else { return false };
     let Ok(lineage) = parents.lineage(&file) else { return false };

@@ -14,6 +14,7 @@ use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
 use rustix::io::Errno;
 use uuid::Uuid;
 
+use super::bounded;
 use super::host_file::HostFile;
 use super::host_parents::NAMES_MAX;
 use super::new_file::{ATTRIBUTE_LEN_MAX, folder_of, is_temporary};
@@ -32,12 +33,10 @@ pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<Pat
         return Vec::new();
     };
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let is_child = |path: &PathBuf| {
-        fs::symlink_metadata(path).is_ok_and(|file| file.is_file())
-            && names_parent(path, format, &[name], id).unwrap_or(false)
-    };
-    let names = fs::read_dir(folder).into_iter().flatten().take(NAMES_MAX);
-    let paths = names.filter_map(|entry| Some(path.with_file_name(entry.ok()?.file_name())));
+    let is_child = |path: &PathBuf| names_parent(path, format, &[name], id).unwrap_or(false);
+    let entries = fs::read_dir(folder).into_iter().flatten().take(NAMES_MAX).flatten();
+    let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
+    let paths = files.map(|entry| path.with_file_name(entry.file_name()));
     let mut found: Vec<PathBuf> = paths.filter(is_child).collect();
     found.sort();
     found
@@ -117,22 +116,24 @@ pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
 pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(PathBuf, Link)>> {
     // Initiators control the content of a raw image, which could pose as a child.
     let is_wanted = |path: &Path| Format::of_extension(path) != Some(Format::Raw) && !is_temporary(path);
-    scan(folder, is_wanted, |path| link_at(path, format))
+    scan(folder, is_wanted, move |path| link_at(path, format))
 }
 
 /// The files named `.qcow2` in `folder` that have a backing file, each with its canonical path.
 pub(crate) fn overlays(folder: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
-    let backing = |path: &Path| {
-        let name = qcow2::backing_name(&*unlocked(path)?)?;
-        Ok(name.and_then(|name| folder.join(OsStr::from_bytes(&name)).canonicalize().ok()))
-    };
-    scan(folder, |path| Format::of_extension(path) == Some(Format::Qcow2), backing)
+    let is_wanted = |path: &Path| Format::of_extension(path) == Some(Format::Qcow2);
+    let mut found = Vec::new();
+    for (overlay, name) in scan(folder, is_wanted, |path| qcow2::backing_name(&*unlocked(path)?))? {
+        let backing = bounded::call(&folder.join(OsStr::from_bytes(&name)), Path::canonicalize)?;
+        found.extend(backing.map(|backing| (overlay, backing)));
+    }
+    Ok(found)
 }
 
-fn scan<T>(
+fn scan<T: Send + 'static>(
     folder: &Path,
     is_wanted: impl Fn(&Path) -> bool,
-    read: impl Fn(&Path) -> io::Result<Option<T>>,
+    read: impl Fn(&Path) -> io::Result<Option<T>> + Copy + Send + 'static,
 ) -> io::Result<Vec<(PathBuf, T)>> {
     let is_hidden = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied)
@@ -143,11 +144,15 @@ fn scan<T>(
     };
     let mut found = Vec::new();
     for entry in entries {
-        let path = entry?.path();
-        if !is_wanted(&path) || !path.is_file() {
+        let entry = entry?;
+        // The entry's type needs no stat(2), which hangs on the mount point of a hung file system.
+        let (path, kind) = (entry.path(), entry.file_type().ok());
+        if !is_wanted(&path) || kind.is_some_and(|kind| kind.is_dir()) {
             continue;
         }
-        match read(&path) {
+        let read = move |path: &Path| if path.is_file() { read(path) } else { Ok(None) };
+        let is_link = kind.is_some_and(|kind| kind.is_symlink());
+        match if is_link { bounded::call(&path, read)? } else { read(&path) } {
             Ok(link) => found.extend(link.map(|link| (path, link))),
             Err(error) if is_hidden(&error) => {}
             Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),

@@ -19,6 +19,7 @@ use std::time::UNIX_EPOCH;
 
 use uuid::Uuid;
 
+use super::bounded;
 use super::host_file::key_of;
 use super::host_file::{HostFile, HostFileError};
 use crate::image::chain::own_ancestor;
@@ -189,26 +190,32 @@ fn parse_name(name: &str) -> Option<Name> {
 }
 
 /// The canonical paths to try for the parent `name` of a child in `folder`, most preferred first.
-pub(crate) fn candidates(folder: &Path, allowed: &[PathBuf], name: &str) -> Vec<PathBuf> {
-    let Some(name) = &parse_name(name) else { return Vec::new() };
-    let mut paths = Vec::new();
-    let (path, first) = match name {
-        Name::Relative(path) => (path, walk(folder, path)),
-        Name::Absolute(path) => (path, Some(path.clone())),
-        Name::Foreign(path) => (path, None),
+///
+/// Each directory is searched only when it is reached, and yields an error if it hangs.
+pub(crate) fn candidates<'a>(
+    folder: &'a Path,
+    allowed: &'a [PathBuf],
+    name: &str,
+) -> impl Iterator<Item = io::Result<PathBuf>> + use<'a> {
+    let (path, first) = match parse_name(name) {
+        Some(Name::Relative(path)) => (path.clone(), walk(folder, &path)),
+        Some(Name::Absolute(path)) => (path.clone(), Some(path)),
+        Some(Name::Foreign(path)) => (path, None),
+        None => (PathBuf::new(), None),
     };
-    paths.extend(first);
-    if let Some(last) = path.file_name() {
-        let beside = std::iter::once(folder).chain(allowed.iter().map(PathBuf::as_path));
-        paths.extend(beside.filter_map(|folder| walk(folder, Path::new(last))));
-    }
-    let mut files: Vec<PathBuf> = Vec::new();
-    for path in paths.iter().filter_map(|path| path.canonicalize().ok()) {
-        if !files.contains(&path) {
-            files.push(path);
-        }
-    }
-    files
+    let last = path.file_name().map(PathBuf::from);
+    let others = allowed.iter().map(PathBuf::as_path).filter(move |other| *other != folder);
+    let beside = std::iter::once(folder).chain(others).filter_map(move |place| {
+        let last = last.clone()?;
+        let search = move |place: &Path| walk(place, &last)?.canonicalize().ok();
+        if place == folder { search(place).map(Ok) } else { bounded::call(place, search).transpose() }
+    });
+    let mut seen = HashSet::new();
+    let first = first.and_then(|path| path.canonicalize().ok()).map(Ok);
+    first
+        .into_iter()
+        .chain(beside)
+        .filter(move |file| file.as_ref().map_or(true, |file| seen.insert(file.clone())))
 }
 
 impl HostParents {
@@ -245,13 +252,18 @@ impl ParentSource for HostParents {
     }
 
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a> {
-        let mut files = candidates(&self.folder, &self.allowed, name);
+        let files = candidates(&self.folder, &self.allowed, name);
         // A golden image may have moved since the child was created.
         let last = name.trim().rsplit(['/', '\\']).next().unwrap_or_default();
         let goldens = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner);
-        files.extend(goldens.iter().filter(|golden| golden.ends_with(last)).cloned());
+        let moved: Vec<_> = goldens.iter().filter(|golden| golden.ends_with(last)).cloned().map(Ok).collect();
         drop(goldens);
-        Box::new(files.into_iter().map(|file| self.open(&file, below)))
+        // The search ends at a directory that hangs: a later one may hold a stale copy of the parent.
+        Box::new(files.chain(moved).scan(false, move |has_ended, file| {
+            let had_ended = *has_ended;
+            *has_ended |= file.is_err();
+            (!had_ended).then(|| self.open(&file.map_err(|error| error.to_string())?, below))
+        }))
     }
 
     fn find_exact(&self, name: &str, below: &[FileKey]) -> Option<Result<ParentFile, String>> {

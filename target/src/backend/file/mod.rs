@@ -1,5 +1,6 @@
 //! Files and block devices of the host: opening, locking, creating, and finding the parents of an image.
 
+pub(crate) mod bounded;
 pub mod environment;
 pub mod host_children;
 pub mod host_file;

@@ -1,0 +1,80 @@
+//! Calls on files that a change must look at but does not own, with a time limit.
+//!
+//! A call that times out keeps its thread. Until it returns, further calls for its path fail at once, so
+//! retries take no more threads.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
+
+use crate::backend::pool::Pool;
+use crate::image::Storage;
+use crate::limits::OTHER_STORAGE_TIMEOUT;
+
+/// The paths of the calls that have timed out, each with a token that lives until its call returns.
+static OVERDUE: Mutex<Vec<(PathBuf, Weak<()>)>> = Mutex::new(Vec::new());
+
+fn overdue() -> MutexGuard<'static, Vec<(PathBuf, Weak<()>)>> {
+    let mut calls = OVERDUE.lock().unwrap_or_else(PoisonError::into_inner);
+    calls.retain(|(_, running)| running.strong_count() > 0);
+    calls
+}
+
+/// A call that has been started. Several can wait at the same time.
+pub(crate) struct Call<T> {
+    path: PathBuf,
+    deadline: Instant,
+    /// `None` if an earlier call for the path is overdue.
+    running: Option<(Receiver<T>, Weak<()>)>,
+}
+
+impl<T: Send + 'static> Call<T> {
+    /// Starts `work` on `path`. It may outlive its caller, so it must not change images or state.
+    pub(crate) fn start(
+        path: &Path,
+        storage: Storage,
+        work: impl FnOnce(&Path) -> T + Send + 'static,
+    ) -> Self {
+        let is_overdue = overdue().iter().any(|(other, _)| other == path);
+        let running = (!is_overdue).then(|| {
+            let ((sender, result), token, path) = (mpsc::channel(), Arc::new(()), path.to_owned());
+            let running = Arc::downgrade(&token);
+            Pool::for_status(storage).spawn(move || {
+                drop(sender.send(work(&path)));
+                drop(token);
+            });
+            (result, running)
+        });
+        Self { path: path.into(), deadline: Instant::now() + OTHER_STORAGE_TIMEOUT, running }
+    }
+
+    /// Blocks until the call returns. Fails with `TimedOut`, naming the path, if it takes too long.
+    pub(crate) fn wait(self) -> io::Result<T> {
+        let error = |kind, what| io::Error::new(kind, format!("{}: {what}", self.path.display()));
+        if let Some((result, running)) = self.running {
+            match result.recv_timeout(self.deadline.saturating_duration_since(Instant::now())) {
+                Ok(value) => return Ok(value),
+                Err(RecvTimeoutError::Disconnected) => {
+                    return Err(error(ErrorKind::Other, "cannot be examined"));
+                }
+                Err(RecvTimeoutError::Timeout) => overdue().push((self.path.clone(), running)),
+            }
+        }
+        Err(error(ErrorKind::TimedOut, "its file system does not respond"))
+    }
+}
+
+/// Starts a [`Call`] and waits for it.
+pub(crate) fn call<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> T + Send + 'static,
+) -> io::Result<T> {
+    Call::start(path, Storage::default(), work).wait()
+}
+
+/// Blocks while the file system of `path` hangs. Network file systems answer statfs(2) from no cache.
+pub(crate) fn ping(path: &Path) {
+    let _ = rustix::fs::statfs(path);
+}

@@ -1,0 +1,104 @@
+//! `ctl` changes to healthy LUNs while another file system answers nothing. Needs root.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::thread;
+
+use lunkeep_tests::mount::Unresponsive;
+
+use super::control::{ask, ctl, ctl_refused};
+use super::hung::wait_until;
+use super::*;
+
+/// LUN 1 is on the storage that hangs, whose mount point is beside the other images.
+const CONFIG: &str = "\
+state = 'state'
+parent_dirs = ['hung']
+
+[[portal]]
+listen = '127.0.0.1:0'
+
+[[target]]
+name = 'iqn.2026-11.org.example:a'
+
+[[target.lun]]
+path = 'a.vhdx'
+size = '8M'
+
+[[target.lun]]
+path = 'hung/b.vhdx'
+from = 'hung/golden.vhdx'
+";
+
+fn create(folder: &Folder, name: &str) {
+    PROGRAMS.target(["image", "create", "--size", "8M", &folder.name(name)]).expect_success();
+}
+
+fn serve(folder: &Folder) -> Target {
+    fs::create_dir(folder.file("hung")).unwrap();
+    create(folder, "hung/golden.vhdx");
+    Target::configured(PROGRAMS, &folder.write("lab.toml", CONFIG), &[])
+}
+
+#[test]
+fn healthy_luns_can_be_changed() {
+    let folder = Folder::new();
+    let target = serve(&folder);
+    create(&folder, "golden.vhdx");
+    create(&folder, "c.vhdx");
+    let Some(hung) = Unresponsive::cover(folder.file("hung")) else { return };
+    ctl(&target, &["lun", "snapshot", "0"]);
+    ctl(&target, &["lun", "reset", "0"]);
+    ctl(&target, &["lun", "limit", "0", "--iops", "1000", "--save"]);
+    ctl(&target, &["lun", "add", &format!("{},ro", folder.name("c.vhdx")), "--save"]);
+    ctl(&target, &["lun", "clone", &folder.name("golden.vhdx"), &folder.name("d.vhdx"), "--save"]);
+    // Making a LUN writable checks that no other is based on it.
+    let config = fs::read_to_string(folder.file("lab.toml")).unwrap();
+    folder.write("lab.toml", config.replace("read_only = true", ""));
+    ctl(&target, &["reload", "--check"]);
+    assert_eq!(ctl(&target, &["reload"])["added"][0], format!("{}/2", target.iqn()));
+    drop(hung);
+    target.stop();
+}
+
+#[test]
+fn checks_that_need_hung_storage_refuse() {
+    let folder = Folder::new();
+    let target = serve(&folder);
+    ctl(&target, &["snapshot", "create", "both"]);
+    ctl(&target, &["lun", "snapshot", "0", "--name", "alone"]);
+    for name in ["recorded", "linked"] {
+        fs::create_dir(folder.file(name)).unwrap();
+        create(&folder, &format!("{name}/parent.vhdx"));
+    }
+    let (recorded, linked) = (folder.name("recorded/parent.vhdx"), folder.name("linked/parent.vhdx"));
+    PROGRAMS
+        .target(["image", "create", "--parent", &recorded, &folder.name("hung/child.vhdx")])
+        .expect_success();
+    symlink(folder.file("hung/child.vhdx"), folder.file("linked/link.vhdx")).unwrap();
+    let Some(hung) = Unresponsive::cover(folder.file("hung")) else { return };
+    let cases = [
+        (&["snapshot", "list"][..], "hung/b.vhdx"),
+        (&["lun", "add", &recorded], "hung"),
+        (&["lun", "add", &linked], "linked/link.vhdx"),
+    ];
+    let refuses = |command: &[&str], file: &str| {
+        let error = ctl_refused(&target, command);
+        assert!(error.contains(&format!("{file}: its file system does not respond")), "{error}");
+    };
+    thread::scope(|scope| {
+        for (command, file) in cases {
+            scope.spawn(move || refuses(command, file));
+        }
+    });
+    refuses(&["snapshot", "create"], "hung/b.vhdx");
+    refuses(&["snapshot", "revert", "both"], "hung/b.vhdx");
+    refuses(&["snapshot", "revert", "both", "--partial"], "hung/b.vhdx");
+    refuses(&["snapshot", "delete", "both"], "hung/b.vhdx");
+    ctl(&target, &["snapshot", "revert", "alone", "--partial"]);
+    ctl(&target, &["snapshot", "delete", "alone"]);
+    drop(hung);
+    wait_until("the storage is used again", || ask(&target, &["snapshot", "list"]).success());
+    ctl(&target, &["snapshot", "delete", "both"]);
+    target.stop();
+}
