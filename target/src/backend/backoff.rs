@@ -7,22 +7,36 @@ use std::time::{Duration, Instant};
 const SKIPS_PER_LIMIT: u32 = 16;
 const SKIPS_MAX: u32 = 1024;
 
+/// The number of attempts that are still to be skipped.
+#[derive(Debug, Default)]
+pub(super) struct Skips(AtomicU32);
+
+impl Skips {
+    pub(super) fn set(&self, count: u32) {
+        self.0.store(count, Ordering::Relaxed);
+    }
+
+    /// Whether to skip this attempt.
+    pub(super) fn take(&self) -> bool {
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |skips| skips.checked_sub(1)).is_ok()
+    }
+}
+
 /// The record of one kind of call on one LUN.
 #[derive(Debug)]
 pub(super) struct Backoff {
     limit: Duration,
-    skips: AtomicU32,
+    skips: Skips,
 }
 
 impl Backoff {
-    pub(super) const fn new(limit: Duration) -> Self {
-        Self { limit, skips: AtomicU32::new(0) }
+    pub(super) fn new(limit: Duration) -> Self {
+        Self { limit, skips: Skips::default() }
     }
 
     /// Makes the call, unless a recent one exceeded the limit.
     pub(super) fn attempt<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
-        if self.skips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |skips| skips.checked_sub(1)).is_ok()
-        {
+        if self.skips.take() {
             return None;
         }
         let start = Instant::now();
@@ -34,7 +48,7 @@ impl Backoff {
     fn record(&self, time: Duration) {
         if time >= self.limit {
             let skips = time.as_nanos() * u128::from(SKIPS_PER_LIMIT) / self.limit.as_nanos();
-            self.skips.store(skips.try_into().unwrap_or(SKIPS_MAX).min(SKIPS_MAX), Ordering::Relaxed);
+            self.skips.set(skips.try_into().unwrap_or(SKIPS_MAX).min(SKIPS_MAX));
         }
     }
 }

@@ -2,13 +2,12 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::backoff::Backoff;
+use super::backoff::{Backoff, Skips};
 use super::buffer::Buffer;
 use super::flush_queue::FlushQueue;
 use super::pool::Pool;
@@ -24,6 +23,9 @@ const INLINE_MAX: usize = 1 << 20;
 /// A longer write is worth a hand-over if more are coming, because the loop receives those meanwhile.
 const CACHED_WRITE_MAX: usize = 32 << 10;
 
+/// Reads that are handed over after a cache miss. They probably miss too, which would start read-ahead.
+const SKIPS_AFTER_MISS: u32 = 64;
+
 /// A write that takes longer has waited for a device.
 const CACHED_WRITE_TIME: Duration = Duration::from_micros(200);
 
@@ -33,8 +35,7 @@ pub(super) struct Queues {
     pub(super) pool: Pool,
     pub(super) flushes: Arc<FlushQueue>,
     pub(super) uses_ring: bool,
-    /// Reads that wait for another thread.
-    queued_reads: AtomicUsize,
+    cached_reads: Skips,
     cached_writes: Backoff,
     lone_transfers: Backoff,
 }
@@ -45,7 +46,7 @@ impl Queues {
             flushes: FlushQueue::new(pool.clone()),
             pool,
             uses_ring,
-            queued_reads: AtomicUsize::new(0),
+            cached_reads: Skips::default(),
             cached_writes: Backoff::new(CACHED_WRITE_TIME),
             lone_transfers: Backoff::new(reactor::TICK),
         })
@@ -64,7 +65,6 @@ pub(super) struct Job {
     len: usize,
     is_direct: bool,
     op: Op,
-    queued: Option<QueuedRead>,
 }
 
 #[derive(Debug)]
@@ -73,24 +73,13 @@ pub(super) enum Op {
     Write { data: Vec<Bytes>, fua: bool, done: Completer<()> },
 }
 
-/// Counts in `Queues::queued_reads` until it is dropped.
-#[derive(Debug)]
-struct QueuedRead(Arc<Queues>);
-
-impl Drop for QueuedRead {
-    fn drop(&mut self) {
-        self.0.queued_reads.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl Job {
     pub(super) fn submit(disk: Arc<dyn Disk>, queues: Arc<Queues>, offset: u64, len: usize, op: Op) {
         let storage = disk.storage();
         queues.pool.set_storage(storage);
-        // While reads are waiting for the device, the next one probably misses the cache too.
-        let is_miss = matches!(op, Op::Read { .. }) && queues.queued_reads.load(Ordering::Relaxed) > 0;
+        let is_miss = matches!(op, Op::Read { .. }) && queues.cached_reads.take();
         let is_direct = storage.is_direct;
-        let job = Box::new(Self { disk, queues, offset, len, is_direct, op, queued: None });
+        let job = Box::new(Self { disk, queues, offset, len, is_direct, op });
         if len <= INLINE_MAX && !is_miss { reactor::defer(job) } else { job.hand_over() }
     }
 
@@ -109,11 +98,15 @@ impl Job {
     fn transfer_cached(&self) -> Option<Result<Option<Buffer>, DiskError>> {
         match self.op {
             _ if self.is_direct => None,
-            Op::Read { .. } if self.queues.queued_reads.load(Ordering::Relaxed) > 0 => None,
+            Op::Read { .. } if self.queues.cached_reads.take() => None,
             Op::Read { .. } => {
                 let mut data = Buffer::new(self.len);
                 // Errors are ignored here: the queued read that follows reports them.
-                matches!(self.disk.read_cached_at(&mut data, self.offset), Ok(true)).then_some(Ok(Some(data)))
+                if matches!(self.disk.read_cached_at(&mut data, self.offset), Ok(true)) {
+                    return Some(Ok(Some(data)));
+                }
+                self.queues.cached_reads.set(SKIPS_AFTER_MISS);
+                None
             }
             Op::Write { .. } if self.len > CACHED_WRITE_MAX => None,
             Op::Write { .. } => self.queues.cached_writes.attempt(|| self.transfer()),
@@ -134,13 +127,9 @@ impl Call for Job {
         }
     }
 
-    fn hand_over(mut self: Box<Self>) {
+    fn hand_over(self: Box<Self>) {
         let access = match self.op {
-            Op::Read { .. } => {
-                self.queues.queued_reads.fetch_add(1, Ordering::Relaxed);
-                self.queued = Some(QueuedRead(self.queues.clone()));
-                Some(Access::ReadOnly)
-            }
+            Op::Read { .. } => Some(Access::ReadOnly),
             // io_uring would only pass a buffered write to a thread of its own.
             Op::Write { .. } => self.is_direct.then_some(Access::ReadWrite),
         };
@@ -166,10 +155,10 @@ impl RingJob for Job {
 
     /// A FUA write moves on to the flush queue.
     fn complete(self: Box<Self>, result: Result<Option<Buffer>, DiskError>) {
-        let Self { disk, queues, op, queued, .. } = *self;
+        let Self { disk, queues, op, .. } = *self;
         match op {
             Op::Read { done } => {
-                drop((disk, queued));
+                drop(disk);
                 let missing = || DiskError::Read(std::io::ErrorKind::UnexpectedEof.into());
                 done.complete(result.and_then(|data| data.ok_or_else(missing)));
             }
