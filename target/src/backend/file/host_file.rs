@@ -40,7 +40,7 @@ const MAX_BUFFERS: usize = 1024;
 
 /// FUSE, CIFS and SMB2 (`linux/magic.h`). io_uring runs their I/O on a few shared kernel threads, which one
 /// hung file would use up. Block devices use no ring either: Proxmox has seen it hang on LVM and krbd.
-const WITHOUT_RING: [u32; 3] = [0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
+const WITHOUT_RING: [i128; 3] = [0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
 /// Timeout and polling interval for a lock whose process has exited.
 const ORPHANED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -213,7 +213,8 @@ impl HostFile {
         found.is_on_nfs = file_system == Some(NFS_SUPER_MAGIC);
         // On ramfs a plain read of a hole allocates it. On NFS, writes must go through this file so that it
         // sees their errors.
-        found.has_extents = file_system.is_some_and(|kind| !WITHOUT_RING.contains(&(kind as u32)))
+        found.has_extents = file_system
+            .is_some_and(|kind| !WITHOUT_RING.contains(&(i128::from(kind) & 0xffff_ffff)))
             && lock_holder::is_locked(&found.file)
             && !found.is_on_ramfs()
             && !found.is_on_nfs;
