@@ -24,6 +24,9 @@ const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// Slots that open beside hung commands.
 const SPARE_SLOTS: u32 = 16;
 
+/// Those that open without memory in a session with one LUN, which may fill them with more writes.
+const RESERVATION_SLOTS: u32 = 2;
+
 /// Window updates after which the promise is renewed, so that it follows the number of sessions.
 const RENEW_AFTER: u32 = 64;
 
@@ -134,7 +137,8 @@ impl Session {
             Some(memory) if takes_data && self.kind == SessionKind::Normal => {
                 let hung: usize = self.flow.hung.values().sum();
                 let healthy = u32::try_from(self.tasks.len() - hung).unwrap_or(u32::MAX);
-                let spare = if hung > 0 { SPARE_SLOTS.saturating_sub(healthy).min(wanted) } else { 0 };
+                let spare = if self.flow.has_several_luns { SPARE_SLOTS } else { RESERVATION_SLOTS };
+                let spare = if hung > 0 { spare.saturating_sub(healthy).min(wanted) } else { 0 };
                 let slots = open.max(spare)..=self.window.depth();
                 memory.account.promise(self.bursts.first_burst_length.into(), slots)
             }

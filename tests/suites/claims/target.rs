@@ -319,13 +319,19 @@ impl Target {
         let mut wait = self.leftovers.remove(&node).unwrap_or_default();
         if let Some(old) = self.sessions.remove(&node) {
             self.effects.push(Effect::Ended { node, session: old });
-            let aborted = self.unit.detach(NexusId(old));
+            // The logical unit delays a new session's commands only for the writes of a detached one.
+            let aborted = if self.sabotage.login_leaves_tasks {
+                self.unit.abort_task_set(NexusId(old))
+            } else {
+                self.unit.detach(NexusId(old))
+            };
             wait.extend(self.forget(&aborted));
             let resumed = self.unit.after_abort();
             self.resumed(resumed);
         }
         self.leftovers.insert(node, wait.clone());
-        if self.sabotage.login_leaves_tasks {
+        // A login waits only briefly for the old writes, so model both outcomes.
+        if self.sabotage.login_leaves_tasks || session.is_multiple_of(2) {
             wait.clear();
         }
         self.wait(wait, Then::Login { node, session });
