@@ -80,7 +80,7 @@ pub const UNMAP_BLOCKS_MAX: u32 = 1 << 20;
 /// of them.
 pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 
-/// Concurrent backend requests per LUN, and thus the size limit of its thread pool. A fence waits for at most
+/// Concurrent backend requests per LUN, and thus the most pool threads for its I/O. A fence waits for at most
 /// this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 

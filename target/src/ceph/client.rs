@@ -34,7 +34,7 @@ pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     ("rbd_persistent_cache_mode", "disabled"),
     // librbd's own entry would expire after an hour, and would replace a longer one.
     ("rbd_blocklist_on_break_lock", "false"),
-    // Requests are submitted from runtime workers.
+    // Requests are submitted from event loops.
     ("rbd_non_blocking_aio", "true"),
 ];
 

@@ -97,7 +97,7 @@ pub(super) async fn watchdog(shared: &Arc<Shared>) {
     }
 }
 
-/// Tells slow OSDs from a gateway that is cut off. Ceph takes 20 s to replace an OSD that has died, and no
+/// Distinguishes slow OSDs from an isolated gateway. Ceph takes 20 s to replace an OSD that has died, and no
 /// other gateway could serve meanwhile, so requests wait. If only this gateway cannot reach the OSDs, the
 /// others blocklist it.
 fn ask_monitors(shared: &Shared, link: &Link) {

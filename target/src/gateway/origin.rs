@@ -2,7 +2,7 @@
 //!
 //! A LUN's state is named after the image's identifier, which `rbd migration` changes. So the owner writes
 //! the location of the state into the image's metadata, which a migration carries over. Clones and copies
-//! inherit it too, and must get a new identity. Once the original is gone nothing tells the two cases apart,
+//! inherit it too, and must get a new identity. Once the original is gone the two cases look the same,
 //! so the administrator has to decide.
 
 use super::config::LunConfig;

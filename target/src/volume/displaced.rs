@@ -1,4 +1,4 @@
-//! Tells an image that is unmounted or was moved from one that was deleted, so that only the latter is created
+//! Distinguishes an unmounted or moved image from a deleted one, so that only the latter is created
 //! again. Initiators would take a new disk for the old one.
 //!
 //! A served clone has a hard link to its [record](ChildRecord) in its state directory. The link count then shows

@@ -29,8 +29,8 @@ pub enum FaultError {
     /// The surviving reservations could not be stored.
     #[error("cannot store the reservations after the simulated power loss: {0}")]
     Persist(#[from] LunStateError),
-    /// A thread could not be started.
-    #[error("cannot start a thread")]
+    /// The work on an I/O thread panicked.
+    #[error("internal error (panic); see the log")]
     NoThread,
 }
 
