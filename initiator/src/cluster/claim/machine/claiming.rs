@@ -410,7 +410,11 @@ impl Machine {
             let shares = self.config.known(*key).is_some_and(|known| known.kind == KeyKind::Shared);
             shares && KeyFlags::of(*key).whole_disk != self.flags.whole_disk
         };
-        if view.keys.iter().any(other_layout) {
+        // A last-MiB key that this node left at another port is removed below. If it counted, two nodes with
+        // leftovers of different layouts would block each other for good.
+        let is_leftover =
+            |key: &Key| self.flags.whole_disk && self.left_elsewhere(view).any(|own| own == *key);
+        if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
             return self.withdraw(Failure::LostRace { now: None });
         }
         // After a reconnection the attempt continues as one of the holders.

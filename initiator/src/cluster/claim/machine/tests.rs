@@ -15,6 +15,8 @@ use super::state::Step;
 use super::*;
 
 const KIND: ReservationType = ReservationType::ExclusiveAccess;
+/// Added to a node's number for its nexus with the next target port.
+const NEXT_PORT: u16 = 1000;
 const OCCUPANT: &str = "a file system reaches into it";
 
 fn id(node: u16) -> NodeId {
@@ -65,8 +67,8 @@ impl Unit {
             key,
             all_target_ports: false,
             holds: holds(node).map(|(_, kind)| kind),
-            relative_target_port: 1,
-            transport_id: TransportId::Port(port(node)).into(),
+            relative_target_port: 1 + node / NEXT_PORT,
+            transport_id: TransportId::Port(port(node % NEXT_PORT)).into(),
         });
         FullStatus { generation: 0, registrants: registrants.collect() }
     }

@@ -118,6 +118,23 @@ fn racing_clusters_cannot_share() {
 }
 
 #[test]
+fn only_own_last_mib_leftover_is_removed() {
+    let mut whole_disk = KeyFlags::default();
+    whole_disk.whole_disk = true;
+    let sharer = ClaimKey::of(key(2, KeyKind::Shared, 3)).unwrap().key_with(whole_disk);
+    for (node, joins) in [(1, true), (3, false)] {
+        let leftover = key(node, KeyKind::Shared, 4);
+        let mut bench = Bench::used(&[(2, sharer), (node + NEXT_PORT, leftover)], Some(holder(2, SHARED)));
+        let mut machine = shared(1).at(port(1));
+        machine.set_layout(DiskLayout::Auto);
+        machine.set_target_port(1);
+        let events = bench.acquire(&mut machine);
+        assert_eq!(matches!(events[..], [Event::Owned { .. }]), joins, "{events:?}");
+        assert_eq!(bench.unit.registered.values().all(|key| *key != leftover), joins);
+    }
+}
+
+#[test]
 fn shared_takeover_fences_all_foreign_keys() {
     let registered = [(7, Key(0xa1)), (8, Key(0xa2)), (9, Key(0xa3))];
     let mut bench = Bench::used(&registered, Some((Some(7), REGISTRANTS_ONLY)));
