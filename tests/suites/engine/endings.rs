@@ -178,13 +178,14 @@ fn stalled_lun_does_not_exhaust_threads() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut waiting: Vec<_> = (1..=6).map(|isid| bench.login(isid)).collect();
-    for peer in &mut waiting {
-        for lba in 0..100 {
+    // A write that waits for an overlapping one would hold a queue slot without a thread.
+    for (peer, first) in waiting.iter_mut().zip((0..).step_by(100)) {
+        for lba in first..first + 100 {
             begin_write(peer, 0, lba);
         }
         peer.ping();
     }
-    bench.disks[0].await_writes(60);
+    bench.disks[0].await_writes(lunkeep_target::limits::UNIT_OPERATIONS_MAX);
     let mut other = bench.login(9);
     assert_eq!(other.write_blocks(1, 0, &[5; 4 * BLOCK], BLOCK).status, GOOD);
     bench.disks[0].open();
