@@ -16,7 +16,6 @@ use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
 use crate::store::ServedImage;
 use crate::store::files::can_make_files_in;
-use crate::store::replace::probe;
 use crate::store::snapshots::refuse_deleted;
 
 mod mistakes;
@@ -245,7 +244,7 @@ pub fn open_file(
                 "this ISO image is served writable, so initiators can modify it; add the option ro (read_only = true) to protect it"
             );
         }
-        find_sidecar(&file, format);
+        find_sidecar(&file, format, access).map_err(failed)?;
         file.allow_companion(true);
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
@@ -290,7 +289,7 @@ fn is_iso(file: &HostFile) -> bool {
 /// # Errors
 /// As [`Format::take_up`].
 pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<bool, OpenError> {
-    find_sidecar(file, format);
+    find_sidecar(file, format, access)?;
     if !file.was_left() {
         return Ok(false);
     }
@@ -362,20 +361,24 @@ pub(crate) fn may_take_up(file: &Arc<HostFile>, format: Format) -> Result<(), Ho
 }
 
 /// Finds the sidecar of an image that was moved or copied with its directory after a kill.
-fn find_sidecar(file: &Arc<HostFile>, format: Format) {
-    let Some(stamp) = format.stamp(&**file).filter(|_| !file.is_device() && !file.was_left()) else { return };
-    let is_twin = |path: &Path| {
-        path.is_file()
-            && probe(path).is_ok_and(|other| format.stamp(&HostFile::unlocked(other, path)) == Some(stamp))
-    };
-    let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
-        (file.clone(), Arc::new(HostEnvironment));
-    file.allow_companion(true);
-    let matches = || format.take_up(&content, Access::ReadOnly, &environment).unwrap_or(false);
-    if let Err(error) = file.adopt_sidecar(matches, is_twin) {
-        tracing::warn!(image = %file.path().display(), %error, "cannot look for the sidecar");
+fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<(), OpenError> {
+    if format.stamp(&**file).is_none() || file.is_device() {
+        return Ok(());
     }
-    file.allow_companion(false);
+    if !file.was_left() {
+        let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
+            (file.clone(), Arc::new(HostEnvironment));
+        file.allow_companion(true);
+        let matches = || format.take_up(&content, Access::ReadOnly, &environment).unwrap_or(false);
+        if let Err(error) = file.adopt_sidecar(matches) {
+            tracing::warn!(image = %file.path().display(), %error, "cannot look for the sidecar");
+        }
+        file.allow_companion(false);
+    }
+    if access == Access::ReadWrite {
+        file.copy_adopted_sidecar().map_err(|error| OpenError::io(format, "a copy of the sidecar", error))?;
+    }
+    Ok(())
 }
 
 /// The access mode for a LUN's image.

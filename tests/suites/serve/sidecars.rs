@@ -61,7 +61,12 @@ fn unflushed_writes_follow_a_copied_directory() {
         // The original stays, so that the copy gets other inode numbers.
         shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
         assert_eq!(first_bytes(&folder, &format!("new/child.{extension}")), [2, 3], "{extension}");
-        shell(&folder, "! ls -A new | grep lunkeep-open");
+        // The original's sidecar stays, but is not applied again.
+        shell(&folder, "test $(ls -A new | grep -c lunkeep-open) = 1");
+        let (target, mut peer) = serve(&folder, &format!("new/child.{extension}"));
+        write(&mut peer, 0, 4);
+        target.kill();
+        assert_eq!(first_bytes(&folder, &format!("new/child.{extension}")), [4, 3], "{extension}");
     }
 }
 
@@ -73,7 +78,10 @@ fn copy_does_not_take_the_sidecar_of_its_original() {
     shell(&folder, "cp lab/child.vhdx lab/copy.vhdx");
     shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
     for directory in ["lab", "new"] {
+        // The original is out of sight while the copy is served.
+        shell(&folder, &format!("mv {directory}/child.vhdx away"));
         first_bytes(&folder, &format!("{directory}/copy.vhdx"));
+        shell(&folder, &format!("mv away {directory}/child.vhdx"));
         assert_eq!(first_bytes(&folder, &format!("{directory}/child.vhdx")), [2, 1], "{directory}");
     }
 }

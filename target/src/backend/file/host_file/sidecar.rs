@@ -9,17 +9,19 @@
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
-use std::{fs, io};
 
-use rustix::fs::{OFlags, XattrFlags, fcntl_getfl, fgetxattr, fremovexattr, fsetxattr};
+use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
 
 use super::HostFile;
+use crate::image::BlockFile as _;
 use crate::store::claims::ImageId;
 
 const PREFIX: &str = ".lunkeep-open-";
@@ -84,13 +86,8 @@ impl HostFile {
         };
     }
 
-    /// Tries the sidecars that belong to no file in the directory, and keeps the first that `matches`. If another
-    /// file `is_twin`, that needs the sidecar too, so a writer takes a copy.
-    pub(crate) fn adopt_sidecar(
-        &self,
-        matches: impl Fn() -> bool,
-        is_twin: impl Fn(&Path) -> bool,
-    ) -> io::Result<()> {
+    /// Tries the sidecars that belong to no file in the directory, and keeps the first that `matches`.
+    pub(crate) fn adopt_sidecar(&self, matches: impl Fn() -> bool) -> io::Result<()> {
         let own = self.companion_path()?;
         let entries = fs::read_dir(own.with_file_name(""))?.collect::<io::Result<Vec<_>>>()?;
         let (mut orphans, files): (Vec<_>, Vec<_>) =
@@ -105,14 +102,32 @@ impl HostFile {
             *self.adopted() = Some(orphan.clone());
             matches()
         });
-        self.adopted().clone_from(&found);
-        let is_writer = fcntl_getfl(&self.file)?.contains(OFlags::RDWR);
-        if let Some(found) = found.filter(|_| is_writer)
-            && files.iter().map(fs::DirEntry::path).any(|file| !self.is_at(&file) && is_twin(&file))
-        {
-            fs::copy(found, &own).inspect_err(|_| drop(fs::remove_file(&own)))?;
-            *self.adopted() = None;
+        *self.adopted() = found;
+        Ok(())
+    }
+
+    /// Replaces an adopted sidecar by a copy that the format may change and remove. The original stays, since
+    /// this file may be a copy of an image that still needs it.
+    pub(crate) fn copy_adopted_sidecar(&self) -> io::Result<()> {
+        let Some(original) = self.adopted().take() else { return Ok(()) };
+        let own = self.companion_path()?;
+        let from = Self::unlocked(File::open(&original)?, &original);
+        let to = tempfile::NamedTempFile::new_in(own.with_file_name(""))?;
+        to.as_file().set_len(from.len()?)?;
+        // The sidecar of a large disk is mostly holes.
+        let mut at = 0;
+        while let Some(data) = from.next_data(at)? {
+            let (mut from, mut to) = (&*from.file, to.as_file());
+            from.seek(SeekFrom::Start(data.start))?;
+            to.seek(SeekFrom::Start(data.start))?;
+            io::copy(&mut from.take(data.end - data.start), &mut to)?;
+            at = data.end;
         }
+        to.persist(own)?;
+        tracing::info!(
+            image = %self.path().display(), sidecar = %original.display(),
+            "applying the sidecar of another file; delete it unless that file still exists"
+        );
         Ok(())
     }
 }
