@@ -1,5 +1,7 @@
 //! One RADOS instance: connecting, fencing other instances, and the objects and images of one pool.
 
+mod cluster;
+
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -62,7 +64,7 @@ pub(crate) struct Client {
     facts: Arc<Facts>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Facts {
     /// The image only appears in messages.
     place: ImageName,
@@ -173,7 +175,7 @@ impl Client {
     /// Asks the monitors whether this client is on the blocklist. Needs no OSD.
     pub(crate) fn is_blocklisted(&self) -> Result<bool> {
         let list = self
-            .ask_monitors(|io| io.monitor_command(r#"{"prefix": "osd blocklist ls"}"#))
+            .ask_monitors(|io| io.monitor_command(r#"{"prefix": "osd blocklist ls"}"#, &[]))
             .map_err(|errno| errno.during("read the blocklist"))?;
         Ok(list.split_whitespace().any(|word| plain_address(word) == self.facts.address))
     }

@@ -27,6 +27,11 @@ impl CephError {
         self.errno == Some(Errno(libc::ENOENT))
     }
 
+    /// Whether the Ceph user lacks a capability.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self.errno, Some(Errno(libc::EPERM | libc::EACCES)))
+    }
+
     /// Whether this client is fenced. It stays unusable; connect a new one.
     pub(crate) fn is_blocklisted(&self) -> bool {
         self.errno == Some(Errno(BLOCKLISTED))

@@ -15,6 +15,8 @@ pub(crate) struct LunConfig {
     pub(crate) client: ClientConfig,
     /// The size of the image to create if it is missing.
     pub(crate) create: Option<u64>,
+    /// Fail with [`GatewayError::New`](super::GatewayError::New) instead of creating the image or its state.
+    pub(crate) existing_only: bool,
     /// `None` keeps the LUN's block size, or 512 for a new one.
     pub(crate) block_len: Option<u32>,
     pub(crate) read_only: bool,

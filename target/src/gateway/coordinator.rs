@@ -13,7 +13,7 @@ use super::placement::{Candidate, FailureDetector, Placement};
 use super::shared::{PERIOD, SILENCE_MAX, Shared};
 use super::state::State;
 use super::sync::lock;
-use super::{origin, reservations, resets};
+use super::{numbers, origin, reservations, resets};
 use crate::ceph::{Client, Image, Probe, Watch};
 use crate::device::AccessState;
 
@@ -52,7 +52,9 @@ pub(super) fn run(first: Coordinator) {
             .map_err(Into::into)
             .and_then(|client| {
                 let portals = lock(&shared.portals).clone();
-                join(StateObject::of(client, &shared.image_id), &shared.config, &portals, Some(previous))
+                let object = StateObject::of(client, &shared.image_id);
+                numbers::check(&object.client, &shared.config, Some(&object))?;
+                join(object, &shared.config, &portals, Some(previous))
             });
         match joined {
             Ok((link, state)) => {

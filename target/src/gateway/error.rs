@@ -15,6 +15,8 @@ pub(crate) enum GatewayError {
     Newer(u32),
     #[error("this gateway was fenced or has lost contact with Ceph")]
     NotMember,
+    #[error("the image or its state does not exist yet")]
+    New,
     #[error("{0}")]
     Refused(String),
     #[error("the LUN's state changes too often to be updated; try again")]
@@ -31,7 +33,7 @@ impl GatewayError {
         match self {
             Self::Ceph(error) => error.is_blocklisted(),
             Self::Damaged { .. } | Self::Newer(_) | Self::NotMember => true,
-            Self::Refused(_) | Self::Contended | Self::Timeout => false,
+            Self::New | Self::Refused(_) | Self::Contended | Self::Timeout => false,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Makes a new RADOS client a member of a LUN's group, or refuses it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::thread::sleep;
 
 use super::config::{LunConfig, portal_group, relative_port};
@@ -18,36 +18,6 @@ pub(super) fn create_state(object: &StateObject, size: u64, block_len: u32) -> R
         let random = getrandom::u64()
             .map_err(|error| GatewayError::Refused(format!("cannot get random bytes: {error}")))?;
         object.swap(None, &State::new(Naa::generate(random.to_be_bytes()), size, block_len))?;
-    }
-    Ok(())
-}
-
-/// Refuses an image whose LUN number running gateways use for another image of the pool.
-pub(super) fn check_lun_number(object: &StateObject, config: &LunConfig, image_id: &str) -> Result<()> {
-    let (client, map, number) =
-        (&object.client, format!("lunkeep.target.{}", config.target), config.number.to_string());
-    let entries = match client.xattrs(&map) {
-        Err(error) if error.is_not_found() => BTreeMap::new(),
-        entries => entries?,
-    };
-    let entry = entries.get(&number).and_then(|entry| str::from_utf8(entry).ok()?.split_once(' '));
-    if let Some((id, image)) = entry.filter(|(id, _)| *id != image_id) {
-        let other = StateObject::of(client.clone(), id);
-        let same_place = |state: &State| {
-            let ours = config.shared_settings();
-            ["target name", "LUN number"].iter().all(|key| state.settings.get(*key) == ours.get(*key))
-        };
-        if let Some(state) = other.read().ok().flatten().filter(same_place)
-            && let Some(name) = running(&other, &state, |name| name != config.member())?
-        {
-            return Err(GatewayError::Refused(format!(
-                "LUN {number} of {} is {} here, but {image} on gateway {name}",
-                config.target, config.image
-            )));
-        }
-    }
-    if client.write(&map, 0, b"LUN numbers").is_ok() {
-        client.set_xattr(&map, &number, format!("{image_id} {}", config.image).as_bytes())?;
     }
     Ok(())
 }
@@ -149,7 +119,11 @@ fn difference(state: &State, config: &LunConfig) -> Option<String> {
 
 /// Finds one of the `chosen` members that sends heartbeats. If all are dead, this takes the failure detection
 /// time.
-fn running(object: &StateObject, state: &State, chosen: impl Fn(&str) -> bool) -> Result<Option<String>> {
+pub(super) fn running(
+    object: &StateObject,
+    state: &State,
+    chosen: impl Fn(&str) -> bool,
+) -> Result<Option<String>> {
     let members: Vec<_> = state.instances().filter(|(name, _)| chosen(name)).collect();
     if members.is_empty() {
         return Ok(None);

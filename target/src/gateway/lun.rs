@@ -17,7 +17,7 @@ use super::reservations::Store;
 use super::shared::Shared;
 use super::state::State;
 use super::sync::{lock, wait_until};
-use super::{heartbeat, join, origin};
+use super::{heartbeat, join, numbers, origin};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, Image};
 use crate::device::AccessState;
@@ -78,18 +78,11 @@ impl GatewayLun {
     }
 
     fn start(config: LunConfig) -> Result<Self> {
-        let (client, name) = (Client::connect(&config.client, &config.image)?, &config.image.image);
-        let created = config.create.map_or(Ok(false), |size| client.create_image(name, size))?;
+        let client = Client::connect(&config.client, &config.image)?;
         let block_len = config.block_len.unwrap_or(512);
-        let image = client.open_image(name, block_len, true)?;
+        let (image, created) = origin::open(&client, &config, block_len)?;
         let image_id = image.id();
-        let object = StateObject::of(client.clone(), &image_id);
-        if object.read()?.is_none() {
-            origin::check(&config, &image)?;
-        }
-        if config.gateway.is_some() {
-            join::check_lun_number(&object, &config, &image_id)?;
-        }
+        let object = StateObject::of(client, &image_id);
         join::create_state(&object, image.geometry().size, block_len)?;
         let stored = object.read()?.ok_or_else(|| object.missing())?;
         let logical_block = config.block_len.unwrap_or(stored.block_len);
@@ -101,7 +94,7 @@ impl GatewayLun {
         let runtime =
             runtime.map_err(|error| GatewayError::Refused(format!("cannot start a timer: {error}")))?;
 
-        let (link, state) = join::join(object, &config, &config.portals, None)?;
+        let (link, state) = join::join(object.clone(), &config, &config.portals, None)?;
         let gate = Gate::new(geometry, unmap_zeroes, runtime.handle().clone());
         let shared = Arc::new(Shared::new(config, image_id, gate, state.clone()));
         let mut coordinator = Coordinator::new(shared.clone(), link, state);
@@ -113,7 +106,9 @@ impl GatewayLun {
             .and_then(|()| coordinator.start())
             .and_then(|()| spawn("gateway", move || coordinator::run(coordinator)))
             .inspect_err(|_| shared.left.store(true, Ordering::SeqCst))?;
-        Ok(Self { shared, created })
+        let lun = Self { shared, created };
+        numbers::claim(&object, &lun.shared.config, &lun.shared.image_id)?;
+        Ok(lun)
     }
 
     pub(crate) fn naa(&self) -> Naa {

@@ -24,6 +24,7 @@ mod link;
 mod lun;
 mod members;
 mod metadata;
+mod numbers;
 mod origin;
 mod placement;
 mod reservations;

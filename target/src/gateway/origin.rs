@@ -8,6 +8,7 @@
 use super::config::LunConfig;
 use super::error::{GatewayError, Result};
 use super::link::StateObject;
+use super::numbers;
 use crate::ceph::{Client, Image, ImageName, Presence};
 
 /// Its value is `rbd:POOL/[NAMESPACE/]IMAGE-ID`.
@@ -26,8 +27,34 @@ pub(super) fn record(config: &LunConfig, image: &Image) -> Result<()> {
     Ok(image.set_metadata(KEY, &location(config, image).to_string())?)
 }
 
+/// Opens the image for reading, if it may be served. A missing one is created only after all checks. Also
+/// returns whether it was.
+pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Result<(Image, bool)> {
+    let open = || client.open_image(&config.image.image, block_len, true);
+    let image = match (open(), config.create) {
+        (Err(error), Some(size)) if error.is_not_found() => {
+            numbers::check(client, config, None)?;
+            if config.existing_only {
+                return Err(GatewayError::New);
+            }
+            let created = client.create_image(&config.image.image, size)?;
+            return Ok((open()?, created));
+        }
+        (image, _) => image?,
+    };
+    let object = StateObject::of(client.clone(), &image.id());
+    numbers::check(client, config, Some(&object))?;
+    if object.read()?.is_none() {
+        check(config, &image)?;
+        if config.existing_only {
+            return Err(GatewayError::New);
+        }
+    }
+    Ok((image, false))
+}
+
 /// Checks that `image`, which has no state, may get a new identity.
-pub(super) fn check(config: &LunConfig, image: &Image) -> Result<()> {
+fn check(config: &LunConfig, image: &Image) -> Result<()> {
     let own = location(config, image);
     let origin = image.metadata(KEY)?.and_then(|text| text.parse::<ImageName>().ok());
     let Some(origin) = origin.filter(|origin| *origin != own) else { return Ok(()) };

@@ -89,11 +89,7 @@ impl Opening {
                 } else if is_rbd(&lun.path) {
                     check_lun(lun, (&spec.state, &self.parents), &place, &mut self.seen)?;
                     let logins = rbd::Logins::new(&target.authentication, &target.access);
-                    remote.push((
-                        at,
-                        lun.image(),
-                        rbd::Export { target: target.name.clone(), number, logins },
-                    ));
+                    remote.push((at, lun, rbd::Export { target: target.name.clone(), number, logins }));
                 } else {
                     match self.lun(lun, &spec.state, &place) {
                         Ok(lun) => opened.push((at, number, lun)),
@@ -107,9 +103,7 @@ impl Opening {
                 }
             }
         }
-        let joined = parallel_map(remote, |(at, lun, export)| {
-            (at, export.number, rbd::open(&lun, export, &spec.ceph, &spec.state))
-        });
+        let joined = rbd::open_all(remote, &spec.ceph, &spec.state);
         let begun = parallel_map(opened, |(at, number, lun)| (at, number, lun.begin()));
         let mut luns = vec![BTreeMap::new(); spec.targets.len()];
         for (at, number, lun) in begun.into_iter().chain(joined) {

@@ -33,6 +33,7 @@ const PREFIX: &str = ImageName::PREFIX;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Where a LUN is served.
+#[derive(Clone)]
 pub(crate) struct Export {
     pub(crate) target: Option<IscsiName>,
     pub(crate) number: u16,
@@ -132,6 +133,26 @@ pub(crate) async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
     }
 }
 
+/// Opens the LUNs of a server that starts, each with a tag. New images and states are created only once the
+/// other LUNs have been admitted or are optional; otherwise they are left out. Blocks.
+pub(crate) fn open_all<T: Send>(
+    luns: Vec<(T, &LunSettings, Export)>,
+    ceph: &CephSpec,
+    state: &StateLocation,
+) -> Vec<(T, u16, Result<PreparedLun, PrepareError>)> {
+    let existing_only = ceph.gateway.is_some() && luns.len() > 1;
+    let tried = parallel_map(luns, |(tag, lun, export)| {
+        (join(&lun.image(), export.clone(), ceph, state, existing_only).transpose(), tag, lun, export)
+    });
+    let is_refused = tried.iter().any(|(result, _, lun, _)| matches!(result, Some(Err(_))) && !lun.optional);
+    let opened = parallel_map(tried, |(result, tag, lun, export)| {
+        let number = export.number;
+        let result = result.or_else(|| (!is_refused).then(|| open(&lun.image(), export, ceph, state)))?;
+        Some((tag, number, result))
+    });
+    opened.into_iter().flatten().collect()
+}
+
 /// Joins the LUN's group. Blocks.
 pub(crate) fn open(
     spec: &LunSpec,
@@ -139,6 +160,17 @@ pub(crate) fn open(
     ceph: &CephSpec,
     state: &StateLocation,
 ) -> Result<PreparedLun, PrepareError> {
+    join(spec, export, ceph, state, false)?.ok_or_else(|| refused(spec, GatewayError::New).into())
+}
+
+/// With `existing_only`, returns `None` instead of creating anything.
+fn join(
+    spec: &LunSpec,
+    export: Export,
+    ceph: &CephSpec,
+    state: &StateLocation,
+    existing_only: bool,
+) -> Result<Option<PreparedLun>, PrepareError> {
     let image = image_of(spec)?;
     let directory = local_directory(spec, ceph, state)?;
     // Without a name there are no other gateways to agree with.
@@ -148,6 +180,7 @@ pub(crate) fn open(
         image,
         client: ceph.client.clone(),
         create: spec.create.map(|create| create.size),
+        existing_only,
         block_len: spec.logical_block,
         read_only: spec.read_only,
         serial: spec.serial.as_ref().map(|serial| serial.as_str().to_owned()),
@@ -158,7 +191,10 @@ pub(crate) fn open(
         masks: export.logins.masks(export.number),
         settings: export.logins.settings,
     };
-    let lun = GatewayLun::join(config).map_err(|error| refused(spec, error))?;
+    let lun = match GatewayLun::join(config) {
+        Err(GatewayError::New) => return Ok(None),
+        joined => joined.map_err(|error| refused(spec, error))?,
+    };
     let (naa, serial) = (lun.naa(), lun.serial());
     let folder = LunFolder::without_image(directory, &spec.path, naa).inspect_err(|_| lun.leave())?;
     let disk = Arc::new(SwappableDisk::new(lun.disk()));
@@ -168,7 +204,7 @@ pub(crate) fn open(
         audit: Some(Arc::new(folder.audit_trail())),
     };
     let device = unit_config(&disk, &folder, (naa, &serial), false).device;
-    Ok(PreparedLun {
+    Ok(Some(PreparedLun {
         path: spec.path.clone(),
         format: Format::Raw,
         image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw, file: None }),
@@ -179,7 +215,7 @@ pub(crate) fn open(
         unit: Arc::new(UnitConfig { device, disk: lun.disk(), reservations, parameters: lun.parameters() }),
         disk,
         folder,
-    })
+    }))
 }
 
 /// `STATE/rbd/[GATEWAY@]POOL+IMAGE`, where STATE defaults to `$XDG_STATE_HOME/lunkeep-target`.

@@ -226,9 +226,10 @@ fn added_lun_joins_gateway_group() {
     let Some(pool) = Pool::shared() else { return };
     let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));
     let first = a.serve(FILE_LUN);
-    a.json(&["lun", "add", &format!("{},size=4M", pool.image("d"))]);
-    a.write(&url(&first, 1), 1);
-    let tables = format!("{FILE_LUN}{}", rbd_lun(&pool, "d", ""));
+    // The next test has another image as LUN 1.
+    a.json(&["lun", "add", "--number", "2", &format!("{},size=4M", pool.image("d"))]);
+    a.write(&url(&first, 2), 1);
+    let tables = format!("{FILE_LUN}{}", rbd_lun(&pool, "d", "number = 2"));
     let second = b.serve(&tables);
     let found = PROGRAMS.initiator(["discover", &second.portal().to_string()]).expect_success();
     assert!(found.contains(&first.portal().to_string()), "{found}");
@@ -236,10 +237,9 @@ fn added_lun_joins_gateway_group() {
     b.configure(&format!("{tables}[[target.initiator]]\nname = '{OTHER_IQN}'\n"));
     assert_refused(b.ctl(&["reload"]), "must be equal on all gateways");
 
-    a.json(&["lun", "remove", "1"]);
-    // Only the owner can create a snapshot.
-    b.json(&["lun", "snapshot", "1"]);
-    b.assert_holds(&url(&second, 1), 1);
+    a.json(&["lun", "remove", "2"]);
+    b.json(&["lun", "snapshot", "2"]);
+    b.assert_holds(&url(&second, 2), 1);
     first.stop();
     second.stop();
 }

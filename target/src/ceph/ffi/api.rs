@@ -47,6 +47,13 @@ pub(super) struct rbd_config_option_t {
 }
 
 #[repr(C)]
+#[derive(Clone, Copy)]
+pub(super) struct rbd_image_spec_t {
+    pub(super) id: *mut c_char,
+    pub(super) name: *mut c_char,
+}
+
+#[repr(C)]
 pub(super) struct rbd_image_info_t {
     pub(super) size: u64,
     pub(super) obj_size: u64,
@@ -101,6 +108,10 @@ api! {
         fn rados_blocklist_add(Ptr, *mut c_char, u32) -> c_int;
         fn rados_mon_command(Ptr, *mut Str, usize, Str, usize, *mut Buf, *mut usize, *mut Buf, *mut usize) -> c_int;
         fn rados_wait_for_latest_osdmap(Ptr) -> c_int;
+        fn rados_pool_list(Ptr, *mut c_char, usize) -> c_int;
+        fn rados_nobjects_list_open(Ptr, *mut Ptr) -> c_int;
+        fn rados_nobjects_list_next(Ptr, *mut Str, *mut Str, *mut Str) -> c_int;
+        fn rados_nobjects_list_close(Ptr);
         fn rados_ioctx_create(Ptr, Str, *mut Ptr) -> c_int;
         fn rados_ioctx_destroy(Ptr);
         fn rados_ioctx_set_namespace(Ptr, Str);
@@ -116,6 +127,7 @@ api! {
         fn rados_write_op_setxattr(Ptr, Str, Str, usize);
         fn rados_write_op_write(Ptr, Str, usize, u64);
         fn rados_write_op_write_full(Ptr, Str, usize);
+        fn rados_write_op_remove(Ptr);
         fn rados_write_op_operate2(Ptr, Ptr, Str, *mut timespec, c_int) -> c_int;
         fn rados_watch3(Ptr, Str, *mut u64, WatchCallback, WatchErrorCallback, u32, Ptr) -> c_int;
         fn rados_watch_check(Ptr, u64) -> c_int;
@@ -128,6 +140,9 @@ api! {
         fn rbd_create(Ptr, Str, u64, *mut c_int) -> c_int;
         fn rbd_rename(Ptr, Str, Str) -> c_int;
         fn rbd_remove(Ptr, Str) -> c_int;
+        fn rbd_list2(Ptr, *mut rbd_image_spec_t, *mut usize) -> c_int;
+        fn rbd_image_spec_list_cleanup(*mut rbd_image_spec_t, usize);
+        fn rbd_namespace_list(Ptr, *mut c_char, *mut usize) -> c_int;
         fn rbd_namespace_exists(Ptr, Str, *mut bool) -> c_int;
         fn rbd_trash_get(Ptr, Str, *mut rbd_trash_image_info_t) -> c_int;
         fn rbd_trash_get_cleanup(*mut rbd_trash_image_info_t);

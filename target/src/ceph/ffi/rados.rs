@@ -53,7 +53,7 @@ impl Cluster {
     pub(in super::super) fn connect(self) -> Result<Connected> {
         // SAFETY: the handle is live.
         check(unsafe { (self.api.rados_connect)(self.raw.0) })?;
-        Ok(Connected(self))
+        Ok(Connected(Arc::new(self)))
     }
 }
 
@@ -65,7 +65,7 @@ impl Drop for Cluster {
 }
 
 /// A RADOS instance that has a session with a monitor.
-pub(in super::super) struct Connected(Cluster);
+pub(in super::super) struct Connected(Arc<Cluster>);
 
 impl Connected {
     /// Writes to a full pool fail instead of waiting for space.
@@ -93,16 +93,26 @@ pub(in super::super) enum Change<'a> {
     SetXattr(&'a str, &'a [u8]),
     Write(u64, &'a [u8]),
     Replace(&'a [u8]),
+    Remove,
 }
 
 /// A namespace of a pool, with the RADOS instance that reaches it.
 pub(in super::super) struct IoCtx {
     pub(super) api: &'static Api,
     pub(super) raw: Raw,
-    cluster: Cluster,
+    cluster: Arc<Cluster>,
 }
 
 impl IoCtx {
+    pub(super) fn cluster(&self) -> Raw {
+        self.cluster.raw
+    }
+
+    /// Another context of the same RADOS instance.
+    pub(in super::super) fn sibling(&self, pool: &str, namespace: &str) -> Result<Self> {
+        Connected(self.cluster.clone()).open_pool(pool, namespace)
+    }
+
     pub(in super::super) fn addresses(&self) -> Result<String> {
         let mut text = null_mut();
         // SAFETY: on success `text` is a string from malloc.
@@ -122,18 +132,18 @@ impl IoCtx {
     }
 
     /// The output of a monitor command, which is given as JSON.
-    pub(in super::super) fn monitor_command(&self, command: &str) -> Result<String> {
+    pub(in super::super) fn monitor_command(&self, command: &str, input: &[u8]) -> Result<String> {
         let command = c_string(command)?;
         let (mut commands, mut output, mut len) = ([command.as_ptr()], null_mut(), 0);
-        // SAFETY: the handle is live; the input and the status text are optional. `output` stays null or gets
+        // SAFETY: the handle and the input are live; the status text is optional. `output` stays null or gets
         // `len` bytes from malloc, also on failure.
         unsafe {
             let result = check((self.api.rados_mon_command)(
                 self.cluster.raw.0,
                 commands.as_mut_ptr(),
                 commands.len(),
-                null(),
-                0,
+                input.as_ptr().cast(),
+                input.len(),
                 &raw mut output,
                 &raw mut len,
                 null_mut(),
@@ -211,6 +221,7 @@ impl IoCtx {
                     Change::Write(offset, data) => {
                         (api.rados_write_op_write)(op, data.as_ptr().cast(), data.len(), offset)
                     }
+                    Change::Remove => (api.rados_write_op_remove)(op),
                     Change::Replace(data) => {
                         (api.rados_write_op_write_full)(op, data.as_ptr().cast(), data.len())
                     }

@@ -22,7 +22,13 @@ pub(super) const IMAGE: &str = "disk";
 /// The object size of [`Group::with_network`].
 pub(super) const OBJECT_LEN: usize = 4096;
 
+/// Gateways compare their LUN numbers across pools, so each test on the shared cluster has its own target.
+pub(super) fn iqn_of(pool: &Pool) -> String {
+    format!("{IQN}-{}", pool.name())
+}
+
 pub(super) struct Group {
+    pub(super) iqn: String,
     pub(super) runtime: Runtime,
     gateways: Vec<Option<Target>>,
     portals: Vec<String>,
@@ -66,6 +72,7 @@ impl Group {
         let hosts: Vec<Host> =
             network.iter().flat_map(|network| (0..3).map(|number| network.host(number))).collect();
         let mut group = Self {
+            iqn: if network.is_some() { IQN.into() } else { iqn_of(&pool) },
             runtime: Runtime::new().unwrap(),
             gateways: Vec::new(),
             portals: Vec::new(),
@@ -104,7 +111,7 @@ impl Group {
         command.args(self.serve(NAMES[number], &self.portals[number]));
         command.args([
             "--iqn",
-            IQN,
+            &self.iqn,
             "--gateway",
             NAMES[number],
             "--disk",
@@ -128,7 +135,7 @@ impl Group {
     }
 
     pub(super) fn url(&self, number: usize) -> String {
-        format!("iscsi://{}/{IQN}/0", self.portals[number])
+        format!("iscsi://{}/{}/0", self.portals[number], self.iqn)
     }
 
     pub(super) fn portal(&self, number: usize) -> &str {

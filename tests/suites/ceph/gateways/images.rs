@@ -55,7 +55,8 @@ fn migrated_image_keeps_identity_or_is_refused() {
 
     // Returns the commands that the error recommends.
     let refused = |image: &str| {
-        let flags = ["--gateway", "a", "--iqn", IQN, "--disk", &group.pool.image(image)].map(str::to_owned);
+        let flags =
+            ["--gateway", "a", "--iqn", &group.iqn, "--disk", &group.pool.image(image)].map(str::to_owned);
         let said = PROGRAMS.target(group.serve("a", "127.0.0.1:0").into_iter().chain(flags)).expect_failure();
         assert!(said.contains("was migrated or copied"), "{said}");
         said.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>()

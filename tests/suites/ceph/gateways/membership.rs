@@ -8,7 +8,7 @@ use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::{full, table};
 use serde_json::Value;
 
-use super::group::{Group, IMAGE, IQN, PROGRAMS, wait_for};
+use super::group::{Group, IMAGE, PROGRAMS, wait_for};
 
 #[test]
 fn conflicting_gateway_is_refused() {
@@ -17,14 +17,20 @@ fn conflicting_gateway_is_refused() {
     let (disk, other) = (group.pool.image(IMAGE), format!("{},size=4M", group.pool.image("other")));
     let (read_only, other_iqn) = (format!("{disk},ro"), "iqn.2026-11.org.example:other");
     for (flags, reason) in [
-        (&["--gateway", "a", "--iqn", IQN, "--disk", &disk][..], "a gateway named a is already serving"),
+        (
+            &["--gateway", "a", "--iqn", &group.iqn, "--disk", &disk][..],
+            "a gateway named a is already serving",
+        ),
         (
             &["--gateway", "b", "--iqn", other_iqn, "--disk", &disk],
             "target name is iqn.2026-11.org.example:other here",
         ),
-        (&["--gateway", "b", "--iqn", IQN, "--disk", &read_only], "read-only is true here, but false there"),
-        (&["--gateway", "b", "--iqn", IQN, "--disk", &other], "/disk on gateway a"),
-        (&["--iqn", IQN, "--disk", &disk], "--gateway is not set here"),
+        (
+            &["--gateway", "b", "--iqn", &group.iqn, "--disk", &read_only],
+            "read-only is true here, but false there",
+        ),
+        (&["--gateway", "b", "--iqn", &group.iqn, "--disk", &other], "/disk on gateway a"),
+        (&["--iqn", &group.iqn, "--disk", &disk], "--gateway is not set here"),
     ] {
         let refused = PROGRAMS.target(
             group.serve("refused", "127.0.0.1:0").iter().map(String::as_str).chain(flags.iter().copied()),

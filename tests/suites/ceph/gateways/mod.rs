@@ -5,6 +5,7 @@ mod group;
 mod images;
 mod load;
 mod membership;
+mod numbers;
 mod operation;
 mod outages;
 mod questions;

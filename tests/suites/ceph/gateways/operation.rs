@@ -11,10 +11,11 @@ use lunkeep_tests::report::{full, skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use serde_json::{Value, json};
 
-use super::group::{Group, IQN, NAMES, PROGRAMS, wait_for};
+use super::group::{Group, NAMES, PROGRAMS, iqn_of, wait_for};
 
 fn serve(pool: &Pool, folder: &Folder, gateway: &str, images: usize, size: &str) -> Target {
-    let words = ["--iqn", IQN, "--gateway", gateway, "--state", &folder.name(gateway)].map(str::to_owned);
+    let words =
+        ["--iqn", &iqn_of(pool), "--gateway", gateway, "--state", &folder.name(gateway)].map(str::to_owned);
     let disks = (0..images).map(|number| format!("--disk={},size={size}", pool.image(&format!("d{number}"))));
     Target::serve(PROGRAMS, words.into_iter().chain(pool.flags()).chain(disks))
 }
@@ -60,7 +61,7 @@ fn monitoring_shows_takeover() {
     assert_eq!(group.ctl(0, &["gateway", "list"])["gateways"][1]["up"], false);
     let socket = group.folder.name("a/control.sock");
     let metrics = Door::Socket(&socket).ask("GET", "/metrics", None).body;
-    let owner = format!(r#"lun_owner_info{{target="{IQN}",lun="0",gateway="a"}} 1"#);
+    let owner = format!(r#"lun_owner_info{{target="{}",lun="0",gateway="a"}} 1"#, group.iqn);
     for series in
         [r#"gateway_up{gateway="b"} 0"#, r#"gateway_luns{gateway="a"} 1"#, "takeovers_total 1", &owner]
     {

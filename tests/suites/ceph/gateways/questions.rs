@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use lunkeep_tests::wire::{Frame, Peer, opcode, rw16};
 
-use super::group::{Group, IMAGE, IQN, OBJECT_LEN};
+use super::group::{Group, IMAGE, OBJECT_LEN};
 
 const LEN: usize = 1024;
 const BLOCKS: u32 = 2;
@@ -73,7 +73,7 @@ pub(super) struct Asked<'a> {
 
 /// A session without unit attentions, which would answer the first questions.
 pub(super) fn session(group: &Group, gateway: usize) -> Peer {
-    let mut peer = Peer::login(group.portal(gateway).parse().unwrap(), IQN, 9);
+    let mut peer = Peer::login(group.portal(gateway).parse().unwrap(), &group.iqn, 9);
     peer.is_ready(0);
     peer
 }

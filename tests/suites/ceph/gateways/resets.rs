@@ -4,7 +4,7 @@ use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::wire::{Frame, Peer, opcode, rw10};
 use rustix::process::Signal;
 
-use super::group::{Group, IMAGE, IQN, NAMES, wait_for};
+use super::group::{Group, IMAGE, NAMES, wait_for};
 
 const ABORT_TASK_SET: u8 = 2;
 const CLEAR_TASK_SET: u8 = 4;
@@ -20,7 +20,7 @@ fn manage(peer: &mut Peer, function: u8) {
 
 /// Sessions to the owner and to the standby.
 fn sessions(group: &Group) -> [Peer; 2] {
-    let [mut owner, standby] = [0, 1].map(|at| Peer::login(group.portal(at).parse().unwrap(), IQN, 1));
+    let [mut owner, standby] = [0, 1].map(|at| Peer::login(group.portal(at).parse().unwrap(), &group.iqn, 1));
     group.ctl(0, &["gateway", "move", "0", NAMES[0]]);
     wait_for("the owner is ready", || owner.is_ready(0).then_some(()));
     [owner, standby]

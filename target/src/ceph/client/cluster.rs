@@ -1,0 +1,68 @@
+//! What a client can reach beyond its own images: other pools and namespaces, and the monitors' key store.
+
+use std::sync::Arc;
+
+use serde_json::json;
+
+use super::super::error::Errno;
+use super::super::ffi::Change;
+use super::{Client, Facts, ImageName, Result};
+
+impl Client {
+    /// The same RADOS instance, in the pool and namespace of `place`.
+    pub(crate) fn at(&self, place: &ImageName) -> Result<Self> {
+        let io = self.io.sibling(&place.pool, place.namespace.as_deref().unwrap_or_default());
+        let io = io.map_err(|errno| errno.during(format_args!("open the Ceph pool {:?}", place.pool)))?;
+        let facts = Facts { place: place.clone(), ..Facts::clone(&self.facts) };
+        Ok(Self { io: Arc::new(io), facts: Arc::new(facts) })
+    }
+
+    /// The name that `image` has in this client's pool and namespace.
+    pub(crate) fn name_of(&self, image: &str) -> ImageName {
+        self.full_name(image)
+    }
+
+    /// Needs no OSD.
+    pub(crate) fn pools(&self) -> Result<Vec<String>> {
+        self.io.pools().map_err(|errno| errno.during("list the Ceph pools"))
+    }
+
+    /// A client for each namespace of `pool` that is known: the default one, this client's own, and those
+    /// that its user may list.
+    pub(crate) fn namespaces_of(&self, pool: &str) -> Result<Vec<Self>> {
+        let own = &self.facts.place;
+        let place = |namespace| ImageName { pool: pool.into(), namespace, image: own.image.clone() };
+        let default = self.at(&place(None))?;
+        let mut names = default.io.namespaces().unwrap_or_default();
+        names.extend(own.namespace.clone().filter(|name| own.pool == pool && !names.contains(name)));
+        let others = names.into_iter().map(|name| self.at(&place(Some(name))));
+        [Ok(default)].into_iter().chain(others).collect()
+    }
+
+    pub(crate) fn images(&self) -> Result<Vec<String>> {
+        let pool = &self.facts.place.pool;
+        self.io
+            .images()
+            .map_err(|errno| errno.during(format_args!("list the images of the Ceph pool {pool:?}")))
+    }
+
+    /// Slow: Ceph lists all objects of the pool.
+    pub(crate) fn objects(&self, prefix: &str) -> Result<Vec<String>> {
+        self.io.objects(prefix).map_err(|errno| self.failed(errno, "list", &format!("{prefix}*")))
+    }
+
+    /// Succeeds if the object does not exist.
+    pub(crate) fn remove(&self, object: &str) -> Result<()> {
+        match self.io.change(object, &[Change::Remove]) {
+            Err(Errno(libc::ENOENT)) => Ok(()),
+            removed => removed.map_err(|errno| self.failed(errno, "remove", object)),
+        }
+    }
+
+    /// Runs `config-key VERB KEY`. The value is not part of the command, which the monitors may log.
+    pub(crate) fn config_key(&self, verb: &str, key: &str, value: Vec<u8>) -> Result<String> {
+        let command = json!({ "prefix": format!("config-key {verb}"), "key": key }).to_string();
+        self.ask_monitors(move |io| io.monitor_command(&command, &value))
+            .map_err(|errno| errno.during(format_args!("{verb} the monitors' config-key {key}")))
+    }
+}

@@ -1,0 +1,122 @@
+//! Keeps gateways from serving different images under one LUN number.
+//!
+//! Each gateway lists its images in the attributes of `lunkeep.target.TARGET`, beside the image, and searches
+//! those objects in all pools and namespaces that it may read. It adds its entry once it sends heartbeats,
+//! and then searches again, so of two gateways that start together at least one is refused.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::config::LunConfig;
+use super::error::{GatewayError, Result};
+use super::join::running;
+use super::link::StateObject;
+use super::state::State;
+use crate::ceph::{Client, ImageName};
+
+/// For the search of the other pools. One that is unavailable must not stop LUNs that do not use it.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state objects of images that were served under a number, by pool, namespace and object name.
+type Entries = BTreeMap<ImageName, (StateObject, String)>;
+
+fn object_name(config: &LunConfig) -> String {
+    format!("lunkeep.target.{}", config.target)
+}
+
+fn key_of(object: &StateObject) -> ImageName {
+    object.client.name_of(&object.name)
+}
+
+/// The attributes are `NUMBER.GATEWAY`, and `NUMBER` for release 0.1.1. Their value is `IMAGE-ID IMAGE`.
+fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
+    let attributes = match client.xattrs(&object_name(config)) {
+        Err(error) if error.is_not_found() => BTreeMap::new(),
+        attributes => attributes?,
+    };
+    let number = config.number.to_string();
+    let values = attributes.iter().filter(|(name, _)| name.split('.').next() == Some(&number));
+    let entry = |(_, value): (_, &Vec<u8>)| {
+        let (id, image) = str::from_utf8(value).ok()?.split_once(' ')?;
+        let object = StateObject::of(client.clone(), id);
+        Some((key_of(&object), (object, image.to_owned())))
+    };
+    Ok(values.filter_map(entry).collect())
+}
+
+fn search(client: &Client, config: &LunConfig) -> Result<Entries> {
+    let (mut found, mut pools) = (entries(client, config)?, client.pools()?);
+    let (sender, results) = mpsc::channel();
+    for pool in pools.clone() {
+        let (client, config, sender) = (client.clone(), config.clone(), sender.clone());
+        let search = move || {
+            let places = client.namespaces_of(&pool).unwrap_or_default();
+            let found: Entries = places.iter().flat_map(|place| entries(place, &config)).flatten().collect();
+            drop((client, places));
+            drop(sender.send((pool, found)));
+        };
+        let spawned = std::thread::Builder::new().name("gateway-search".into()).spawn(search);
+        spawned.map_err(|error| GatewayError::Refused(format!("cannot start a thread: {error}")))?;
+    }
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    while !pools.is_empty() {
+        let Ok((pool, more)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        else {
+            tracing::warn!(image = %config.image, ?pools, "pools do not respond; their LUN numbers are not compared");
+            break;
+        };
+        pools.retain(|other| *other != pool);
+        found.extend(more);
+    }
+    Ok(found)
+}
+
+/// Refuses a LUN whose number a running gateway uses for another image. `own` is the LUN's state object, if
+/// its image exists. Changes nothing, and returns the silent members that have another image.
+pub(super) fn check(
+    client: &Client,
+    config: &LunConfig,
+    own: Option<&StateObject>,
+) -> Result<Vec<(StateObject, u64)>> {
+    let mut silent = Vec::new();
+    if config.gateway.is_none() {
+        return Ok(silent);
+    }
+    let (own, ours) = (own.map(key_of), config.shared_settings());
+    let same_place = |state: &State| {
+        ["target name", "LUN number"].iter().all(|key| state.settings.get(*key) == ours.get(*key))
+    };
+    // A reload opens a LUN's new image before it closes the old one.
+    let is_other = |name: &str| name != config.member();
+    for (_, (other, image)) in
+        search(client, config)?.into_iter().filter(|(key, _)| Some(key) != own.as_ref())
+    {
+        let Some(state) = other.read().ok().flatten().filter(same_place) else { continue };
+        if let Some(name) = running(&other, &state, is_other)? {
+            return Err(GatewayError::Refused(format!(
+                "LUN {} of {} is {} here, but {image} on gateway {name}",
+                config.number, config.target, config.image
+            )));
+        }
+        silent.extend(
+            state.instances().filter(|(name, _)| is_other(name)).map(|(_, it)| (other.clone(), it.id)),
+        );
+    }
+    Ok(silent)
+}
+
+/// Records the number of a LUN that this gateway has joined, and checks it again.
+pub(super) fn claim(own: &StateObject, config: &LunConfig, image_id: &str) -> Result<()> {
+    let Some(gateway) = &config.gateway else { return Ok(()) };
+    let (object, entry) = (object_name(config), format!("{image_id} {}", config.image));
+    own.client.set_xattr(&object, &format!("{}.{gateway}", config.number), entry.as_bytes())?;
+    // A gateway that was only paused must then rejoin, and is checked again.
+    for (other, id) in check(&own.client, config, Some(own))? {
+        other.update(|state| {
+            state.evict(id);
+            Ok(())
+        })?;
+    }
+    Ok(own.client.set_xattr(&object, &config.number.to_string(), entry.as_bytes())?)
+}

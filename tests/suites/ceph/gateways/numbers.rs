@@ -1,0 +1,60 @@
+//! Different images under one LUN number.
+
+use std::process::Command;
+
+use lunkeep_tests::ceph::Pool;
+use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::target::Target;
+use lunkeep_tests::wire::Peer;
+use rustix::process::Signal;
+
+use super::group::{Group, IMAGE, PROGRAMS, wait_for};
+
+fn gateway_b(group: &Group, disks: &[String]) -> Vec<String> {
+    let own = ["--gateway", "b", "--iqn", &group.iqn].map(str::to_owned);
+    let disks = disks.iter().map(|disk| format!("--disk={disk},size=4M"));
+    group.serve("b", "127.0.0.1:0").into_iter().chain(own).chain(disks).collect()
+}
+
+fn objects(pool: &Pool) -> Vec<String> {
+    let listed = pool.run("rados", &["-p", pool.name(), "--all", "ls"]).expect_success();
+    let mut names: Vec<_> = listed.lines().map(str::to_owned).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn number_is_compared_across_pools_and_namespaces() {
+    let Some(pool) = Pool::shared() else { return };
+    let (group, other) = (Group::on(pool, 1), Pool::shared().unwrap());
+    group.pool.rbd(&["namespace", "create", &group.pool.spec("space")]);
+    let before = [&group.pool, &other].map(objects);
+    for image in [other.image(IMAGE), group.pool.image("space/disk")] {
+        // LUN 1 has no conflict, and must not be created either.
+        let said = PROGRAMS.target(gateway_b(&group, &[image, other.image("second")])).expect_failure();
+        assert!(said.contains(&format!("but {} on gateway a", group.pool.image(IMAGE))), "{said}");
+    }
+    assert_eq!([&group.pool, &other].map(objects), before);
+
+    let entry = group.rados(&["getxattr", &format!("lunkeep.target.{}", group.iqn), "0.a"]).expect_success();
+    assert_eq!(format!("lunkeep.lun.{entry}"), format!("{} {}", group.object(), group.pool.image(IMAGE)));
+}
+
+#[test]
+fn paused_gateway_loses_its_number() {
+    if !full() {
+        return skip("", "waits for missed heartbeats: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let (mut group, other) = (Group::on(pool, 1), Pool::shared().unwrap());
+    group.gateway(0).daemon().signal(Signal::STOP);
+    let mut command = Command::new(PROGRAMS.target);
+    command.args(gateway_b(&group, &[other.image(IMAGE)]));
+    let b = Target::start(command);
+    group.gateway(0).daemon().signal(Signal::CONT);
+    group.gateway(0).wait_for_log("/disk on gateway b");
+    let mut peer = Peer::login(group.gateway(0).portal(), &b.iqn(), 1);
+    assert!(!peer.is_ready(0));
+    b.stop();
+    wait_for("the number is free again", || peer.is_ready(0).then_some(()));
+}
