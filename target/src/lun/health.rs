@@ -31,17 +31,19 @@ const ERROR_HOLD: Duration = Duration::from_secs(10);
 /// have requests in flight.
 const SLOTS: usize = 8;
 
-/// What a request does to the image.
+/// What a request does to the LUN's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Io {
     Read,
     /// Anything that changes data, UNMAP included.
     Write,
     Flush,
+    /// Stores a reservation change. It is observed, but never counted as in flight.
+    Record,
 }
 
 impl Io {
-    const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Flush];
+    const ALL: [Self; 4] = [Self::Read, Self::Write, Self::Flush, Self::Record];
 
     const fn bit(self) -> u8 {
         1 << self as u8
@@ -52,6 +54,7 @@ impl Io {
             Self::Read => "read",
             Self::Write => "write",
             Self::Flush => "flush",
+            Self::Record => "reservation change",
         }
     }
 }
@@ -137,7 +140,7 @@ pub(crate) struct Health {
     failing: AtomicU8,
     /// The slot in which new requests are counted.
     slot: AtomicUsize,
-    in_flight: [[AtomicU32; 3]; SLOTS],
+    in_flight: [[AtomicU32; Io::ALL.len()]; SLOTS],
     /// Writes and flushes admitted so far.
     changes: AtomicU64,
     inner: Mutex<Inner>,
@@ -149,7 +152,7 @@ struct Inner {
     label: String,
     /// When each slot stopped taking requests, if it still has some.
     closed: [Option<Instant>; SLOTS],
-    errors: [Option<SeenError>; 3],
+    errors: [Option<SeenError>; Io::ALL.len()],
     finding: Finding,
     /// Incremented when maintenance starts and when it ends.
     generation: u64,
@@ -249,7 +252,17 @@ impl Health {
             }
             // A write to a read-only disk is the initiator's error.
             Ok(()) | Err(DiskError::ReadOnly) => {}
-            Err(error) => self.record(io, error),
+            Err(error @ DiskError::NoSpace) => self.record(io, State::LowSpace, error),
+            Err(error) => self.record(io, State::Failed, error),
+        }
+    }
+
+    /// Records whether a reservation change was stored. No node can be fenced while that fails.
+    pub(crate) fn observe_record(&self, is_stored: bool) {
+        if is_stored {
+            self.observe(Io::Record, Ok(()));
+        } else {
+            self.record(Io::Record, State::Failed, &"cannot write the state directory");
         }
     }
 
@@ -259,8 +272,7 @@ impl Health {
     }
 
     #[cold]
-    fn record(&self, io: Io, error: &DiskError) {
-        let state = if matches!(error, DiskError::NoSpace) { State::LowSpace } else { State::Failed };
+    fn record(&self, io: Io, state: State, error: &dyn std::fmt::Display) {
         let now = Instant::now();
         let mut inner = self.lock();
         match &mut inner.errors[io as usize] {

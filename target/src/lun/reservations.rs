@@ -131,7 +131,11 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
                     recording.commit();
                 }
             };
+            let is_local = persist.is_some() && !is_shared;
             let kept = catch_unwind(AssertUnwindSafe(|| keeper.keep(persist, change, &timing, &written)));
+            if is_local && matches!(kept, Ok(Ok(()) | Err(FenceFailure::Persist))) {
+                recording.unit.health.observe_record(matches!(kept, Ok(Ok(()))));
+            }
             if *timing.get_or_init(|| Arrival::InTime) == Arrival::InTime {
                 // After a panic, the state of the record is unknown.
                 let outcome = kept.unwrap_or(Err(FenceFailure::Persist));

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use super::hung::{login, send_reserve_out, status};
+use super::control::ctl;
+use super::hung::{login, send_reserve_out, status, wait_until};
 use super::*;
 
 const GOOD: u8 = 0;
@@ -38,4 +39,23 @@ fn fence_is_recorded_in_renamed_directory() {
     let target = Target::serve(PROGRAMS, ["--disk", &folder.name("new/a.vhdx")]);
     assert_eq!(login(&target, 2, 0).read_blocks(0, 0, 1, 512).data, [2; 512]);
     target.stop();
+}
+
+#[test]
+fn unwritable_state_shows_in_health() {
+    let folder = Folder::new();
+    let disk = format!("{},size=8M", folder.name("a.vhdx"));
+    let target = Target::serve(PROGRAMS, ["--disk", &disk, "--control", &folder.name("control")]);
+    let mut peer = login(&target, 1, 0);
+    fs::rename(folder.file("a.vhdx.lunkeep"), folder.file("aside")).unwrap();
+    send_reserve_out(&mut peer, 0, 0, 1);
+    assert_ne!(status(&mut peer), GOOD);
+    let health = || ctl(&target, &["status"])["targets"][0]["luns"][0]["health"].clone();
+    wait_until("the LUN has failed", || health()["state"] == "failed");
+    assert!(health()["reason"].as_str().unwrap().contains("state directory"), "{}", health());
+    assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
+    fs::rename(folder.file("aside"), folder.file("a.vhdx.lunkeep")).unwrap();
+    send_reserve_out(&mut peer, 0, 0, 1);
+    assert_eq!(status(&mut peer), GOOD);
+    wait_until("the LUN has recovered", || health()["state"] == "ok");
 }
