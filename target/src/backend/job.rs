@@ -1,6 +1,7 @@
 //! Reads and writes of a [`Disk`], and the choice of the thread that performs them.
 
 use std::io::IoSlice;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,9 @@ const SKIPS_AFTER_MISS: u32 = 64;
 
 /// A write that takes longer has waited for a device.
 const CACHED_WRITE_TIME: Duration = Duration::from_micros(200);
+
+/// The usual block size of a host file system.
+const HOST_BLOCK: u64 = 4096;
 
 /// What the jobs of one LUN share.
 #[derive(Debug)]
@@ -91,6 +95,21 @@ impl Job {
                 self.disk.read_at(&mut data, self.offset).map(|()| Some(data))
             }
             Op::Write { data, .. } => write(&*self.disk, self.offset, data).map(|()| None),
+        }
+    }
+
+    /// Reads the host blocks that a buffered write covers only in part. The write would read them while it holds
+    /// the inode's lock, so only one at a time.
+    fn cache_partial_blocks(&self) {
+        if self.is_direct || matches!(self.op, Op::Read { .. }) {
+            return;
+        }
+        let Some(extent) = self.disk.map(self.offset, self.len as u64, Access::ReadWrite) else { return };
+        for edge in [extent.offset(), extent.offset() + self.len as u64] {
+            if !edge.is_multiple_of(HOST_BLOCK) {
+                // If the block is unreadable, the write reports it.
+                let _ = extent.file().read_at(&mut [0], edge - 1);
+            }
         }
     }
 
@@ -172,6 +191,7 @@ impl RingJob for Job {
 
     fn run_on_pool(self: Box<Self>) {
         self.queues.pool.clone().spawn(move || {
+            self.cache_partial_blocks();
             let result = self.transfer();
             self.complete(result);
         });
