@@ -28,7 +28,8 @@ fn stalled_sessions_leave_headroom() {
         [(80, MIB, MIB), (1000, 32 * MIB, MIB), (1023, MIB, 64 << 10), (1023, 4096, 64 << 10)]
     {
         let budget = Budget::new(1024 * MIB, 1024);
-        let _stalled: Vec<_> = (0..sessions).map(|_| stall(&budget, READ, bytes)).collect();
+        // Dropping the leases would grant all the queued ones, which takes most of a minute.
+        (0..sessions).for_each(|_| std::mem::forget(stall(&budget, READ, bytes)));
         assert!(budget.used() <= 512 * MIB);
         assert!(budget.open(64 * MIB).take(READ, next).is_granted(), "{sessions} sessions of {bytes}");
     }
