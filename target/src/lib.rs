@@ -12,14 +12,28 @@
 //!
 //! For several LUNs, authentication or a backend of your own, start with [`server`].
 //!
-//! | module | what |
+//! | Module | Contents |
 //! |---|---|
-//! | [`server`] | starts a server and changes what it serves |
-//! | [`backend`] | storage behind a LUN: the asynchronous [`Backend`](backend::Backend) interface, host files |
-//! | [`image`] | VHDX, VHD and raw formats over the blocking [`Disk`](image::Disk) interface |
-//! | [`store`] | durable state: identities and reservations |
+//! | [`server`] | Starts a server and changes what it serves |
+//! | [`backend`] | Storage behind a LUN: the asynchronous [`Backend`](backend::Backend) interface, and host files |
+//! | [`image`] | VHDX, VHD and raw formats behind the blocking [`Disk`](image::Disk) interface |
+//! | [`store`] | Durable state: identities and reservations |
 //!
-//! ARCHITECTURE.md at the root of the repository tells how a command travels through these.
+//! # I/O model
+//!
+//! A [`Server`](server::Server) starts on a tokio runtime, and runs its connections on threads of its own. The
+//! methods of a [`Disk`](image::Disk) may block and are called from several threads at once. Those of a
+//! [`Backend`](backend::Backend) must not block: they return a request and complete it later.
+//!
+//! A write is durable once a flush that began after its completion has succeeded. A submitted write is never
+//! cancelled: aborts and fences wait for it, so every request must complete eventually.
+//!
+//! # Errors
+//!
+//! Storage reports a [`DiskError`](image::DiskError), which fails one SCSI command and shows in the LUN's health.
+//! After a failed sync or a panic, the LUN rejects writes until it is reopened. Invalid input from an initiator
+//! fails its command or closes its connection, and never reaches the caller. Starting and changing a server
+//! return [`StartError`](server::StartError) and [`ChangeError`](server::ChangeError).
 
 pub mod backend;
 mod budget;

@@ -5,50 +5,77 @@
 //! table with one row of functions per format.
 
 pub(crate) mod advice;
+#[doc(hidden)]
 pub mod block_file;
+#[doc(hidden)]
 pub mod chain;
+#[doc(hidden)]
 pub mod copy;
+#[doc(hidden)]
 pub mod create_options;
+#[doc(hidden)]
 pub mod disk;
+#[doc(hidden)]
 pub mod environment;
+#[doc(hidden)]
 pub mod error;
 mod extent;
+#[doc(hidden)]
 pub mod flush_gate;
+#[doc(hidden)]
 pub mod format;
+#[doc(hidden)]
 pub mod health;
 mod imago_disk;
 mod imago_file;
+#[doc(hidden)]
 pub mod io_slices;
+#[doc(hidden)]
 pub mod loan;
+#[doc(hidden)]
 pub mod measure;
+#[doc(hidden)]
 pub mod memory_file;
+#[doc(hidden)]
 pub mod merge;
+#[doc(hidden)]
 pub mod pack;
 pub(crate) mod padded_file;
+#[doc(hidden)]
 pub mod qcow2;
 pub mod raw;
+#[doc(hidden)]
 pub mod rebase;
+#[doc(hidden)]
 pub mod remnant;
+#[doc(hidden)]
 pub mod report;
 mod storage;
 pub mod tools;
+#[doc(hidden)]
 pub mod vhd;
+#[doc(hidden)]
 pub mod vhdx;
 pub(crate) mod vmdk;
 
 pub use block_file::{BlockFile, Deallocation};
 pub use chain::{FileKey, Lineage, Link, ParentFile, ParentFiles, ParentSource};
+pub use copy::{CopyError, copy};
 pub use create_options::{Allocation, ChildOptions, CreateOptions, ParentRecord};
 pub use disk::{BlockStatus, Disk, DiskError, Geometry};
 pub use environment::{Access, Environment};
 pub use error::{CreateError, OpenError, OpenErrorKind};
 pub use extent::Extent;
+#[doc(hidden)]
 pub use flush_gate::FlushGate;
 pub use format::{Format, decide};
+#[doc(hidden)]
 pub use health::Health;
+#[doc(hidden)]
 pub use loan::{Loan, Loans};
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
+#[doc(hidden)]
 pub use remnant::Remnant;
 pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};
 #[doc(hidden)]

@@ -9,32 +9,43 @@
 //!   path, and `IMAGE.lunkeep` points to it.
 //!
 //! Invariants:
-//! * After a power cut, each file holds either its complete old or its complete new content ([`record`]). It
-//!   holds the new content once [`record::save`] has returned.
+//! * After a power cut, each file holds either its complete old or its complete new content. It holds the new
+//!   content once the call that stores it has returned.
 //! * A damaged file is an error that names the file, and so is state that is missing from its recorded
 //!   location. A new identity is created only if there was none.
 //! * Only one process at a time opens a directory ([`LunFolder`] locks it). An identity that was copied with
 //!   an image is refused while the original still uses it.
 //!
 //! Reservations are accessed through two interfaces, [`LunStateStore`] and [`Ownership`], so that several
-//! gateways can share them. This module stores them as [a record in the state directory](reservations), along
-//! with an [audit log](audit) and the [relative target port identifiers](ports) that registrations refer to.
+//! gateways can share them. This module stores them as [a record in the state directory](FileState), along
+//! with an [audit log](AuditTrail) and the [relative target port identifiers](PortNumbers) that registrations
+//! refer to.
 
+#[doc(hidden)]
 pub mod audit;
 pub(crate) mod children;
 pub(crate) mod claims;
+#[doc(hidden)]
 pub mod error;
+#[doc(hidden)]
 pub mod files;
+#[doc(hidden)]
 pub mod identity;
 pub(crate) mod known_disks;
+#[doc(hidden)]
 pub mod lun_folder;
+#[doc(hidden)]
 pub mod lun_state;
 mod metadata_area;
 pub(crate) mod mounts;
+#[doc(hidden)]
 pub mod parameters;
+#[doc(hidden)]
 pub mod ports;
+#[doc(hidden)]
 pub mod record;
 pub(crate) mod replace;
+#[doc(hidden)]
 pub mod reservations;
 pub(crate) mod runtime;
 pub(crate) mod snapshots;

@@ -1,13 +1,18 @@
 //! Files and block devices of the host: opening, locking, creating, and finding the parents of an image.
 
 pub(crate) mod bounded;
+#[doc(hidden)]
 pub mod environment;
+#[doc(hidden)]
 pub mod host_children;
+#[doc(hidden)]
 pub mod host_file;
 mod host_lock;
+#[doc(hidden)]
 pub mod host_parents;
 mod lock_holder;
 pub(crate) mod mount_options;
+#[doc(hidden)]
 pub mod new_file;
 mod open_parents;
 mod tracked_disk;
