@@ -25,7 +25,9 @@ use super::lifecycle::{self, Joining};
 use super::session::{Link, NewSession, Origin, SessionHandle};
 use super::sessions::Admission;
 use super::shared::Shared;
+use super::single_path;
 use super::target::Target;
+use super::trace::Route;
 use super::wire::Wire;
 use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
@@ -73,7 +75,7 @@ pub(super) async fn log_in(
     wire: &mut Wire,
 ) -> Result<Option<CompletedLogin>, LoginFailure> {
     let portal_group = shared.portals.get(portal).map_or(PortalGroupTag(1), |portal| portal.config.group);
-    let policy = Policy { shared, portal_group, peer: wire.route.initiator.ip() };
+    let policy = Policy { shared, portal_group, route: wire.route };
     let mut login = TargetLogin::new(shared.offer.clone(), challenge()?);
     let mut begun = false;
     loop {
@@ -277,6 +279,7 @@ async fn begin(
         };
         match admission {
             Admission::Added(session) => {
+                single_path::follow(shared, &session, wire.route);
                 let link = session.lead(connection, source);
                 shared.counters.sessions_begun.fetch_add(1, Ordering::Relaxed);
                 let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
@@ -369,7 +372,7 @@ fn new_connection(shared: &Arc<Shared>, wire: &Wire, outcome: &LoginOutcome) -> 
 struct Policy<'a> {
     shared: &'a Shared,
     portal_group: PortalGroupTag,
-    peer: IpAddr,
+    route: Route,
 }
 
 impl TargetPolicy for Policy<'_> {
@@ -378,10 +381,11 @@ impl TargetPolicy for Policy<'_> {
             return Err(LoginRefusal::ServiceUnavailable);
         }
         // First, so that an excluded host learns nothing about sessions.
+        let peer = self.route.initiator.ip();
         let is_allowed = match identity.session {
-            RequestedSession::Discovery => self.shared.admits_discovery(self.peer),
+            RequestedSession::Discovery => self.shared.admits_discovery(peer),
             RequestedSession::Normal { target } => {
-                self.shared.topology().targets.get(target).is_none_or(|own| own.sources.admits(self.peer))
+                self.shared.topology().targets.get(target).is_none_or(|own| own.sources.admits(peer))
             }
         };
         if !is_allowed {
@@ -411,6 +415,9 @@ impl TargetPolicy for Policy<'_> {
                     } else {
                         LoginRefusal::MovedTemporarily(to)
                     });
+                }
+                if numbers.is_none() && self.shared.is_single_path(identity.initiator) {
+                    single_path::admit(&target.view(identity.initiator), self.portal_group, self.route)?;
                 }
                 (target.authentication.clone(), target.alias.clone())
             }

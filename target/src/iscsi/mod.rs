@@ -20,6 +20,7 @@ pub(crate) mod logins;
 pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod shared;
+pub(crate) mod single_path;
 pub(crate) mod sources;
 pub(crate) mod stored;
 pub(crate) mod target;

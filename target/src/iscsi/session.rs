@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::faults::{Disturbance, Disturbed, Faults};
 use super::logins::LoginPlace;
+use super::single_path::Follower;
 use super::sources::Sources;
 use super::trace::{Route, Standing, Tap};
 use super::view::View;
@@ -76,6 +77,7 @@ pub(crate) struct SessionHandle {
     pub(crate) is_evicted: AtomicBool,
     /// It has logged out without being asked to.
     pub(super) has_left: AtomicBool,
+    pub(super) follower: Follower,
     /// A discovery session's slot.
     _place: Option<LoginPlace>,
 }
@@ -158,6 +160,7 @@ impl SessionHandle {
             joining: AtomicUsize::new(0),
             is_evicted: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
+            follower: Follower::default(),
             _place: new.place,
         }
     }
@@ -303,7 +306,7 @@ impl SessionHandle {
 
     /// Completes a task and wakes its connection.
     pub(crate) fn complete(&self, task: TaskId, completion: Completion) {
-        let Completion { status, sense, sense_format, data_in } = completion;
+        let Completion { status, sense, sense_format, data_in } = self.follower.filter(completion);
         tracing::trace!(task = task.0, ?status, "command answered");
         self.counters.answered(status, data_in.len());
         let result = TaskResult { status, sense, sense_format, data_in: data_in.into() };

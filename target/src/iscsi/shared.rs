@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Wea
 use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::login::offer::ValidOffer;
 use lunkeep_common::login::target_side::Authentication;
+use lunkeep_common::name::IscsiName;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -16,6 +17,7 @@ use super::config::{PortalConfig, Settings};
 use super::faults::Faults;
 use super::logins::Logins;
 use super::sessions::Sessions;
+use super::single_path::NamePattern;
 use super::sources::Sources;
 use super::topology::Topology;
 use super::trace::Traces;
@@ -38,6 +40,8 @@ pub(crate) struct Shared {
     pub(crate) changes: tokio::sync::Mutex<()>,
     pub(crate) discovery_authentication: RwLock<Authentication>,
     pub(crate) discovery_sources: RwLock<Sources>,
+    /// The initiators whose logins are redirected to the gateway that owns their LUNs.
+    pub(crate) single_path: RwLock<Vec<NamePattern>>,
     /// The CHAP algorithms that logins may use.
     pub(super) chap_algorithms: BTreeSet<ChapAlgorithm>,
     pub(crate) settings: Settings,
@@ -86,6 +90,7 @@ impl Shared {
             changes: tokio::sync::Mutex::new(()),
             discovery_authentication: RwLock::new(discovery_authentication),
             discovery_sources: RwLock::default(),
+            single_path: RwLock::default(),
             chap_algorithms,
             sessions,
             budget,
@@ -109,6 +114,10 @@ impl Shared {
 
     pub(super) fn admits_discovery(&self, peer: IpAddr) -> bool {
         self.discovery_sources.read().unwrap_or_else(PoisonError::into_inner).admits(peer)
+    }
+
+    pub(super) fn is_single_path(&self, initiator: &IscsiName) -> bool {
+        self.single_path.read().unwrap_or_else(PoisonError::into_inner).iter().any(|it| it.matches(initiator))
     }
 
     pub(super) fn transport(&self) -> Weak<dyn Transport> {

@@ -255,10 +255,12 @@ impl Manager {
     fn admit_by(&self, new: &ServeSpec) {
         self.server.set_discovery_sources(new.discovery_sources.clone());
         self.server.set_discovery_authentication(authentication(&new.discovery));
-        let ServeSpec { discovery, discovery_sources, web, .. } = new.clone();
+        self.server.set_single_path(new.single_path.clone());
+        let ServeSpec { discovery, discovery_sources, single_path, web, .. } = new.clone();
         self.configuration.activate(ServeSpec {
             discovery,
             discovery_sources,
+            single_path,
             web,
             ..self.configuration.current()
         });

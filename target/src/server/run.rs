@@ -17,6 +17,7 @@ use crate::iscsi::connection;
 use crate::iscsi::error::StartError;
 use crate::iscsi::sessions::Sessions;
 use crate::iscsi::shared::{BoundPortal, Shared};
+use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
 use crate::iscsi::topology::Topology;
 use crate::limits::MEMORY_BUDGET_MIN;
@@ -64,6 +65,7 @@ impl Server {
             io,
             Vec::new(),
             Sources::default(),
+            Vec::new(),
             ChapAlgorithm::ALL.into(),
             KnownDisks::default(),
         )
@@ -77,6 +79,7 @@ impl Server {
         io: IoConfig,
         targets: Vec<(IscsiName, Sources)>,
         discovery: Sources,
+        single_path: Vec<NamePattern>,
         chap_algorithms: BTreeSet<ChapAlgorithm>,
         known: KnownDisks,
     ) -> Result<Self, StartError> {
@@ -105,6 +108,7 @@ impl Server {
         let shared =
             Arc::new(Shared::new(portals, topology, rules, chap_algorithms, sessions, budget, &context));
         ServerHandle::new(shared.clone()).set_discovery_sources(discovery);
+        ServerHandle::new(shared.clone()).set_single_path(single_path);
         shared.topology().units().for_each(gateway::join);
         for (index, listener) in listeners.into_iter().enumerate() {
             shared.tasks.spawn(accept(shared.clone(), index, listener));

@@ -17,6 +17,7 @@ use super::spec::{
 };
 use super::token::Token;
 use crate::gateway;
+use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
 use crate::server::config::{IoConfig, PortalGroups, Redirect, Settings};
@@ -49,6 +50,8 @@ pub(crate) struct ServeSpec {
     pub(crate) notes: Vec<String>,
     /// The networks from which discovery sessions may come.
     pub(crate) discovery_sources: Sources,
+    /// The initiators that are redirected to the gateway that owns their LUNs.
+    pub(crate) single_path: Vec<NamePattern>,
     /// The algorithms that logins may use.
     pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
     pub(crate) engine: Engine,
@@ -71,6 +74,7 @@ impl Default for ServeSpec {
             faults: false,
             notes: Vec::new(),
             discovery_sources: Sources::default(),
+            single_path: Vec::new(),
             chap_algorithms: ChapAlgorithm::ALL.into(),
             engine: Engine::Auto,
             memory_budget: MEMORY_BUDGET_DEFAULT,

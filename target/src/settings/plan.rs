@@ -181,6 +181,7 @@ fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
 pub(crate) fn guards_changed(old: &ServeSpec, new: &ServeSpec) -> impl Iterator<Item = &'static str> {
     let same = [
         ("[discovery]", old.discovery == new.discovery && old.discovery_sources == new.discovery_sources),
+        ("single_path", old.single_path == new.single_path),
         ("[web]", old.web == new.web),
     ];
     same.into_iter().filter(|(_, same)| !same).map(|(table, _)| table)

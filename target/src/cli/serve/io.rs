@@ -8,6 +8,7 @@ use clap::{ArgMatches, Args, FromArgMatches};
 use lunkeep_common::login::chap::ChapAlgorithm;
 
 use crate::cli::ceph_flags::CephFlags;
+use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::{Network, Sources};
 use crate::server::Server;
 use crate::server::config::IoEngine;
@@ -48,6 +49,10 @@ pub(crate) struct IoArgs {
     /// Join the other gateways that serve the same RBD images and target name; each needs its own NAME
     #[arg(long, value_name = "NAME", help_heading = "Ceph")]
     gateway: Option<String>,
+
+    /// Initiator without multipath, whose logins go to the gateway that owns its LUNs; may end in * and be repeated
+    #[arg(long, value_name = "NAME", help_heading = "Ceph", conflicts_with = "config")]
+    single_path: Vec<NamePattern>,
 
     #[command(flatten)]
     ceph: CephFlags,
@@ -90,6 +95,7 @@ impl IoArgs {
         client.id = flags.id.or(client.id.take());
         client.keyring = flags.keyring.or(client.keyring.take());
         spec.ceph.gateway = self.gateway.clone().or(spec.ceph.gateway.take());
+        spec.single_path.extend(self.single_path.iter().cloned());
         let Some(target) = spec.targets.first_mut() else { return Ok(()) };
         if !self.allow_from.is_empty() {
             target.sources = Sources(self.allow_from.clone());
@@ -117,6 +123,7 @@ pub(super) async fn start(
         spec.io_config()?,
         sources,
         discovery,
+        spec.single_path.clone(),
         spec.chap_algorithms.clone(),
         known,
     )

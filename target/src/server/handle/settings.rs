@@ -7,6 +7,7 @@ use lunkeep_common::name::IscsiName;
 
 use super::{ChangeError, LoggedOut, ServerHandle};
 use crate::iscsi::config::{AccessList, Redirect};
+use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
 use crate::iscsi::target::Target;
 use crate::lun::unit::LunView;
@@ -35,6 +36,11 @@ impl ServerHandle {
     /// Sets the source addresses that may use discovery.
     pub(crate) fn set_discovery_sources(&self, sources: Sources) {
         *self.shared.discovery_sources.write().unwrap_or_else(PoisonError::into_inner) = sources;
+    }
+
+    /// Sets the initiators that follow their LUNs between gateways, from their next login on.
+    pub(crate) fn set_single_path(&self, initiators: Vec<NamePattern>) {
+        *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
     }
 
     /// The source addresses that may log in to a target.

@@ -128,6 +128,7 @@ impl Resolver<'_> {
         let budget =
             limits.memory_budget.and_then(|size| self.keep(size.span(), io::memory_budget(size.get_ref())));
         let chap_algorithms = file.chap_algorithms.map(|names| self.chap_algorithms(&names));
+        let single_path = file.single_path.iter().filter_map(|name| self.parsed(name)).collect();
         let (notes, default) = (std::mem::take(&mut self.notes), ServeSpec::default());
         ServeSpec {
             portals,
@@ -142,6 +143,7 @@ impl Resolver<'_> {
             faults: file.faults,
             notes,
             discovery_sources,
+            single_path,
             chap_algorithms: chap_algorithms.unwrap_or(default.chap_algorithms),
             engine: engine.unwrap_or(default.engine),
             memory_budget: budget.unwrap_or(default.memory_budget),

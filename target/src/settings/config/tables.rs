@@ -38,6 +38,7 @@ pub const KEYS: [(&str, &[&str]); 12] = [
             "chap_algorithms",
             "io_engine",
             "gateway",
+            "single_path",
             "ceph_conf",
             "ceph_id",
             "ceph_keyring",
@@ -125,6 +126,8 @@ pub(crate) struct File {
     pub(crate) chap_algorithms: Option<List>,
     pub(crate) io_engine: Option<At<String>>,
     pub(crate) gateway: Option<At<String>>,
+    #[serde(default)]
+    pub(crate) single_path: Vec<At<String>>,
     pub(crate) ceph_conf: Option<At<String>>,
     pub(crate) ceph_id: Option<At<String>>,
     pub(crate) ceph_keyring: Option<At<String>>,

@@ -1,0 +1,231 @@
+//! Keeps initiators without multipath on the gateway that owns their LUNs.
+//!
+//! Their logins are redirected to the owner. After a move their sessions are dropped, so that they log in
+//! again and repeat their commands. Until then commands get BUSY instead of a standby port's NOT READY, which
+//! such initiators report as an I/O error.
+//!
+//! A login does not show whether its initiator uses multipath, so the configuration names these initiators.
+
+use std::any::Any;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use lunkeep_common::login::target_side::LoginRefusal;
+use lunkeep_common::name::{IscsiName, PortalGroupTag};
+use lunkeep_common::scsi::{Asc, Status};
+use lunkeep_common::text::address::TargetAddress;
+use tokio::sync::Notify;
+
+use super::session::SessionHandle;
+use super::shared::Shared;
+use super::trace::Route;
+use crate::device::{AccessState, Completion};
+use crate::gateway::GatewayLun;
+use crate::lun::unit::{LunView, Unit};
+use crate::telemetry::events::EventKind;
+
+const POLL: Duration = Duration::from_millis(250);
+/// How long commands get BUSY while only some of a session's LUNs are here. A drain moves them one by one.
+const SPLIT_GRACE: Duration = Duration::from_secs(10);
+const SPLIT: &str = "not all LUNs of this single-path initiator are on one gateway that it can be redirected to, so \
+    its commands to the others fail; move them together with `ctl gateway move`, or show it only one LUN";
+
+/// An initiator name, or the beginning of one followed by `*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NamePattern {
+    Name(IscsiName),
+    Prefix(String),
+}
+
+impl FromStr for NamePattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let stem = text.strip_suffix('*');
+        match stem {
+            _ if stem.unwrap_or(text).contains('*') => Err(format!("{text:?} may have `*` only at its end")),
+            Some(prefix) => Ok(Self::Prefix(prefix.to_lowercase())),
+            None => IscsiName::foreign(text).map(Self::Name).map_err(|error| error.to_string()),
+        }
+    }
+}
+
+impl std::fmt::Display for NamePattern {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Name(name) => f.write_str(name.as_given()),
+            Self::Prefix(prefix) => write!(f, "{prefix}*"),
+        }
+    }
+}
+
+impl NamePattern {
+    pub(super) fn matches(&self, initiator: &IscsiName) -> bool {
+        match self {
+            Self::Name(name) => name == initiator,
+            Self::Prefix(prefix) => initiator.as_str().to_lowercase().starts_with(prefix),
+        }
+    }
+}
+
+/// Where a LUN, or all LUNs of a session, can be used.
+#[derive(Debug, PartialEq, Eq)]
+enum Location {
+    Here,
+    At(TargetAddress),
+    /// No owner is known, as during a takeover.
+    Unknown,
+    /// No redirection would reach all of them.
+    Split,
+}
+
+fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
+    let gateway = unit.config.reservations.ownership.as_any().and_then(<dyn Any>::downcast_ref::<GatewayLun>);
+    let status = gateway.map(GatewayLun::status);
+    let Some(status) = status.filter(|it| it.access != AccessState::Active && !it.gateways.is_empty()) else {
+        return Location::Here;
+    };
+    let mut gateways = status.gateways.iter();
+    match gateways.find(|it| status.owner.as_ref() == Some(&it.name) && it.portal_group != own.0) {
+        // It publishes its portals just after it starts.
+        Some(owner) if !owner.portals.is_empty() => {
+            nearest(&owner.portals, route.initiator.ip(), route.target).map_or(Location::Split, Location::At)
+        }
+        _ => Location::Unknown,
+    }
+}
+
+/// If no LUN is here, the first one's owner is chosen: the others follow once no initiator uses their owners.
+fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
+    let all: Vec<_> = units.values().map(|unit| locate_unit(unit, own, route)).collect();
+    if all.contains(&Location::Here) || all.is_empty() {
+        return if all.iter().all(|it| *it == Location::Here) { Location::Here } else { Location::Split };
+    }
+    all.into_iter().find(|it| *it != Location::Unknown).unwrap_or(Location::Unknown)
+}
+
+/// The portal whose address shares the longest prefix with the initiator's, or else one with a host name.
+fn nearest(portals: &[String], peer: IpAddr, local: SocketAddr) -> Option<TargetAddress> {
+    let peer = peer.to_canonical();
+    let rank = |portal: &TargetAddress| {
+        let Ok(ip) = portal.host.parse::<IpAddr>() else { return Some(0) };
+        let leads_back = ip == local.ip().to_canonical() && portal.port == local.port();
+        match (ip, peer) {
+            _ if leads_back || ip.is_unspecified() || ip.is_loopback() && !peer.is_loopback() => None,
+            (IpAddr::V4(ip), IpAddr::V4(peer)) => Some((ip.to_bits() ^ peer.to_bits()).leading_zeros() + 1),
+            (IpAddr::V6(ip), IpAddr::V6(peer)) => Some((ip.to_bits() ^ peer.to_bits()).leading_zeros() + 1),
+            _ => None,
+        }
+    };
+    let ranked =
+        portals.iter().rev().filter_map(|text| text.parse().ok().and_then(|it| Some((rank(&it)?, it))));
+    ranked.max_by_key(|(rank, _)| *rank).map(|(_, portal)| TargetAddress { portal_group: None, ..portal })
+}
+
+/// Decides on the login of a single-path initiator that would see `units`.
+pub(super) fn admit(units: &LunView, own: PortalGroupTag, route: Route) -> Result<(), LoginRefusal> {
+    match locate(units, own, route) {
+        Location::Here | Location::Split => Ok(()),
+        Location::At(portal) => Err(LoginRefusal::MovedTemporarily(portal)),
+        Location::Unknown => Err(LoginRefusal::ServiceUnavailable),
+    }
+}
+
+/// The part of a session that follows its LUNs.
+#[derive(Debug, Default)]
+pub(super) struct Follower {
+    answers_busy: AtomicBool,
+    refused: Notify,
+}
+
+impl Follower {
+    /// Replaces the answer of a port that does not own the LUN. The caller may hold the unit's lock.
+    pub(super) fn filter(&self, completion: Completion) -> Completion {
+        const NOT_OWNER: [Asc; 3] = [
+            Asc::ASYMMETRIC_ACCESS_STATE_TRANSITION,
+            Asc::TARGET_PORT_IN_STANDBY_STATE,
+            Asc::TARGET_PORT_IN_UNAVAILABLE_STATE,
+        ];
+        let is_refusal = completion.sense.as_ref().is_some_and(|sense| NOT_OWNER.contains(&sense.asc));
+        if !is_refusal || !self.answers_busy.load(Ordering::Relaxed) {
+            return completion;
+        }
+        self.refused.notify_one();
+        Completion::without_data(Status::Busy)
+    }
+}
+
+/// Watches a new session of a single-path initiator, and drops it when its LUNs have left.
+pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: Route) {
+    let Some(port) = session.target.clone().filter(|_| shared.is_single_path(&session.initiator.name)) else {
+        return;
+    };
+    let (session, events) = (session.clone(), shared.events.clone());
+    session.follower.answers_busy.store(true, Ordering::Relaxed);
+    shared.tasks.spawn(async move {
+        let (mut closed, follower) = (session.closed.subscribe(), &session.follower);
+        let (mut split_since, mut reported, mut is_new, mut is_waiting) = (None, false, true, false);
+        loop {
+            match locate(&session.view.now().units, port.portal_group, route) {
+                Location::Here => (split_since, reported) = (None, false),
+                // An idle session can wait: the LUN may come back here.
+                Location::Unknown if !is_waiting => split_since = None,
+                Location::At(_) | Location::Unknown => {
+                    tracing::info!(initiator = %session.initiator, "dropping a single-path session whose LUNs have moved");
+                    return session.cancel.cancel();
+                }
+                Location::Split => drop(split_since.get_or_insert_with(Instant::now)),
+            }
+            let is_stranded = split_since.is_some_and(|since| since.elapsed() >= SPLIT_GRACE);
+            follower.answers_busy.store(!is_stranded, Ordering::Relaxed);
+            if !reported && (is_stranded || is_new && split_since.is_some()) {
+                tracing::warn!(initiator = %session.initiator, target = %port.name, "{SPLIT}");
+                events.tell(EventKind::Session, &port.name, &session.initiator, SPLIT);
+                reported = true;
+            }
+            is_new = false;
+            is_waiting = tokio::select! {
+                _ = closed.wait_for(|closed| *closed) => return,
+                () = session.cancel.cancelled() => return,
+                () = follower.refused.notified() => true,
+                () = tokio::time::sleep(POLL) => false,
+            };
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nearest_portal_is_chosen() {
+        let portals = ["127.0.0.1:3260", "0.0.0.0:3260", "192.0.2.2:3260", "198.51.100.2:3260", "gw-b:3260"]
+            .map(String::from);
+        for (peer, local, host) in [
+            ("198.51.100.9", "198.51.100.1:3260", "198.51.100.2"),
+            ("::ffff:192.0.2.9", "192.0.2.1:3260", "192.0.2.2"),
+            ("2001:db8::9", "[2001:db8::1]:3260", "gw-b"),
+            ("127.0.0.1", "127.0.0.1:3260", "192.0.2.2"),
+        ] {
+            assert_eq!(nearest(&portals, peer.parse().unwrap(), local.parse().unwrap()).unwrap().host, host);
+        }
+    }
+
+    #[test]
+    fn patterns_match_names_and_prefixes() {
+        let name = "iqn.2008-11.org.linux-kvm:web".parse().unwrap();
+        for (pattern, expected) in [
+            ("*", true),
+            ("IQN.2008-11.org.linux-kvm*", true),
+            ("iqn.2008-11.org.linux-kvm", false),
+            ("eui.*", false),
+        ] {
+            assert_eq!(pattern.parse::<NamePattern>().unwrap().matches(&name), expected, "{pattern}");
+        }
+        assert!("iqn.*:web".parse::<NamePattern>().is_err());
+    }
+}

@@ -1,0 +1,112 @@
+//! Initiators without multipath follow their LUNs.
+
+use std::io::Write as _;
+
+use lunkeep_tests::ceph::Pool;
+use lunkeep_tests::foreign;
+use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::wire::Peer;
+
+use super::group::{Group, IMAGE, NAMES, wait_for};
+
+const QEMU: &str = "iqn.2008-11.org.linux-kvm";
+
+fn group_with(pool: Pool, flags: &[String], count: usize) -> Group {
+    let mut group = Group::on(pool, 0);
+    group.flags.extend_from_slice(flags);
+    (0..count).for_each(|_| group.add());
+    group
+}
+
+fn qemu_io(group: &Group) -> std::process::Command {
+    let mut command = foreign::command("qemu-io");
+    command.args(["-f", "raw", &group.url(0)]);
+    command
+}
+
+#[test]
+fn qemu_follows_its_lun() {
+    let Some(pool) = Pool::shared().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    let mut group = group_with(pool, &[format!("--single-path={QEMU}*")], if full() { 3 } else { 2 });
+    group.ctl(0, &["gateway", "drain", "a"]);
+    group.ctl(0, &["gateway", "move", "0", "b"]);
+    // Other initiators keep their standby paths.
+    assert!(!Peer::login(group.gateway(0).portal(), &group.iqn, 1).is_ready(0));
+
+    let (qemu, mut input) = Daemon::with_input(&mut qemu_io(&group));
+    let mut written = 0;
+    let mut write = || {
+        writeln!(input, "write -P {} {} 512", written + 1, written * 512).unwrap();
+        written += 1;
+        let done = |lines: &[String]| {
+            (lines.iter().filter(|line| line.contains("wrote 512/512")).count() == written).then_some(())
+        };
+        assert!(qemu.find_output(PATIENCE * 2, done).is_some(), "{qemu}");
+        written
+    };
+    write();
+    if full() {
+        group.take(1).kill();
+        write();
+    }
+    group.ctl(0, &["gateway", "drain", "a", "--off"]);
+    group.ctl(0, &["gateway", "drain", NAMES[group.pin()]]);
+    let written = write();
+    let content = group.pool.export(IMAGE);
+    assert!((0..written).all(|block| usize::from(content[block * 512]) == block + 1));
+}
+
+#[test]
+fn qemu_under_load_sees_no_error() {
+    if !full() {
+        return skip("", "QEMU waits between its logins: tests/run --full");
+    }
+    let Some(pool) = Pool::shared().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    let group = group_with(pool, &[format!("--single-path={QEMU}")], 2);
+    let (mut qemu, mut input) = Daemon::with_input(&mut qemu_io(&group));
+    for round in 1..=4 {
+        let commands = (0..500).map(|block| format!("write -P {round} {} 4k\n", block * 4096));
+        let last = format!("read -P {round} 0 2000k\n");
+        input.write_all(commands.chain([last]).collect::<String>().as_bytes()).unwrap();
+        group.ctl(0, &["gateway", "move", "0", NAMES[round % 2]]);
+        // Older releases of qemu-io take only one line from a pipe for each event.
+        wait_for("the round ends", || {
+            writeln!(input).unwrap();
+            (qemu.output().matches("read 2048000/2048000").count() == round).then_some(())
+        });
+    }
+    drop(input);
+    assert!(qemu.wait(PATIENCE).is_some_and(|status| status.success()), "{qemu}");
+    assert!(!qemu.output().contains("failed"), "{qemu}");
+}
+
+#[test]
+fn qemu_fails_on_standby_unless_named() {
+    if !full() {
+        return skip("", "a control: tests/run --full");
+    }
+    let Some(pool) = Pool::shared().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    let group = Group::on(pool, 2);
+    group.ctl(0, &["gateway", "drain", "a"]);
+    assert!(!run(qemu_io(&group).args(["-c", "read 0 512"]), PATIENCE).success());
+}
+
+#[test]
+fn split_luns_are_reported() {
+    if !full() {
+        return skip("", "waits for the end of BUSY: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = group_with(pool, &[], 1);
+    // The second LUN is a file on b.
+    group.flags.push(format!("--single-path={QEMU}"));
+    group.add();
+    group.ctl(1, &["lun", "add", &format!("{},size=1M", group.folder.name("local.raw"))]);
+    group.ctl(0, &["gateway", "drain", "b"]);
+    let portal = group.gateway(1).portal();
+    let mut peer = Peer::login_with(portal, &group.iqn, 1, &[("InitiatorName", QEMU)]).unwrap();
+    group.gateway(1).wait_for_log("not all LUNs of this single-path initiator");
+    wait_for("BUSY", || (peer.read16(0, 0, 1, 512).status == 8).then_some(()));
+    wait_for("NOT READY", || (peer.read16(0, 0, 1, 512).sense_code() == Some((2, 4, 0x0b))).then_some(()));
+}
