@@ -7,8 +7,8 @@ pub(crate) enum GatewayError {
     #[error(transparent)]
     Ceph(#[from] CephError),
     #[error(
-        "the LUN's state in RADOS object {object} is {reason}. The LUN stays offline, because its reservations are unknown. Restore the \
-         object, or stop all gateways and remove it with `rados rm`; the LUN then gets a new identity and no reservations"
+        "the LUN's state in RADOS object {object} is {reason}. The LUN stays offline, because its reservations are unknown. Restore it \
+         with `lunkeep-target image state restore`, or stop all gateways and remove the object with `rados rm`; the LUN then gets a new identity and no reservations"
     )]
     Damaged { object: String, reason: String },
     #[error("the LUN's state has format version {0}; use a newer lunkeep-target")]

@@ -25,6 +25,7 @@ mod lun;
 mod members;
 mod metadata;
 mod numbers;
+pub(crate) mod offline;
 mod origin;
 mod placement;
 mod reservations;

@@ -18,6 +18,11 @@ fn location(config: &LunConfig, image: &Image) -> ImageName {
     ImageName { image: image.id(), ..config.image.clone() }
 }
 
+/// The image that was served when this one, or the one it was made from, was last opened by a gateway.
+pub(super) fn recorded(image: &Image) -> Result<Option<ImageName>> {
+    Ok(image.metadata(KEY)?.and_then(|text| text.parse().ok()))
+}
+
 pub(super) fn is_recorded(config: &LunConfig, image: &Image) -> Result<bool> {
     Ok(image.metadata(KEY)? == Some(location(config, image).to_string()))
 }
@@ -56,25 +61,16 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
 /// Checks that `image`, which has no state, may get a new identity.
 fn check(config: &LunConfig, image: &Image) -> Result<()> {
     let own = location(config, image);
-    let origin = image.metadata(KEY)?.and_then(|text| text.parse::<ImageName>().ok());
-    let Some(origin) = origin.filter(|origin| *origin != own) else { return Ok(()) };
+    let Some(origin) = recorded(image)?.filter(|origin| *origin != own) else { return Ok(()) };
     let doubt = match has_left_state(config, &origin) {
         Ok(false) => return Ok(()),
         Ok(true) => "which is no longer listed".into(),
         Err(error) => format!("which cannot be examined ({error})"),
     };
-    let place = |name: &ImageName, pool: &str, namespace: &str| match &name.namespace {
-        Some(space) => format!("{pool} {} {namespace} {space}", name.pool),
-        None => format!("{pool} {}", name.pool),
-    };
-    let (from, to) = (place(&origin, "-p", "-N"), place(&own, "--target-pool", "--target-nspace"));
-    let copy = |kind: &str| {
-        format!("`rados {from} cp lunkeep.{kind}.{} lunkeep.{kind}.{} {to}`", origin.image, own.image)
-    };
-    let (name, claims, state) = (config.image.to_string(), copy("claims"), copy("lun"));
+    let name = config.image.to_string();
     Err(GatewayError::Refused(format!(
         "{name} was migrated or copied from a LUN's image with identifier {}, {doubt}. To keep that LUN's identity and \
-         reservations, commit the migration and run {claims} (if that object exists) and {state}. To serve a new disk \
+         reservations, commit the migration and run `lunkeep-target image state adopt {name}`. To serve a new disk \
          without them, run `rbd image-meta remove {} {KEY}`",
         origin.image,
         name.trim_start_matches(ImageName::PREFIX),

@@ -215,6 +215,9 @@ pub(crate) struct Kept {
     aptpl: bool,
     reservation: Option<KeptReservation>,
     registrations: Vec<KeptRegistration>,
+    /// Set by the restore of an RBD LUN's state. Older releases refuse the record, as they must.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    lost: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -261,13 +264,18 @@ impl Kept {
             aptpl: record.activate_persist,
             reservation,
             registrations: registrations.collect(),
+            lost: record.lost,
         }
     }
 
     /// Converts the stored form, rejecting inconsistent content even though its checksum was valid.
     pub(crate) fn to_record(&self) -> Result<Record, String> {
-        let mut record =
-            Record { generation: self.generation, activate_persist: self.aptpl, ..Record::default() };
+        let mut record = Record {
+            generation: self.generation,
+            activate_persist: self.aptpl,
+            lost: self.lost,
+            ..Record::default()
+        };
         let mut nexuses = Vec::new();
         for kept in &self.registrations {
             let nexus = kept.nexus()?;

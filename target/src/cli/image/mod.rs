@@ -11,6 +11,7 @@ mod open;
 mod rbd;
 mod rebase;
 mod snapshot;
+mod state;
 mod tools;
 mod work;
 
@@ -49,6 +50,7 @@ enum Command {
     Rebase(rebase::RebaseArgs),
     Forget(dependents::ForgetArgs),
     Measure(measure::MeasureArgs),
+    State(state::StateArgs),
 }
 
 /// Runs an `image` command, and prints any error.
@@ -69,6 +71,7 @@ pub fn run(args: &ImageArgs) -> ExitCode {
         Command::Merge(args) => long(args, snapshot::merge),
         Command::Rebase(args) => long(args, rebase::rebase),
         Command::Forget(args) => dependents::forget(args),
+        Command::State(args) => state::run(args),
         Command::Measure(args) => long(args, measure::measure),
     };
     match ended {

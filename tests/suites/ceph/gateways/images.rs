@@ -66,14 +66,22 @@ fn migrated_image_keeps_identity_or_is_refused() {
         group.pool.run(words[0], &words[1..]).expect_success();
     };
     group.pool.rbd(&["migration", "prepare", &spec, &spec]);
-    refused(IMAGE);
+    let adopt = || {
+        let line = refused(IMAGE).remove(0);
+        PROGRAMS.target(line.split(' ').skip(1).map(str::to_owned).chain(group.pool.flags()))
+    };
+    let prune =
+        || super::offline::state(&group, &["prune", &format!("rbd:{}", group.pool.name())]).expect_success();
+    assert!(adopt().expect_failure().contains("commit it first"));
+    assert!(prune().contains("kept: the image is being migrated"));
     for step in ["execute", "commit"] {
         group.pool.rbd(&["migration", step, &spec]);
     }
     assert_eq!(group.pool.rbd(&["image-meta", "get", &spec, "lunkeep.lun"]).trim(), origin);
-    run(&refused("late")[2]);
+    run(&refused("late")[1]);
     assert_ne!(serial(&serve(&group.pool, &group.folder, &group.pool.image("late"))), before);
-    run(&refused(IMAGE)[1]);
+    assert!(prune().contains("/disk was migrated or copied from it"));
+    adopt().expect_success();
     group.start(0);
     assert_eq!(serial(group.gateway(0)), before);
     assert!(group.operator(0, &["pr", "keys"], &[]).expect_success().contains("0000000000000007"));

@@ -1,0 +1,128 @@
+//! `image state`: the identity and reservations that gateways keep for an RBD image.
+
+use std::io::{Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::OutputArgs;
+use crate::ceph::ImageName;
+use crate::cli::ceph_flags::CephFlags;
+use crate::gateway::offline::{self, Leftover};
+
+/// Above the largest state with its metadata area.
+const FILE_LEN_MAX: u64 = 64 << 20;
+
+/// Export, restore or remove the identity and reservations of RBD images
+#[derive(Debug, Args)]
+pub(super) struct StateArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Args)]
+struct Common {
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    ceph: CephFlags,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Write the state of an image to a new file. The image may be in use
+    Export {
+        /// rbd:POOL/[NAMESPACE/]IMAGE
+        image: ImageName,
+        /// The file to create
+        file: PathBuf,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Restore the identity of an image from an exported state. Its reservations are then reported as lost
+    Restore {
+        /// rbd:POOL/[NAMESPACE/]IMAGE
+        image: ImageName,
+        /// A file written by `image state export`
+        file: PathBuf,
+        /// Replace a state that is intact
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Give a migrated image the identity and reservations of its original
+    Adopt {
+        /// rbd:POOL/[NAMESPACE/]IMAGE
+        image: ImageName,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Remove the state of deleted images, but not of those that are in the trash or being migrated
+    Prune {
+        /// rbd:POOL[/NAMESPACE]
+        #[arg(value_parser = pool)]
+        pool: ImageName,
+        /// Only show what would be removed
+        #[arg(long)]
+        check: bool,
+        #[command(flatten)]
+        common: Common,
+    },
+}
+
+fn pool(text: &str) -> Result<ImageName, String> {
+    format!("{text}/*")
+        .parse()
+        .map_err(|_| format!("{text:?} is not of the form rbd:POOL or rbd:POOL/NAMESPACE"))
+}
+
+fn write_new(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = std::fs::File::create_new(path)?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).inspect_err(|_| drop(std::fs::remove_file(path)))
+}
+
+fn read(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(FILE_LEN_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
+    let done = |image: &ImageName, common: &Common, text: &str| {
+        common.output.say(&json!({ "file": image.to_string() }), format_args!("{image}: {text}"))
+    };
+    match command {
+        Command::Export { image, file, common } => {
+            let bytes = offline::export(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
+            write_new(file, &bytes).map_err(|e| format!("{}: {e}", file.display()))?;
+            done(image, common, "state exported")
+        }
+        Command::Restore { image, file, force, common } => {
+            let bytes = read(file).map_err(|e| format!("{}: {e}", file.display()))?;
+            offline::restore(&common.ceph.config(), image, &bytes, *force)
+                .map_err(|e| format!("{image}: {e}"))?;
+            done(
+                image,
+                common,
+                "identity restored. The LUN refuses I/O until an initiator sends REPLACE LOST RESERVATION",
+            )
+        }
+        Command::Adopt { image, common } => {
+            offline::adopt(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
+            done(image, common, "it has the identity and reservations of its original")
+        }
+        Command::Prune { pool, check, common } => {
+            let found = offline::prune(&common.ceph.config(), pool, *check).map_err(|e| e.to_string())?;
+            let line = |Leftover { id, kept }: &Leftover| match kept {
+                Some(reason) => format!("{id}: kept: {reason}"),
+                None => format!("{id}: {}", if *check { "would be removed" } else { "removed" }),
+            };
+            let lines: Vec<_> = found.iter().map(line).map(lunkeep_common::text::escape).collect();
+            let text =
+                if lines.is_empty() { "no deleted image has left a state".into() } else { lines.join("\n") };
+            common.output.say(&json!({ "done": !check, "images": found }), text)
+        }
+    }
+}

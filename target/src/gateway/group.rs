@@ -1,0 +1,198 @@
+//! The configuration that a group of gateways shares, in Ceph. Every call may block for as long as Ceph does.
+//!
+//! Its text is in the object `lunkeep.group.NAME`, which is replaced by compare-and-swap. Every client of the
+//! pool can read that, so the secrets are in the monitors' key store, for which `profile rbd` gives no access.
+//! Each version that changes them has a new key, written before the object that names it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::join::running;
+use super::{GatewayError, GatewayLun};
+use crate::ceph::{Client, ClientConfig, ImageName};
+use crate::store::record::{self, Fault};
+
+type Result<T> = std::result::Result<T, GatewayError>;
+
+/// Room for tens of thousands of LUNs.
+const LEN_MAX: usize = 8 << 20;
+const READ_ATTEMPTS_MAX: u32 = 3;
+const REPORT_PREFIX: &str = "gateway.";
+
+/// One version of the configuration.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Revision {
+    /// 0 until a configuration is stored.
+    pub(crate) version: u64,
+    pub(crate) text: String,
+    /// LUN numbers may be reused although initiators have seen other disks under them.
+    pub(crate) force: bool,
+    secrets_key: Option<String>,
+    #[serde(skip)]
+    pub(crate) secrets: Option<Zeroizing<String>>,
+}
+
+impl record::Record for Revision {
+    const KIND: &'static str = "gateway group";
+    const VERSION: u32 = 1;
+}
+
+/// The attribute in which a gateway reports its progress.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    /// Changes with every report.
+    pub(crate) count: u64,
+    /// The version that is fully in force.
+    pub(crate) applied: u64,
+    /// The last version that it tried, and how often that has failed.
+    pub(crate) tried: u64,
+    pub(crate) failures: u32,
+    pub(crate) error: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct GroupStore {
+    client: Client,
+    name: ImageName,
+}
+
+fn refused(reason: impl ToString) -> GatewayError {
+    GatewayError::Refused(reason.to_string())
+}
+
+impl GroupStore {
+    pub(crate) fn connect(config: &ClientConfig, name: &ImageName) -> Result<Self> {
+        Ok(Self { client: Client::connect(config, name)?, name: name.clone() })
+    }
+
+    fn object(&self) -> String {
+        format!("lunkeep.group.{}", self.name.image)
+    }
+
+    fn key_prefix(&self) -> String {
+        format!("lunkeep/{}/", self.name.to_string().trim_start_matches(ImageName::PREFIX))
+    }
+
+    fn secrets(&self, verb: &str, key: &str, value: &str) -> Result<Zeroizing<String>> {
+        match self.client.config_key(verb, key, value.into()) {
+            Err(error) if error.is_denied() => Err(refused(format!(
+                "the group's CHAP secrets need another monitor capability for the Ceph user: allow command \
+                 \"config-key {verb}\" with key prefix {}",
+                self.key_prefix()
+            ))),
+            result => Ok(Zeroizing::new(result?)),
+        }
+    }
+
+    /// The current version, with its secrets.
+    pub(crate) fn read(&self) -> Result<Revision> {
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let mut revision: Revision = match self.client.read(&self.object(), 0, LEN_MAX) {
+                Err(error) if error.is_not_found() => return Ok(Revision::default()),
+                // It has only reports.
+                Ok(bytes) if bytes.is_empty() => return Ok(Revision::default()),
+                read => record::decode(&read?).map_err(|fault| match fault {
+                    Fault::Version(found) => refused(format!("it has format version {found}; use a newer lunkeep-target")),
+                    Fault::Damaged(reason) => refused(format!("the object {} is damaged: {reason}", self.object())),
+                })?,
+            };
+            let Some(key) = &revision.secrets_key else { return Ok(revision) };
+            if !key.starts_with(&self.key_prefix()) {
+                return Err(refused(format!("the object {} names the secrets of another group", self.object())));
+            }
+            match self.secrets("get", key, "") {
+                // A newer version has replaced them.
+                Err(GatewayError::Ceph(error)) if error.is_not_found() => continue,
+                secrets => revision.secrets = Some(secrets?),
+            }
+            return Ok(revision);
+        }
+        Err(refused(format!("its CHAP secrets are missing from the monitors' keys {}*", self.key_prefix())))
+    }
+
+    /// Stores the version after `current`. Returns `None` if another gateway was faster.
+    pub(crate) fn publish(
+        &self,
+        current: &Revision,
+        text: String,
+        secrets: Option<Zeroizing<String>>,
+        force: bool,
+    ) -> Result<Option<u64>> {
+        let version = current.version + 1;
+        let mut next = Revision { version, text, force, secrets_key: current.secrets_key.clone(), secrets };
+        let has_new_secrets = next.secrets != current.secrets;
+        if has_new_secrets {
+            let key = format!("{}{:016x}", self.key_prefix(), getrandom::u64().map_err(refused)?);
+            next.secrets_key = next.secrets.is_some().then_some(key);
+        }
+        let bytes = record::encode(&next, 0).map_err(refused)?;
+        if bytes.len() > LEN_MAX {
+            return Err(refused(format!("the configuration exceeds {LEN_MAX} bytes")));
+        }
+        if let (true, Some(key), Some(secrets)) = (has_new_secrets, &next.secrets_key, &next.secrets) {
+            self.secrets("set", key, secrets)?;
+        }
+        let expected = Some(current.version).filter(|version| *version > 0);
+        let swapped = self.client.replace(&self.object(), expected, version, &bytes, &[])?;
+        let unused = if swapped { &current.secrets_key } else { &next.secrets_key };
+        if let Some(Err(error)) = unused.as_ref().filter(|_| has_new_secrets).map(|key| self.secrets("rm", key, "")) {
+            tracing::warn!(group = %self.name, %error, "cannot remove secrets that are no longer used");
+        }
+        Ok(swapped.then_some(version))
+    }
+
+    /// The current version, and the reports by gateway.
+    pub(crate) fn poll(&self) -> Result<(u64, BTreeMap<String, Report>)> {
+        let attributes = match self.client.xattrs(&self.object()) {
+            Err(error) if error.is_not_found() => BTreeMap::new(),
+            attributes => attributes?,
+        };
+        let version = attributes.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+        let report = |(name, json): (&String, &Vec<u8>)| {
+            Some((name.strip_prefix(REPORT_PREFIX)?.to_owned(), serde_json::from_slice(json).ok()?))
+        };
+        Ok((version.unwrap_or(0), attributes.iter().filter_map(report).collect()))
+    }
+
+    /// Must follow a poll that found a version: it would create the object.
+    pub(crate) fn report(&self, gateway: &str, report: &Report) -> Result<()> {
+        let json = serde_json::to_vec(report).map_err(refused)?;
+        Ok(self.client.set_xattr(&self.object(), &format!("{REPORT_PREFIX}{gateway}"), &json)?)
+    }
+}
+
+impl GatewayLun {
+    /// Whether only gateways of this one's group can join the LUN. Does not block.
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.shared.config.is_named_by(&self.shared.state())
+    }
+
+    /// Replaces the login settings in the LUN's state with the group's name. A gateway outside the group, which
+    /// would miss its changes, is refused from then on. Fails while one that is not among `members` runs.
+    pub(crate) fn restrict_to_group(&self, members: &BTreeSet<String>) -> Result<()> {
+        let (config, link) = (&self.shared.config, self.shared.link()?);
+        let state = link.read()?;
+        if config.is_named_by(&state) {
+            return Ok(());
+        }
+        let outsider = |name: &str| {
+            refused(format!("gateway {name} does not follow the group's configuration; upgrade it and set `group` first"))
+        };
+        if let Some(name) = running(&link.object, &state, |name| !members.contains(name))? {
+            return Err(outsider(&name));
+        }
+        let silent: Vec<u64> = state.instances().filter(|(name, _)| !members.contains(*name)).map(|(_, it)| it.id).collect();
+        let restricted = link.update(|state| {
+            silent.iter().for_each(|id| state.evict(*id));
+            if let Some((name, _)) = state.instances().find(|(name, _)| !members.contains(*name)) {
+                return Err(outsider(name));
+            }
+            state.settings = config.in_group().shared_settings();
+            Ok(())
+        });
+        restricted.map(drop)
+    }
+}

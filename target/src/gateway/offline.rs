@@ -1,0 +1,317 @@
+//! Exports, restores, moves and removes a LUN's state from outside its group. Every call blocks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::thread::sleep;
+
+use data_encoding::BASE64;
+use lunkeep_common::claim_format::Layout;
+use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, TargetPort};
+use lunkeep_common::scsi::persistent::Key;
+use serde::{Deserialize, Serialize};
+
+use super::link::StateObject;
+use super::shared::{PERIOD, SILENCE_MAX};
+use super::state::State;
+use super::{GatewayError, origin};
+use crate::ceph::{Client, ClientConfig, ImageName, Presence};
+use crate::device::reservation::Record;
+use crate::device::{Followed, Nexus, ReservationEvent};
+use crate::store::record::{self, Fault};
+
+type Result<T> = std::result::Result<T, GatewayError>;
+
+const STATE_PREFIX: &str = "lunkeep.lun.";
+const CLAIMS_PREFIX: &str = "lunkeep.claims.";
+/// The sender of the change that makes the reservations lost.
+const RESTORE_NAME: &str = "lunkeep-restore";
+
+#[derive(Serialize, Deserialize)]
+struct Export {
+    /// `rbd:POOL/[NAMESPACE/]IMAGE-ID`.
+    image: String,
+    state: State,
+    /// The metadata area, in base64.
+    claims: String,
+}
+
+impl record::Record for Export {
+    const KIND: &'static str = "gateway export";
+    const VERSION: u32 = 1;
+}
+
+fn refused(reason: impl ToString) -> GatewayError {
+    GatewayError::Refused(reason.to_string())
+}
+
+/// The objects of one image, which need not exist any more.
+struct Objects {
+    /// With the identifier in place of the name.
+    location: ImageName,
+    state: StateObject,
+}
+
+impl Objects {
+    fn new(client: Client, id: &str) -> Self {
+        Self { location: client.name_of(id), state: StateObject::of(client, id) }
+    }
+
+    fn client(&self) -> &Client {
+        &self.state.client
+    }
+
+    fn presence(&self) -> Result<Presence> {
+        Ok(self.client().presence(&self.location.image)?)
+    }
+
+    fn claims_name(&self) -> String {
+        format!("{CLAIMS_PREFIX}{}", self.location.image)
+    }
+
+    fn claims(&self) -> Result<Vec<u8>> {
+        let len = usize::try_from(Layout::RESERVED_LEN).unwrap_or(0);
+        match self.client().read(&self.claims_name(), 0, len) {
+            Err(error) if error.is_not_found() => Ok(Vec::new()),
+            read => Ok(read?),
+        }
+    }
+
+    /// Does not replace a metadata area that exists, whose epochs are at least as high.
+    fn fill_claims(&self, claims: &[u8]) -> Result<()> {
+        if !claims.is_empty() && self.claims()?.is_empty() {
+            self.client().write(&self.claims_name(), 0, claims)?;
+        }
+        Ok(())
+    }
+
+    /// The version attribute and the heartbeat counts, which outlast damage to the state.
+    fn attributes(&self) -> Result<(Option<u64>, BTreeMap<u64, u64>)> {
+        match self.state.attributes() {
+            Err(GatewayError::Damaged { .. }) => Ok(Default::default()),
+            found => found
+                .map(|it| (it.version, it.heartbeats.iter().map(|(id, beat)| (*id, beat.count)).collect())),
+        }
+    }
+
+    fn is_served(&self) -> Result<bool> {
+        let has_no_member =
+            matches!(self.state.read(), Ok(Some(state)) if state.instances().next().is_none());
+        let (_, first) = self.attributes()?;
+        for _ in (0..SILENCE_MAX).filter(|_| !has_no_member && !first.is_empty()) {
+            sleep(PERIOD);
+            if self.attributes()?.1 != first {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn refuse_served(&self) -> Result<()> {
+        if self.is_served()? {
+            return Err(refused("a gateway serves the LUN; remove it from all gateways, or stop them"));
+        }
+        Ok(())
+    }
+
+    fn remove(&self) -> Result<()> {
+        self.client().remove(&self.claims_name())?;
+        Ok(self.client().remove(&self.state.name)?)
+    }
+}
+
+/// The objects of an existing image, and the location that its metadata names.
+fn find(client: &Client, name: &str) -> Result<(Objects, Option<ImageName>)> {
+    let image = client.open_image(name, 512, true)?;
+    Ok((Objects::new(client.clone(), &image.id()), origin::recorded(&image)?))
+}
+
+/// Members that did not leave may only be paused, so the next owner blocklists them.
+fn evict_all(state: &mut State) {
+    let members: Vec<u64> = state.instances().map(|(_, instance)| instance.id).collect();
+    members.into_iter().for_each(|id| state.evict(id));
+}
+
+/// The content of a file for [`restore`]. Gateways may be serving the LUN.
+pub(crate) fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>> {
+    let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
+    let state = objects.state.read()?.ok_or_else(|| refused("it has never been served, and has no state"))?;
+    let claims = BASE64.encode(&objects.claims()?);
+    record::encode(&Export { image: objects.location.to_string(), state, claims }, 0).map_err(refused)
+}
+
+/// Gives the image the identity in `file`, with lost reservations: those in the file may admit a node that
+/// was fenced since. `force` replaces a state that is intact.
+pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], force: bool) -> Result<()> {
+    let Export { image, mut state, claims } = record::decode(file).map_err(|fault| match fault {
+        Fault::Version(found) => GatewayError::Newer(found),
+        Fault::Damaged(reason) => refused(format!("the file is not an exported state: {reason}")),
+    })?;
+    let claims = BASE64.decode(claims.as_bytes()).map_err(refused)?;
+    let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
+    refuse_twin(&objects, &image.parse().map_err(refused)?)?;
+    let (version, _) = objects.attributes()?;
+    let current = match objects.state.read() {
+        Err(GatewayError::Damaged { .. }) => None,
+        read => read?,
+    };
+    if !force && current.as_ref().is_some_and(|current| Some(current.version) == version) {
+        return Err(refused("its state is intact; --force replaces it, and discards its reservations"));
+    }
+    objects.refuse_served()?;
+
+    evict_all(&mut state);
+    if let Some(mut current) = current {
+        evict_all(&mut current);
+        state.to_blocklist.extend(current.to_blocklist.iter().cloned());
+        state.lock_holders.extend(current.lock_holders.iter().cloned());
+    }
+    // Gateways that wait for the state remember numbers that it no longer has. None has counted faster than
+    // once in a microsecond.
+    let now =
+        std::time::UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0));
+    state.version = now.max(state.version.max(version.unwrap_or(0)).saturating_add(1));
+    lose_reservations(&mut state)?;
+    // Ends the claims that are held.
+    state.content_id = getrandom::u64().map_err(refused)?;
+    objects.fill_claims(&claims)?;
+    if version.is_none() {
+        objects.client().remove(&objects.state.name)?;
+    }
+    if objects.state.swap(version, &state)? { Ok(()) } else { Err(GatewayError::Contended) }
+}
+
+/// Multipath would take two images with one identity for one disk.
+fn refuse_twin(own: &Objects, source: &ImageName) -> Result<()> {
+    let presence = match own.client().at(source) {
+        _ if *source == own.location => return Ok(()),
+        Err(error) if error.is_not_found() => return Ok(()),
+        client => client?.presence(&source.image)?,
+    };
+    if presence == Presence::Removed {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "the file belongs to the image with identifier {} in pool {}, which still exists; two images must not have one identity",
+        source.image, source.pool
+    )))
+}
+
+fn lose_reservations(state: &mut State) -> Result<()> {
+    let name = IscsiName::foreign(RESTORE_NAME).map_err(refused)?;
+    let nexus = Nexus {
+        initiator: InitiatorPort { name: name.clone(), isid: Isid([0; 6]) },
+        target: TargetPort { name, portal_group: PortalGroupTag(0) },
+        relative_target_port: 0,
+    };
+    let event = ReservationEvent {
+        action: "RESTORE",
+        nexus,
+        key: Key(0),
+        service_action_key: Key(0),
+        removed: Vec::new(),
+        aborted: 0,
+        record: Arc::new(Record::lost()),
+    };
+    state.changes.clear();
+    state.reservations.sequence = state.version - 1;
+    state.set_reservations(
+        0,
+        &Record::lost(),
+        &Followed { event, attentions: Vec::new(), abort: Vec::new() },
+    );
+    Ok(())
+}
+
+/// Moves the state of the image from which `name` was migrated. That is the latest state, so the
+/// reservations stay.
+pub(crate) fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
+    let (own, origin) = find(&Client::connect(config, name)?, &name.image)?;
+    if own.state.read()?.is_some() {
+        return Err(refused("it has a state of its own"));
+    }
+    let origin = origin.filter(|origin| *origin != own.location);
+    let origin = origin.ok_or_else(|| refused("it was not migrated from a LUN's image"))?;
+    let source = Objects::new(own.client().at(&origin)?, &origin.image);
+    match source.presence()? {
+        Presence::Removed => source.refuse_served()?,
+        Presence::Migrated => return Err(refused("its migration could still be aborted; commit it first")),
+        Presence::Listed | Presence::InTrash => {
+            return Err(refused(
+                "it is a copy of an image that still exists, and gets an identity of its own",
+            ));
+        }
+    }
+    let mut state = source.state.read()?.ok_or_else(|| refused("its original has left no state"))?;
+    evict_all(&mut state);
+    own.fill_claims(&source.claims()?)?;
+    if !own.state.swap(None, &state)? {
+        return Err(GatewayError::Contended);
+    }
+    source.remove()
+}
+
+/// The objects of an image that is no longer listed.
+#[derive(Debug, Serialize)]
+pub(crate) struct Leftover {
+    /// The image's identifier.
+    pub(crate) id: String,
+    /// Why they are not removed.
+    pub(crate) kept: Option<String>,
+}
+
+/// Removes the objects of the deleted images in the pool and namespace of `place`, unless `check` is set.
+pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Result<Vec<Leftover>> {
+    let client = Client::connect(config, place)?;
+    let names = client.objects("lunkeep.")?;
+    let ids =
+        names.iter().filter_map(|name| name.strip_prefix(STATE_PREFIX).or(name.strip_prefix(CLAIMS_PREFIX)));
+    let mut unlisted = Vec::new();
+    for id in ids.collect::<BTreeSet<_>>() {
+        let objects = Objects::new(client.clone(), id);
+        unlisted
+            .extend(Some(objects.presence()?).filter(|it| *it != Presence::Listed).map(|it| (objects, it)));
+    }
+    // After the presences: a migration creates its target before its source goes.
+    let heirs = if unlisted.is_empty() { BTreeMap::new() } else { heirs(&client)? };
+    let decide = |(objects, presence): (Objects, Presence)| {
+        let kept = match (presence, heirs.get(&objects.location)) {
+            (Presence::InTrash, _) => Some("the image is in the trash".into()),
+            (Presence::Migrated, _) => Some("the image is being migrated".into()),
+            (_, Some(heir)) => {
+                Some(format!("{heir} was migrated or copied from it, and may adopt its state"))
+            }
+            _ if objects.is_served()? => Some("a gateway still has the LUN".into()),
+            _ => None,
+        };
+        if kept.is_none() && !check {
+            objects.remove()?;
+        }
+        Ok(Leftover { id: objects.location.image, kept })
+    };
+    unlisted.into_iter().map(decide).collect()
+}
+
+/// The images without a state, in all pools that the Ceph user may read, by the location that they name.
+fn heirs(client: &Client) -> Result<BTreeMap<ImageName, ImageName>> {
+    fn or_unreadable<T: Default>(result: Result<T>) -> Result<T> {
+        match result {
+            Err(GatewayError::Ceph(error)) if error.is_denied() || error.is_not_found() => Ok(T::default()),
+            other => other,
+        }
+    }
+    let origin_of = |place: &Client, name: &str| {
+        let (objects, origin) = find(place, name)?;
+        Ok(origin.filter(|_| !matches!(objects.state.read(), Ok(Some(_)))))
+    };
+    let mut heirs = BTreeMap::new();
+    for pool in client.pools()? {
+        for place in or_unreadable(client.namespaces_of(&pool).map_err(Into::into))? {
+            for name in or_unreadable(place.images().map_err(Into::into))? {
+                heirs.extend(
+                    or_unreadable(origin_of(&place, &name))?.map(|origin| (origin, place.name_of(&name))),
+                );
+            }
+        }
+    }
+    Ok(heirs)
+}

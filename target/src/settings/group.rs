@@ -1,0 +1,248 @@
+//! The settings that the gateways of a group share: targets, discovery and `single_path`.
+//!
+//! They are stored in the syntax of the configuration file. A secret is stored apart, and the text names it in
+//! `secret_env`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use data_encoding::{BASE64, HEXLOWER};
+use sha2::{Digest as _, Sha256};
+use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, Table, Value, value};
+use zeroize::Zeroizing;
+
+use super::config;
+use super::lun::Kind;
+use super::model::{LunSource, ServeSpec, TargetSpec};
+use super::paths::is_rbd;
+use super::spec::{Access, Authentication, Credential, LunView, Secret};
+use crate::ceph::ImageName;
+use crate::iscsi::sources::Sources;
+use crate::server::config::PortalGroups;
+
+/// The beginning of the first line of a group's text as it is shown. The version follows.
+pub(crate) const VERSION_LINE: &str = "# version ";
+
+/// Parses `rbd:POOL/[NAMESPACE/]NAME`.
+pub(crate) fn name(text: &str) -> Result<ImageName, String> {
+    text.parse().map_err(|_| format!("{text:?} is not of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
+}
+
+/// The shared settings in their stored form.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Stored {
+    pub(crate) text: String,
+    secrets: BTreeMap<String, Secret>,
+}
+
+impl Stored {
+    /// Fails if another gateway could not serve `spec`.
+    pub(crate) fn of(spec: &ServeSpec) -> Result<Self, String> {
+        let (mut stored, mut document) = (Self::default(), DocumentMut::new());
+        if let Some(group) = &spec.ceph.group {
+            document.insert("group", value(group.to_string()));
+        }
+        insert_list(&mut document, "single_path", spec.single_path.iter().map(ToString::to_string));
+        let mut discovery = Table::new();
+        stored.insert_logins(&mut discovery, "", &spec.discovery, &spec.discovery_sources);
+        if !discovery.is_empty() {
+            document.insert("discovery", Item::Table(discovery));
+        }
+        let targets = spec.targets.iter().map(|target| stored.target(target));
+        document.insert("target", Item::ArrayOfTables(targets.collect::<Result<_, _>>()?));
+        stored.text = document.to_string();
+        Ok(stored)
+    }
+
+    fn target(&mut self, target: &TargetSpec) -> Result<Table, String> {
+        let name = target.name.as_ref().map_or("", |name| name.as_str());
+        if target.portal_groups != PortalGroups::All {
+            return Err("a gateway has a single portal group; remove `portal_groups`".into());
+        }
+        let mut table = Table::from_iter([("name", name)]);
+        table.extend(target.alias.as_deref().map(|alias| ("alias", alias)));
+        if let Some(redirect) = &target.redirect {
+            let keys = [("to", Value::from(redirect.to.to_string())), ("permanent", redirect.permanent.into())];
+            table.insert("redirect", value(InlineTable::from_iter(keys)));
+        }
+        self.insert_logins(&mut table, name, &target.authentication, &target.sources);
+        let luns = target.luns.iter().map(|(number, source)| {
+            lun(*number, source).ok_or_else(|| format!("LUN {name}/{number} is not an RBD image, so a group cannot share it"))
+        });
+        table.insert("lun", Item::ArrayOfTables(luns.collect::<Result<_, _>>()?));
+        if let Access::Only(allowed) = &target.access {
+            let initiators = allowed.iter().map(|(name, view)| initiator(name.as_str(), view));
+            table.insert("initiator", Item::ArrayOfTables(initiators.collect()));
+        }
+        Ok(table)
+    }
+
+    fn insert_logins(&mut self, table: &mut Table, owner: &str, logins: &Authentication, sources: &Sources) {
+        insert_list(table, "allow_from", sources.to_strings());
+        let Authentication::Chap { users, mutual } = logins else { return };
+        let mut entry = |key: &str, Credential { name, secret }: &Credential| {
+            let digest = HEXLOWER.encode(&Sha256::digest(format!("{owner}\0{key}\0{name}")));
+            let reference = format!("group-secret-{digest:.24}");
+            self.secrets.insert(reference.clone(), secret.clone());
+            Table::from_iter([("user", name.clone()), ("secret_env", reference)])
+        };
+        let users: ArrayOfTables = users.iter().map(|user| entry("chap", user)).collect();
+        table.insert("chap", Item::ArrayOfTables(users));
+        if let Some(mutual) = mutual {
+            table.insert("mutual_chap", Item::Table(entry("mutual_chap", mutual)));
+        }
+    }
+
+    /// The secrets as JSON, if there are any.
+    pub(crate) fn encoded_secrets(&self) -> Option<Zeroizing<String>> {
+        let encode = |(name, secret): (&String, &Secret)| {
+            (name.clone(), secret.forms().map(|form| BASE64.encode(form)).into())
+        };
+        let all: serde_json::Map<_, _> = self.secrets.iter().map(encode).collect();
+        (!all.is_empty()).then(|| Zeroizing::new(serde_json::Value::Object(all).to_string()))
+    }
+
+    /// From the text and [`Self::encoded_secrets`].
+    pub(crate) fn decode(text: String, secrets: Option<&str>) -> Result<Self, String> {
+        // No error may quote its input.
+        let damaged = || "the group's secrets are damaged".to_owned();
+        let secret = |form: &String| Secret::new(Zeroizing::new(BASE64.decode(form.as_bytes()).map_err(|_| damaged())?));
+        let all: BTreeMap<String, [String; 2]> = serde_json::from_str(secrets.unwrap_or("{}")).map_err(|_| damaged())?;
+        let decode = |(name, [typed, verbatim]): (String, [String; 2])| {
+            Ok((name, secret(&typed)?.or_verbatim(secret(&verbatim)?)))
+        };
+        Ok(Self { text, secrets: all.into_iter().map(decode).collect::<Result<_, String>>()? })
+    }
+
+    /// The settings. Only their shared part has a meaning.
+    pub(crate) fn parse(&self) -> Result<ServeSpec, String> {
+        let name = "the group's configuration";
+        let parsed = config::parse(name, &self.text, Path::new("/"), &|name| self.placeholder(name));
+        Ok(self.fill_secrets(parsed.map_err(|error| error.to_string())?))
+    }
+
+    /// Reads a configuration file, which may name these secrets besides its own.
+    pub(crate) fn load(&self, path: &Path) -> Result<ServeSpec, String> {
+        let loaded = config::load(path, &|name| self.placeholder(name).or_else(|| std::env::var(name).ok()));
+        Ok(self.fill_secrets(loaded.map_err(|error| error.to_string())?))
+    }
+
+    /// A secret need not be text, so the parser gets its name in its place.
+    fn placeholder(&self, name: &str) -> Option<String> {
+        self.secrets.contains_key(name).then(|| name.to_owned())
+    }
+
+    fn fill_secrets(&self, mut spec: ServeSpec) -> ServeSpec {
+        for logins in spec.targets.iter_mut().map(|target| &mut target.authentication).chain([&mut spec.discovery]) {
+            let Authentication::Chap { users, mutual } = logins else { continue };
+            for Credential { secret, .. } in users.iter_mut().chain(mutual) {
+                if let Some(stored) = str::from_utf8(secret.bytes()).ok().and_then(|name| self.secrets.get(name)) {
+                    *secret = stored.clone();
+                }
+            }
+        }
+        spec
+    }
+}
+
+fn insert_list(table: &mut Table, key: &str, items: impl IntoIterator<Item = String>) {
+    let list: Array = items.into_iter().collect();
+    if !list.is_empty() {
+        table.insert(key, value(list));
+    }
+}
+
+/// `None` unless it is an RBD image.
+fn lun(number: u16, source: &LunSource) -> Option<Table> {
+    let LunSource::Image(image) = source else { return None };
+    let path = image.path.to_str().filter(|_| is_rbd(&image.path))?;
+    let options = image.options().map(|(option, text)| match (option.kind, text.parse::<i64>()) {
+        (Kind::Flag, _) => (option.key, Value::from(true)),
+        (Kind::Number | Kind::Limit, Ok(number)) => (option.key, number.into()),
+        _ => (option.key, text.into()),
+    });
+    Some([("number", i64::from(number).into()), ("path", path.into())].into_iter().chain(options).collect())
+}
+
+fn initiator(name: &str, view: &LunView) -> Table {
+    let mut table = Table::from_iter([("name", name)]);
+    match view {
+        LunView::All => None,
+        LunView::Map(map) if map.iter().all(|(seen, own)| seen == own) => {
+            table.insert("luns", value(map.keys().copied().map(i64::from).collect::<Array>()))
+        }
+        LunView::Map(map) => {
+            let pairs = map.iter().map(|(seen, own)| (seen.to_string(), i64::from(*own)));
+            table.insert("luns", value(pairs.collect::<InlineTable>()))
+        }
+    };
+    table
+}
+
+impl ServeSpec {
+    /// These settings, with the shared part of `group`.
+    pub(crate) fn with_shared(mut self, group: &Self) -> Self {
+        self.targets.clone_from(&group.targets);
+        self.discovery = group.discovery.clone();
+        self.discovery_sources = group.discovery_sources.clone();
+        self.single_path.clone_from(&group.single_path);
+        self.ceph.has_changed = group.ceph.has_changed;
+        self
+    }
+
+    /// `new` without the targets and LUNs that would have to be opened. Its access rules and removals can then
+    /// be applied even if an image cannot.
+    pub(crate) fn without_additions(&self, mut new: Self) -> Self {
+        new.targets.retain_mut(|target| {
+            let Some(old) = target.name.as_ref().and_then(|name| self.target(name)) else { return false };
+            target.luns.retain(|number, source| match (old.luns.get(number), source) {
+                (Some(LunSource::Image(old)), LunSource::Image(new)) => !old.needs_reopen(new),
+                _ => false,
+            });
+            true
+        });
+        new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::plan::{Plan, guards_changed};
+
+    const TEXT: &str = r#"
+        group = "rbd:pool/space/group"
+        single_path = ["iqn.2008-11.org.linux-kvm*"]
+        discovery = { chap = [{ user = "d", secret_env = "D" }], allow_from = ["192.0.2.0/24"] }
+        [[target]]
+        name = "iqn.2026-11.org.example:a"
+        alias = "a \"b\""
+        redirect = { to = "[2001:db8::1]:3261", permanent = true }
+        allow_from = ["2001:db8::/64"]
+        chap = [{ user = "u", secret_file = "binary" }]
+        mutual_chap = { user = "u", secret_env = "M" }
+        initiator = [{ name = "Odd Name", luns = { 0 = 3 } }, { name = "iqn.2026-11.org.example:i", luns = [0] }]
+        lun = [
+            { path = "rbd:pool/a", size = "1G", block_size = 4096, iops = 5, bandwidth = "1M", serial = "7" },
+            { number = 3, path = "rbd:pool/b", read_only = true, optional = true },
+        ]
+    "#;
+
+    #[test]
+    fn stored_form_round_trips_without_secrets_in_text() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("binary"), b"\x00\xff\x01 hidden bytes").unwrap();
+        let parse = |text| config::parse("", text, folder.path(), &|name| Some(format!("{name} hidden secret\n")));
+        let spec = parse(TEXT).unwrap();
+        let stored = Stored::of(&spec).unwrap();
+        assert!(!stored.text.contains("hidden"), "{}", stored.text);
+        let secrets = stored.encoded_secrets().unwrap();
+        let again = Stored::decode(stored.text.clone(), Some(&secrets)).unwrap().parse().unwrap();
+        let plan = Plan::between(&spec, &again).unwrap();
+        assert_eq!(format!("{plan:?}"), format!("{:?}", Plan::default()));
+        assert_eq!((guards_changed(&spec, &again).count(), &spec.targets[0].luns), (0, &again.targets[0].luns));
+
+        let with_file = TEXT.replace("rbd:pool/b", "b.raw");
+        assert!(Stored::of(&parse(&with_file).unwrap()).unwrap_err().contains("not an RBD image"));
+    }
+}
