@@ -1,11 +1,13 @@
 //! The module paths of releases 0.1.0 and 0.1.1.
 
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod node;
 
 /// Re-exported at the crate root.
 pub(crate) mod root {
     #[cfg(feature = "node")]
+    #[doc(hidden)]
     pub use super::node;
     pub use crate::block::{delivery, io};
     pub use crate::cluster::{claim, keys, lock, membership, redirect};
@@ -21,6 +23,7 @@ pub(crate) mod root {
 /// Re-exported in `block`.
 pub(crate) mod block {
     #[cfg(feature = "node")]
+    #[doc(hidden)]
     pub use super::cluster::redirected;
     pub use super::cluster::{claimed, locks};
 }
@@ -32,5 +35,6 @@ pub(crate) mod cluster {
     pub use crate::cluster::lock::driver as locks;
     pub use crate::cluster::membership::driver as member;
     #[cfg(feature = "node")]
+    #[doc(hidden)]
     pub use crate::cluster::redirect::driver as redirected;
 }
