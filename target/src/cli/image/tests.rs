@@ -40,6 +40,7 @@ fn execute(args: &[&str], paths: &[&Path]) -> Result<(), String> {
         Command::Rebase(args) => rebase::rebase(&args, &AtomicBool::new(false)),
         Command::Measure(args) => measure::measure(&args, &AtomicBool::new(false)),
         Command::Forget(args) => dependents::forget(&args),
+        Command::State(_) => unreachable!("it needs Ceph, and is tested with it"),
     }
 }
 
