@@ -134,13 +134,14 @@ impl Delivery {
             // The data may have been read from the cache.
             (job.found_done, *force_unit_access) = (true, false);
         }
-        let flight = job.flights.swap_remove(index);
+        let (flight, is_internal) = (job.flights.swap_remove(index), job.internal);
+        if is_internal {
+            self.extend_deadlines(now);
+        }
+        let Some(job) = self.jobs.get_mut(&id) else { return };
         match &flight.piece {
             Piece::Read { .. } => job.keep(flight.at, data),
-            Piece::Flush => {
-                self.extend_deadlines(now);
-                self.retire(flight.covers);
-            }
+            Piece::Flush => self.retire(flight.covers),
             piece => {
                 job.touched = true;
                 self.record(piece);

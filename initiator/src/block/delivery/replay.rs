@@ -182,10 +182,12 @@ impl Delivery {
         }
     }
 
-    /// Restarts the timeouts of waiting requests after each batch of a replay, which is slow on a slow link.
+    /// Restarts all timeouts when a replay makes progress, which is slow on a slow link or a limited LUN.
     pub(super) fn extend_deadlines(&mut self, now: Instant) {
-        if self.replay.active {
-            let deadline = now + self.limits.request;
+        let deadline = now + self.limits.request;
+        // A batch can have thousands of jobs, so they are not visited after every command.
+        let is_due = self.deadlines.front().is_some_and(|(at, _)| *at + self.limits.request / 16 < deadline);
+        if is_due && (self.replay.active || self.replay.witnesses.is_verifying()) {
             for (at, id) in &mut self.deadlines {
                 *at = deadline;
                 self.jobs.entry(*id).and_modify(|job| job.deadline = deadline);

@@ -346,16 +346,21 @@ fn failed_replay_is_a_loss() {
 #[test]
 fn slow_replay_times_nothing_out() {
     let mut claim = Claim::dirty();
+    for block in [2, 4] {
+        claim.run(write(block, 1));
+    }
     claim.reconnect();
     claim.submit(write(1, 2));
-    claim.now += world::LIMITS.request / 2;
-    for _ in ["write", "flush"] {
-        let (command, ..) = claim.core.poll_command(claim.now).unwrap();
+    // One batch takes twice the timeout.
+    for expected in ["write", "write", "write", "flush"] {
+        let (command, name, _) = claim.core.poll_command(claim.now).unwrap();
+        assert_eq!(name, expected);
+        claim.now += world::LIMITS.request / 2;
+        claim.core.handle_time(claim.now);
         claim.core.handle_end(command, Ended::Completed(medium::status(Status::Good)), claim.now);
     }
-    claim.now += world::LIMITS.request / 2;
-    claim.core.handle_time(claim.now);
     assert_eq!(claim.serve(|_| None), ["write 2"]);
+    assert!(claim.last_error().is_none());
 }
 
 #[test]
