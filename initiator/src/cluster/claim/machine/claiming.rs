@@ -140,7 +140,7 @@ impl Machine {
         self.set_site(self.wanted_layout().first_site());
         let key = self.key_of(kind, epoch);
         (self.key, self.epoch) = (Some(key), epoch);
-        (self.attempt.taken, self.attempt.inherited) = (None, None);
+        (self.attempt.taken, self.attempt.inherited, self.attempt.was_unreserved) = (None, None, false);
         self.send(Step::Register, Command::ReplaceLost { key, kind: self.config.mode.kind() });
     }
 
@@ -182,6 +182,7 @@ impl Machine {
             // A response was lost, but the command succeeded.
             return if joined { self.clean_shared_keys(view) } else { self.won() };
         }
+        self.attempt.was_unreserved = view.holder == Holder::None;
         if view.namesake().is_some_and(|namesake| self.attempt.proof != Some(namesake.key)) {
             return self.withdraw(busy(view));
         }
@@ -530,6 +531,8 @@ impl Machine {
         let new = match view.holder {
             Holder::None => Key(0),
             Holder::One { key, .. } if exclusive && (key != own || !view.is_ours()) => Key(0),
+            // The reservation fences nobody, and would lock out the LUN's other users.
+            Holder::One { .. } if exclusive && self.attempt.was_unreserved => Key(0),
             Holder::One { .. } | Holder::AllRegistrants { .. } => {
                 // The parked key keeps the layout of the key that it replaces.
                 self.flags.whole_disk = KeyFlags::of(own).whole_disk;

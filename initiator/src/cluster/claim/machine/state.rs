@@ -139,6 +139,8 @@ pub(super) struct Attempt {
     pub(super) taken: Option<Key>,
     /// A reservation that an earlier run of this node may have left on this nexus.
     pub(super) inherited: Option<Key>,
+    /// The LUN had no reservation when it was last inspected.
+    pub(super) was_unreserved: bool,
     /// The last read of the registrations showed our key.
     pub(super) registered: bool,
     /// The block of the claim record as it was read.

@@ -118,6 +118,25 @@ fn racing_clusters_cannot_share() {
 }
 
 #[test]
+fn failed_claim_keeps_only_an_earlier_reservation() {
+    let parked = key(2, KeyKind::Parked, 1);
+    for mut bench in [Bench::new(), Bench::used(&[(2, parked)], Some(holder(2, KIND)))] {
+        let (was_reserved, mut machine) =
+            (bench.unit.held.is_some(), of_mode(1, Mode::Exclusive { fence_reads: true }));
+        machine.acquire().unwrap();
+        while let Some((id, command)) = machine.poll_command() {
+            let answer = match command {
+                Command::WriteRecord { .. } => Answer::Failed("no space".into()),
+                _ => bench.unit.run(1, &command),
+            };
+            machine.answer(id, answer);
+        }
+        assert!(matches!(bench.run(&mut machine)[..], [Event::Failed(Failure::Command { .. })]));
+        assert_eq!(bench.unit.held.is_some(), was_reserved);
+    }
+}
+
+#[test]
 fn only_own_last_mib_leftover_is_removed() {
     let mut whole_disk = KeyFlags::default();
     whole_disk.whole_disk = true;
