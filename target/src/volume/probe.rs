@@ -6,14 +6,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::backend::file::bounded;
-use crate::limits::OTHER_STORAGE_TIMEOUT;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StateLocation;
 use crate::store::snapshots::Catalog;
+
+/// How long the other LUNs wait at a start. A claim with heartbeats ends after 10 seconds without its target.
+const START_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What opening a LUN needs of its file system. A frozen one can still be read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +67,7 @@ pub(super) fn unresponsive<'a>(
     for lun in luns {
         probes.entry(Probe::of(lun, state)).or_default().push(&lun.path);
     }
-    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + OTHER_STORAGE_TIMEOUT);
+    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + START_TIMEOUT);
     probes.retain(|probe, _| {
         let (answer, probe) = (answer.clone(), probe.clone());
         let work = move || {
