@@ -38,12 +38,14 @@ pub(crate) enum Io {
     /// Anything that changes data, UNMAP included.
     Write,
     Flush,
-    /// Stores a reservation change. It is observed, but never counted as in flight.
+    /// Stores a reservation change. This and the next are observed, but never counted as in flight.
     Record,
+    /// Writes the metadata area.
+    Claim,
 }
 
 impl Io {
-    const ALL: [Self; 4] = [Self::Read, Self::Write, Self::Flush, Self::Record];
+    const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Flush, Self::Record, Self::Claim];
 
     const fn bit(self) -> u8 {
         1 << self as u8
@@ -55,6 +57,7 @@ impl Io {
             Self::Write => "write",
             Self::Flush => "flush",
             Self::Record => "reservation change",
+            Self::Claim => "claim or lock",
         }
     }
 }
@@ -257,12 +260,12 @@ impl Health {
         }
     }
 
-    /// Records whether a reservation change was stored. No node can be fenced while that fails.
-    pub(crate) fn observe_record(&self, is_stored: bool) {
+    /// Records whether the LUN's state could be stored. No node can take the LUN over while that fails.
+    pub(crate) fn observe_state(&self, io: Io, is_stored: bool) {
         if is_stored {
-            self.observe(Io::Record, Ok(()));
+            self.observe(io, Ok(()));
         } else {
-            self.record(Io::Record, State::Failed, &"cannot write the state directory");
+            self.record(io, State::Failed, &"cannot write the LUN's state");
         }
     }
 
@@ -473,7 +476,7 @@ mod tests {
     #[test]
     fn full_block_lasts_until_reset() {
         let health = Arc::<Health>::default();
-        let allowed = || Io::ALL.map(|io| health.admit(io).is_ok());
+        let allowed = || [Io::Read, Io::Write, Io::Flush].map(|io| health.admit(io).is_ok());
         health.set_finding(0, failed(Block::Writes));
         assert_eq!(allowed(), [true, false, false]);
         health.set_finding(0, Finding::default());

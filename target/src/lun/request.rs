@@ -44,7 +44,13 @@ pub(crate) async fn run(
     let result = match (admission::admit(unit, task, &op, account).await, area) {
         (Ok(mut admitted), Some(area)) => {
             let memory = admitted.memory.take();
-            monitored(unit, io, || Box::pin(claims::perform(unit, area, op, memory)), |_| false).await
+            let writes = matches!(op, MediaOp::CompareAndWrite { .. });
+            let result =
+                monitored(unit, io, || Box::pin(claims::perform(unit, area, op, memory)), |_| false).await;
+            if writes && matches!(result, Ok(MediaReply::Done) | Err(RequestError::Metadata(_))) {
+                unit.health.observe_state(Io::Claim, result.is_ok());
+            }
+            result
         }
         (Ok(admitted), None) => {
             // A COMPARE AND WRITE that miscompared wrote nothing, so it does not show that writes work.

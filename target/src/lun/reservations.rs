@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use super::health::Io;
 use super::record_keeper::{Arrival, Timing, log_change};
 use super::unit::{FenceWaits, Unit, Waits};
 use crate::device::reservation::Record;
@@ -134,7 +135,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
             let is_local = persist.is_some() && !is_shared;
             let kept = catch_unwind(AssertUnwindSafe(|| keeper.keep(persist, change, &timing, &written)));
             if is_local && matches!(kept, Ok(Ok(()) | Err(FenceFailure::Persist))) {
-                recording.unit.health.observe_record(matches!(kept, Ok(Ok(()))));
+                recording.unit.health.observe_state(Io::Record, matches!(kept, Ok(Ok(()))));
             }
             if *timing.get_or_init(|| Arrival::InTime) == Arrival::InTime {
                 // After a panic, the state of the record is unknown.

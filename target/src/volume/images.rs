@@ -376,7 +376,8 @@ fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<
         file.allow_companion(false);
     }
     if access == Access::ReadWrite {
-        file.copy_adopted_sidecar().map_err(|error| OpenError::io(format, "a copy of the sidecar", error))?;
+        file.copy_adopted_sidecar()
+            .map_err(|error| OpenError::io(format, "sidecar cannot be copied", error))?;
     }
     Ok(())
 }

@@ -52,7 +52,7 @@ fn unwritable_state_shows_in_health() {
     assert_ne!(status(&mut peer), GOOD);
     let health = || ctl(&target, &["status"])["targets"][0]["luns"][0]["health"].clone();
     wait_until("the LUN has failed", || health()["state"] == "failed");
-    assert!(health()["reason"].as_str().unwrap().contains("state directory"), "{}", health());
+    assert!(health()["reason"].as_str().unwrap().contains("cannot write the LUN's state"), "{}", health());
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
     fs::rename(folder.file("aside"), folder.file("a.vhdx.lunkeep")).unwrap();
     send_reserve_out(&mut peer, 0, 0, 1);

@@ -1,10 +1,12 @@
-//! Snapshot commands on a file system that is full, or would be.
+//! Commands on a file system that is full, or would be.
 
 use std::io::Write as _;
 
 use lunkeep_tests::mount::Mount;
 
 use super::control::{ctl, ctl_refused};
+use super::dependents::{run, shell};
+use super::hung::wait_until;
 use super::*;
 
 fn write_mib(target: &Target, mib: std::ops::Range<u32>) {
@@ -95,4 +97,47 @@ fn clone_on_an_unmounted_file_system_is_not_created_again() {
     assert!(refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &disk], 1).contains("not mounted"));
     PROGRAMS.target(["image", "forget", &folder.name("gold.vhdx")]).expect_success();
     Target::serve(PROGRAMS, ["--disk", &disk]).stop();
+}
+
+fn fill(host: &Mount) {
+    let mut filler = std::fs::File::create(host.name("filler")).unwrap();
+    assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
+}
+
+#[test]
+fn claim_without_space_for_its_record_leaves_the_lun_free() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "4M") else { return };
+    let disk = format!("{},size=8M", folder.name("a.raw"));
+    let target = Target::serve(PROGRAMS, ["--disk", &disk, "--state", &host.name("state")]);
+    fill(&host);
+    PROGRAMS
+        .initiator(["claim", &target.url(0), "--state", &folder.name("node"), "--", "true"])
+        .expect_failure();
+    write_mib(&target, 0..1);
+    let reason = || ctl(&target, &["status"])["targets"][0]["luns"][0]["health"]["reason"].to_string();
+    wait_until("health reports it", || reason().contains("a claim or lock failed"));
+}
+
+#[test]
+fn sidecar_that_cannot_be_copied_can_be_renamed() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "16M") else { return };
+    std::fs::create_dir(folder.file("lab")).unwrap();
+    let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("lab/a.vhdx"))]);
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
+    target.kill();
+    shell(&folder, &format!("mv lab {}", host.path()));
+    fill(&host);
+    let image = host.name("lab/a.vhdx");
+    let error = run(&folder, &format!("image check --repair {image}")).expect_failure();
+    let (from, to) =
+        error.trim().rsplit_once("rename ").and_then(|(_, rest)| rest.split_once(" to ")).expect(&error);
+    shell(&folder, &format!("mv {from} {to}; rm {}", host.name("filler")));
+    let target = Target::serve(PROGRAMS, ["--disk", &image]);
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [7; 512]);
 }

@@ -111,7 +111,15 @@ impl HostFile {
     pub(crate) fn copy_adopted_sidecar(&self) -> io::Result<()> {
         let Some(original) = self.adopted().take() else { return Ok(()) };
         let own = self.companion_path()?;
-        let from = Self::unlocked(File::open(&original)?, &original);
+        self.copy_sidecar(&original, &own).map_err(|error| {
+            let (original, own) = (original.display(), own.display());
+            let advice = format!("if the image was moved and not copied, rename {original} to {own}");
+            io::Error::new(error.kind(), format!("{error}; {advice}"))
+        })
+    }
+
+    fn copy_sidecar(&self, original: &Path, own: &Path) -> io::Result<()> {
+        let from = Self::unlocked(File::open(original)?, original);
         let to = tempfile::NamedTempFile::new_in(own.with_file_name(""))?;
         to.as_file().set_len(from.len()?)?;
         // The sidecar of a large disk is mostly holes.
