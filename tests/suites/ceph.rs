@@ -10,3 +10,5 @@ mod headers;
 mod lab;
 #[path = "ceph/serving.rs"]
 mod serving;
+#[path = "ceph/simulation.rs"]
+mod simulation;

@@ -34,7 +34,7 @@ pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     // An acknowledged write must be on the OSDs when another gateway takes over.
     ("rbd_cache", "false"),
     ("rbd_persistent_cache_mode", "disabled"),
-    // librbd's own entry would expire after an hour, and would replace a longer one.
+    // librbd's own entry would expire after an hour, and Ceph does not extend an existing entry.
     ("rbd_blocklist_on_break_lock", "false"),
     // Requests are submitted from event loops.
     ("rbd_non_blocking_aio", "true"),
@@ -60,7 +60,7 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
 /// A connection to one namespace of one pool. Clones share it, and its address.
 #[derive(Clone)]
 pub(crate) struct Client {
-    io: Arc<IoCtx>,
+    pub(super) io: Arc<IoCtx>,
     facts: Arc<Facts>,
 }
 
@@ -90,6 +90,17 @@ pub(crate) enum Presence {
     Migrated,
     /// Also while `rbd rm` is running.
     Removed,
+}
+
+/// Observes the end of a client, which comes when its last clone, image and watch are dropped.
+#[derive(Debug)]
+pub(crate) struct Shutdown(std::sync::Weak<()>);
+
+impl Shutdown {
+    /// Whether librados has closed all connections of the client, and will send nothing more.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.0.strong_count() == 0
+    }
 }
 
 /// A watch on an object. Dropping it unwatches, and must not happen in its own callback.
@@ -159,6 +170,14 @@ impl Client {
         self.facts.address.clone()
     }
 
+    pub(crate) fn shutdown(&self) -> Shutdown {
+        Shutdown(self.io.lifetime())
+    }
+
+    pub(super) fn namespace(&self) -> &str {
+        self.facts.place.namespace.as_deref().unwrap_or_default()
+    }
+
     /// Makes the OSDs reject another instance. After a timeout the entry may still be made later.
     pub(crate) fn blocklist(&self, address: &str, seconds: u32) -> Result<()> {
         let owned = address.to_owned();
@@ -180,7 +199,7 @@ impl Client {
         Ok(list.split_whitespace().any(|word| plain_address(word) == self.facts.address))
     }
 
-    fn ask_monitors<T: Send + 'static>(
+    pub(super) fn ask_monitors<T: Send + 'static>(
         &self,
         call: impl FnOnce(&IoCtx) -> std::result::Result<T, Errno> + Send + 'static,
     ) -> std::result::Result<T, Errno> {

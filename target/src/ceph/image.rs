@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::client::{IMAGE_OPTIONS, PRIMARY_READS};
 use super::error::{CephError, Errno};
 use super::ffi::{Handle, OpenImage};
-use super::{ImageName, Result};
+use super::{DataPool, ImageName, Result};
 use crate::backend::pool::Pool;
 use crate::backend::{Backend, Buffer, Completer, Request};
 use crate::image::{BlockStatus, DiskError, Geometry};
@@ -33,6 +33,10 @@ pub(crate) struct Image {
     /// The bytes of one set of objects that data is striped over.
     period: u64,
     uncached_stripe_unit: Option<NonZeroU64>,
+    /// The count of header updates at which the options were last read, and at which they last sent all reads
+    /// to the primary OSDs.
+    options_read_at: AtomicU64,
+    primary_reads_at: AtomicU64,
     /// For the calls that librbd has no asynchronous form of.
     threads: Pool,
 }
@@ -55,11 +59,13 @@ impl std::fmt::Debug for Image {
 impl Image {
     pub(super) fn new(rbd: OpenImage, name: ImageName, block_len: u32, read_only: bool) -> Result<Self> {
         let failed = |errno: Errno| errno.during(format_args!("open {name}"));
+        let (updates, mut primary_reads) = (rbd.updates(), true);
         let mut uncached = !rbd.has_parent().map_err(failed)?;
         for (option, value) in rbd.options().map_err(failed)? {
             let differs = |&(known, needed): &(&str, &str)| option == known && value != needed;
             let is_unsafe = IMAGE_OPTIONS.iter().any(differs);
-            uncached &= !is_unsafe && !differs(&PRIMARY_READS);
+            uncached &= !is_unsafe;
+            primary_reads &= !differs(&PRIMARY_READS);
             if is_unsafe && !read_only {
                 return Err(CephError::new(format!(
                     "{name} or its pool sets {option} to {value}, which is unsafe here; remove that with `rbd config image remove` or `rbd config pool remove`"
@@ -80,6 +86,8 @@ impl Image {
             has_exclusive_lock: rbd.has_exclusive_lock_feature().map_err(failed)?,
             period: object_size.saturating_mul(rbd.stripe_count().map_err(failed)?).max(1),
             uncached_stripe_unit: NonZeroU64::new(rbd.stripe_unit().map_err(failed)?).filter(|_| uncached),
+            options_read_at: updates.into(),
+            primary_reads_at: if primary_reads { updates } else { u64::MAX }.into(),
             size: Arc::new(size.into()),
             threads: Pool::new(),
             geometry,
@@ -95,8 +103,34 @@ impl Image {
 
     /// The length of the aligned ranges that lie in one object each. `None` if data can come from elsewhere
     /// than the primary OSD of that object: from a parent, a replica or a cache.
-    pub(super) const fn uncached_stripe_unit(&self) -> Option<NonZeroU64> {
+    ///
+    /// librbd applies a new replica policy while the image is open, so this is also `None` from any update of
+    /// the header until [`Image::recheck_options`].
+    pub(super) fn uncached_stripe_unit(&self) -> Option<NonZeroU64> {
         self.uncached_stripe_unit
+            .filter(|_| self.primary_reads_at.load(Ordering::SeqCst) == self.rbd.updates())
+    }
+
+    /// Reads the options again if they may have changed.
+    pub(super) fn recheck_options(&self) -> Result<()> {
+        let updates = self.rbd.updates();
+        if self.options_read_at.load(Ordering::SeqCst) != updates {
+            let options = self.rbd.options().map_err(self.failed("read the options of"))?;
+            if !options.iter().any(|(option, value)| option == PRIMARY_READS.0 && value != PRIMARY_READS.1) {
+                self.primary_reads_at.store(updates, Ordering::SeqCst);
+            }
+            self.options_read_at.store(updates, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn data_pool(&self) -> DataPool {
+        DataPool(self.rbd.data_pool())
+    }
+
+    /// The start of the names of the data objects.
+    pub(super) fn object_prefix(&self) -> Result<String> {
+        self.rbd.object_prefix().map_err(self.failed("get the object names of"))
     }
 
     pub(crate) fn metadata(&self, key: &str) -> Result<Option<String>> {

@@ -10,6 +10,7 @@
 mod client;
 mod config;
 mod error;
+mod fencing;
 mod ffi;
 mod image;
 mod name;
@@ -17,9 +18,10 @@ mod probe;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use client::{Client, Presence, Watch};
+pub(crate) use client::{Client, Presence, Shutdown, Watch};
 pub(crate) use config::ClientConfig;
 pub(crate) use error::CephError;
+pub(crate) use fencing::DataPool;
 pub(crate) use ffi::exit_if_loaded;
 pub(crate) use image::Image;
 pub(crate) use name::ImageName;

@@ -8,22 +8,23 @@
 //! the image, so from then on the header's OSD rejects us. A probe that is sent during a command and passes
 //! therefore proves that no successor had changed the image when the command began.
 
-use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-use super::Client;
+use super::{Client, Image};
 use crate::backend::pool::Pool;
-use crate::backend::{BackendError, Request};
+use crate::backend::{Backend as _, BackendError, Request};
 use crate::image::DiskError;
 
 /// The probes of one open image. One is in flight at a time, and serves all requests that began before it.
 pub(crate) struct Probe {
     client: Client,
-    image_id: String,
+    image: Arc<Image>,
     /// We hold the exclusive lock, so `rbd rm` has to blocklist us first.
     locked: bool,
-    /// See [`Image::uncached_stripe_unit`](super::Image::uncached_stripe_unit).
-    stripe_unit: Option<NonZeroU64>,
+    /// The image is writable but has no lock. Once our watch has expired it can be migrated or removed, and
+    /// the OSDs still serve its old objects. So no result proves anything.
+    unprotected: bool,
     /// The numbers of the last probe that was sent, and of the last that passed.
     sent: AtomicU64,
     passed: AtomicU64,
@@ -33,17 +34,17 @@ pub(crate) struct Probe {
 
 impl std::fmt::Debug for Probe {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Probe").field("image_id", &self.image_id).finish_non_exhaustive()
+        f.debug_struct("Probe").field("image", &self.image).finish_non_exhaustive()
     }
 }
 
 impl Probe {
-    pub(crate) fn new(client: Client, image: &super::Image, locked: bool) -> Self {
+    pub(crate) fn new(client: Client, image: Arc<Image>, locked: bool) -> Self {
         Self {
             client,
-            image_id: image.id(),
+            unprotected: !locked && !image.geometry().read_only,
+            image,
             locked,
-            stripe_unit: image.uncached_stripe_unit(),
             sent: AtomicU64::new(0),
             passed: AtomicU64::new(0),
             turn: tokio::sync::Mutex::new(()),
@@ -54,15 +55,15 @@ impl Probe {
     /// Whether the result of a read needs no probe: a byte other than zero shows that its object was read
     /// from the primary OSD.
     pub(crate) fn is_from_osds(&self, offset: u64, data: &[u8]) -> bool {
-        let Some(unit) = self.stripe_unit else { return false };
+        let Some(unit) = self.image.uncached_stripe_unit() else { return false };
         let len = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let (first, rest) = data.split_at(data.len().min(len(unit.get() - offset % unit)));
         std::iter::once(first).chain(rest.chunks(len(unit.get()))).all(has_data)
     }
 
     /// Whether a read should have its probe sent at once, because it will need one.
-    pub(crate) const fn accompanies_reads(&self) -> bool {
-        self.locked && self.stripe_unit.is_none()
+    pub(crate) fn accompanies_reads(&self) -> bool {
+        self.locked && self.image.uncached_stripe_unit().is_none()
     }
 
     /// Awaits `request`, and a probe unless its result `is_proven`. With `at_once` the two run concurrently.
@@ -81,7 +82,7 @@ impl Probe {
         } else {
             request.await
         };
-        if !result.as_ref().is_ok_and(is_proven) {
+        if self.unprotected || !result.as_ref().is_ok_and(is_proven) {
             // Without the lock, the image can be removed between an earlier probe and the request.
             self.pass_after(if self.locked { before } else { self.sent.load(SeqCst) }).await?;
         }
@@ -98,8 +99,12 @@ impl Probe {
             return Ok(());
         }
         let own = self.sent.fetch_add(1, SeqCst) + 1;
-        let (client, id, locked) = (self.client.clone(), self.image_id.clone(), self.locked);
-        let probe = move || if locked { client.read_header(&id) } else { client.check_image(&id) };
+        let (client, image, locked) = (self.client.clone(), self.image.clone(), self.locked);
+        let probe = move || {
+            // After a failure, reads keep getting probes.
+            drop(image.recheck_options());
+            if locked { client.read_header(&image.id()) } else { client.check_image(&image.id()) }
+        };
         self.threads.run(move || probe().map_err(|error| DiskError::Read(error.into()))).await?;
         self.passed.store(own, SeqCst);
         Ok(())

@@ -1,41 +1,19 @@
-//! Why a gateway cannot serve or change a LUN.
+//! The gateways' error type, and its conversion from Ceph's.
 
+pub(crate) use super::protocol::{CephCause, GatewayError, Result};
 use crate::ceph::CephError;
 
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum GatewayError {
-    #[error(transparent)]
-    Ceph(#[from] CephError),
-    #[error(
-        "the LUN's state in RADOS object {object} is {reason}. The LUN stays offline, because its reservations are unknown. Restore it \
-         with `lunkeep-target image state restore`, or stop all gateways and remove the object with `rados rm`; the LUN then gets a new identity and no reservations"
-    )]
-    Damaged { object: String, reason: String },
-    #[error("the LUN's state has format version {0}; use a newer lunkeep-target")]
-    Newer(u32),
-    #[error("this gateway was fenced or has lost contact with Ceph")]
-    NotMember,
-    #[error("the image or its state does not exist yet")]
-    New,
-    #[error("{0}")]
-    Refused(String),
-    #[error("the LUN's state changes too often to be updated; try again")]
-    Contended,
-    #[error(
-        "Ceph does not answer; check `ceph -s` for OSDs that are down and placement groups that are inactive"
-    )]
-    Timeout,
-}
-
-impl GatewayError {
-    /// Whether this instance must stop serving the LUN.
-    pub(super) fn is_fatal(&self) -> bool {
-        match self {
-            Self::Ceph(error) => error.is_blocklisted(),
-            Self::Damaged { .. } | Self::Newer(_) | Self::NotMember => true,
-            Self::New | Self::Refused(_) | Self::Contended | Self::Timeout => false,
-        }
+impl From<CephError> for GatewayError {
+    fn from(error: CephError) -> Self {
+        let cause = if error.is_blocklisted() {
+            CephCause::Blocklisted
+        } else if error.is_denied() {
+            CephCause::Denied
+        } else if error.is_not_found() {
+            CephCause::NotFound
+        } else {
+            CephCause::Other
+        };
+        Self::Ceph { message: error.to_string(), cause }
     }
 }
-
-pub(super) type Result<T> = std::result::Result<T, GatewayError>;

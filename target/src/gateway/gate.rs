@@ -108,9 +108,8 @@ impl Gate {
         self.with(|open| (open.clone(), open.requests.token()))
     }
 
-    pub(super) fn open(&self, image: Image, probe: Probe, link: Arc<Link>) {
-        let open =
-            OpenImage { image: Arc::new(image), link, probe: Arc::new(probe), requests: TaskTracker::new() };
+    pub(super) fn open(&self, image: Arc<Image>, probe: Probe, link: Arc<Link>) {
+        let open = OpenImage { image, link, probe: Arc::new(probe), requests: TaskTracker::new() };
         *self.open.write().unwrap_or_else(PoisonError::into_inner) = Some(open);
     }
 

@@ -1,61 +1,23 @@
 //! Reads and replaces a LUN's shared state through one RADOS client. Every call may block for as long as Ceph
 //! does.
 
-use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::config::LunConfig;
 use super::error::{GatewayError, Result};
-use super::state::State;
-use crate::ceph::Client;
+use super::protocol::{self, Attributes, Heartbeat, Masks, Member, Rados};
+use super::state::{Lun, State};
+use super::sync::{self, run_blocking};
+use crate::ceph::{Client, DataPool};
 use crate::store::record::{self, Fault};
 
 /// Room for 1024 registrations with long names, and for the changes that removed them.
 const STATE_LEN_MAX: usize = 32 << 20;
 const FIRST_READ_LEN: usize = 64 << 10;
-const SWAP_ATTEMPTS_MAX: u32 = 100;
-/// Ten years. With Ceph's default of one hour, a gateway that was paused for longer could still write.
-const BLOCKLIST_SECONDS: u32 = 10 * 365 * 24 * 3600;
 const HEARTBEAT_PREFIX: &str = "gateway.";
 const MASKS_PREFIX: &str = "masks.";
-
-/// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
-/// reservation change.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Heartbeat {
-    pub(super) instance: u64,
-    /// The number of periods since it joined.
-    pub(super) count: u64,
-    /// It enforces this reservation record, and the writes that the record excludes have completed.
-    pub(super) applied: u64,
-    /// The same for [`State::aborts`].
-    #[serde(default)]
-    pub(super) aborts: u64,
-    /// It accepts logins and is not shutting down.
-    pub(super) ready: bool,
-    /// Checksums of the names of the initiators that are logged in.
-    pub(super) initiators: std::collections::BTreeSet<u32>,
-}
-
-/// The attribute that a gateway sets as it joins. It is not among the state's settings, because release 0.1.1
-/// refuses a group that has a setting which it lacks.
-#[derive(Debug, Serialize, Deserialize)]
-struct Masks {
-    instance: u64,
-    digest: String,
-}
-
-/// The attributes of the state object at one instant.
-#[derive(Debug)]
-pub(super) struct Attributes {
-    pub(super) version: Option<u64>,
-    /// By instance.
-    pub(super) heartbeats: BTreeMap<u64, Heartbeat>,
-    /// The digests of the LUN masks, by instance. Older releases have none.
-    pub(super) masks: BTreeMap<u64, String>,
-}
 
 /// A LUN's state object.
 #[derive(Clone, Debug)]
@@ -100,19 +62,6 @@ impl StateObject {
         self.replace(expected, state, &[])
     }
 
-    /// Swaps in the state in which `instance` has joined, together with the digest of its masks.
-    pub(super) fn admit(
-        &self,
-        expected: u64,
-        state: &State,
-        config: &LunConfig,
-        instance: u64,
-    ) -> Result<bool> {
-        let masks = Masks { instance, digest: config.masks.clone() };
-        let json = serde_json::to_vec(&masks).map_err(|error| self.damaged(error))?;
-        self.replace(Some(expected), state, &[(&format!("{MASKS_PREFIX}{}", config.member()), &json)])
-    }
-
     fn replace(&self, expected: Option<u64>, state: &State, attributes: &[(&str, &[u8])]) -> Result<bool> {
         let bytes = record::encode(state, 0).map_err(|error| self.damaged(error))?;
         let swapped = self.client.replace(&self.name, expected, state.version, &bytes, attributes)?;
@@ -143,17 +92,42 @@ impl StateObject {
 
     /// Applies `change` to the current state, whose version is already incremented. `change` may run several
     /// times.
-    pub(super) fn update(&self, mut change: impl FnMut(&mut State) -> Result<()>) -> Result<State> {
-        for _ in 0..SWAP_ATTEMPTS_MAX {
-            let mut state = self.read()?.ok_or_else(|| self.missing())?;
-            let expected = state.version;
-            state.version += 1;
-            change(&mut state)?;
-            if self.swap(Some(expected), &state)? {
-                return Ok(state);
-            }
-        }
-        Err(GatewayError::Contended)
+    pub(super) fn update(&self, change: impl FnMut(&mut State) -> Result<()>) -> Result<State> {
+        run_blocking(protocol::replace(self, change))
+    }
+}
+
+impl Rados for StateObject {
+    type Lun = Lun;
+
+    fn address(&self) -> String {
+        self.client.address()
+    }
+
+    fn now(&self) -> Duration {
+        sync::now()
+    }
+
+    async fn sleep(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
+
+    async fn read_state(&self) -> Result<State> {
+        self.read()?.ok_or_else(|| self.missing())
+    }
+
+    async fn read_attributes(&self) -> Result<Attributes> {
+        self.attributes()
+    }
+
+    async fn swap_state(&self, expected: u64, state: &State, masks: Option<(&str, Masks)>) -> Result<bool> {
+        let Some((gateway, masks)) = masks else { return self.swap(Some(expected), state) };
+        let json = serde_json::to_vec(&masks).map_err(|error| self.damaged(error))?;
+        self.replace(Some(expected), state, &[(&format!("{MASKS_PREFIX}{gateway}"), &json)])
+    }
+
+    fn inconsistent(&self, reason: &str) -> GatewayError {
+        self.damaged(reason)
     }
 }
 
@@ -163,63 +137,75 @@ pub(super) struct Link {
     pub(super) object: StateObject,
     pub(super) name: String,
     pub(super) id: u64,
-    /// Once cancelled, this instance serves and acknowledges nothing more, because its writes may still be in
-    /// flight.
+    pub(super) data_pool: DataPool,
+    /// It has opened the image as the owner.
+    pub(super) has_owned: AtomicBool,
+    /// See [`Member::is_lost`].
     pub(super) lost: CancellationToken,
 }
 
 impl Link {
-    fn check(&self, state: &State) -> Result<()> {
-        let member = state.instances().any(|(_, instance)| instance.id == self.id);
-        if member && !self.lost.is_cancelled() { Ok(()) } else { Err(GatewayError::NotMember) }
-    }
-
     /// The current state, if this instance is still a member.
     pub(super) fn read(&self) -> Result<State> {
-        let state = self.object.read()?.ok_or_else(|| self.object.missing())?;
-        self.check(&state).map(|()| state)
-    }
-
-    /// Reads the attributes, and the state too if it has changed.
-    pub(super) fn poll(&self, state: &mut State) -> Result<Attributes> {
-        let attributes = self.object.attributes()?;
-        if attributes.version != Some(state.version) {
-            *state = self.read()?;
-            if attributes.version.is_none_or(|version| version > state.version) {
-                return Err(self.object.damaged("its version attribute does not match"));
-            }
-        }
-        self.check(state).map(|()| attributes)
+        run_blocking(protocol::read(self))
     }
 
     /// As [`StateObject::update`], for a member.
-    pub(super) fn update(&self, mut change: impl FnMut(&mut State) -> Result<()>) -> Result<State> {
-        self.object.update(|state| self.check(state).and_then(|()| change(state)))
+    pub(super) fn update(&self, change: impl FnMut(&mut State) -> Result<()>) -> Result<State> {
+        run_blocking(protocol::update(self, change))
+    }
+}
+
+impl Member for Link {
+    type Rados = StateObject;
+
+    fn rados(&self) -> &StateObject {
+        &self.object
     }
 
-    pub(super) fn write_heartbeat(&self, heartbeat: &Heartbeat) -> Result<()> {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn is_lost(&self) -> bool {
+        self.lost.is_cancelled()
+    }
+
+    async fn write_heartbeat(&self, heartbeat: &Heartbeat) -> Result<()> {
         let json = serde_json::to_vec(heartbeat).map_err(|error| self.object.damaged(error))?;
-        Ok(self.object.client.set_xattr(
-            &self.object.name,
-            &format!("{HEARTBEAT_PREFIX}{}", self.name),
-            &json,
-        )?)
+        let attribute = format!("{HEARTBEAT_PREFIX}{}", self.name);
+        Ok(self.object.client.set_xattr(&self.object.name, &attribute, &json)?)
     }
 
-    /// Blocklists the evicted clients that `state` lists. Needs a monitor quorum.
-    pub(super) fn blocklist_evicted(&self, state: &mut State) -> Result<()> {
-        let addresses = state.to_blocklist.clone();
-        if addresses.is_empty() {
-            return Ok(());
+    async fn blocklist(&self, address: &str, time: Duration) -> Result<()> {
+        Ok(self.object.client.blocklist(address, u32::try_from(time.as_secs()).unwrap_or(u32::MAX))?)
+    }
+
+    async fn unblocklist(&self, address: &str) -> Result<()> {
+        match self.object.client.unblocklist(address) {
+            Err(error) if error.is_denied() => {
+                tracing::info!(
+                    "the blocklist entry of {address} is obsolete; remove it with `ceph osd blocklist rm {address}`"
+                );
+                Ok(())
+            }
+            result => Ok(result?),
         }
-        for address in &addresses {
-            self.object.client.blocklist(address, BLOCKLIST_SECONDS)?;
-        }
-        self.object.client.wait_for_latest_osdmap()?;
-        *state = self.update(|state| {
-            state.to_blocklist.retain(|address| !addresses.contains(address));
-            Ok(())
-        })?;
-        Ok(())
+    }
+
+    async fn is_blocklisted(&self) -> Result<bool> {
+        Ok(self.object.client.is_blocklisted()?)
+    }
+
+    async fn wait_for_latest_osdmap(&self) -> Result<()> {
+        Ok(self.object.client.wait_for_latest_osdmap()?)
+    }
+
+    async fn spread_osdmap(&self) -> Result<()> {
+        Ok(self.object.client.spread_osdmap(self.data_pool)?)
     }
 }

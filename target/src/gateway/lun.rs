@@ -8,21 +8,21 @@ use std::time::Duration;
 use lunkeep_common::name::PortalGroupTag;
 
 use super::config::LunConfig;
-use super::coordinator::{self, Coordinator};
 use super::error::{GatewayError, Result};
 use super::gate::Gate;
 use super::link::StateObject;
 use super::metadata::Metadata;
+use super::protocol::{self, Coordinator};
 use super::reservations::Store;
 use super::shared::Shared;
 use super::state::State;
-use super::sync::{lock, wait_until};
-use super::{heartbeat, join, numbers, origin};
+use super::sync::{lock, run_blocking, spawn, wait_until};
+use super::{driver, join, numbers, origin};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, Image};
 use crate::device::AccessState;
 use crate::image::{Disk, Geometry};
-use crate::store::{GatewayUnit, LunStateStore, Naa, Ownership, ParameterStore};
+use crate::store::{Confirmation, GatewayUnit, LunStateStore, Naa, Ownership, ParameterStore};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// For a move, a drain and leaving.
@@ -56,11 +56,6 @@ pub(crate) struct GatewayStatus {
     pub(crate) drained: bool,
 }
 
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
-    let spawned = std::thread::Builder::new().name(name.into()).spawn(work);
-    spawned.map(drop).map_err(|error| GatewayError::Refused(format!("cannot start a thread: {error}")))
-}
-
 /// Runs `work` with a timeout, on a thread that is detached if Ceph hangs.
 fn bounded<T: Send + 'static>(
     limit: Duration,
@@ -88,24 +83,24 @@ impl GatewayLun {
         let logical_block = config.block_len.unwrap_or(stored.block_len);
         let size = image.exact_size() - image.exact_size().checked_rem(logical_block.into()).unwrap_or(0);
         let geometry = Geometry { size, logical_block, read_only: config.read_only, ..image.geometry() };
-        let unmap_zeroes = image.unmap_zeroes();
+        let (unmap_zeroes, data_pool) = (image.unmap_zeroes(), image.data_pool());
         drop(image);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime =
             runtime.map_err(|error| GatewayError::Refused(format!("cannot start a timer: {error}")))?;
 
-        let (link, state) = join::join(object.clone(), &config, &config.portals, None)?;
+        let (link, state) = join::join(object.clone(), &config, &config.portals, None, data_pool)?;
         let gate = Gate::new(geometry, unmap_zeroes, runtime.handle().clone());
-        let shared = Arc::new(Shared::new(config, image_id, gate, state.clone()));
+        let shared = Arc::new(Shared::new(config, image_id, data_pool, gate, state.clone()));
         let mut coordinator = Coordinator::new(shared.clone(), link, state);
         let [for_heartbeat, for_watchdog] = [shared.clone(), shared.clone()];
-        spawn("gateway-heartbeat", move || heartbeat::run(&for_heartbeat))
+        spawn("gateway-heartbeat", move || run_blocking(protocol::send_heartbeats(&for_heartbeat)))
             .and_then(|()| {
-                spawn("gateway-watchdog", move || runtime.block_on(heartbeat::watchdog(&for_watchdog)))
+                spawn("gateway-watchdog", move || runtime.block_on(driver::watchdog(&for_watchdog)))
             })
-            .and_then(|()| coordinator.start())
-            .and_then(|()| spawn("gateway", move || coordinator::run(coordinator)))
-            .inspect_err(|_| shared.left.store(true, Ordering::SeqCst))?;
+            .and_then(|()| run_blocking(coordinator.start()))
+            .and_then(|()| spawn("gateway", move || run_blocking(coordinator.run())))
+            .inspect_err(|_| shared.local.left.store(true, Ordering::SeqCst))?;
         let lun = Self { shared, created };
         numbers::claim(&object, &lun.shared.config, &lun.shared.image_id)?;
         Ok(lun)
@@ -160,7 +155,7 @@ impl GatewayLun {
             owner: state.active().filter(|_| in_group && self.shared.link().is_ok()).map(str::to_owned),
             access: self.access(),
             trouble: lock(&self.shared.trouble).clone(),
-            takeovers: self.shared.takeovers.load(Ordering::Relaxed),
+            takeovers: self.shared.local.takeovers.load(Ordering::Relaxed),
             gateways: gateways.collect(),
         }
     }
@@ -186,18 +181,7 @@ impl GatewayLun {
     /// Moves the LUN to `gateway`, which keeps it for as long as initiators reach it.
     pub(crate) fn move_to(&self, gateway: &str) -> std::result::Result<(), String> {
         let name = gateway.to_owned();
-        let change = move |state: &mut State| {
-            let problem = match state.gateways.get(&name) {
-                None => "is unknown",
-                Some(gateway) if gateway.instance.is_none() => "is down",
-                Some(gateway) if gateway.drained => "is drained",
-                Some(_) => {
-                    (state.move_requested, state.preferred) = (!state.is_owner(&name), Some(name.clone()));
-                    return Ok(());
-                }
-            };
-            Err(GatewayError::Refused(format!("gateway {name} {problem}")))
-        };
+        let change = move |state: &mut State| state.request_move(&name);
         // A gateway that fails to open the image withdraws the request.
         let has_ended =
             |state: &State| state.active().is_some_and(|it| it == gateway || !state.move_requested);
@@ -212,23 +196,7 @@ impl GatewayLun {
     /// Moves the LUN off `gateway` and keeps it off, or allows it there again.
     pub(crate) fn drain(&self, gateway: &str, drained: bool) -> std::result::Result<(), String> {
         let name = gateway.to_owned();
-        let change = move |state: &mut State| {
-            let version = state.version;
-            let can_serve = |(other, it): (&String, &super::state::Gateway)| {
-                *other != name && it.instance.is_some() && !it.drained
-            };
-            if drained && !state.gateways.iter().any(can_serve) {
-                return Err(GatewayError::Refused(format!("no gateway other than {name} can serve the LUN")));
-            }
-            let unknown = || GatewayError::Refused(format!("gateway {name} is unknown"));
-            let entry = state.gateways.get_mut(&name).ok_or_else(unknown)?;
-            (entry.drained, entry.eligible_since) = (drained, version);
-            // Draining a gateway that is down removes it from the group.
-            if drained && entry.instance.is_none() {
-                state.gateways.remove(&name);
-            }
-            Ok(())
-        };
+        let change = move |state: &mut State| state.set_drained(&name, drained);
         self.request(change, |state| !drained || state.active().is_some_and(|owner| owner != gateway))
             .map(drop)
     }
@@ -247,24 +215,24 @@ impl GatewayLun {
 
     /// Moves the LUN to another gateway, if one can take it, before this server stops. Blocks.
     pub(crate) fn hand_over(&self) {
-        self.shared.retiring.store(true, Ordering::SeqCst);
+        self.shared.local.retiring.store(true, Ordering::SeqCst);
         self.shared.heartbeat.wake();
         let own = self.shared.config.member();
         wait_until(CHANGE_TIMEOUT, || {
             self.shared.coordinator.wake();
             let state = self.shared.state();
-            let has_successor =
-                state.gateways.iter().any(|(name, it)| name != own && it.instance.is_some() && !it.drained);
-            !has_successor || self.shared.link().is_err() || state.active().is_some_and(|owner| owner != own)
+            !state.has_alternative_to(own)
+                || self.shared.link().is_err()
+                || state.active().is_some_and(|owner| owner != own)
         });
     }
 
     /// Closes the image and leaves the group. Blocks.
     pub(crate) fn leave(&self) {
-        self.shared.leaving.store(true, Ordering::SeqCst);
+        self.shared.local.leaving.store(true, Ordering::SeqCst);
         self.shared.coordinator.wake();
         wait_until(CHANGE_TIMEOUT, || {
-            self.shared.left.load(Ordering::SeqCst) || lock(&self.shared.link).is_none()
+            self.shared.local.left.load(Ordering::SeqCst) || lock(&self.shared.link).is_none()
         });
     }
 }
@@ -278,6 +246,19 @@ impl Drop for GatewayLun {
 impl Ownership for GatewayLun {
     fn access(&self) -> AccessState {
         self.shared.gate.access.get()
+    }
+
+    fn confirmation(&self) -> Option<Confirmation> {
+        let Ok(link) = self.shared.link() else { return Some(Box::pin(std::future::ready(false))) };
+        let (lost, shared) = (link.lost.clone(), self.shared.clone());
+        let confirmed = self.shared.threads.run(move || {
+            let result = run_blocking(protocol::confirm_membership(&*link));
+            if result.as_ref().is_err_and(GatewayError::is_fatal) {
+                shared.gate.access.lose(&link);
+            }
+            Ok(result.is_ok())
+        });
+        Some(Box::pin(async move { matches!(lost.run_until_cancelled(confirmed).await, Some(Ok(true))) }))
     }
 
     fn as_any(&self) -> Option<&dyn std::any::Any> {

@@ -44,7 +44,7 @@ impl Metadata {
 
 impl ParameterStore for Metadata {
     fn load(&self) -> std::result::Result<Option<SavedParameters>, StoreError> {
-        Ok(self.with(Link::read)?.parameters.map(Into::into))
+        Ok(self.with(Link::read)?.lun.parameters.map(Into::into))
     }
 
     fn save(&self, parameters: &SavedParameters) -> std::result::Result<(), StoreError> {

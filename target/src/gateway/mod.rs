@@ -8,26 +8,27 @@
 //! 3. A reservation change completes only after every member in the state has acknowledged it and that list
 //!    was blocklisted.
 //! 4. A result that librbd may have produced without an OSD is delivered only after a
-//!    [`Probe`](crate::ceph::Probe) has passed.
+//!    [`Probe`](crate::ceph::Probe) has passed, and an answer from the local reservation record only after
+//!    the membership is confirmed.
+//!
+//! [`protocol`] makes the decisions, and [`driver`] connects it to Ceph and the logical unit.
 //!
 //! Each LUN has its own RADOS client, so a fence affects only that LUN. A blocklisted gateway rejoins with a
 //! new client.
 
-mod backoff;
 mod config;
-mod coordinator;
+mod driver;
 mod error;
 mod gate;
-mod heartbeat;
+mod image;
 mod join;
 mod link;
 mod lun;
-mod members;
 mod metadata;
 mod numbers;
 pub(crate) mod offline;
 mod origin;
-mod placement;
+mod protocol;
 mod reservations;
 mod resets;
 mod shared;

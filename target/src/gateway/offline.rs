@@ -11,7 +11,7 @@ use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
 use super::link::StateObject;
-use super::shared::{PERIOD, SILENCE_MAX};
+use super::protocol::{CephCause, PERIOD, SILENCE_MAX};
 use super::state::State;
 use super::{GatewayError, origin};
 use crate::ceph::{Client, ClientConfig, ImageName, Presence};
@@ -295,7 +295,9 @@ pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Re
 fn heirs(client: &Client) -> Result<BTreeMap<ImageName, ImageName>> {
     fn or_unreadable<T: Default>(result: Result<T>) -> Result<T> {
         match result {
-            Err(GatewayError::Ceph(error)) if error.is_denied() || error.is_not_found() => Ok(T::default()),
+            Err(GatewayError::Ceph { cause: CephCause::Denied | CephCause::NotFound, .. }) => {
+                Ok(T::default())
+            }
             other => other,
         }
     }

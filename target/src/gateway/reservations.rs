@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use super::error::{GatewayError, Result};
 use super::link::Link;
+use super::protocol::{LunData as _, Next, wait_for_members};
+use super::resets;
 use super::shared::Shared;
 use super::state::State;
-use super::sync::lock;
-use super::{members, resets};
+use super::sync::{lock, run_blocking};
 use crate::device::Followed;
 use crate::device::reservation::Record;
 use crate::store::{
@@ -20,24 +21,19 @@ use crate::store::{
 
 /// Gives the local logical unit the record of `state`, one change at a time.
 pub(super) fn follow(shared: &Arc<Shared>, link: &Link, state: &State) -> Result<()> {
-    let sequence = state.sequence();
-    let mut following = lock(&shared.following);
-    let outdated =
-        sequence < following.applied || following.diverged_after.is_some_and(|after| sequence <= after);
-    if following.busy || outdated || (sequence == following.applied && following.diverged_after.is_none()) {
-        return Ok(());
-    }
-    if !following.loaded || (state.last_changed_by() == Some(link.id) && following.diverged_after.is_none()) {
-        following.applied = sequence;
-        shared.heartbeat.wake();
-        return Ok(());
-    }
-    let Some(follower) = following.follower.clone() else { return Ok(()) };
-    let after = following.diverged_after.map_or(following.applied, |after| after.min(following.applied));
-    let change = state.changes_after(after).map_err(|reason| link.object.damaged(reason))?;
-    (following.busy, following.diverged_after) = (true, None);
-    drop(following);
+    let (sequence, is_own) = (state.sequence(), state.last_changed_by() == Some(link.id));
+    let next = shared.local.following().next(sequence, is_own);
+    let after = match next {
+        Next::Nothing => return Ok(()),
+        Next::Acknowledge => {
+            shared.heartbeat.wake();
+            return Ok(());
+        }
+        Next::Apply { after } => after,
+    };
     let mut attempt = Attempt { shared: shared.clone(), after, applied: None };
+    let Some(follower) = lock(&shared.follower).clone() else { return Ok(()) };
+    let change = state.changes_after(after).map_err(|reason| link.object.damaged(reason))?;
     let confirm = move || {
         attempt.applied = Some(sequence);
         drop(attempt);
@@ -55,15 +51,10 @@ struct Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let mut following = lock(&self.shared.following);
-        following.busy = false;
-        match self.applied {
-            Some(sequence) => {
-                following.applied = following.applied.max(sequence);
-                self.shared.heartbeat.wake();
-                self.shared.coordinator.wake();
-            }
-            None => following.diverged_after = Some(self.after),
+        self.shared.local.following().end(self.after, self.applied);
+        if self.applied.is_some() {
+            self.shared.heartbeat.wake();
+            self.shared.coordinator.wake();
         }
     }
 }
@@ -77,9 +68,7 @@ pub(super) struct Store {
 impl Store {
     /// After a failure the unit keeps its old rules, but the other gateways may have the new ones.
     fn failed(&self, sequence: u64, error: &GatewayError) -> LunStateError {
-        let mut following = lock(&self.shared.following);
-        let after = sequence.saturating_sub(1);
-        following.diverged_after = Some(following.diverged_after.map_or(after, |before| before.min(after)));
+        self.shared.local.following().diverge(sequence.saturating_sub(1));
         self.shared.coordinator.wake();
         self.shared.complain(error);
         store_error(&self.shared, error).into()
@@ -93,7 +82,7 @@ pub(super) fn store_error(shared: &Shared, error: &GatewayError) -> StoreError {
 
 impl LunStateStore for Store {
     fn load(&self) -> std::result::Result<(Record, SwapTicket), LunStateError> {
-        lock(&self.shared.following).loaded = true;
+        self.shared.local.following().loaded = true;
         let loaded = self.shared.link().and_then(|link| {
             let state = link.read()?;
             Ok((
@@ -102,7 +91,7 @@ impl LunStateStore for Store {
             ))
         });
         let (record, sequence) = loaded.map_err(|error| store_error(&self.shared, &error))?;
-        lock(&self.shared.following).applied = sequence;
+        self.shared.local.following().applied = sequence;
         Ok((record, SwapTicket(sequence)))
     }
 
@@ -145,13 +134,13 @@ impl LunStateStore for Store {
     }
 
     fn join(&self, follower: Arc<dyn Follower>) {
-        lock(&self.shared.following).follower = Some(follower);
+        *lock(&self.shared.follower) = Some(follower);
         self.shared.coordinator.wake();
     }
 
     fn publish(&self, notice: &Notice) -> std::result::Result<Vec<MemberId>, LunStateError> {
         let link = self.shared.link();
-        link.and_then(|link| members::wait_for(&link, |beat| beat.applied >= notice.ticket.0))
+        link.and_then(|link| run_blocking(wait_for_members(&*link, |beat| beat.applied >= notice.ticket.0)))
             .map(|()| Vec::new())
             .map_err(|error| self.failed(notice.ticket.0, &error))
     }

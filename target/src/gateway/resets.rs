@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::error::Result;
-use super::members;
+use super::protocol::wait_for_members;
 use super::shared::Shared;
 use super::state::State;
-use super::sync::lock;
+use super::sync::{lock, run_blocking};
 use crate::store::Abort;
 
 /// A new instance has no tasks that earlier resets apply to.
 pub(super) fn start_at(shared: &Shared, state: &State) {
-    *lock(&shared.resets.seen) = state.aborts;
-    shared.resets.drained.store(state.aborts, Ordering::SeqCst);
+    *lock(&shared.aborts_seen) = state.aborts;
+    shared.local.aborts.store(state.aborts, Ordering::SeqCst);
 }
 
 /// Makes the other gateways repeat the local unit's reset or CLEAR TASK SET. Blocks.
@@ -25,7 +25,7 @@ pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
     if shared.config.gateway.is_none() {
         return Ok(());
     }
-    let (link, mut seen) = (shared.link()?, lock(&shared.resets.seen));
+    let (link, mut seen) = (shared.link()?, lock(&shared.aborts_seen));
     let state = link.update(|state| {
         state.aborts += 1;
         if abort == Abort::Reset {
@@ -37,18 +37,18 @@ pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
         *seen = state.aborts;
     }
     drop(seen);
-    members::wait_for(&link, |beat| beat.aborts >= state.aborts)
+    run_blocking(wait_for_members(&*link, |beat| beat.aborts >= state.aborts))
 }
 
 /// Repeats the other gateways' resets and CLEAR TASK SETs on the local unit.
 pub(super) fn follow(shared: &Arc<Shared>, state: &State) {
     let count = state.aborts;
-    let Some(mut seen) = shared.resets.seen.try_lock().ok().filter(|seen| **seen < count) else { return };
+    let Some(mut seen) = shared.aborts_seen.try_lock().ok().filter(|seen| **seen < count) else { return };
     let abort = if state.last_reset > *seen { Abort::Reset } else { Abort::ClearTaskSet };
     *seen = count;
     let for_confirm = shared.clone();
     let confirm = move || {
-        for_confirm.resets.drained.fetch_max(count, Ordering::SeqCst);
+        for_confirm.local.aborts.fetch_max(count, Ordering::SeqCst);
         for_confirm.heartbeat.wake();
     };
     match shared.unit() {

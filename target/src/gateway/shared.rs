@@ -1,8 +1,9 @@
 //! State shared by the threads of one LUN on one gateway.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
 
 use lunkeep_common::scsi::target_port_groups::AccessState;
 
@@ -10,67 +11,64 @@ use super::config::{LunConfig, portal_group};
 use super::error::{GatewayError, Result};
 use super::gate::Gate;
 use super::link::Link;
+use super::protocol::{Activity, Local};
 use super::state::State;
 use super::sync::{Wakeup, lock};
+use crate::backend::pool::Pool;
+use crate::ceph::{DataPool, Shutdown, Watch};
+use crate::image::Storage;
 use crate::store::{Follower, GatewayUnit};
 
-/// The time between two heartbeats, and between two polls of the state.
-pub(super) const PERIOD: Duration = Duration::from_millis(500);
-/// Periods of silence after which an owner, or a gateway that holds up a fence, is evicted.
-pub(super) const SILENCE_MAX: u64 = 4;
+/// The kernel may deliver data from a closed socket until the OSD closes the connection, which it does after 15
+/// idle minutes (`ms_connection_idle_timeout`).
+const WRITE_LINGER: Duration = Duration::from_secs(20 * 60);
 
-/// How far the local logical unit has followed the shared reservation record. The numbers are sequence
-/// numbers of records.
-#[derive(Debug, Default)]
-pub(super) struct Following {
-    pub(super) follower: Option<Arc<dyn Follower>>,
-    /// The unit has begun to load a record. Before that it serves no commands, so every change can be
-    /// acknowledged.
-    pub(super) loaded: bool,
-    pub(super) applied: u64,
-    /// The unit is applying a change.
-    pub(super) busy: bool,
-    /// A local change after this record failed but may be stored, so the unit must be given the stored
-    /// record.
-    pub(super) diverged_after: Option<u64>,
+/// The RADOS client of an earlier instance.
+pub(super) struct FormerClient {
+    shutdown: Shutdown,
+    /// How long after the shutdown its writes can still arrive.
+    linger: Duration,
+    closed_at: Option<Instant>,
 }
 
-/// How far the local logical unit has followed [`State::aborts`].
-#[derive(Debug, Default)]
-pub(super) struct Resets {
-    /// Held while this gateway increments the count, so that it does not take its own reset for another's.
-    pub(super) seen: Mutex<u64>,
-    /// The tasks that were aborted up to this count have ended.
-    pub(super) drained: AtomicU64,
+impl FormerClient {
+    pub(super) fn of(link: &Link) -> Self {
+        let linger = if link.has_owned.load(Ordering::SeqCst) { WRITE_LINGER } else { Duration::ZERO };
+        Self { shutdown: link.object.client.shutdown(), linger, closed_at: None }
+    }
+
+    pub(super) fn is_gone(&mut self) -> bool {
+        self.shutdown.is_finished()
+            && self.closed_at.get_or_insert_with(Instant::now).elapsed() >= self.linger
+    }
 }
 
 pub(super) struct Shared {
     pub(super) config: LunConfig,
     pub(super) image_id: String,
+    pub(super) data_pool: DataPool,
     pub(super) gate: Arc<Gate>,
     pub(super) link: Mutex<Option<Arc<Link>>>,
     /// As the coordinator saw it last.
     pub(super) state: Mutex<Arc<State>>,
-    pub(super) following: Mutex<Following>,
-    pub(super) resets: Resets,
+    pub(super) local: Local,
+    pub(super) follower: Mutex<Option<Arc<dyn Follower>>>,
+    /// The count of resets that the unit has been given. Held while this gateway increments the count, so that
+    /// it does not take its own reset for another's.
+    pub(super) aborts_seen: Mutex<u64>,
     pub(super) unit: Mutex<Option<Arc<dyn GatewayUnit>>>,
     pub(super) portals: Mutex<Vec<String>>,
     pub(super) trouble: Mutex<Option<String>>,
     pub(super) events: Mutex<Vec<String>>,
-    pub(super) takeovers: AtomicU64,
-    /// This gateway is shutting down, and must not be given the LUN.
-    pub(super) retiring: AtomicBool,
-    /// This gateway has failed to open the image, and must not be given the LUN until it has recovered.
-    pub(super) unfit: AtomicBool,
-    pub(super) leaving: AtomicBool,
-    pub(super) left: AtomicBool,
     pub(super) coordinator: Wakeup,
     pub(super) heartbeat: Wakeup,
-    /// Periods since the heartbeat thread and the coordinator last finished a round.
-    pub(super) heartbeat_stall: AtomicU32,
-    pub(super) coordinator_stall: AtomicU32,
-    /// Periods for which silent gateways are not evicted, because the OSDs were slow.
-    pub(super) grace: AtomicU32,
+    /// The current instance's watch on the state object, and its running test of a takeover.
+    pub(super) watch: Mutex<Option<Watch>>,
+    pub(super) check: Mutex<Option<mpsc::Receiver<Result<()>>>>,
+    /// The clients of earlier instances, by address, until they are gone.
+    pub(super) former_clients: Mutex<BTreeMap<String, FormerClient>>,
+    /// For [`Ownership::confirmation`](crate::store::Ownership::confirmation).
+    pub(super) threads: Pool,
 }
 
 impl std::fmt::Debug for Shared {
@@ -80,32 +78,42 @@ impl std::fmt::Debug for Shared {
 }
 
 impl Shared {
-    pub(super) fn new(config: LunConfig, image_id: String, gate: Gate, state: State) -> Self {
-        let (link, following, unit, trouble, events, takeovers) = Default::default();
-        let (retiring, leaving, left, coordinator, heartbeat, heartbeat_stall, coordinator_stall) =
-            Default::default();
+    pub(super) fn new(
+        config: LunConfig,
+        image_id: String,
+        data_pool: DataPool,
+        gate: Gate,
+        state: State,
+    ) -> Self {
+        let (link, local, follower, aborts_seen, unit, trouble, events) = Default::default();
+        let (coordinator, heartbeat, watch, check, former_clients) = Default::default();
         Self {
             portals: Mutex::new(config.portals.clone()),
             config,
             image_id,
+            data_pool,
             gate: Arc::new(gate),
             link,
             state: Mutex::new(Arc::new(state)),
-            following,
-            resets: Resets::default(),
+            local,
+            follower,
+            aborts_seen,
             unit,
             trouble,
             events,
-            takeovers,
-            retiring,
-            unfit: AtomicBool::new(false),
-            leaving,
-            left,
             coordinator,
             heartbeat,
-            heartbeat_stall,
-            coordinator_stall,
-            grace: AtomicU32::new(0),
+            watch,
+            check,
+            former_clients,
+            threads: Pool::for_state(Storage::default()),
+        }
+    }
+
+    pub(super) const fn wakeup(&self, activity: Activity) -> &Wakeup {
+        match activity {
+            Activity::Coordinator => &self.coordinator,
+            Activity::Heartbeat => &self.heartbeat,
         }
     }
 

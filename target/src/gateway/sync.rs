@@ -1,7 +1,31 @@
 //! Small helpers for the threads of a LUN.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
+
+use super::error::{GatewayError, Result};
+
+pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
+    let spawned = std::thread::Builder::new().name(name.into()).spawn(work);
+    spawned.map(drop).map_err(|error| GatewayError::Refused(format!("cannot start a thread: {error}")))
+}
+
+/// Runs an activity of the protocol on this thread. The driver's calls block, so the first poll completes it.
+pub(super) fn run_blocking<T>(activity: impl Future<Output = T>) -> T {
+    let mut activity = std::pin::pin!(activity);
+    loop {
+        if let Poll::Ready(result) = activity.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return result;
+        }
+    }
+}
+
+/// The protocol's clock.
+pub(super) fn now() -> Duration {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed()
+}
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use lunkeep_common::scsi::{Lun, vpd};
+use lunkeep_common::scsi::{Lun, Status, vpd};
 
 use super::faults::{IncomingCommand, Injected};
 use super::session::SessionHandle;
@@ -45,6 +45,7 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     if seen.is_swapped(request.lun, unit) && !admit_to_swapped(session, unit, &request) {
         return session.complete(task, absent::answer(request.lun, &request.cdb, &seen.inventory));
     }
+    let reads_record = matches!(operation, Some(&(PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT)));
     if operation == Some(&INQUIRY) {
         // The cache identifier changes at run time, for example after a failed sync.
         let cache_id = unit.config.disk.cache_id();
@@ -74,7 +75,10 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
         } else if let Some(data) = data.take() {
             session.lock().keep_data(request.task, data);
         }
-        take_step(session, unit, task, step, waits);
+        match step {
+            Step::Done(answer) if reads_record => unit.complete_confirmed(session.nexus, task, answer),
+            step => take_step(session, unit, task, step, waits),
+        }
     });
 }
 
@@ -166,7 +170,11 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
     unit.step(
         task,
         |unit| unit.data_out(task, data),
-        |step, waits| take_step(session, unit, task, step, waits),
+        |step, waits| match step {
+            // Such as a PERSISTENT RESERVE OUT that changes nothing.
+            Step::Done(answer) => unit.complete_confirmed(session.nexus, task, answer),
+            step => take_step(session, unit, task, step, waits),
+        },
     );
 }
 
@@ -192,6 +200,9 @@ fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step:
             copy::start(origin, unit, task, *copy);
         }
         Step::Waiting => {}
+        Step::Done(completion) if completion.status == Status::ReservationConflict => {
+            unit.complete_confirmed(session.nexus, task, completion);
+        }
         Step::Done(completion) => session.complete(task, completion),
         Step::Aborted => unit.left_medium(task),
     }

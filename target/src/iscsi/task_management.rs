@@ -115,12 +115,14 @@ fn abort(
                 Function::ClearTaskSet => unit.clear_task_set(nexus),
                 _ => unit.reset(Reset::LogicalUnit, nexus),
             });
+            ended.gone.extend(unit.unconfirmed_tasks(nexus));
         }
         ManagementScope::Target => {
             let cold = function == Function::TargetColdReset;
             let reset = if cold { Reset::TargetCold } else { Reset::TargetWarm };
             for unit in seen.units.values() {
                 ended.merge(unit.abort(|unit| unit.reset(reset, nexus)));
+                ended.gone.extend(unit.unconfirmed_tasks(nexus));
             }
         }
     }

@@ -12,6 +12,7 @@ mod admission;
 mod audit;
 pub(crate) mod claims;
 pub(crate) mod config;
+mod confirmation;
 pub(crate) mod context;
 pub(crate) mod copy;
 mod drains;

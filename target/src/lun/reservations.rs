@@ -226,7 +226,7 @@ pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, w
         Step::Record(change) => return record(unit, task, *change),
         Step::Waiting => return,
         Step::Done(completion) => match unit.keeper.notices.take(task) {
-            None => unit.complete(nexus, task, completion),
+            None => unit.complete_confirmed(nexus, task, completion),
             Some(notice) if completion.status == Status::Good => {
                 notice.confirms.into_iter().for_each(|confirm| confirm());
             }

@@ -61,6 +61,8 @@ pub(crate) struct Unit {
     /// Wakes requests that wait for admission, to check whether they were aborted or fenced.
     pub(super) interrupted: Notify,
     pub(super) flush_scheduled: AtomicBool,
+    /// The tasks in [`Unit::complete_confirmed`].
+    pub(super) unconfirmed: Mutex<Vec<(NexusId, TaskId)>>,
 
     /// Whether the operator is changing the medium.
     pub(crate) changing: watch::Sender<bool>,
@@ -176,6 +178,7 @@ impl Unit {
             drains: Drains::default(),
             interrupted: Notify::new(),
             flush_scheduled: AtomicBool::new(false),
+            unconfirmed: Mutex::default(),
             changing: watch::Sender::new(false),
             joined: Once::new(),
             deadline: Mutex::default(),

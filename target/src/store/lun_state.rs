@@ -158,6 +158,13 @@ pub trait Ownership: Debug + Send + Sync {
     /// cost no more than an atomic load. Implementations must update it as soon as ownership is lost.
     fn access(&self) -> AccessState;
 
+    /// Call it after answering a command from the local reservation record, and deliver that answer only if the
+    /// result is true. `None` if the record cannot be outdated.
+    #[doc(hidden)]
+    fn confirmation(&self) -> Option<Confirmation> {
+        None
+    }
+
     /// Allows downcasting to the implementation.
     #[doc(hidden)]
     fn as_any(&self) -> Option<&dyn std::any::Any> {
@@ -174,6 +181,10 @@ pub trait Ownership: Debug + Send + Sync {
         Vec::new()
     }
 }
+
+/// See [`Ownership::confirmation`].
+#[doc(hidden)]
+pub type Confirmation = std::pin::Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// A logical unit as seen by the coordinator of its gateways. Calls do nothing once the unit is gone.
 #[doc(hidden)]

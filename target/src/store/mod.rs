@@ -57,7 +57,7 @@ pub use files::{Files, HostFiles};
 pub use identity::{LunIdentity, Naa, ServedImage};
 pub use lun_folder::{LunFolder, Settled, StateLocation};
 #[doc(hidden)]
-pub use lun_state::{Abort, GatewayUnit};
+pub use lun_state::{Abort, Confirmation, GatewayUnit};
 pub use lun_state::{
     AlwaysOwner, Confirm, Follower, LunStateError, LunStateStore, MemberId, MemoryState, Notice, Ownership,
     SwapTicket,

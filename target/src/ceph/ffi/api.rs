@@ -27,6 +27,7 @@ type Buf = *mut c_char;
 type Callback = Option<unsafe extern "C" fn(Ptr, Ptr)>;
 type WatchCallback = unsafe extern "C" fn(Ptr, u64, u64, u64, Ptr, usize);
 type WatchErrorCallback = Option<unsafe extern "C" fn(Ptr, u64, c_int)>;
+type UpdateCallback = unsafe extern "C" fn(Ptr);
 type ProgressCallback = unsafe extern "C" fn(u64, u64, Ptr) -> c_int;
 type DiffCallback = unsafe extern "C" fn(u64, usize, c_int, Ptr) -> c_int;
 
@@ -51,6 +52,16 @@ pub(super) struct rbd_config_option_t {
 pub(super) struct rbd_image_spec_t {
     pub(super) id: *mut c_char,
     pub(super) name: *mut c_char,
+}
+
+#[repr(C)]
+pub(super) struct rados_object_list_item {
+    pub(super) oid_length: usize,
+    pub(super) oid: *mut c_char,
+    pub(super) nspace_length: usize,
+    pub(super) nspace: *mut c_char,
+    pub(super) locator_length: usize,
+    pub(super) locator: *mut c_char,
 }
 
 #[repr(C)]
@@ -129,6 +140,14 @@ api! {
         fn rados_write_op_write_full(Ptr, Str, usize);
         fn rados_write_op_remove(Ptr);
         fn rados_write_op_operate2(Ptr, Ptr, Str, *mut timespec, c_int) -> c_int;
+        fn rados_ioctx_get_id(Ptr) -> i64;
+        fn rados_pool_reverse_lookup(Ptr, i64, Buf, usize) -> c_int;
+        fn rados_object_list_begin(Ptr) -> Ptr;
+        fn rados_object_list_end(Ptr) -> Ptr;
+        fn rados_object_list_cursor_free(Ptr, Ptr);
+        fn rados_object_list_slice(Ptr, Ptr, Ptr, usize, usize, *mut Ptr, *mut Ptr);
+        fn rados_object_list(Ptr, Ptr, Ptr, usize, Str, usize, *mut rados_object_list_item, *mut Ptr) -> c_int;
+        fn rados_object_list_free(usize, *mut rados_object_list_item);
         fn rados_watch3(Ptr, Str, *mut u64, WatchCallback, WatchErrorCallback, u32, Ptr) -> c_int;
         fn rados_watch_check(Ptr, u64) -> c_int;
         fn rados_unwatch2(Ptr, u64) -> c_int;
@@ -155,6 +174,10 @@ api! {
         fn rbd_get_features(Ptr, *mut u64) -> c_int;
         fn rbd_get_stripe_count(Ptr, *mut u64) -> c_int;
         fn rbd_get_stripe_unit(Ptr, *mut u64) -> c_int;
+        fn rbd_get_data_pool_id(Ptr) -> i64;
+        fn rbd_get_block_name_prefix(Ptr, Buf, usize) -> c_int;
+        fn rbd_update_watch(Ptr, *mut u64, UpdateCallback, Ptr) -> c_int;
+        fn rbd_update_unwatch(Ptr, u64) -> c_int;
         fn rbd_get_overlap(Ptr, *mut u64) -> c_int;
         fn rbd_metadata_get(Ptr, Str, *mut c_char, *mut usize) -> c_int;
         fn rbd_metadata_set(Ptr, Str, Str) -> c_int;

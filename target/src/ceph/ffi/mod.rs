@@ -8,6 +8,7 @@
 
 mod api;
 mod listing;
+mod placement;
 mod rados;
 mod rbd;
 

@@ -15,6 +15,8 @@ use super::{Raw, Result, c_string, check, copied, filled};
 pub(in super::super) struct Cluster {
     api: &'static Api,
     raw: Raw,
+    /// Dropped after the shutdown.
+    alive: Arc<()>,
 }
 
 impl Cluster {
@@ -22,7 +24,7 @@ impl Cluster {
         let (cluster, name, mut raw) = (c_string(cluster)?, c_string(name)?, null_mut());
         // SAFETY: the pointers are valid for the call.
         check(unsafe { (api.rados_create2)(&raw mut raw, cluster.as_ptr(), name.as_ptr(), 0) })?;
-        Ok(Self { api, raw: Raw(raw) })
+        Ok(Self { api, raw: Raw(raw), alive: Arc::default() })
     }
 
     /// `None` searches `CEPH_CONF` or the default places.
@@ -111,6 +113,11 @@ impl IoCtx {
     /// Another context of the same RADOS instance.
     pub(in super::super) fn sibling(&self, pool: &str, namespace: &str) -> Result<Self> {
         Connected(self.cluster.clone()).open_pool(pool, namespace)
+    }
+
+    /// Dangles once `rados_shutdown` has returned.
+    pub(in super::super) fn lifetime(&self) -> std::sync::Weak<()> {
+        Arc::downgrade(&self.cluster.alive)
     }
 
     pub(in super::super) fn addresses(&self) -> Result<String> {

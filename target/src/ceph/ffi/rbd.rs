@@ -4,6 +4,7 @@ use std::ffi::{c_char, c_int, c_void};
 use std::ops::{Deref, Range};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::{null, null_mut};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
 use bytes::Bytes;
@@ -79,13 +80,16 @@ pub(in super::super) enum Open<'a> {
 pub(in super::super) struct OpenImage {
     // Dropped in this order.
     handle: Arc<Handle>,
-    _closer: Closer,
+    closer: Closer,
 }
 
 struct Closer {
     io: Arc<IoCtx>,
     raw: Raw,
     handle_dropped: Mutex<mpsc::Receiver<()>>,
+    /// Incremented by librbd until the watch is removed.
+    updates: Arc<AtomicU64>,
+    update_watch: Option<u64>,
 }
 
 /// An open image.
@@ -106,10 +110,21 @@ impl OpenImage {
         // SAFETY: the pointers are valid for the call; null selects no snapshot.
         check(unsafe { open(io.raw.0, name.as_ptr(), &raw mut raw, null()) })?;
         let (raw, (alive, dropped)) = (Raw(raw), mpsc::channel());
-        Ok(Self {
+        let (handle_dropped, updates) = (Mutex::new(dropped), Arc::default());
+        let mut image = Self {
             handle: Arc::new(Handle { api, raw, _alive: alive }),
-            _closer: Closer { io, raw, handle_dropped: Mutex::new(dropped) },
-        })
+            closer: Closer { io, raw, handle_dropped, updates, update_watch: None },
+        };
+        let (counter, mut watch) = (Arc::as_ptr(&image.closer.updates).cast_mut().cast(), 0);
+        // SAFETY: the image is open, and the closer keeps the counter until it has removed the watch.
+        check(unsafe { (api.rbd_update_watch)(raw.0, &raw mut watch, count_update, counter) })?;
+        image.closer.update_watch = Some(watch);
+        Ok(image)
+    }
+
+    /// How often librbd has learnt that the image's header or its pool's settings have changed.
+    pub(in super::super) fn updates(&self) -> u64 {
+        self.closer.updates.load(Ordering::SeqCst)
     }
 }
 
@@ -124,6 +139,10 @@ impl Deref for OpenImage {
 impl Drop for Closer {
     fn drop(&mut self) {
         _ = self.handle_dropped.get_mut().unwrap_or_else(PoisonError::into_inner).recv();
+        if let Some(watch) = self.update_watch {
+            // SAFETY: the image is open. The call waits for callbacks that are running.
+            unsafe { (self.io.api.rbd_update_unwatch)(self.raw.0, watch) };
+        }
         // SAFETY: nothing is ever sent, so the handle is gone, and with it all requests. The image is freed
         // even if closing fails.
         unsafe { (self.io.api.rbd_close)(self.raw.0) };
@@ -141,6 +160,11 @@ fn listed<T: Copy>(empty: T, list: impl Fn(*mut T, *mut c_int) -> c_int) -> Resu
             result => return result.map(|_| (entries, len)),
         }
     }
+}
+
+unsafe extern "C" fn count_update(counter: *mut c_void) {
+    // SAFETY: see `OpenImage::new`.
+    unsafe { &*counter.cast::<AtomicU64>() }.fetch_add(1, Ordering::SeqCst);
 }
 
 unsafe extern "C" fn ignore_progress(_: u64, _: u64, _: *mut c_void) -> c_int {
@@ -174,6 +198,16 @@ impl Handle {
     pub(in super::super) fn id(&self) -> Result<String> {
         // SAFETY: the handle is live and the buffer has `len` bytes.
         filled(|buffer, len| unsafe { (self.api.rbd_get_id)(self.raw.0, buffer, len) })
+    }
+
+    pub(in super::super) fn data_pool(&self) -> i64 {
+        // SAFETY: the handle is live.
+        unsafe { (self.api.rbd_get_data_pool_id)(self.raw.0) }
+    }
+
+    pub(in super::super) fn object_prefix(&self) -> Result<String> {
+        // SAFETY: the handle is live and the buffer has `len` bytes.
+        filled(|buffer, len| unsafe { (self.api.rbd_get_block_name_prefix)(self.raw.0, buffer, len) })
     }
 
     /// Calls one of the `rbd_get_*` functions that return a number.

@@ -178,7 +178,7 @@ fn only_data_in_every_object_needs_no_probe() {
     let Some(lab) = Lab::shared() else { return };
     let probe = |name| {
         let client = lab.client();
-        Probe::new(client.clone(), &client.open_image(name, 512, true).unwrap(), true)
+        Probe::new(client.clone(), client.open_image(name, 512, true).unwrap().into(), true)
     };
     drop(create(&lab, "--size 8M --stripe-unit 8K --stripe-count 2"));
     let (plain, mut data) = (probe("disk"), vec![0; 12 << 10]);
@@ -194,6 +194,24 @@ fn only_data_in_every_object_needs_no_probe() {
     lab.tool("rbd", "config image set ~/disk rbd_read_from_replica_policy balance");
     for name in ["clone", "disk"] {
         assert!(!probe(name).is_from_osds(0, &[1; 512]), "{name}");
+    }
+}
+
+#[test]
+fn replica_policy_is_noticed_while_open() {
+    let Some(lab) = Lab::shared() else { return };
+    let image = std::sync::Arc::new(create(&lab, "--size 1M"));
+    let probe = Probe::new(lab.client(), image.clone(), true);
+    let needs_probe = || !probe.is_from_osds(0, &[1; 512]);
+    assert!(!needs_probe());
+    for (change, uses_replicas) in [("image set ~/disk {} balance", true), ("image remove ~/disk {}", false)]
+    {
+        lab.tool("rbd", &format!("config {}", change.replace("{}", "rbd_read_from_replica_policy")));
+        super::eventually(needs_probe);
+        super::eventually(|| {
+            image.recheck_options().unwrap();
+            needs_probe() == uses_replicas
+        });
     }
 }
 

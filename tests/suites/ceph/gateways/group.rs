@@ -97,6 +97,16 @@ impl Group {
         self.settled();
     }
 
+    /// Gives the gateways that start from now on a new Ceph user with these capabilities.
+    pub(super) fn use_new_user(&mut self, mon: &str, osd: &str) {
+        let user = self.pool.name().to_owned();
+        let key =
+            self.pool.ceph(&["auth", "get-or-create-key", &format!("client.{user}"), "mon", mon, "osd", osd]);
+        self.folder.write("keyring", format!("[client.{user}]\nkey = {key}\n"));
+        self.flags = vec!["--ceph-conf".into(), self.pool.conf(), "--ceph-id".into(), user];
+        self.flags.extend(["--ceph-keyring".into(), self.folder.name("keyring")]);
+    }
+
     /// The arguments of `serve` that all gateways have in common.
     pub(super) fn serve(&self, state: &str, listen: &str) -> Vec<String> {
         let words = ["serve", "--json", "--listen", listen, "--state", &self.folder.name(state)];

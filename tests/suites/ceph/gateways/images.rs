@@ -109,6 +109,19 @@ fn read_only_image_is_in_use() {
 }
 
 #[test]
+fn unlocked_image_in_trash_takes_no_write() {
+    let Some(pool) = Pool::shared() else { return };
+    let folder = Folder::new();
+    pool.rbd(&["create", "--size", "1M", "--image-feature", "layering", &pool.spec(IMAGE)]);
+    let target = serve(&pool, &folder, &pool.image(IMAGE));
+    let mut peer = ready_session(&target);
+    assert_eq!(peer.write16(0, 0, &[1; 512], 512).status, 0);
+    // The first step of `rbd rm` and `rbd migration`, which a paused gateway's expired watch does not prevent.
+    pool.rbd(&["trash", "mv", &pool.spec(IMAGE)]);
+    assert_ne!(peer.write16(0, 0, &[2; 512], 512).status, 0);
+}
+
+#[test]
 fn image_removed_during_pause_is_not_read() {
     if !full() {
         return skip("", "waits for a watch to expire: tests/run --full");

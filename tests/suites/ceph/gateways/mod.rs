@@ -12,3 +12,4 @@ mod outages;
 mod questions;
 mod resets;
 mod single_path;
+mod standbys;

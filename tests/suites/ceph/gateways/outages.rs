@@ -18,26 +18,14 @@ fn try_move(group: &Group, to: usize) -> Outcome {
 }
 
 #[test]
-fn failed_move_returns_lun() {
+fn failed_move_keeps_lun() {
     if !full() {
         return skip("", "waits for a move to fail: tests/run --full");
     }
     let Some(pool) = Pool::shared() else { return };
-    // This user can join the group, but not change the image.
-    let (user, caps) = (pool.name().to_owned(), "profile rbd-read-only, allow rwx object_prefix lunkeep");
-    let key = pool.ceph(&[
-        "auth",
-        "get-or-create-key",
-        &format!("client.{user}"),
-        "mon",
-        "profile rbd",
-        "osd",
-        caps,
-    ]);
     let mut group = Group::on(pool, 1);
-    group.flags = vec!["--ceph-conf".into(), group.pool.conf(), "--ceph-id".into(), user.clone()];
-    group.folder.write("keyring", format!("[client.{user}]\nkey = {key}\n"));
-    group.flags.extend(["--ceph-keyring".into(), group.folder.name("keyring")]);
+    // This user can join the group, but not change the image.
+    group.use_new_user("profile rbd", "profile rbd-read-only, allow rwx object_prefix lunkeep");
     group.add();
 
     let claim = Arc::new(group.claim(1));

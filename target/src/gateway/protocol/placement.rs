@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::link::Heartbeat;
+use super::rados::Heartbeat;
 use super::state::State;
 
 /// Measures the silence of other instances in this one's own heartbeats. If Ceph or this process stalls, no
@@ -15,7 +15,7 @@ pub(super) struct FailureDetector {
 }
 
 impl FailureDetector {
-    pub(super) fn observe(&mut self, own: u64, state: &State, heartbeats: &BTreeMap<u64, Heartbeat>) {
+    pub(super) fn observe<D>(&mut self, own: u64, state: &State<D>, heartbeats: &BTreeMap<u64, Heartbeat>) {
         let count = |id| heartbeats.get(&id).map(|beat| beat.count);
         self.own = count(own).unwrap_or(self.own);
         let seen = state.instances().map(|(_, instance)| {
@@ -88,7 +88,6 @@ impl<'a> Placement<'a> {
 mod tests {
     use super::super::state::{Gateway, Instance};
     use super::*;
-    use crate::store::Naa;
 
     fn better(sessions: [&[u32]; 2], joined: u64) -> Option<&'static str> {
         let initiators =
@@ -110,17 +109,10 @@ mod tests {
 
     #[test]
     fn silence_counts_own_heartbeats() {
-        let mut state = State::new(Naa::from_random([0; 8]), 0, 512);
+        let mut state = State::of(0, ());
         for id in [1, 2] {
-            let instance = Some(Instance { id, address: String::new() });
-            let gateway = Gateway {
-                portal_group: 1,
-                relative_port: 1,
-                portals: vec![],
-                drained: false,
-                eligible_since: 0,
-                instance,
-            };
+            let instance = Some(Instance { id, ..Instance::default() });
+            let gateway = Gateway { instance, ..Gateway::default() };
             state.gateways.insert(id.to_string(), gateway);
         }
         let mut detector = FailureDetector::default();

@@ -1,6 +1,6 @@
 //! Spaces out the retries of something that keeps failing.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const DELAY_MIN: Duration = Duration::from_secs(2);
 const DELAY_MAX: Duration = Duration::from_secs(60);
@@ -9,17 +9,17 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     delay: Duration,
-    until: Option<Instant>,
+    until: Duration,
 }
 
 impl Backoff {
-    pub(super) fn is_over(&self) -> bool {
-        self.until.is_none_or(|until| Instant::now() >= until)
+    pub(super) fn is_over(&self, now: Duration) -> bool {
+        now >= self.until
     }
 
     /// Records a failure.
-    pub(super) fn extend(&mut self) {
+    pub(super) fn extend(&mut self, now: Duration) {
         self.delay = (self.delay * 2).clamp(DELAY_MIN, DELAY_MAX);
-        self.until = Some(Instant::now() + self.delay);
+        self.until = now + self.delay;
     }
 }

@@ -1,0 +1,93 @@
+//! Makes a blocklist entry take effect on all OSDs, and tests whether a client could take an image over.
+
+use super::error::{CephError, Errno};
+use super::ffi::{Change, IoCtx};
+use super::{Client, Image, Result};
+
+/// Placement groups that are visited at once.
+const VISITORS: usize = 8;
+
+/// The pool that holds the data of an image.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DataPool(pub(super) i64);
+
+impl Client {
+    fn open_data_pool(&self, pool: DataPool) -> Result<IoCtx> {
+        self.io
+            .pool_name(pool.0)
+            .and_then(|name| self.io.sibling(&name, self.namespace()))
+            .map_err(|errno| errno.during("open the image's data pool"))
+    }
+
+    /// Returns when each placement group of this client's pool and of `data` has this client's OSD map, and
+    /// so rejects the clients that it blocklists. Waits for those that are inactive.
+    pub(crate) fn spread_osdmap(&self, data: DataPool) -> Result<()> {
+        if data.0 != self.io.pool_id() {
+            self.visit_placement_groups(&self.open_data_pool(data)?)?;
+        }
+        self.visit_placement_groups(&self.io)
+    }
+
+    fn visit_placement_groups(&self, pool: &IoCtx) -> Result<()> {
+        let failed = |errno: Errno| errno.during("send the OSD map to the placement groups");
+        // The listing order reverses the bits of the hash, so each group has one or two of these equal parts.
+        let parts = self.placement_groups(pool).map_err(failed)?.next_power_of_two();
+        let visit = |first| {
+            (first..parts).step_by(VISITORS).try_for_each(|part| pool.visit(part * ((1 << 31) / parts)))
+        };
+        let visited = std::thread::scope(|scope| {
+            let start = |first| {
+                std::thread::Builder::new().spawn_scoped(scope, move || visit(first)).map_err(|_| first)
+            };
+            let threads: Vec<_> = (0..VISITORS.min(parts)).map(start).collect();
+            threads.into_iter().try_for_each(|thread| match thread {
+                Ok(thread) => thread.join().unwrap_or(Err(Errno(libc::EIO))),
+                Err(first) => visit(first),
+            })
+        });
+        visited.map_err(failed)
+    }
+
+    fn placement_groups(&self, pool: &IoCtx) -> std::result::Result<usize, Errno> {
+        let name = pool.pool_name(pool.pool_id())?;
+        let command =
+            serde_json::json!({ "prefix": "osd pool get", "pool": name, "var": "pg_num", "format": "json" });
+        let reply = self.ask_monitors(move |io| io.monitor_command(&command.to_string(), &[]))?;
+        let count = serde_json::from_str::<serde_json::Value>(&reply)
+            .ok()
+            .and_then(|reply| reply.get("pg_num")?.as_u64());
+        count.and_then(|count| usize::try_from(count).ok()).ok_or(Errno(libc::EPROTO))
+    }
+
+    /// Needs a capability that `profile rbd` lacks.
+    pub(crate) fn unblocklist(&self, address: &str) -> Result<()> {
+        let command = serde_json::json!({ "prefix": "osd blocklist", "blocklistop": "rm", "addr": address });
+        let removed = self.ask_monitors(move |io| io.monitor_command(&command.to_string(), &[]));
+        removed.map(drop).map_err(|errno| errno.during(format_args!("remove {address} from the blocklist")))
+    }
+
+    /// Tests whether the monitors would blocklist another client for this one. They check the permission
+    /// before they reject the invalid address, so the OSD map does not change.
+    pub(crate) fn check_blocklisting(&self) -> Result<()> {
+        let command = r#"{"prefix": "osd blocklist", "blocklistop": "add", "addr": "invalid/0"}"#;
+        match self.ask_monitors(|io| io.monitor_command(command, &[])) {
+            Ok(_) | Err(Errno(libc::EINVAL)) => Ok(()),
+            Err(errno) => Err(errno.during("blocklist other gateways")),
+        }
+    }
+
+    /// Tests whether this client reaches the header and the data pool of `image`, and with `write` whether it
+    /// may change them. Changes nothing.
+    pub(crate) fn check_data_access(&self, image: &Image, write: bool) -> Result<()> {
+        let check = |pool: &IoCtx, object: &str| {
+            let never = [Change::ExpectXattr("lunkeep", b"never set"), Change::SetXattr("lunkeep", b"")];
+            let result = if write { pool.change(object, &never) } else { pool.read(object, 0, 1).map(drop) };
+            match result {
+                Ok(()) | Err(Errno(libc::ENOENT | libc::ECANCELED | libc::ENODATA)) => Ok(()),
+                Err(errno) => Err::<(), CephError>(errno.during(format_args!("access the object {object}"))),
+            }
+        };
+        check(&self.io, &format!("rbd_header.{}", image.id()))?;
+        check(&self.open_data_pool(image.data_pool())?, &format!("{}.check", image.object_prefix()?))
+    }
+}

@@ -1,0 +1,73 @@
+//! Opens and closes the image on the LUN's owner, and tests whether a standby could. All calls block.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::error::{GatewayError, Result};
+use super::link::Link;
+use super::origin;
+use super::shared::Shared;
+use super::state::State;
+use crate::ceph::{Image, Probe};
+
+/// Tries each step of a takeover, as far as that disturbs no owner.
+pub(super) fn check(shared: &Shared, link: &Link, block_len: u32) -> Result<()> {
+    let (client, read_only) = (&link.object.client, shared.config.read_only);
+    client.check_blocklisting()?;
+    let image = client.attach_image(&shared.image_id, block_len, read_only)?;
+    Ok(client.check_data_access(&image, !read_only)?)
+}
+
+/// Every former owner must have left or be blocklisted.
+pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<()> {
+    let (config, client) = (&shared.config, &link.object.client);
+    link.has_owned.store(true, Ordering::SeqCst);
+    let image = client.attach_image(&shared.image_id, state.block_len, config.read_only)?;
+    let locked = image.has_exclusive_lock() && !config.read_only;
+    let lock_is_free = match break_own_locks(shared, state, &image) {
+        Ok(()) if locked => Ok(image.acquire_lock()?),
+        Err(error) if locked => return Err(error),
+        other => other,
+    };
+    if !origin::is_recorded(config, &image)? {
+        // Neither a full pool nor a read-only LUN whose image cannot be changed is a reason not to serve.
+        if let Err(error) = lock_is_free.and_then(|()| origin::record(config, &image)) {
+            tracing::warn!(image = %config.image, %error, "cannot mark the image as served; a migration would go unnoticed");
+        }
+        if !locked {
+            drop(image.release_lock());
+        }
+    }
+    let image = Arc::new(image);
+    let probe = Probe::new(client.clone(), image.clone(), locked);
+    shared.gate.open(image, probe, link.clone());
+    Ok(())
+}
+
+/// Breaks the lock of a former owner. Fails if another client has it.
+fn break_own_locks(shared: &Shared, state: &State, image: &Image) -> Result<()> {
+    if !image.has_exclusive_lock() {
+        return Ok(());
+    }
+    for holder in image.lock_owners()? {
+        if !state.lock_holders.contains(&holder) {
+            return Err(GatewayError::Refused(format!(
+                "{} is locked by the RBD client at {holder}; stop it, or remove a stale lock with `rbd lock rm`",
+                shared.config.image
+            )));
+        }
+        image.break_lock(&holder)?;
+    }
+    Ok(())
+}
+
+pub(super) fn close(shared: &Shared, link: &Link) {
+    if let Some(image) = shared.gate.close()
+        && image.has_exclusive_lock()
+        && !shared.config.read_only
+        && !link.lost.is_cancelled()
+    {
+        // The next owner breaks a lock that stays.
+        drop(image.release_lock());
+    }
+}

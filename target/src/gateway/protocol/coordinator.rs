@@ -1,0 +1,430 @@
+//! Follows a LUN's shared state: evicts silent gateways, takes and hands over the LUN, and rejoins after a
+//! fence.
+
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::Duration;
+
+use super::backoff::Backoff;
+use super::error::{GatewayError, Result};
+use super::host::{Activity, Host, PERIOD, SILENCE_MAX};
+use super::placement::{Candidate, FailureDetector, Placement};
+use super::rados::{Attributes, Member as _, Rados as _, StateOf, blocklist_evicted, modify, poll};
+use super::state::LunData as _;
+
+/// Periods of silence after which a standby is evicted even though no fence waits for it.
+const STANDBY_SILENCE_MAX: u64 = 20;
+/// Periods for which another gateway must be the better owner before the LUN moves there.
+const MOVE_DELAY: u64 = 4;
+/// How long a planned move may hold requests back.
+const HOLD_MAX: Duration = Duration::from_secs(3);
+/// How long a LUN may be without an owner before that is reported as a failure.
+const UNSERVED_MAX: Duration = Duration::from_secs(5);
+
+/// The coordinator of one instance.
+pub(crate) struct Coordinator<H: Host> {
+    host: H,
+    link: H::Link,
+    state: StateOf<H::Member>,
+    detector: FailureDetector,
+    /// A better owner, and our heartbeat count when it became that.
+    better: Option<(String, u64)>,
+    /// Requests are held for a planned move.
+    holding_since: Option<Duration>,
+    unserved_since: Option<Duration>,
+    /// The reservation record at the time of joining, for which no fence has waited. The ports are unavailable
+    /// until the unit has it.
+    catching_up_to: Option<u64>,
+    /// Why this instance is not eligible.
+    unfit: Option<GatewayError>,
+    /// The addresses of this process's earlier instances, whose blocklist entries are still needed.
+    former_clients: Vec<String>,
+    next_check: Backoff,
+    /// These delay requests to monitors that did not answer.
+    next_move: Backoff,
+    next_removal: Backoff,
+}
+
+impl<H: Host + Clone> Coordinator<H> {
+    pub(crate) fn new(host: H, link: H::Link, state: StateOf<H::Member>) -> Self {
+        let local = host.local();
+        local.heartbeat_stall.store(0, SeqCst);
+        local.coordinator_stall.store(0, SeqCst);
+        local.fit.store(false, SeqCst);
+        host.begin(&link, &state);
+        host.wake(Activity::Heartbeat);
+        let (detector, better, holding_since, unserved_since, unfit, former_clients) = Default::default();
+        let (next_check, next_move, next_removal) = Default::default();
+        let catching_up_to = Some(state.sequence());
+        let mut coordinator = Self {
+            host,
+            link,
+            state,
+            detector,
+            better,
+            holding_since,
+            unserved_since,
+            catching_up_to,
+            unfit,
+            former_clients,
+            next_check,
+            next_move,
+            next_removal,
+        };
+        coordinator.catch_up();
+        coordinator
+    }
+
+    /// Opens the image before the LUN is served, if this is its first gateway. On failure the group is left
+    /// again.
+    pub(crate) async fn start(&mut self) -> Result<()> {
+        let started = if self.is_owner() { self.activate().await } else { Ok(()) };
+        if started.is_err() {
+            drop(self.leave().await);
+        }
+        self.host.publish(&self.state);
+        started
+    }
+
+    /// Runs until the gateway leaves.
+    pub(crate) async fn run(self) {
+        let host = self.host.clone();
+        let (mut previous, mut former_clients) = self.serve().await;
+        while !host.local().leaving.load(SeqCst) {
+            match host.rejoin(previous).await {
+                Ok((link, state)) => {
+                    let next = Self { former_clients, ..Self::new(host.clone(), link, state) };
+                    (previous, former_clients) = next.serve().await;
+                }
+                Err(error) => {
+                    host.set_trouble(Some(&error));
+                    host.wait(Activity::Coordinator, PERIOD * 4).await;
+                }
+            }
+        }
+        host.local().left.store(true, SeqCst);
+    }
+
+    /// Runs until this instance has left or is lost. Returns its identifier, and the former clients.
+    async fn serve(mut self) -> (u64, Vec<String>) {
+        loop {
+            let leaving = self.host.local().leaving.load(SeqCst);
+            let error = if leaving { self.leave().await } else { self.step().await }.err();
+            self.host.local().coordinator_stall.store(0, SeqCst);
+            if leaving || error.as_ref().is_some_and(GatewayError::is_fatal) {
+                self.host.set_trouble(error.as_ref());
+                break;
+            }
+            self.report(error);
+            self.host.wait(Activity::Coordinator, PERIOD / 2).await;
+        }
+        self.host.lose(&self.link);
+        self.host.publish(&self.state);
+        let id = self.link.id();
+        self.former_clients.push(self.link.rados().address());
+        self.host.end(self.link).await;
+        (id, self.former_clients)
+    }
+
+    async fn step(&mut self) -> Result<()> {
+        self.host.watch(&self.link).await;
+        let attributes = poll(&*self.link, &mut self.state).await?;
+        self.detector.observe(self.link.id(), &self.state, &attributes.heartbeats);
+        self.host.follow(&self.link, &self.state)?;
+        self.catch_up();
+        self.finish_hand_over().await?;
+        self.host.publish(&self.state);
+        self.check_fitness()?;
+        self.evict_silent(&attributes).await?;
+        let result = self.own(&attributes).await;
+        self.host.publish(&self.state);
+        result?;
+        self.share_local_changes().await?;
+        self.unblocklist_former_client().await;
+        Ok(())
+    }
+
+    fn is_owner(&self) -> bool {
+        self.state.is_owner(self.link.name())
+    }
+
+    async fn modify(&mut self, mut change: impl FnMut(&mut StateOf<H::Member>, &str)) -> Result<()> {
+        self.state = modify(&*self.link, |state| change(state, self.link.name())).await?;
+        Ok(())
+    }
+
+    /// Sets the LUN's health after a step.
+    fn report(&mut self, error: Option<GatewayError>) {
+        let (now, error) = (self.host.now(), error.or_else(|| self.unfit.clone()));
+        self.unserved_since = self.unserved_since.or(Some(now)).filter(|_| self.state.active().is_none());
+        if self.unserved_since.is_none_or(|since| now < since + UNSERVED_MAX) {
+            return self.host.set_trouble(error.as_ref());
+        }
+        let cause = match (error, &self.state.owner) {
+            (Some(error), _) => error.to_string(),
+            (None, Some(owner)) => format!("gateway {} has not opened the image; see its log", owner.name),
+            (None, None) => "none is ready".into(),
+        };
+        self.host.set_trouble(Some(&GatewayError::Unserved(cause)));
+    }
+
+    fn catch_up(&mut self) {
+        let following = self.host.local().following();
+        let is_done = |sequence: &mut u64| !following.loaded || following.applied >= *sequence;
+        if self.catching_up_to.take_if(is_done).is_some() {
+            self.host.set_active(&self.link, false);
+        }
+    }
+
+    /// Makes a standby eligible once it has shown that it could take the LUN over.
+    fn check_fitness(&mut self) -> Result<()> {
+        if self.host.local().fit.load(SeqCst) || self.is_owner() || !self.next_check.is_over(self.host.now())
+        {
+            return Ok(());
+        }
+        match self.host.check(&self.link, &self.state) {
+            Some(Err(error)) if error.is_fatal() => return Err(error),
+            Some(result) => self.set_fitness(result.err()),
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn set_fitness(&mut self, problem: Option<GatewayError>) {
+        if problem.is_some() && self.next_check.is_over(self.host.now()) {
+            self.next_check.extend(self.host.now());
+        }
+        if self.host.local().fit.swap(problem.is_none(), SeqCst) != problem.is_none() {
+            self.host.wake(Activity::Heartbeat);
+        }
+        self.unfit = problem;
+    }
+
+    fn placement<'a>(&'a self, attributes: &'a Attributes) -> Placement<'a> {
+        let candidates = self.state.gateways.iter().filter_map(|(name, gateway)| {
+            let id = gateway.instance.as_ref()?.id;
+            let beat = attributes.heartbeats.get(&id)?;
+            let eligible = beat.ready && !gateway.drained && self.detector.silence(id) < SILENCE_MAX - 1;
+            eligible.then_some(Candidate {
+                name,
+                eligible_since: gateway.eligible_since,
+                initiators: &beat.initiators,
+            })
+        });
+        let (preferred, ordinal) = (self.state.preferred.as_deref(), self.host.ordinal());
+        Placement { candidates: candidates.collect(), preferred, ordinal }
+    }
+
+    /// Evicts silent gateways, and finds an owner for a LUN that has none.
+    async fn evict_silent(&mut self, attributes: &Attributes) -> Result<()> {
+        let silent = self.state.instances().filter(|(name, instance)| {
+            let limit = if self.state.is_owner(name) { SILENCE_MAX } else { STANDBY_SILENCE_MAX };
+            self.detector.silence(instance.id) >= limit && self.host.local().grace.load(SeqCst) == 0
+        });
+        let silent: Vec<u64> = silent.map(|(_, instance)| instance.id).collect();
+        if silent.is_empty() && self.state.owner.is_some() {
+            return Ok(());
+        }
+        // A drained gateway is better than none.
+        let successor = self.placement(attributes).successor().unwrap_or(self.link.name()).to_owned();
+        self.modify(|state, _| {
+            silent.iter().for_each(|id| state.evict(*id));
+            if state.owner.is_none() {
+                state.assign(Some(&successor));
+            }
+        })
+        .await?;
+        self.host.publish(&self.state);
+        Ok(())
+    }
+
+    /// If this gateway is the owner: activates the LUN, hands it over, or blocklists evicted clients.
+    async fn own(&mut self, attributes: &Attributes) -> Result<()> {
+        if !self.is_owner() || self.holding_since.is_some() {
+            return Ok(());
+        }
+        if self.state.active().is_none() || !self.host.is_active() {
+            if !self.host.has_unit() || self.catching_up_to.is_some() {
+                return Ok(());
+            }
+            return match self.activate().await {
+                Err(error) if !error.is_fatal() => {
+                    self.set_fitness(Some(error.clone()));
+                    self.pass_on(attributes).await.and(Err(error))
+                }
+                result => result,
+            };
+        }
+        let retiring = self.host.local().retiring.load(SeqCst);
+        let may_move = retiring || self.next_move.is_over(self.host.now());
+        if let Some(successor) = self.next_owner(attributes).filter(|_| may_move) {
+            // Without the monitors no gateway could open the image again.
+            if !retiring {
+                let reached = self.link.wait_for_latest_osdmap().await;
+                reached.inspect_err(|_| self.next_move.extend(self.host.now()))?;
+                self.next_move = Backoff::default();
+            }
+            return self.hand_over(&successor).await;
+        }
+        blocklist_evicted(&*self.link, &mut self.state).await
+    }
+
+    /// Gives a LUN that could not be activated to another gateway, if there is one that can take it.
+    async fn pass_on(&mut self, attributes: &Attributes) -> Result<()> {
+        let own = self.link.name();
+        let mut placement = self.placement(attributes);
+        placement.candidates.retain(|candidate| candidate.name != own);
+        // A drained gateway is better than none.
+        let ready = self.state.instances().find(|(name, instance)| {
+            *name != own && attributes.heartbeats.get(&instance.id).is_some_and(|beat| beat.ready)
+        });
+        let Some(successor) = placement.successor().or(ready.map(|(name, _)| name)).map(str::to_owned) else {
+            return Ok(());
+        };
+        self.host.set_active(&self.link, false);
+        self.close_image().await?;
+        self.modify(|state, own| {
+            state.assign(Some(&successor));
+            state.move_requested &= state.preferred.as_deref() != Some(own);
+        })
+        .await
+    }
+
+    fn next_owner(&mut self, attributes: &Attributes) -> Option<String> {
+        let placement = self.placement(attributes);
+        let requested = placement.preferred.filter(|_| self.state.move_requested);
+        if let Some(requested) =
+            requested.filter(|name| *name != self.link.name() && placement.find(name).is_some())
+        {
+            return Some(requested.to_owned());
+        }
+        let Some(own) = placement.find(self.link.name()) else {
+            let drained = self.state.gateways.get(self.link.name()).is_some_and(|gateway| gateway.drained);
+            let must_go = drained || self.host.local().retiring.load(SeqCst);
+            return placement.successor().filter(|_| must_go).map(str::to_owned);
+        };
+        let better = placement.better_than(own, self.state.owner.as_ref()?.since).map(str::to_owned);
+        let now = attributes.heartbeats.get(&self.link.id())?.count;
+        let since = self
+            .better
+            .take()
+            .filter(|(name, _)| Some(name) == better.as_ref())
+            .map_or(now, |(_, since)| since);
+        self.better = better.map(|name| (name, since));
+        self.better.clone().filter(|_| now >= since + MOVE_DELAY).map(|(name, _)| name)
+    }
+
+    /// Fences the previous owner if it did not leave, and starts serving.
+    async fn activate(&mut self) -> Result<()> {
+        let fences = !self.state.to_blocklist.is_empty();
+        if !self.host.is_open() {
+            blocklist_evicted(&*self.link, &mut self.state).await?;
+            // Another gateway may have done the blocklisting. With the latest map, our requests make each OSD
+            // catch up before it serves them.
+            self.link.wait_for_latest_osdmap().await?;
+            self.host.open_image(&self.link, &self.state).await?;
+        }
+        self.host.reload().await?;
+        self.host.set_active(&self.link, true);
+        let address = self.link.rados().address();
+        self.modify(|state, own| {
+            state.owner.iter_mut().filter(|owner| owner.name == own).for_each(|owner| owner.serving = true);
+            state.lock_holders = [address.clone()].into();
+            state.move_requested &= state.preferred.as_deref() != Some(own);
+        })
+        .await?;
+        self.set_fitness(None);
+        self.next_check = Backoff::default();
+        self.host.local().takeovers.fetch_add(fences.into(), Relaxed);
+        Ok(())
+    }
+
+    /// Drains and closes the image. Fails if requests were abandoned instead; this instance will then be
+    /// blocklisted.
+    async fn close_image(&self) -> Result<()> {
+        self.host.close_image(&self.link).await;
+        if self.link.is_lost() { Err(GatewayError::NotMember) } else { Ok(()) }
+    }
+
+    async fn hand_over(&mut self, successor: &str) -> Result<()> {
+        self.better = None;
+        self.host.hold(&self.link);
+        self.holding_since = Some(self.host.now());
+        self.close_image().await?;
+        let instance =
+            |state: &StateOf<H::Member>| Some(state.gateways.get(successor)?.instance.as_ref()?.id);
+        let chosen = instance(&self.state);
+        self.modify(|state, own| {
+            // The drain can take long enough for the successor to restart, and it may not be eligible now.
+            if instance(state) != chosen {
+                return state.assign(Some(own));
+            }
+            state.assign(Some(successor));
+            state.owner.iter_mut().for_each(|owner| owner.from = Some(own.to_owned()));
+        })
+        .await
+    }
+
+    /// Ends the hold on requests once the new owner serves, or reports the transitioning state if that takes
+    /// too long.
+    async fn finish_hand_over(&mut self) -> Result<()> {
+        let Some(since) = self.holding_since else { return Ok(()) };
+        let mut result = Ok(());
+        if self.state.moving_from() == Some(self.link.name()) {
+            if self.host.now() < since + HOLD_MAX {
+                return Ok(());
+            }
+            let end_move = |state: &mut StateOf<H::Member>, own: &str| {
+                state.owner.iter_mut().for_each(|owner| drop(owner.from.take_if(|from| from == own)));
+            };
+            result = self.modify(end_move).await;
+        }
+        self.holding_since = None;
+        self.host.set_active(&self.link, false);
+        self.host.publish(&self.state);
+        self.host.release();
+        result
+    }
+
+    /// Stores this gateway's portals, and the size of the image if it is open here.
+    async fn share_local_changes(&mut self) -> Result<()> {
+        let size = self.host.image_size().await?.filter(|size| *size != self.state.size);
+        let stored = self.state.gateways.get(self.link.name()).map(|own| &own.portals);
+        let portals =
+            Some(self.host.portals()).filter(|portals| !portals.is_empty() && Some(portals) != stored);
+        if size.is_none() && portals.is_none() {
+            return Ok(());
+        }
+        self.modify(|state, own| {
+            state.size = size.unwrap_or(state.size);
+            if let Some((own, portals)) = state.gateways.get_mut(own).zip(portals.as_ref()) {
+                own.portals.clone_from(portals);
+            }
+        })
+        .await
+    }
+
+    /// Removes the blocklist entry of an earlier instance, once it is made and that client has shut down.
+    async fn unblocklist_former_client(&mut self) {
+        let is_over =
+            |address: &String| !self.state.to_blocklist.contains(address) && self.host.has_shut_down(address);
+        let due = self.former_clients.iter().find(|address| is_over(address));
+        let Some(address) = due.filter(|_| self.next_removal.is_over(self.host.now())).cloned() else {
+            return;
+        };
+        match self.link.unblocklist(&address).await {
+            Ok(()) => self.former_clients.retain(|former| *former != address),
+            Err(_) => self.next_removal.extend(self.host.now()),
+        }
+    }
+
+    /// Leaves without being blocklisted, since nothing is in flight.
+    async fn leave(&mut self) -> Result<()> {
+        if self.catching_up_to.is_none() {
+            self.host.set_active(&self.link, false);
+        }
+        self.host.release();
+        self.close_image().await?;
+        let id = self.link.id();
+        self.modify(|state, _| drop(state.remove(id))).await
+    }
+}

@@ -1,0 +1,92 @@
+//! Writes this gateway's heartbeats, and stops serving when Ceph stops responding.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::error::GatewayError;
+use super::host::{Activity, Host, PERIOD};
+use super::rados::{Heartbeat, Member as _};
+
+/// Periods after which a gateway that cannot write its heartbeat asks the monitors whether it is fenced.
+const HEARTBEAT_STALL_SUSPECT: u32 = 2;
+/// Periods for which the others may stay silent after the OSDs were slow. A client can take several seconds
+/// longer than another to learn that an OSD has been replaced.
+const GRACE: u32 = 20;
+/// Periods after which a gateway that reaches neither its OSD nor the monitors fails its requests. The others
+/// have evicted it by then.
+const HEARTBEAT_STALL_MAX: u32 = 8;
+/// The same for a coordinator that is stuck, for example on an image that does not drain or open.
+const COORDINATOR_STALL_MAX: u32 = 60;
+/// Periods for which an initiator still counts on a standby after its logout. One that finds only standby
+/// ports logs in to each in turn. Shorter than the delay of a move, so that a single visit moves no LUN.
+const INITIATOR_LINGER: u64 = 3;
+
+/// Runs until the gateway has left. It is independent of the coordinator, so that a slow takeover does not
+/// look like a failure.
+pub(crate) async fn send_heartbeats(host: &impl Host) {
+    let (local, mut count, mut next) = (host.local(), 0, host.now());
+    let mut last_seen = BTreeMap::new();
+    while !local.left.load(SeqCst) {
+        if host.now() >= next {
+            (count, next) = (count + 1, host.now() + PERIOD);
+        }
+        // Read before the link is checked: a drain that ended because requests were abandoned must not be
+        // acknowledged.
+        let (applied, aborts) = (local.following().applied, local.aborts.load(SeqCst));
+        if let Some(link) = host.current() {
+            let ready = host.has_unit() && !local.retiring.load(SeqCst) && local.fit.load(SeqCst);
+            if host.is_active() {
+                last_seen.clear();
+            }
+            last_seen.extend(host.initiators().into_iter().map(|name| (name, count)));
+            last_seen.retain(|_, seen| count < *seen + INITIATOR_LINGER);
+            let initiators = last_seen.keys().copied().collect();
+            let heartbeat = Heartbeat { instance: link.id(), count, applied, aborts, ready, initiators };
+            // The coordinator's requests fail for the same reason, and it reports that.
+            drop(link.write_heartbeat(&heartbeat).await);
+        }
+        local.heartbeat_stall.store(0, SeqCst);
+        host.wait(Activity::Heartbeat, next.saturating_sub(host.now())).await;
+    }
+}
+
+/// Call it once per [`PERIOD`]. Returns an instance for which to run [`ask_monitors`] in the background.
+///
+/// A LUN's only gateway keeps waiting for Ceph, since initiators have no other path.
+pub(crate) fn watchdog_tick<H: Host>(host: &H) -> Option<H::Link> {
+    let local = host.local();
+    _ = local.grace.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1));
+    let stall = local.heartbeat_stall.fetch_add(1, SeqCst);
+    let is_stuck = local.coordinator_stall.fetch_add(1, SeqCst) >= COORDINATOR_STALL_MAX;
+    let (link, has_peers) = (host.current()?, host.group_size() > 1);
+    if stall >= HEARTBEAT_STALL_MAX || is_stuck {
+        host.set_trouble(Some(&GatewayError::Timeout));
+        if has_peers {
+            host.lose(&link);
+        }
+    }
+    (stall == HEARTBEAT_STALL_SUSPECT && has_peers).then_some(link)
+}
+
+/// Distinguishes slow OSDs from an isolated gateway. Ceph takes 20 s to replace an OSD that has died, and no
+/// other gateway could serve meanwhile, so requests wait. If only this gateway cannot reach the OSDs, the
+/// others blocklist it.
+pub(crate) async fn ask_monitors<H: Host>(host: &H, link: &H::Link) {
+    let local = host.local();
+    match link.is_blocklisted().await {
+        Ok(false) => {
+            // One slow heartbeat is no reason to report the LUN as failed.
+            if local.grace.swap(GRACE, SeqCst) > 0 {
+                host.set_trouble(Some(&GatewayError::Timeout));
+            }
+            local.heartbeat_stall.store(0, SeqCst);
+            local.coordinator_stall.store(0, SeqCst);
+        }
+        Ok(true) => {
+            host.set_trouble(Some(&GatewayError::NotMember));
+            host.lose(link);
+        }
+        // The gateway counts as cut off.
+        Err(_) => {}
+    }
+}

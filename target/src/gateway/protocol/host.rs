@@ -1,0 +1,112 @@
+//! What the protocol needs from the server that runs it.
+
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::error::{GatewayError, Result};
+use super::following::Following;
+use super::rados::{Member, StateOf};
+
+/// The time between two heartbeats, and between two polls of the state.
+pub(crate) const PERIOD: Duration = Duration::from_millis(500);
+/// Periods of silence after which an owner, or a gateway that holds up a fence, is evicted.
+pub(crate) const SILENCE_MAX: u64 = 4;
+
+/// An activity that can be woken.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Activity {
+    Coordinator,
+    Heartbeat,
+}
+
+/// The variables that the activities of one LUN on one gateway share.
+#[derive(Debug, Default)]
+pub(crate) struct Local {
+    following: Mutex<Following>,
+    /// The tasks that resets up to this count have aborted have ended.
+    pub(crate) aborts: AtomicU64,
+    pub(crate) takeovers: AtomicU64,
+    /// This gateway is shutting down, and must not be given the LUN.
+    pub(crate) retiring: AtomicBool,
+    pub(crate) leaving: AtomicBool,
+    pub(crate) left: AtomicBool,
+    /// This instance has opened the image or passed [`Host::check`], and has not failed to open it since.
+    pub(super) fit: AtomicBool,
+    /// Periods since the heartbeat and the coordinator last finished a round.
+    pub(super) heartbeat_stall: AtomicU32,
+    pub(super) coordinator_stall: AtomicU32,
+    /// Periods for which silent gateways are not evicted, because the OSDs were slow.
+    pub(super) grace: AtomicU32,
+}
+
+impl Local {
+    pub(crate) fn following(&self) -> MutexGuard<'_, Following> {
+        self.following.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One LUN on one gateway.
+pub(crate) trait Host {
+    type Member: Member;
+    /// A shared handle of an instance.
+    type Link: Deref<Target = Self::Member>;
+
+    fn local(&self) -> &Local;
+    /// Consecutive for the LUNs of a target.
+    fn ordinal(&self) -> usize;
+    /// The time since an arbitrary instant.
+    fn now(&self) -> Duration;
+    /// Waits for [`Host::wake`], but at most for `limit`. An earlier wake-up is not lost.
+    async fn wait(&self, activity: Activity, limit: Duration);
+    fn wake(&self, activity: Activity);
+    /// Sets the LUN's current problem.
+    fn set_trouble(&self, trouble: Option<&GatewayError>);
+
+    /// Connects a new client and [joins](super::join) with it, in place of the instance `previous`.
+    async fn rejoin(&self, previous: u64) -> Result<(Self::Link, StateOf<Self::Member>)>;
+    /// Makes `link` the current instance.
+    fn begin(&self, link: &Self::Link, state: &StateOf<Self::Member>);
+    /// The current instance, unless it is lost.
+    fn current(&self) -> Option<Self::Link>;
+    /// Makes the ports of `link` unavailable for good, and fails its requests.
+    fn lose(&self, link: &Self::Link);
+    /// Starts to shut down the client of a lost instance.
+    async fn end(&self, link: Self::Link);
+    /// Whether this process's client at `address` has shut down, and none of its writes can arrive any more.
+    fn has_shut_down(&self, address: &str) -> bool;
+    /// Has changes of the state wake the coordinator, if possible.
+    async fn watch(&self, link: &Self::Link);
+    /// Publishes the state to the logical unit and to status requests.
+    fn publish(&self, state: &StateOf<Self::Member>);
+    /// The number of gateways in the published state.
+    fn group_size(&self) -> usize;
+
+    /// Whether the logical unit exists and accepts logins.
+    fn has_unit(&self) -> bool;
+    /// Checksums of the names of the unit's initiators.
+    fn initiators(&self) -> Vec<u32>;
+    /// As `host:port`.
+    fn portals(&self) -> Vec<String>;
+    /// Gives the unit the reservation changes and resets of other gateways.
+    fn follow(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Result<()>;
+    /// Makes the unit load what the previous owner has stored.
+    async fn reload(&self) -> Result<()>;
+    fn is_active(&self) -> bool;
+    /// Sets the ports active or standby, unless `link` is lost.
+    fn set_active(&self, link: &Self::Link, active: bool);
+    /// Makes requests that find the image closed wait for [`Host::release`].
+    fn hold(&self, link: &Self::Link);
+    fn release(&self);
+
+    /// Tests in the background whether `link` could take the LUN over. Starts a test if none is running, and
+    /// returns its result once.
+    fn check(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Option<Result<()>>;
+    fn is_open(&self) -> bool;
+    async fn open_image(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Result<()>;
+    /// Returns when the requests in flight have completed, or `link` is lost.
+    async fn close_image(&self, link: &Self::Link);
+    /// The size of the image, if it is open here.
+    async fn image_size(&self) -> Result<Option<u64>>;
+}

@@ -1,0 +1,47 @@
+//! Waits for the other gateways to acknowledge a change.
+
+use std::time::Duration;
+
+use super::error::Result;
+use super::host::SILENCE_MAX;
+use super::placement::FailureDetector;
+use super::rados::{Heartbeat, Member, Rados as _, blocklist_evicted, modify, poll, read};
+
+/// The time that a gateway with heartbeats gets to drain before it is evicted.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+const POLL_MIN: Duration = Duration::from_millis(1);
+const POLL_MAX: Duration = Duration::from_millis(50);
+
+/// Returns when each other member has written a heartbeat that `acknowledges`, or is blocklisted.
+pub(crate) async fn wait_for_members(
+    link: &impl Member,
+    acknowledges: impl Fn(&Heartbeat) -> bool,
+) -> Result<()> {
+    let (mut state, mut detector) = (read(link).await?, FailureDetector::default());
+    let (deadline, mut pause) = (link.rados().now() + DRAIN_TIMEOUT, POLL_MIN);
+    loop {
+        let heartbeats = poll(link, &mut state).await?.heartbeats;
+        detector.observe(link.id(), &state, &heartbeats);
+        let behind = state
+            .instances()
+            .map(|(_, instance)| instance.id)
+            .filter(|id| *id != link.id() && !heartbeats.get(id).is_some_and(&acknowledges));
+        let behind: Vec<u64> = behind.collect();
+        if behind.is_empty() {
+            break;
+        }
+        if link.rados().now() >= deadline || behind.iter().all(|id| detector.silence(*id) >= SILENCE_MAX) {
+            state = modify(link, |state| behind.iter().for_each(|id| state.evict(*id))).await?;
+        }
+        link.rados().sleep(pause).await;
+        pause = POLL_MAX.min(pause * 2);
+    }
+    // Also for members that another gateway has evicted.
+    blocklist_evicted(link, &mut state).await
+}
+
+/// Confirms an answer that `link` gave from its own reservation record. While it is a member, no change
+/// completes before it has applied that change.
+pub(crate) async fn confirm_membership(link: &impl Member) -> Result<()> {
+    read(link).await.map(drop)
+}

@@ -1,0 +1,174 @@
+//! Reads and replaces the shared state through one RADOS client.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::{GatewayError, Result};
+use super::state::{LunData, State};
+
+const SWAP_ATTEMPTS_MAX: u32 = 100;
+/// Ten years. With Ceph's default of one hour, a gateway that was paused for longer could still write.
+const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
+/// reservation change.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Heartbeat {
+    pub(crate) instance: u64,
+    /// The number of periods since it joined.
+    pub(crate) count: u64,
+    /// It enforces this reservation record, and the writes that the record excludes have completed.
+    pub(crate) applied: u64,
+    /// The same for the number of resets and CLEAR TASK SETs.
+    #[serde(default)]
+    pub(crate) aborts: u64,
+    /// It accepts logins, can open the image and is not shutting down.
+    pub(crate) ready: bool,
+    /// Checksums of the names of the initiators that are logged in.
+    pub(crate) initiators: BTreeSet<u32>,
+}
+
+/// The attribute that a gateway sets as it joins. It is not among the state's settings, because release 0.1.1
+/// refuses a group that has a setting which it lacks.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Masks {
+    pub(crate) instance: u64,
+    pub(crate) digest: String,
+}
+
+/// The attributes of the state object at one instant.
+#[derive(Debug)]
+pub(crate) struct Attributes {
+    pub(crate) version: Option<u64>,
+    /// By instance.
+    pub(crate) heartbeats: BTreeMap<u64, Heartbeat>,
+    /// The digests of the LUN masks, by instance. Older releases have none.
+    pub(crate) masks: BTreeMap<u64, String>,
+}
+
+/// One RADOS client's access to the state object. Requests to OSDs have no timeout.
+pub(crate) trait Rados {
+    type Lun: LunData;
+
+    /// The client's address, as the blocklist spells it.
+    fn address(&self) -> String;
+    /// The time since an arbitrary instant.
+    fn now(&self) -> Duration;
+    async fn sleep(&self, time: Duration);
+    /// Fails if the object is missing.
+    async fn read_state(&self) -> Result<State<Self::Lun>>;
+    async fn read_attributes(&self) -> Result<Attributes>;
+    /// Replaces the state if it has version `expected`, together with the `masks` of a named gateway. Returns
+    /// false if another gateway was faster.
+    async fn swap_state(
+        &self,
+        expected: u64,
+        state: &State<Self::Lun>,
+        masks: Option<(&str, Masks)>,
+    ) -> Result<bool>;
+    /// The error for a state that is inconsistent.
+    fn inconsistent(&self, reason: &str) -> GatewayError;
+}
+
+/// One instance of a gateway. Requests to the monitors fail after a timeout, but may still take effect.
+pub(crate) trait Member {
+    type Rados: Rados;
+
+    fn rados(&self) -> &Self::Rados;
+    fn name(&self) -> &str;
+    fn id(&self) -> u64;
+    /// A lost instance serves and acknowledges nothing more, because its writes may still be in flight.
+    fn is_lost(&self) -> bool;
+    async fn write_heartbeat(&self, heartbeat: &Heartbeat) -> Result<()>;
+    async fn blocklist(&self, address: &str, time: Duration) -> Result<()>;
+    /// Also succeeds if this client is not permitted to remove entries.
+    async fn unblocklist(&self, address: &str) -> Result<()>;
+    async fn is_blocklisted(&self) -> Result<bool>;
+    /// Afterwards an OSD serves this client only when it knows every blocklist entry made before the call.
+    async fn wait_for_latest_osdmap(&self) -> Result<()>;
+    /// Returns when every OSD that accepts writes for the LUN has this client's OSD map.
+    async fn spread_osdmap(&self) -> Result<()>;
+}
+
+pub(crate) type StateOf<M> = State<<<M as Member>::Rados as Rados>::Lun>;
+
+fn check<M: Member>(link: &M, state: &StateOf<M>) -> Result<()> {
+    let member = state.instances().any(|(_, instance)| instance.id == link.id());
+    if member && !link.is_lost() { Ok(()) } else { Err(GatewayError::NotMember) }
+}
+
+/// The current state, if `link` is still a member.
+pub(crate) async fn read<M: Member>(link: &M) -> Result<StateOf<M>> {
+    let state = link.rados().read_state().await?;
+    check(link, &state).map(|()| state)
+}
+
+/// Reads the attributes, and the state too if it has changed.
+pub(super) async fn poll<M: Member>(link: &M, state: &mut StateOf<M>) -> Result<Attributes> {
+    let attributes = link.rados().read_attributes().await?;
+    if attributes.version != Some(state.version) {
+        *state = read(link).await?;
+        if attributes.version.is_none_or(|version| version > state.version) {
+            return Err(link.rados().inconsistent("its version attribute does not match"));
+        }
+    }
+    check(link, state).map(|()| attributes)
+}
+
+/// Applies `change` to the current state, whose version is already incremented. `change` may run several
+/// times.
+pub(crate) async fn replace<R: Rados>(
+    rados: &R,
+    mut change: impl FnMut(&mut State<R::Lun>) -> Result<()>,
+) -> Result<State<R::Lun>> {
+    for _ in 0..SWAP_ATTEMPTS_MAX {
+        let mut state = rados.read_state().await?;
+        let expected = state.version;
+        state.version += 1;
+        change(&mut state)?;
+        if rados.swap_state(expected, &state, None).await? {
+            return Ok(state);
+        }
+    }
+    Err(GatewayError::Contended)
+}
+
+/// As [`replace`], for a member.
+pub(crate) async fn update<M: Member>(
+    link: &M,
+    mut change: impl FnMut(&mut StateOf<M>) -> Result<()>,
+) -> Result<StateOf<M>> {
+    replace(link.rados(), |state| check(link, state).and_then(|()| change(state))).await
+}
+
+/// As [`update`], for a change that cannot be refused.
+pub(super) async fn modify<M: Member>(
+    link: &M,
+    mut change: impl FnMut(&mut StateOf<M>),
+) -> Result<StateOf<M>> {
+    update(link, |state| {
+        change(state);
+        Ok(())
+    })
+    .await
+}
+
+/// Blocklists the evicted clients that `state` lists. Needs a monitor quorum.
+pub(super) async fn blocklist_evicted<M: Member>(link: &M, state: &mut StateOf<M>) -> Result<()> {
+    let addresses = state.to_blocklist.clone();
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    for address in &addresses {
+        link.blocklist(address, BLOCKLIST_TIME).await?;
+    }
+    link.wait_for_latest_osdmap().await?;
+    // An OSD can take seconds to learn of a new map by itself, and accepts the former owner's writes until then.
+    if !addresses.is_disjoint(&state.lock_holders) {
+        link.spread_osdmap().await?;
+    }
+    *state = modify(link, |state| state.to_blocklist.retain(|address| !addresses.contains(address))).await?;
+    Ok(())
+}

@@ -1,0 +1,184 @@
+//! The state that all gateways of a LUN share. It is one RADOS object, replaced by compare-and-swap.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
+
+use serde::{Deserialize, Serialize};
+
+use super::error::{GatewayError, Result};
+
+/// Fields that a newer release has added, which are written back unchanged. A field that an older gateway
+/// must not ignore needs a new format version instead.
+pub(crate) type UnknownFields = BTreeMap<String, serde_json::Value>;
+
+/// The part of the state that describes the LUN.
+pub(crate) trait LunData: Clone {
+    /// The number of the reservation record.
+    fn sequence(&self) -> u64;
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct State<D> {
+    /// Incremented by every change, and repeated in the attribute that compare-and-swap checks.
+    pub(crate) version: u64,
+    pub(crate) size: u64,
+    pub(crate) gateways: BTreeMap<String, Gateway>,
+    pub(crate) owner: Option<Owner>,
+    /// The gateway that `ctl gateway move` named last.
+    pub(crate) preferred: Option<String>,
+    /// That move has not happened yet.
+    pub(crate) move_requested: bool,
+    /// Evicted clients that may not be blocklisted yet. Until this is empty no gateway starts serving and no
+    /// fence completes.
+    pub(crate) to_blocklist: BTreeSet<String>,
+    /// Clients of present and former owners, whose RBD lock may be broken.
+    pub(crate) lock_holders: BTreeSet<String>,
+    #[serde(flatten)]
+    pub(crate) lun: D,
+}
+
+impl<D> Deref for State<D> {
+    type Target = D;
+
+    fn deref(&self) -> &D {
+        &self.lun
+    }
+}
+
+impl<D> DerefMut for State<D> {
+    fn deref_mut(&mut self) -> &mut D {
+        &mut self.lun
+    }
+}
+
+/// A gateway stays listed until it is drained while it is down.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Gateway {
+    pub(crate) portal_group: u16,
+    pub(crate) relative_port: u16,
+    pub(crate) portals: Vec<String>,
+    pub(crate) drained: bool,
+    /// The version in which it last became able to own the LUN.
+    pub(crate) eligible_since: u64,
+    pub(crate) instance: Option<Instance>,
+    #[serde(flatten)]
+    pub(crate) unknown: UnknownFields,
+}
+
+/// A gateway from when it joins until it leaves or is evicted. Each has a RADOS client of its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Instance {
+    /// The version in which it joined.
+    pub(crate) id: u64,
+    pub(crate) address: String,
+    #[serde(flatten)]
+    pub(crate) unknown: UnknownFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) name: String,
+    pub(crate) since: u64,
+    /// Otherwise it is still opening the image.
+    pub(crate) serving: bool,
+    /// In a planned move, the previous owner. It holds back new requests until this one serves.
+    pub(crate) from: Option<String>,
+    #[serde(flatten)]
+    pub(crate) unknown: UnknownFields,
+}
+
+impl<D> State<D> {
+    /// The state of a LUN that no gateway has joined.
+    pub(crate) fn of(size: u64, lun: D) -> Self {
+        let (gateways, owner, preferred, to_blocklist, lock_holders) = Default::default();
+        Self {
+            version: 0,
+            size,
+            gateways,
+            owner,
+            preferred,
+            move_requested: false,
+            to_blocklist,
+            lock_holders,
+            lun,
+        }
+    }
+
+    pub(crate) fn instances(&self) -> impl Iterator<Item = (&str, &Instance)> {
+        self.gateways.iter().filter_map(|(name, gateway)| Some((name.as_str(), gateway.instance.as_ref()?)))
+    }
+
+    pub(crate) fn is_owner(&self, name: &str) -> bool {
+        self.owner.as_ref().is_some_and(|owner| owner.name == name)
+    }
+
+    /// The owner, once it serves.
+    pub(crate) fn active(&self) -> Option<&str> {
+        self.owner.as_ref().filter(|owner| owner.serving).map(|owner| owner.name.as_str())
+    }
+
+    pub(crate) fn moving_from(&self) -> Option<&str> {
+        self.owner.as_ref().filter(|owner| !owner.serving)?.from.as_deref()
+    }
+
+    /// Makes `name` the owner, or clears the owner if `name` is not a member.
+    pub(crate) fn assign(&mut self, name: Option<&str>) {
+        let member = self.instances().find(|(member, _)| Some(*member) == name);
+        let member = member.map(|(name, instance)| (name.to_owned(), instance.address.clone()));
+        self.owner = member.map(|(name, address)| {
+            self.lock_holders.insert(address);
+            Owner { name, since: self.version, ..Owner::default() }
+        });
+    }
+
+    /// Ends the membership of an instance, and returns it.
+    pub(crate) fn remove(&mut self, id: u64) -> Option<Instance> {
+        let is_it = |instance: &mut Instance| instance.id == id;
+        let (name, instance) = self
+            .gateways
+            .iter_mut()
+            .find_map(|(name, gateway)| Some((name, gateway.instance.take_if(is_it)?)))?;
+        self.owner.take_if(|owner| owner.name == *name);
+        self.owner.iter_mut().for_each(|owner| drop(owner.from.take_if(|from| from == name)));
+        Some(instance)
+    }
+
+    /// Removes an instance that may still have writes in flight.
+    pub(crate) fn evict(&mut self, id: u64) {
+        let address = self.remove(id).map(|instance| instance.address);
+        self.to_blocklist.extend(address);
+    }
+
+    /// Makes `name` the preferred owner, and requests a move there.
+    pub(crate) fn request_move(&mut self, name: &str) -> Result<()> {
+        let problem = match self.gateways.get(name) {
+            None => "is unknown",
+            Some(gateway) if gateway.instance.is_none() => "is down",
+            Some(gateway) if gateway.drained => "is drained",
+            Some(_) => {
+                (self.move_requested, self.preferred) = (!self.is_owner(name), Some(name.to_owned()));
+                return Ok(());
+            }
+        };
+        Err(GatewayError::Refused(format!("gateway {name} {problem}")))
+    }
+
+    /// Whether a gateway other than `name` is up and not drained.
+    pub(crate) fn has_alternative_to(&self, name: &str) -> bool {
+        self.gateways.iter().any(|(other, it)| other != name && it.instance.is_some() && !it.drained)
+    }
+
+    /// Keeps the LUN off `name`, or allows it there again. Draining a gateway that is down removes it.
+    pub(crate) fn set_drained(&mut self, name: &str, drained: bool) -> Result<()> {
+        if drained && !self.has_alternative_to(name) {
+            return Err(GatewayError::Refused(format!("no gateway other than {name} can serve the LUN")));
+        }
+        let unknown = || GatewayError::Refused(format!("gateway {name} is unknown"));
+        let entry = self.gateways.get_mut(name).ok_or_else(unknown)?;
+        (entry.drained, entry.eligible_since) = (drained, self.version);
+        if drained && entry.instance.is_none() {
+            self.gateways.remove(name);
+        }
+        Ok(())
+    }
+}

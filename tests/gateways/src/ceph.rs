@@ -1,0 +1,313 @@
+//! Ceph: monitors, and three OSDs that learn of blocklist entries late. Requests are delayed but never lost.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::Safeguard;
+use crate::executor::{MS, SECOND};
+use crate::protocol::{
+    self, Attributes, CephCause, GatewayError, Heartbeat, LunData, Masks, Member, Rados, Result,
+};
+use crate::world::{NAMES, World};
+
+/// Each has one block of the image.
+pub(crate) const OSDS: usize = 3;
+const STATE_OSD: usize = 0;
+pub(crate) const HEADER_OSD: usize = 1;
+const MONITOR_TIMEOUT: u64 = 5 * SECOND;
+
+/// A reservation record. It admits the writes whose key is at least its number.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Record {
+    pub(crate) sequence: u64,
+    /// The instance that made it.
+    pub(crate) by: u64,
+}
+
+impl LunData for Record {
+    fn sequence(&self) -> u64 {
+        self.sequence
+    }
+}
+
+pub(crate) type State = protocol::State<Record>;
+
+#[derive(Default)]
+pub(crate) struct Osd {
+    epoch: Cell<u64>,
+    /// How long it takes to get a new map without a client's help.
+    pub(crate) lag: Cell<u64>,
+    pub(crate) stalled_until: Cell<u64>,
+    /// How much longer than that a client may take to resume.
+    pub(crate) skew: Cell<u64>,
+    /// Every content that its block has had: the version of a write, or 0 after an UNMAP.
+    pub(crate) history: RefCell<Vec<u64>>,
+    /// The version of the last write or UNMAP.
+    pub(crate) version: Cell<u64>,
+}
+
+impl Osd {
+    pub(crate) fn content(&self) -> u64 {
+        self.history.borrow().last().copied().unwrap_or(0)
+    }
+}
+
+/// A blocklist entry.
+#[derive(Clone, Copy)]
+struct Entry {
+    epoch: u64,
+    since: u64,
+    until: u64,
+}
+
+pub(crate) struct Ceph {
+    pub(crate) osds: [Osd; OSDS],
+    pub(crate) monitors_down: Cell<u64>,
+    pub(crate) state: RefCell<State>,
+    heartbeats: RefCell<[Option<Heartbeat>; 3]>,
+    epoch: Cell<u64>,
+    /// By client, whose address is its index.
+    blocklist: RefCell<Vec<Option<Entry>>>,
+}
+
+impl Default for Ceph {
+    fn default() -> Self {
+        let (monitors_down, heartbeats, epoch, blocklist) = Default::default();
+        let osds = [(); OSDS].map(|()| Osd { history: vec![0].into(), ..Osd::default() });
+        Self {
+            osds,
+            monitors_down,
+            state: State::of(0, Record::default()).into(),
+            heartbeats,
+            epoch,
+            blocklist,
+        }
+    }
+}
+
+pub(crate) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn failure(message: &str, is_blocklisted: bool) -> GatewayError {
+    let cause = if is_blocklisted { CephCause::Blocklisted } else { CephCause::Other };
+    GatewayError::Ceph { message: message.into(), cause }
+}
+
+/// A RADOS client, and the instance that has joined with it.
+pub(crate) struct Client {
+    pub(crate) world: Rc<World>,
+    machine: usize,
+    number: usize,
+    epoch: Cell<u64>,
+    pub(crate) id: Cell<u64>,
+    pub(crate) lost: Cell<bool>,
+    /// The key of the write in flight to each block.
+    pub(crate) writes: [Cell<Option<u64>>; OSDS],
+}
+
+impl Client {
+    pub(crate) async fn connect(world: &Rc<World>, machine: usize) -> Result<Self> {
+        let (number, (epoch, id, lost, writes)) = (world.ceph.blocklist.borrow().len(), Default::default());
+        world.ceph.blocklist.borrow_mut().push(None);
+        let client = Self { world: world.clone(), machine, number, epoch, id, lost, writes };
+        client.ask_monitors(|_| ()).await?;
+        client.epoch.set(world.ceph.epoch.get());
+        Ok(client)
+    }
+
+    fn entry(&self) -> Option<Entry> {
+        self.world.ceph.blocklist.borrow()[self.number].filter(|entry| entry.until > self.world.now())
+    }
+
+    /// Runs `operation` on an OSD, even if the client's process is paused or killed meanwhile.
+    pub(crate) async fn request<T>(&self, osd: usize, operation: impl FnOnce() -> T) -> Result<T> {
+        let world = &self.world;
+        let (osd, cut, epoch) =
+            (&world.ceph.osds[osd], &world.machines[self.machine].cut_from_osds, self.epoch.get());
+        world.executor.travel(100 + world.below(if world.one_in(50) { 100 * MS } else { MS })).await;
+        loop {
+            // Retransmissions after a partition arrive in any order.
+            let (until, spread) = (cut.get(), 2 * SECOND).max((osd.stalled_until.get(), osd.skew.get()));
+            let Some(left) = until.checked_sub(world.now()).filter(|left| *left > 0) else { break };
+            world.executor.travel(left + world.below(spread)).await;
+        }
+        osd.epoch.set(osd.epoch.get().max(epoch));
+        let is_known =
+            |entry: Entry| osd.epoch.get() >= entry.epoch || world.now() >= entry.since + osd.lag.get();
+        let result = if self.entry().is_some_and(is_known) {
+            Err(failure("blocklisted", true))
+        } else {
+            Ok(operation())
+        };
+        world.executor.sleep(100 + world.below(MS)).await;
+        if let Some(left) = cut.get().checked_sub(world.now()) {
+            world.executor.sleep(left).await;
+        }
+        result
+    }
+
+    /// A command that has timed out can still take effect.
+    async fn ask_monitors(&self, command: impl FnOnce(&World) + 'static) -> Result<()> {
+        let world = self.world.clone();
+        let until = world.ceph.monitors_down.get().max(world.machines[self.machine].cut_from_monitors.get());
+        let delay =
+            until.saturating_sub(world.now()) + world.below(if world.one_in(4) { SECOND } else { 20 * MS });
+        if delay > MONITOR_TIMEOUT {
+            if world.one_in(2) {
+                self.world.executor.spawn(None, async move {
+                    world.executor.sleep(delay).await;
+                    command(&world);
+                });
+            }
+            self.world.executor.sleep(MONITOR_TIMEOUT).await;
+            return Err(failure("the monitors do not answer", false));
+        }
+        world.executor.travel(delay).await;
+        command(&world);
+        world.executor.sleep(MS).await;
+        Ok(())
+    }
+}
+
+impl Rados for Client {
+    type Lun = Record;
+
+    fn address(&self) -> String {
+        self.number.to_string()
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_micros(self.world.now())
+    }
+
+    async fn sleep(&self, time: Duration) {
+        self.world.executor.sleep(micros(time)).await;
+    }
+
+    async fn read_state(&self) -> Result<State> {
+        self.request(STATE_OSD, || self.world.ceph.state.borrow().clone()).await
+    }
+
+    async fn read_attributes(&self) -> Result<Attributes> {
+        let ceph = &self.world.ceph;
+        let read = || Attributes {
+            version: Some(ceph.state.borrow().version),
+            heartbeats: ceph
+                .heartbeats
+                .borrow()
+                .iter()
+                .flatten()
+                .map(|beat| (beat.instance, beat.clone()))
+                .collect(),
+            masks: BTreeMap::new(),
+        };
+        self.request(STATE_OSD, read).await
+    }
+
+    async fn swap_state(&self, expected: u64, state: &State, _: Option<(&str, Masks)>) -> Result<bool> {
+        let world = &self.world;
+        let swap = || {
+            let swaps =
+                world.ceph.state.borrow().version == expected || !world.has(Safeguard::CompareAndSwap);
+            if swaps {
+                world.ceph.state.replace(state.clone());
+                // Notifications are only a hint.
+                let watchers = (0..NAMES.len()).filter_map(|machine| world.server(machine));
+                watchers
+                    .filter(|_| !world.one_in(8))
+                    .for_each(|server| world.executor.wake(&server.coordinator));
+            }
+            swaps
+        };
+        self.request(STATE_OSD, swap).await
+    }
+
+    fn inconsistent(&self, reason: &str) -> GatewayError {
+        if self.world.has(Safeguard::CompareAndSwap) {
+            self.world.violation(&format!("state: {reason}"));
+        }
+        GatewayError::Damaged { object: "state".into(), reason: reason.into() }
+    }
+}
+
+impl Member for Client {
+    type Rados = Self;
+
+    fn rados(&self) -> &Self {
+        self
+    }
+
+    fn name(&self) -> &str {
+        NAMES[self.machine]
+    }
+
+    fn id(&self) -> u64 {
+        self.id.get()
+    }
+
+    fn is_lost(&self) -> bool {
+        self.lost.get() && self.world.has(Safeguard::LostInstance)
+    }
+
+    async fn write_heartbeat(&self, heartbeat: &Heartbeat) -> Result<()> {
+        self.request(STATE_OSD, || {
+            self.world.ceph.heartbeats.borrow_mut()[self.machine] = Some(heartbeat.clone())
+        })
+        .await
+    }
+
+    async fn blocklist(&self, address: &str, time: Duration) -> Result<()> {
+        let world = &self.world;
+        if world.has_healthy_gateways.get() {
+            world.violation("healthy: a gateway is blocklisted although only Ceph had faults");
+        }
+        let number: usize = address.parse().map_err(|_| failure("invalid address", false))?;
+        let time = if world.has(Safeguard::LongEntries) { micros(time) } else { 3 * SECOND };
+        self.ask_monitors(move |world| {
+            let (ceph, now) = (&world.ceph, world.now());
+            ceph.epoch.set(ceph.epoch.get() + 1);
+            world.count("blocklistings");
+            let entry = &mut ceph.blocklist.borrow_mut()[number];
+            let first = entry.filter(|entry| entry.until > now).unwrap_or(Entry {
+                epoch: ceph.epoch.get(),
+                since: now,
+                until: 0,
+            });
+            *entry = world.has(Safeguard::Blocklist).then_some(Entry { until: now + time, ..first });
+        })
+        .await
+    }
+
+    async fn unblocklist(&self, address: &str) -> Result<()> {
+        let number: usize = address.parse().map_err(|_| failure("invalid address", false))?;
+        self.ask_monitors(move |world| {
+            world.ceph.blocklist.borrow_mut()[number] = None;
+            world.count("removed entries");
+        })
+        .await
+    }
+
+    async fn is_blocklisted(&self) -> Result<bool> {
+        self.ask_monitors(|_| ()).await.map(|()| self.entry().is_some())
+    }
+
+    async fn wait_for_latest_osdmap(&self) -> Result<()> {
+        let epoch = self.world.ceph.epoch.get();
+        self.ask_monitors(|_| ()).await?;
+        if self.world.has(Safeguard::LatestMap) {
+            self.epoch.set(self.epoch.get().max(epoch));
+        }
+        Ok(())
+    }
+
+    async fn spread_osdmap(&self) -> Result<()> {
+        self.ask_monitors(|_| ()).await?;
+        for osd in (0..OSDS).filter(|_| self.world.has(Safeguard::SpreadMap)) {
+            self.request(osd, || ()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,183 @@
+//! The course of a run: random faults, and then the check that the LUN is served again.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use crate::ceph::OSDS;
+use crate::executor::{MS, SECOND};
+use crate::gateway::{Server, supervise};
+use crate::initiators::{fence_writers, read_reservations, use_disk};
+use crate::protocol::{self, Host as _};
+use crate::world::{NAMES, World};
+
+/// A gateway that failed to open the image tests it again after up to 60 s, and fences are up to 12 s apart.
+const RECOVERY_MAX: u64 = 180 * SECOND;
+const FOREVER: u64 = 100_000 * SECOND;
+
+#[derive(Clone, Copy)]
+enum Fault {
+    Kill,
+    Pause,
+    CutFromCeph,
+    CutFromOsds,
+    CutFromMonitors,
+    FailToOpen,
+    Stop,
+    CutFromInitiators,
+    StallOsd,
+    LoseMonitors,
+    Move,
+    Drain,
+    /// A request fails in a way that ends the instance, while others wait for an OSD.
+    FailProbe,
+    /// A move is requested while requests wait for an OSD.
+    SlowMove,
+}
+
+/// The first seven concern one gateway, and may be permanent.
+const FAULTS: [Fault; 17] = [
+    Fault::Kill,
+    Fault::Pause,
+    Fault::CutFromCeph,
+    Fault::CutFromOsds,
+    Fault::CutFromMonitors,
+    Fault::FailToOpen,
+    Fault::Stop,
+    Fault::CutFromInitiators,
+    Fault::StallOsd,
+    Fault::LoseMonitors,
+    Fault::Move,
+    Fault::Drain,
+    Fault::Pause,
+    Fault::StallOsd,
+    Fault::FailProbe,
+    Fault::SlowMove,
+    Fault::CutFromCeph,
+];
+
+fn inject(world: &Rc<World>, fault: Fault, machine: usize, time: u64) {
+    let extend = |until: &Cell<u64>| until.set(until.get().max(world.now() + time));
+    let (host, server) = (&world.machines[machine], world.server(machine));
+    match fault {
+        Fault::Kill => {
+            extend(&host.down);
+            server.inspect(|server| server.process.killed.set(true));
+        }
+        Fault::Stop => {
+            extend(&host.down);
+            server.inspect(|server| server.spawn(Server::stop));
+        }
+        Fault::Pause => drop(server.inspect(|server| extend(&server.process.paused_until))),
+        Fault::CutFromCeph => [&host.cut_from_osds, &host.cut_from_monitors].into_iter().for_each(extend),
+        Fault::CutFromOsds => extend(&host.cut_from_osds),
+        Fault::CutFromMonitors => extend(&host.cut_from_monitors),
+        Fault::CutFromInitiators => extend(&host.cut_from_initiators),
+        Fault::FailToOpen => extend(&host.fails_to_open),
+        Fault::StallOsd => {
+            let osd = &world.ceph.osds[world.index(OSDS)];
+            extend(&osd.stalled_until);
+            osd.skew.set(time / 5);
+        }
+        Fault::FailProbe | Fault::SlowMove => {
+            let osd = &world.ceph.osds[OSDS - 1];
+            extend(&osd.stalled_until);
+            osd.skew.set(time / 5);
+            let later = world.clone();
+            world.executor.spawn(None, async move {
+                later.executor.sleep(later.below(time.min(3 * SECOND))).await;
+                match (fault, server.as_ref().and_then(|server| server.current().map(|link| (server, link))))
+                {
+                    (Fault::SlowMove, _) => inject(&later, Fault::Move, machine, 0),
+                    (_, Some((server, link))) => server.lose(&link),
+                    (_, None) => {}
+                }
+            });
+        }
+        Fault::LoseMonitors => extend(&world.ceph.monitors_down),
+        Fault::Move | Fault::Drain => {
+            let Some((server, link)) = server.and_then(|server| server.current().map(|link| (server, link)))
+            else {
+                return;
+            };
+            let (name, drained) = (NAMES[world.index(NAMES.len())], !world.one_in(3));
+            server.spawn(|_| async move {
+                let is_move = matches!(fault, Fault::Move);
+                let request = protocol::update(&*link, |state| {
+                    if is_move { state.request_move(name) } else { state.set_drained(name, drained) }
+                });
+                drop(request.await);
+            });
+        }
+    }
+}
+
+fn duration(world: &World) -> u64 {
+    world.below([SECOND, 5 * SECOND, 12 * SECOND, 40 * SECOND][world.index(4)])
+}
+
+/// Returns when the last temporary fault ends. At least one gateway is healthy from then on.
+async fn inject_faults(world: &Rc<World>, machines: usize) -> u64 {
+    let mut end = 0;
+    for _ in 0..3 + world.below(12) {
+        world.executor.sleep(world.below([200 * MS, 2 * SECOND, 8 * SECOND][world.index(3)])).await;
+        let owner = NAMES.iter().position(|name| world.ceph.state.borrow().is_owner(name));
+        let machine = owner.filter(|_| world.one_in(2)).unwrap_or_else(|| world.index(machines));
+        let time = duration(world);
+        inject(world, FAULTS[world.index(FAULTS.len())], machine, time);
+        end = end.max(world.now() + time);
+    }
+    let survivor = world.index(machines);
+    for machine in (0..machines).filter(|machine| *machine != survivor && world.one_in(2)) {
+        inject(world, FAULTS[world.index(7)], machine, FOREVER);
+    }
+    end
+}
+
+/// Stalls an OSD for as long as Ceph takes to replace it, or stops the monitors, but not both at once.
+async fn disturb_ceph(world: &Rc<World>) {
+    world.has_healthy_gateways.set(true);
+    world.executor.sleep(5 * SECOND).await;
+    for _ in 0..3 {
+        let (fault, longest) =
+            if world.one_in(3) { (Fault::LoseMonitors, 40) } else { (Fault::StallOsd, 23) };
+        let time = world.below(longest * SECOND);
+        inject(world, fault, 0, time);
+        world.executor.sleep(time + time / 5 + 2 * SECOND + world.below(10 * SECOND)).await;
+    }
+}
+
+pub(crate) async fn scenario(world: Rc<World>) {
+    let machines = [1, 2, 2, 2, 3, 3, 3, 3][world.index(8)];
+    for osd in &world.ceph.osds {
+        osd.lag.set(world.below([10 * MS, 6 * SECOND, 30 * SECOND][world.index(3)]));
+    }
+    for machine in 0..machines {
+        world.executor.spawn(None, supervise(world.clone(), machine));
+    }
+    for block in 0..OSDS {
+        world.executor.spawn(None, use_disk(world.clone(), block, machines));
+    }
+    world.executor.spawn(None, read_reservations(world.clone(), machines));
+    // A fence evicts a gateway whose writes wait for a stalled OSD, so it comes after Ceph's own faults.
+    let fence = || world.executor.spawn(None, fence_writers(world.clone(), machines));
+    let end = if world.one_in(8) {
+        disturb_ceph(&world).await;
+        fence();
+        world.now()
+    } else {
+        fence();
+        inject_faults(&world, machines).await
+    };
+    let is_served = || world.served_at.iter().all(|sent| sent.get() > end);
+    world.executor.until(|| is_served() || world.now() > end + RECOVERY_MAX).await;
+    if !is_served() {
+        world.violation(&format!(
+            "served: the faults ended at {end}; last write and fence {:?}",
+            world.served_at
+        ));
+    }
+    world.outcome.borrow_mut().recovery = world.now().saturating_sub(end);
+    // Requests that were delayed until the end arrive now.
+    world.executor.sleep(3 * SECOND).await;
+    world.executor.stop();
+}

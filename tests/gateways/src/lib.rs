@@ -1,0 +1,74 @@
+//! A seeded simulation of a LUN's gateways. It runs the server's own protocol code; Ceph, the image, the logical
+//! unit and the initiators are models.
+//!
+//! It is a crate of its own so that it is optimised in every build, and so that the protocol cannot import
+//! anything that does I/O.
+
+mod ceph;
+mod executor;
+mod faults;
+mod gateway;
+mod initiators;
+#[expect(dead_code, unused_imports, reason = "some items only serve the server's commands")]
+#[path = "../../../target/src/gateway/protocol/mod.rs"]
+mod protocol;
+mod world;
+
+use std::collections::BTreeMap;
+
+/// What a control removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Safeguard {
+    /// The state is replaced only if its version is unchanged.
+    CompareAndSwap,
+    /// Evicted clients are blocklisted.
+    Blocklist,
+    /// Blocklist entries outlast any pause.
+    LongEntries,
+    /// An entry is removed only after its client has shut down.
+    Shutdown,
+    /// A gateway gets the latest OSD map after it has blocklisted another.
+    LatestMap,
+    /// It then sends that map to all OSDs.
+    SpreadMap,
+    /// Results that librbd produces without an OSD wait for a probe.
+    Probe,
+    /// A fence waits for the other gateways.
+    Acknowledgements,
+    /// A gateway drains fenced writes before it acknowledges a fence.
+    FenceDrain,
+    /// An owner drains its writes before it hands the LUN over.
+    MoveDrain,
+    /// An instance that has abandoned its writes acknowledges nothing more.
+    LostInstance,
+    /// Answers from the reservation record wait for a confirmation of the membership.
+    Confirmation,
+    /// A gateway that rejoins is unavailable until it has the current record.
+    CatchUp,
+    /// A standby is eligible only after a test.
+    StandbyCheck,
+    /// A gateway whose heartbeats are stuck asks the monitors whether it is fenced.
+    AskMonitors,
+    /// An evicted gateway joins again.
+    Rejoin,
+}
+
+/// The results of one run.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The first violation. It starts with the name of the promise.
+    pub wrong: Option<String>,
+    /// How often things happened.
+    pub counts: BTreeMap<&'static str, u64>,
+    /// The microseconds from the end of the last fault until a write and a fence had succeeded.
+    pub recovery: u64,
+}
+
+/// Runs one to three gateways through random faults.
+#[must_use]
+pub fn run(seed: u64, without: Option<Safeguard>) -> Outcome {
+    let world = world::World::new(seed, without);
+    world.executor.spawn(None, faults::scenario(world.clone()));
+    world.executor.run();
+    world.finish()
+}

@@ -1,0 +1,111 @@
+//! Gateways that do not own the LUN: their eligibility, their eviction, and what survives their restart.
+
+use lunkeep_tests::ceph::Pool;
+use lunkeep_tests::report::{full, skip};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::group::{Group, IMAGE, NAMES, wait_for};
+use super::questions::{receive, session};
+
+#[test]
+fn evicted_gateway_reports_no_old_keys() {
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 1);
+    group.use_new_user(r#"profile rbd, allow command "osd blocklist" with blocklistop=rm"#, "profile rbd");
+    group.add();
+    group.ctl(0, &["gateway", "move", "0", NAMES[0]]);
+    let address = group.state()["gateways"]["b"]["instance"]["address"].as_str().unwrap().to_owned();
+    let mut peer = session(&group, 1);
+    group.gateway(1).daemon().signal(Signal::STOP);
+    group.operator(0, &["pr", "register"], &["--key", "7"]).expect_success();
+    let read_keys = peer.command_frame(0, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 16, 0], 0xc1, 16);
+    peer.send(&read_keys);
+    let is_listed = |group: &Group| group.pool.ceph(&["osd", "blocklist", "ls"]).contains(&address);
+    assert!(is_listed(&group));
+    group.gateway(1).daemon().signal(Signal::CONT);
+    if let Some(answer) = receive(&mut peer).filter(|answer| answer.bhs[3] == 0) {
+        assert_eq!(answer.data.get(8..), Some(&7_u64.to_be_bytes()[..]));
+    }
+
+    // The gateway shuts its old client down, and only then removes that client's entry.
+    wait_for("the entry is removed", || (!is_listed(&group)).then_some(()));
+}
+
+#[test]
+fn drain_survives_restart() {
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 2);
+    group.ctl(0, &["gateway", "drain", "b"]);
+    group.take(1).stop();
+    group.start(1);
+    assert_eq!(group.settled(), 0);
+    assert_eq!(group.ctl(0, &["gateway", "list"])["gateways"][1]["drained"], true);
+}
+
+#[test]
+fn unknown_fields_are_kept() {
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 1);
+    group.take(0).stop();
+    let mut state = group.state();
+    state["later"] = json!({ "number": u64::MAX });
+    state["gateways"]["a"]["later"] = json!([1]);
+    let body = state.to_string();
+    let digest: String = Sha256::digest(&body).iter().map(|byte| format!("{byte:02x}")).collect();
+    let header = json!({ "kind": "gateway lun", "version": 1, "sha256": digest });
+    let file = group.folder.write("newer", format!("{header}\n{body}"));
+    group.rados(&["put", &group.object(), file.to_str().unwrap()]).expect_success();
+    group.start(0);
+    group.operator(0, &["pr", "register"], &["--key", "7"]).expect_success();
+    let added = |state: &Value| [state["later"].clone(), state["gateways"]["a"]["later"].clone()];
+    assert_eq!(added(&group.state()), added(&state));
+}
+
+#[test]
+fn standby_proves_its_permissions() {
+    if !full() {
+        return skip("", "starts three gateways with Ceph users of their own: tests/run --full");
+    }
+    let objects = |prefixes: &[&str]| {
+        let allowed = prefixes.iter().map(|prefix| format!(", allow rwx object_prefix {prefix}"));
+        format!("profile rbd-read-only{}", allowed.collect::<String>())
+    };
+    for (mon, osd, problem) in [
+        ("allow r", "profile rbd".into(), "cannot blocklist other gateways"),
+        ("profile rbd", objects(&["lunkeep"]), "cannot access the object rbd_header"),
+        ("profile rbd", objects(&["lunkeep", "rbd_header"]), "cannot access the object rbd_data"),
+    ] {
+        let Some(pool) = Pool::shared() else { return };
+        let mut group = Group::on(pool, 1);
+        group.use_new_user(mon, &osd);
+        group.add();
+        group.gateway(1).wait_for_log(problem);
+        let heartbeat = group.rados(&["getxattr", &group.object(), "gateway.b"]).expect_success();
+        assert_eq!(serde_json::from_str::<Value>(&heartbeat).unwrap()["ready"], false);
+    }
+}
+
+#[test]
+fn every_gateway_reports_unserved_lun() {
+    if !full() {
+        return skip("", "waits for the report: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 3);
+    let (owner, spec) = (group.pin(), group.pool.spec(IMAGE));
+    group.pool.rbd(&["config", "image", "set", &spec, "rbd_cache", "true"]);
+    group.take(owner).kill();
+    let await_health = |is_unserved: bool| {
+        for gateway in (0..3).filter(|gateway| *gateway != owner) {
+            let lun = || group.ctl(gateway, &["status"])["targets"][0]["luns"][0].to_string();
+            wait_for("the health changes", || {
+                (lun().contains("no gateway serves the LUN") == is_unserved).then_some(())
+            });
+        }
+    };
+    await_health(true);
+    group.pool.rbd(&["config", "image", "remove", &spec, "rbd_cache"]);
+    await_health(false);
+}

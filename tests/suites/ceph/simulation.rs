@@ -1,0 +1,58 @@
+//! The gateways' protocol under pauses, partitions, stalled OSDs, lost monitors, failed opens and restarts.
+
+use lunkeep_gateway_simulation::Safeguard;
+use lunkeep_tests::simulation::runs::{Findings, hold, missed};
+
+const TITLE: &str = "gateway simulation";
+
+fn run(seed: u64, without: Option<Safeguard>) -> Findings {
+    let outcome = lunkeep_gateway_simulation::run(seed, without);
+    let mut findings = Findings::default();
+    findings.wrong = outcome.wrong;
+    for (what, count) in outcome.counts {
+        (0..count).for_each(|_| findings.count(what));
+    }
+    findings.took("served again", outcome.recovery);
+    findings
+}
+
+#[test]
+fn promises_hold() {
+    let total = hold(TITLE, "all faults", [400, 20_000], |seed| run(seed, None));
+    for what in [
+        "reads and writes",
+        "fences",
+        "planned moves",
+        "blocklistings",
+        "removed entries",
+        "rejoins",
+        "failed opens",
+    ] {
+        assert!(total[what] > 0, "{what}");
+    }
+}
+
+#[test]
+fn each_safeguard_is_needed() {
+    for (safeguard, promise) in [
+        (Safeguard::CompareAndSwap, "linearizable"),
+        (Safeguard::Blocklist, "fence"),
+        (Safeguard::Blocklist, "linearizable"),
+        (Safeguard::LongEntries, "fence"),
+        (Safeguard::Shutdown, "fence"),
+        (Safeguard::LatestMap, "fence"),
+        (Safeguard::SpreadMap, "fence"),
+        (Safeguard::Probe, "linearizable"),
+        (Safeguard::Acknowledgements, "fence"),
+        (Safeguard::FenceDrain, "fence"),
+        (Safeguard::MoveDrain, "fence"),
+        (Safeguard::LostInstance, "fence"),
+        (Safeguard::Confirmation, "reservations"),
+        (Safeguard::CatchUp, "reservations"),
+        (Safeguard::StandbyCheck, "eligible"),
+        (Safeguard::AskMonitors, "healthy"),
+        (Safeguard::Rejoin, "served"),
+    ] {
+        missed(TITLE, &format!("{safeguard:?}"), promise, |seed| run(seed, Some(safeguard)));
+    }
+}
