@@ -1,11 +1,14 @@
 //! Two gateways over a real Ceph cluster, under open-iscsi and dm-multipath: a gateway dies, a LUN moves, a
 //! node is fenced.
 
+use std::time::Duration;
+
 use lunkeep_tests::ceph::Cluster;
 use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::report::{full, skip, table};
 use lunkeep_tests::target::Target;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::lab::restarts::progress;
 
@@ -81,6 +84,33 @@ fn await_owner(guest: &mut Guest, owner: &str) {
     );
 }
 
+fn start_writing(guest: &mut Guest) {
+    guest.run_within(
+        "mkfs.ext4 -q /dev/mapper/mpatha
+        mkdir /mnt/lab
+        mount /dev/mapper/mpatha /mnt/lab
+        records write /mnt/lab 4 >/run/log 2>&1 &",
+        PATIENCE * 2,
+    );
+    guest.run(PROBE);
+    progress(guest, 40);
+}
+
+fn check_file_system(guest: &mut Guest) {
+    guest.run_within(
+        "touch /run/stop
+        eventually 50 test -e /run/records -a -e /run/probed
+        [[ $(wc -l </run/log) == 1 ]] || { cat /run/log; false; }
+        umount /mnt/lab
+        fsck.ext4 -f -n /dev/mapper/mpatha
+        mount /dev/mapper/mpatha /mnt/lab
+        records check /mnt/lab
+        umount /mnt/lab
+        ! dmesg | grep -E 'EXT4-fs (error|warning)|dev dm-|on dev dm'",
+        PATIENCE * 2,
+    );
+}
+
 fn ride_out(lab: &Lab, variables: &[(&str, &str)], handler: &str) {
     let Some(ceph) = lab.inside(|| Cluster::start(&[])) else { return };
     let (a, b) = (gateway(lab, &ceph, "a"), gateway(lab, &ceph, "b"));
@@ -92,15 +122,7 @@ fn ride_out(lab: &Lab, variables: &[(&str, &str)], handler: &str) {
     await_owner(&mut guest, A);
     let map = guest.run("multipath -ll");
     assert!(map.contains("prio=50") && map.contains("prio=1 ") && map.contains(handler), "{map}");
-    guest.run_within(
-        "mkfs.ext4 -q /dev/mapper/mpatha
-        mkdir /mnt/lab
-        mount /dev/mapper/mpatha /mnt/lab
-        records write /mnt/lab 4 >/run/log 2>&1 &",
-        PATIENCE * 2,
-    );
-    guest.run(PROBE);
-    progress(&mut guest, 40);
+    start_writing(&mut guest);
     let mut pauses = vec![format!("no fault {} s", longest_pause(&mut guest))];
 
     a.kill();
@@ -122,18 +144,7 @@ fn ride_out(lab: &Lab, variables: &[(&str, &str)], handler: &str) {
         &format!("gateways under dm-multipath, {handler}"),
         &format!("longest write: {}", pauses.join(", ")),
     );
-    guest.run_within(
-        "touch /run/stop
-        eventually 50 test -e /run/records -a -e /run/probed
-        [[ $(wc -l </run/log) == 1 ]] || { cat /run/log; false; }
-        umount /mnt/lab
-        fsck.ext4 -f -n /dev/mapper/mpatha
-        mount /dev/mapper/mpatha /mnt/lab
-        records check /mnt/lab
-        umount /mnt/lab
-        ! dmesg | grep -E 'EXT4-fs (error|warning)|dev dm-|on dev dm'",
-        PATIENCE * 2,
-    );
+    check_file_system(&mut guest);
     a.stop();
 }
 
@@ -142,6 +153,43 @@ fn multipath_survives_gateway_failover() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     // User Mode Linux has no ALUA handler.
     ride_out(&lab, &[("UDEV", "all")], "hwhandler=");
+}
+
+#[test]
+fn ceph_outages_only_pause_multipath() {
+    if !full() {
+        return skip("", "only with --full: two outages of 30 s");
+    }
+    let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
+    let Some(ceph) = lab.inside(|| Cluster::start(&["--osds", "3"])) else { return };
+    let (a, b) = (gateway(&lab, &ceph, "a"), gateway(&lab, &ceph, "b"));
+    lunkeep_tests::programs!().ctl(&a, &["gateway", "move", "0", "a"]);
+    let mut guest = lab.boot_with(1, &[("UDEV", "all")]);
+    guest.run_within(MULTIPATH, PATIENCE * 2);
+    await_owner(&mut guest, A);
+    start_writing(&mut guest);
+
+    // The worst OSD to lose is the one that has the gateways' heartbeats.
+    let osd = lab.inside(|| {
+        let object = format!("lunkeep.lun.{}", ceph.rbd_json(&["info", "rbd/disk"])["id"].as_str().unwrap());
+        let map = ceph.ceph(&["osd", "map", "rbd", &object, "-f", "json"]);
+        format!("osd.{}", serde_json::from_str::<serde_json::Value>(&map).unwrap()["acting_primary"])
+    });
+    let mut pauses = Vec::new();
+    for daemon in [&*osd, "mon"] {
+        // Unlike a killed daemon, a stopped one refuses no connections, so Ceph takes 20 s to notice.
+        let pid = std::fs::read_to_string(ceph.dir().join(format!("{daemon}.pid"))).unwrap();
+        let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
+        kill_process(pid, Signal::STOP).unwrap();
+        std::thread::sleep(Duration::from_secs(30));
+        kill_process(pid, Signal::CONT).unwrap();
+        pauses.push(format!("{daemon} {} s", longest_pause(&mut guest)));
+    }
+    table("Ceph outages under dm-multipath", &format!("longest write: {}", pauses.join(", ")));
+    check_file_system(&mut guest);
+    assert_eq!(lab.inside(|| ceph.ceph(&["osd", "blocklist", "ls"])).trim(), "");
+    b.stop();
+    a.stop();
 }
 
 #[test]

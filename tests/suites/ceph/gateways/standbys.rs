@@ -74,7 +74,7 @@ fn standby_proves_its_permissions() {
     };
     for (mon, osd, problem) in [
         ("allow r", "profile rbd".into(), "cannot blocklist other gateways"),
-        ("profile rbd", objects(&["lunkeep"]), "cannot access the object rbd_header"),
+        ("profile rbd", objects(&["lunkeep"]), "cannot open rbd:"),
         ("profile rbd", objects(&["lunkeep", "rbd_header"]), "cannot access the object rbd_data"),
     ] {
         let Some(pool) = Pool::shared() else { return };
