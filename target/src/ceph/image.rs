@@ -206,6 +206,15 @@ impl Image {
             .map_err(|errno| errno.during(format_args!("create {}@{name}", self.name)))
     }
 
+    pub(crate) fn remove_snapshot(&self, name: &str) -> Result<()> {
+        self.rbd.remove_snapshot(name).map_err(|errno| match errno.0 {
+            libc::EBUSY => {
+                CephError::new(format!("{}@{name} is protected; see `rbd snap unprotect`", self.name))
+            }
+            _ => errno.during(format_args!("remove {}@{name}", self.name)),
+        })
+    }
+
     /// Oldest first.
     pub(crate) fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let mut found = self.rbd.snapshots().map_err(self.failed("list the snapshots of"))?;

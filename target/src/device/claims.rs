@@ -153,7 +153,8 @@ impl LogicalUnit {
     /// misplace.
     pub(crate) fn is_last_mib_in_use(&self) -> bool {
         let record = self.reservation_record();
-        !self.nexuses.is_empty()
+        // A standby does not know the sessions of the owner.
+        (!self.nexuses.is_empty() || self.access_refusal().is_some())
             && record.reservation.is_some()
             && record.registrations.values().any(|own| last_mib_key(own.key).is_some())
     }

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 
+use super::state::Lun;
 use crate::ceph::{ClientConfig, ImageName};
 
+/// The setting that stands for all of a group's login settings and masks.
+const GROUP: &str = "group";
 const NAME_LEN_MAX: usize = 63;
 
 /// One RBD LUN on this server.
@@ -15,6 +18,8 @@ pub(crate) struct LunConfig {
     pub(crate) client: ClientConfig,
     /// The size of the image to create if it is missing.
     pub(crate) create: Option<u64>,
+    /// The image and snapshot to clone if it is missing.
+    pub(crate) golden: Option<(ImageName, String)>,
     /// Fail with [`GatewayError::New`](super::GatewayError::New) instead of creating the image or its state.
     pub(crate) existing_only: bool,
     /// `None` keeps the LUN's block size, or 512 for a new one.
@@ -23,6 +28,8 @@ pub(crate) struct LunConfig {
     pub(crate) serial: Option<String>,
     /// `None` for the LUN's only server.
     pub(crate) gateway: Option<String>,
+    /// The group whose configuration it follows.
+    pub(crate) group: Option<String>,
     pub(crate) target: IscsiName,
     pub(crate) number: u16,
     /// As `host:port`.
@@ -39,6 +46,23 @@ impl LunConfig {
     /// each other.
     pub(super) fn member(&self) -> &str {
         self.gateway.as_deref().unwrap_or("-")
+    }
+
+    /// With the group's name in place of its login settings, which may change at any time.
+    pub(crate) fn in_group(&self) -> Self {
+        let settings = self.group.iter().map(|name| (GROUP.into(), name.clone())).collect();
+        Self { settings, ..self.clone() }
+    }
+
+    /// Whether `state` admits only this gateway's group.
+    pub(super) fn is_named_by(&self, state: &Lun) -> bool {
+        self.group.is_some() && state.settings.get(GROUP) == self.group.as_ref()
+    }
+
+    /// The settings to compare with `state`. Until a group first changes its configuration, its gateways
+    /// compare all settings, and so can serve beside others.
+    pub(super) fn adapted_to(&self, state: &Lun) -> Self {
+        if self.is_named_by(state) { self.in_group() } else { self.clone() }
     }
 
     /// Everything that must be equal on all gateways.

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use super::error::CephCause;
 use super::join::running;
 use super::{GatewayError, GatewayLun};
 use crate::ceph::{Client, ClientConfig, ImageName};
@@ -95,17 +96,24 @@ impl GroupStore {
                 // It has only reports.
                 Ok(bytes) if bytes.is_empty() => return Ok(Revision::default()),
                 read => record::decode(&read?).map_err(|fault| match fault {
-                    Fault::Version(found) => refused(format!("it has format version {found}; use a newer lunkeep-target")),
-                    Fault::Damaged(reason) => refused(format!("the object {} is damaged: {reason}", self.object())),
+                    Fault::Version(found) => {
+                        refused(format!("it has format version {found}; use a newer lunkeep-target"))
+                    }
+                    Fault::Damaged(reason) => {
+                        refused(format!("the object {} is damaged: {reason}", self.object()))
+                    }
                 })?,
             };
             let Some(key) = &revision.secrets_key else { return Ok(revision) };
             if !key.starts_with(&self.key_prefix()) {
-                return Err(refused(format!("the object {} names the secrets of another group", self.object())));
+                return Err(refused(format!(
+                    "the object {} names the secrets of another group",
+                    self.object()
+                )));
             }
             match self.secrets("get", key, "") {
                 // A newer version has replaced them.
-                Err(GatewayError::Ceph(error)) if error.is_not_found() => continue,
+                Err(GatewayError::Ceph { cause: CephCause::NotFound, .. }) => continue,
                 secrets => revision.secrets = Some(secrets?),
             }
             return Ok(revision);
@@ -136,9 +144,15 @@ impl GroupStore {
             self.secrets("set", key, secrets)?;
         }
         let expected = Some(current.version).filter(|version| *version > 0);
+        // A late report has created it again after its removal.
+        if expected.is_none() && matches!(self.poll()?, (0, reports) if !reports.is_empty()) {
+            self.client.remove(&self.object())?;
+        }
         let swapped = self.client.replace(&self.object(), expected, version, &bytes, &[])?;
         let unused = if swapped { &current.secrets_key } else { &next.secrets_key };
-        if let Some(Err(error)) = unused.as_ref().filter(|_| has_new_secrets).map(|key| self.secrets("rm", key, "")) {
+        if let Some(Err(error)) =
+            unused.as_ref().filter(|_| has_new_secrets).map(|key| self.secrets("rm", key, ""))
+        {
             tracing::warn!(group = %self.name, %error, "cannot remove secrets that are no longer used");
         }
         Ok(swapped.then_some(version))
@@ -179,12 +193,15 @@ impl GatewayLun {
             return Ok(());
         }
         let outsider = |name: &str| {
-            refused(format!("gateway {name} does not follow the group's configuration; upgrade it and set `group` first"))
+            refused(format!(
+                "gateway {name} does not follow the group's configuration; upgrade it and set `group` first"
+            ))
         };
         if let Some(name) = running(&link.object, &state, |name| !members.contains(name))? {
             return Err(outsider(&name));
         }
-        let silent: Vec<u64> = state.instances().filter(|(name, _)| !members.contains(*name)).map(|(_, it)| it.id).collect();
+        let silent: Vec<u64> =
+            state.instances().filter(|(name, _)| !members.contains(*name)).map(|(_, it)| it.id).collect();
         let restricted = link.update(|state| {
             silent.iter().for_each(|id| state.evict(*id));
             if let Some((name, _)) = state.instances().find(|(name, _)| !members.contains(*name)) {

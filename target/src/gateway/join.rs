@@ -54,11 +54,15 @@ impl Applicant<Lun> for LunConfig {
         &self.masks
     }
 
+    fn shares_masks(&self, lun: &Lun) -> bool {
+        self.is_named_by(lun)
+    }
+
     fn difference(&self, lun: &Lun) -> Option<String> {
         if let Some(block_len) = self.block_len.filter(|block_len| *block_len != lun.block_len) {
             return Some(format!("block size is {block_len} here, but {} there", lun.block_len));
         }
-        let ours = self.shared_settings();
+        let ours = self.adapted_to(lun).shared_settings();
         let key =
             ours.keys().chain(lun.settings.keys()).find(|key| ours.get(*key) != lun.settings.get(*key))?;
         let [here, there] =
@@ -67,7 +71,7 @@ impl Applicant<Lun> for LunConfig {
     }
 
     fn impose(&self, lun: &mut Lun) {
-        lun.settings = self.shared_settings();
+        lun.settings = self.adapted_to(lun).shared_settings();
         lun.block_len = self.block_len.unwrap_or(lun.block_len);
     }
 

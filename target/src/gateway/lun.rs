@@ -31,7 +31,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This server's membership in the group of one RBD LUN. It leaves when dropped.
 #[derive(Debug)]
 pub(crate) struct GatewayLun {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     created: bool,
 }
 
@@ -207,7 +207,7 @@ impl GatewayLun {
         work: impl FnOnce(&Image) -> std::result::Result<T, CephError>,
     ) -> std::result::Result<T, String> {
         let (open, _token) = self.shared.gate.enter().ok_or_else(|| match self.status().owner {
-            Some(owner) => format!("gateway {owner} owns the LUN; run the command there"),
+            Some(owner) => format!("gateway {owner} has just taken the LUN; try again"),
             None => "no gateway serves the LUN at the moment".into(),
         })?;
         work(&open.image).map_err(|error| error.to_string())

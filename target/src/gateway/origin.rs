@@ -36,16 +36,19 @@ pub(super) fn record(config: &LunConfig, image: &Image) -> Result<()> {
 /// returns whether it was.
 pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Result<(Image, bool)> {
     let open = || client.open_image(&config.image.image, block_len, true);
-    let image = match (open(), config.create) {
-        (Err(error), Some(size)) if error.is_not_found() => {
+    let image = match open() {
+        Err(error) if error.is_not_found() && (config.create.is_some() || config.golden.is_some()) => {
             numbers::check(client, config, None)?;
             if config.existing_only {
                 return Err(GatewayError::New);
             }
-            let created = client.create_image(&config.image.image, size)?;
+            let created = match &config.golden {
+                Some(golden) => client.clone_image(golden, &config.image.image)?,
+                None => client.create_image(&config.image.image, config.create.unwrap_or(0))?,
+            };
             return Ok((open()?, created));
         }
-        (image, _) => image?,
+        image => image?,
     };
     let object = StateObject::of(client.clone(), &image.id());
     numbers::check(client, config, Some(&object))?;

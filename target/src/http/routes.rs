@@ -13,7 +13,7 @@ use super::schemas as s;
 use crate::manager::refusal::Refusal;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
-use crate::manager::{detach, gateways, health, io, listing, model, save};
+use crate::manager::{detach, gateways, group, health, io, listing, model, save};
 
 /// The future that a handler returns.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
@@ -130,6 +130,10 @@ pub static ROUTES: &[Route] = &[
         "Stop the merge of a snapshot that is being deleted"),
     route!(GET "/v1/gateways" gateways(NOTHING: model::Nothing) -> GATEWAYS: gateways::Gateways,
         "List the gateways and the LUNs that they own"),
+    route!(GET "/v1/group" show_group(NOTHING: model::Nothing) -> GROUP_CONFIGURATION: group::GroupConfiguration,
+        "Show the configuration that the gateways share"),
+    route!(POST "/v1/group" apply_group(APPLY_GROUP: group::ApplyGroup) -> RELOADED: model::Reloaded,
+        "Change the configuration of all gateways"),
     route!(POST "/v1/gateways/move" move_lun(MOVE_LUN: gateways::MoveLun) -> GATEWAYS: gateways::Gateways,
         "Move a LUN to another gateway"),
     route!(POST "/v1/gateways/drain" drain_gateway(DRAIN_GATEWAY: gateways::DrainGateway) -> GATEWAYS: gateways::Gateways,

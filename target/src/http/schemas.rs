@@ -56,6 +56,13 @@ pub(super) static ADD_TARGET: Schema = Schema { name: "AddTarget", about: "A tar
 ]};
 
 #[rustfmt::skip]
+pub(super) static APPLY_GROUP: Schema = Schema { name: "ApplyGroup", about: "A new configuration for the group.", fields: &[
+    may("check", Flag, "Only show what would change"),
+    must("file", Text, "Absolute path of a configuration file on the server. Its targets, `[discovery]` and `single_path` are used"),
+    may("force", Flag, "Reuse LUN numbers although logged-in initiators have seen other disks under them"),
+]};
+
+#[rustfmt::skip]
 pub(super) static CLAIM: Schema = Schema { name: "Claim", about: "A claim, according to the LUN's claim record.", fields: &[
     must("epoch", Number(u32::MAX as u64), "Its epoch: later claims have higher ones"),
     must("in_force", Flag, "Whether the claim's key is registered now"),
@@ -212,6 +219,20 @@ pub(super) static GATEWAYS: Schema = Schema { name: "Gateways", about: "The gate
 pub(super) static GOLDEN_IMAGE: Schema = Schema { name: "GoldenImage", about: "An image that served LUNs are clones of.", fields: &[
     must("clones", List(&Text), "Each as `TARGET/NUMBER`"),
     must("path", Text, "The file"),
+]};
+
+#[rustfmt::skip]
+pub(super) static GROUP_CONFIGURATION: Schema = Schema { name: "GroupConfiguration", about: "The configuration that a group of gateways shares.", fields: &[
+    must("gateways", List(&Object(&GROUP_MEMBER)), "The gateways that have followed it, in the order of their names"),
+    must("text", Text, "In the syntax of the configuration file, without secrets"),
+    must("version", Number(u64::MAX), "Grows with each change; 0 if none is stored yet"),
+]};
+
+#[rustfmt::skip]
+pub(super) static GROUP_MEMBER: Schema = Schema { name: "GroupMember", about: "The last report of a gateway.", fields: &[
+    may("error", Text, "Why a later version is not"),
+    must("name", Text, "Its name"),
+    must("version", Number(u64::MAX), "The version that is fully in force there"),
 ]};
 
 #[rustfmt::skip]

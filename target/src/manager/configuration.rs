@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
+use super::membership::Group;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::ServeSpec;
 use crate::settings::plan::Plan;
@@ -26,6 +27,8 @@ pub struct Configuration {
     additions: Mutex<Additions>,
     /// Where changes are saved.
     pub(crate) file: Option<PathBuf>,
+    /// The group that its shared part comes from.
+    pub(crate) group: Option<Arc<Group>>,
     /// Reads it again.
     pub(crate) read: Reader,
     /// The name for an unnamed target: flags serve one target, whose name may come from the stored state.
@@ -39,6 +42,7 @@ impl Configuration {
             unsettled: Mutex::default(),
             additions: Mutex::default(),
             file: None,
+            group: None,
             read,
             kept,
         }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -14,12 +14,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::changes::{self, Scope};
+use super::membership::{Group, POLL, blocking, lock, settings_of, stored_of};
 use super::model;
 use super::refusal::Refusal;
-use super::save::Saved;
 use super::state::Manager;
 use super::temporary::Temporary;
-use crate::gateway::GatewayError;
 use crate::gateway::group::{GroupStore, Report, Revision};
 use crate::settings::group::{Stored, VERSION_LINE};
 use crate::settings::lun::LunSettings;
@@ -28,16 +27,15 @@ use crate::settings::spec::LunAddress;
 use crate::volume::lun::gateway_of;
 use crate::volume::parallel::parallel_map;
 
-const POLL: Duration = Duration::from_millis(250);
-/// Calls to OSDs have no timeout of their own.
-const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a gateway of the group may take to write a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A LUN that is replaced can be opened only after the other gateways have closed it, so the first failures
-/// are expected.
-const FAILURES_EXPECTED: u32 = 4;
+/// A LUN that is replaced can be opened only after the other gateways have closed it. So a change fails only
+/// when all gateways that remain have failed this many more times.
+const RETRIES: u32 = 2;
+/// A version is tried again after a second, and after this many failures at longer intervals.
+const QUICK_RETRIES_MAX: u32 = 60;
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The configuration that a group of gateways shares.
@@ -79,129 +77,8 @@ pub(crate) struct ApplyGroup {
     pub(crate) force: bool,
 }
 
-/// This server's place in its group.
-#[derive(Debug)]
-pub(crate) struct Group {
-    store: GroupStore,
-    gateway: String,
-    /// The shared part of this server's own settings at its start, and the last one that was applied from here.
-    own: Mutex<[Stored; 2]>,
-    report: Mutex<Report>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, GatewayError> + Send + 'static,
-) -> Result<T, Refusal> {
-    match timeout(CEPH_TIMEOUT, tokio::task::spawn_blocking(work)).await {
-        Ok(Ok(done)) => done.map_err(|error| Refusal::conflict(error.to_string())),
-        Ok(Err(error)) => Err(Refusal::failed(error.to_string())),
-        Err(_) => Err(Refusal::failed(GatewayError::Timeout.to_string())),
-    }
-}
-
-fn stored_of(revision: &Revision) -> Result<Stored, Refusal> {
-    let secrets = revision.secrets.as_deref().map(String::as_str);
-    Stored::decode(revision.text.clone(), secrets).map_err(Refusal::conflict)
-}
-
-/// `own` with the shared settings of `revision`.
-fn settings_of(revision: &Revision, own: ServeSpec) -> Result<ServeSpec, Refusal> {
-    let mut spec = own.with_shared(&stored_of(revision)?.parse().map_err(Refusal::conflict)?);
-    spec.ceph.has_changed = revision.version > 1;
-    spec.check_rbd().map_err(Refusal::conflict)?;
-    Ok(spec)
-}
-
-fn has_shared_part(spec: &ServeSpec) -> bool {
-    let empty = ServeSpec { ceph: spec.ceph.clone(), ..ServeSpec::default() };
-    Stored::of(spec) != Stored::of(&empty)
-}
-
-impl Group {
-    /// Replaces the shared part of `spec` with its group's, if that has stored one. Changes nothing in Ceph.
-    pub(crate) async fn join(spec: &mut ServeSpec) -> Result<Option<Self>, String> {
-        let (Some(name), Some(gateway)) = (spec.ceph.group.clone(), spec.ceph.gateway.clone()) else {
-            return Ok(None);
-        };
-        let failed = |refusal: Refusal| format!("cannot read the configuration of group {name}: {}", refusal.reason);
-        let (client, place) = (spec.ceph.client.clone(), name.clone());
-        let store = blocking(move || GroupStore::connect(&client, &place)).await.map_err(failed)?;
-        let own = Stored::of(spec)?;
-        let group = Self { store, gateway, own: Mutex::new([own.clone(), own.clone()]), report: Mutex::default() };
-        let revision = group.call(GroupStore::read).await.map_err(failed)?;
-        if revision.version > 0 {
-            let is_overridden = has_shared_part(spec) && own != stored_of(&revision).map_err(failed)?;
-            *spec = settings_of(&revision, spec.clone()).map_err(failed)?;
-            spec.notes.extend(is_overridden.then(|| {
-                format!("the targets of group {name} are served, and not this server's own, which differ; see `ctl group show`")
-            }));
-            lock(&group.report).applied = revision.version;
-        }
-        Ok(Some(group))
-    }
-
-    /// Stores this server's settings as the group's first, once its LUNs have been admitted.
-    pub(crate) async fn found(&self, spec: &ServeSpec) -> Result<(), String> {
-        if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
-            let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
-            let version = stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;
-            lock(&self.report).applied = version.unwrap_or(0);
-        }
-        Ok(())
-    }
-
-    async fn call<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&GroupStore) -> Result<T, GatewayError> + Send + 'static,
-    ) -> Result<T, Refusal> {
-        let store = self.store.clone();
-        blocking(move || work(&store)).await
-    }
-
-    async fn publish(&self, current: Revision, new: &Stored, force: bool) -> Result<Option<u64>, Refusal> {
-        let (text, secrets) = (new.text.clone(), new.encoded_secrets());
-        self.call(move |store| store.publish(&current, text, secrets, force)).await
-    }
-
-    /// The settings for a reload of this server's own `file`. An edit of its shared part is refused, since
-    /// its author would otherwise think it in force.
-    pub(super) fn overlay(&self, file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
-        let shared = Stored::of(&file)?;
-        if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {
-            return Err("the targets, [discovery] and single_path belong to the group; change them with `ctl group apply FILE`".into());
-        }
-        Ok(file.with_shared(active))
-    }
-
-    /// Writes this gateway's reports, and announces each version that it finds. Never returns.
-    async fn watch(self: Arc<Self>, versions: watch::Sender<u64>) {
-        loop {
-            let group = self.clone();
-            // No timeout, so that hung calls do not accumulate.
-            let round = tokio::task::spawn_blocking(move || {
-                let (version, reports) = group.store.poll()?;
-                let count = reports.get(&group.gateway).map_or(0, |last| last.count.wrapping_add(1));
-                let report = Report { count, ..lock(&group.report).clone() };
-                if version > 0 {
-                    group.store.report(&group.gateway, &report)?;
-                }
-                Ok::<_, GatewayError>(version)
-            });
-            match round.await {
-                Ok(Ok(version)) => drop(versions.send_if_modified(|last| std::mem::replace(last, version) != version)),
-                failed => tracing::debug!(?failed, "cannot poll the group's configuration"),
-            }
-            sleep(POLL).await;
-        }
-    }
-}
-
 impl Manager {
-    fn group(&self) -> Result<&Group, Refusal> {
+    fn own_group(&self) -> Result<&Group, Refusal> {
         let none = || Refusal::conflict("this server has its own configuration; set `group` to share one");
         self.configuration.group.as_deref().ok_or_else(none)
     }
@@ -221,14 +98,17 @@ impl Manager {
                 let mut pause = RETRY_PAUSE_MAX;
                 if version > 0 && (version != report.applied || report.error.is_some()) {
                     let result = changes::make(self.apply_revision(&group)).await;
-                    let failures = if report.tried == version { report.failures.saturating_add(1) } else { 1 };
+                    let failures =
+                        if report.tried == version { report.failures.saturating_add(1) } else { 1 };
                     *lock(&group.report) = match result {
                         Ok(applied) => Report { applied, tried: applied, ..Report::default() },
                         Err(Refusal { reason, .. }) => {
                             if report.error.as_ref() != Some(&reason) {
                                 tracing::error!(version, %reason, "the group's configuration was not fully applied");
                             }
-                            pause = pause.min(POLL * 2_u32.pow(failures.min(8)));
+                            if failures < QUICK_RETRIES_MAX {
+                                pause = Duration::from_secs(1);
+                            }
                             Report { tried: version, failures, error: Some(reason), ..report }
                         }
                     };
@@ -278,29 +158,44 @@ impl Manager {
             members.extend(reports.keys().filter(|name| has_reported(name, &first, &reports)).cloned());
         }
         blocking(move || {
-            let results = parallel_map(luns, |(_, lun)| gateway_of(&lun).map(|lun| lun.restrict_to_group(&members)));
+            let results =
+                parallel_map(luns, |(_, lun)| gateway_of(&lun).map(|lun| lun.restrict_to_group(&members)));
             results.into_iter().flatten().collect()
         })
         .await
     }
 
-    pub(crate) async fn show_group(self: Arc<Self>, _: model::Nothing) -> Result<GroupConfiguration, Refusal> {
-        let (revision, (_, reports)) = self.group()?.call(|store| Ok((store.read()?, store.poll()?))).await?;
-        let member = |(name, report): (String, Report)| GroupMember { name, version: report.applied, error: report.error };
+    pub(crate) async fn show_group(
+        self: Arc<Self>,
+        _: model::Nothing,
+    ) -> Result<GroupConfiguration, Refusal> {
+        let (revision, (_, reports)) =
+            self.own_group()?.call(|store| Ok((store.read()?, store.poll()?))).await?;
+        let member = |(name, report): (String, Report)| GroupMember {
+            name,
+            version: report.applied,
+            error: report.error,
+        };
         let gateways = reports.into_iter().map(member).collect();
         Ok(GroupConfiguration { version: revision.version, text: revision.text, gateways })
     }
 
     /// Makes the shared part of a file the group's configuration.
-    pub(crate) async fn apply_group(self: Arc<Self>, request: ApplyGroup) -> Result<model::Reloaded, Refusal> {
-        let (group, ApplyGroup { file, check, force }) = (self.group()?, request);
+    pub(crate) async fn apply_group(
+        self: Arc<Self>,
+        request: ApplyGroup,
+    ) -> Result<model::Reloaded, Refusal> {
+        let (group, ApplyGroup { file, check, force }) = (self.own_group()?, request);
         if !file.is_absolute() {
             return Err(Refusal::malformed(format!("{} is not an absolute path", file.display())));
         }
         let current = group.call(GroupStore::read).await?;
         let (active, stored) = (self.configuration.current(), stored_of(&current)?);
         if !file.is_file() {
-            return Err(Refusal::conflict(format!("{} is not a regular file that the server can read", file.display())));
+            return Err(Refusal::conflict(format!(
+                "{} is not a regular file that the server can read",
+                file.display()
+            )));
         }
         let loaded = stored.load(&file).map_err(Refusal::conflict)?;
         if let Some(other) = loaded.ceph.group.as_ref().filter(|_| loaded.ceph.group != active.ceph.group) {
@@ -331,39 +226,58 @@ impl Manager {
         Ok(report)
     }
 
-    async fn publish(&self, group: &Group, current: Revision, new: &Stored, force: bool) -> Result<u64, Refusal> {
+    async fn publish(
+        &self,
+        group: &Group,
+        current: Revision,
+        new: &Stored,
+        force: bool,
+    ) -> Result<u64, Refusal> {
         // Every gateway must be able to start with it.
         new.parse().map_err(Refusal::conflict)?;
         self.restrict_luns(group).await?;
         let version = group.publish(current, new, force).await?;
-        version.ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
+        version
+            .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
     /// Waits until the gateways that are up have applied `version`. Returns a note for each other gateway.
     async fn await_gateways(&self, group: &Group, version: u64) -> Result<Vec<String>, Refusal> {
         let incomplete = |lines: String| {
-            Refusal::failed(format!("version {version} is stored, and the gateways keep trying to apply it:\n{lines}"))
+            Refusal::failed(format!(
+                "version {version} is stored, and the gateways keep trying to apply it:\n{lines}"
+            ))
         };
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
         let ((_, first), since) = (poll().await?, Instant::now());
+        let mut failures_before = BTreeMap::new();
         loop {
             sleep(POLL / 2).await;
             let ((_, mut reports), up) = (poll().await?, self.gateways_up());
             up.iter().chain([&group.gateway]).for_each(|name| _ = reports.entry(name.clone()).or_default());
             let is_up = |name: &String| {
-                *name == group.gateway || up.contains(name) || first.contains_key(name) && has_reported(name, &first, &reports)
+                *name == group.gateway || up.contains(name) || has_reported(name, &first, &reports)
             };
             let behind = reports.iter().filter(|(_, report)| report.applied < version);
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));
             // One that has no LUN open shows only by its reports.
-            if waiting.is_empty() && (down.is_empty() || since.elapsed() > POLL * 4) {
-                let note = |(name, _): (&String, _)| format!("gateway {name} is down; it applies the change when it returns");
+            if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
+                let note = |(name, _): (&String, _)| {
+                    format!("gateway {name} is down; it applies the change when it returns")
+                };
                 return Ok(down.into_iter().map(note).collect());
             }
-            let is_stuck = |(_, it): &(_, &Report)| it.tried >= version && it.failures >= FAILURES_EXPECTED;
-            if !waiting.is_empty() && (waiting.iter().all(is_stuck) || since.elapsed() > APPLY_TIMEOUT) {
+            if waiting.iter().any(|(_, it)| it.tried < version) {
+                failures_before.clear();
+            }
+            let stuck = waiting.iter().filter(|(name, it)| {
+                it.tried >= version
+                    && it.failures >= *failures_before.entry((*name).clone()).or_insert(it.failures) + RETRIES
+            });
+            if !waiting.is_empty() && (stuck.count() == waiting.len() || since.elapsed() > APPLY_TIMEOUT) {
                 let line = |(name, report): &(&String, &Report)| {
-                    let error = report.error.as_deref().map(|error| error.trim_end_matches("\nnothing was changed"));
+                    let error =
+                        report.error.as_deref().map(|error| error.trim_end_matches("\nnothing was changed"));
                     lunkeep_common::text::escape(format!("gateway {name}: {}", error.unwrap_or("no answer")))
                 };
                 return Err(incomplete(waiting.iter().map(line).collect::<Vec<_>>().join("\n")));
@@ -372,24 +286,32 @@ impl Manager {
     }
 
     /// Makes temporary changes part of the group's configuration. With `check`, only reads that.
-    pub(super) async fn save_to_group(&self, changes: Vec<Temporary>, check: bool) -> Result<Saved, Refusal> {
-        let group = self.group()?;
+    pub(super) async fn save_to_group(
+        &self,
+        changes: Vec<Temporary>,
+        check: bool,
+    ) -> Result<Vec<String>, Refusal> {
+        let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
-        let file = self.configuration.active().ceph.group.iter().map(ToString::to_string).collect();
         if check || changes.is_empty() {
-            return Ok(Saved { file, saved: Vec::new() });
+            return Ok(Vec::new());
         }
-        let under_way = self.changes.begin(changes.iter().map(Temporary::scope).chain([Scope::Configuration]).collect())?;
+        let under_way = self
+            .changes
+            .begin(changes.iter().map(Temporary::scope).chain([Scope::Configuration]).collect())?;
         if lock(&group.report).applied != current.version {
-            return Err(Refusal::conflict("this gateway has not applied the group's latest version; see `ctl group show`"));
+            return Err(Refusal::conflict(
+                "this gateway has not applied the group's latest version; see `ctl group show`",
+            ));
         }
         let mut new = self.configuration.current();
         changes.iter().try_for_each(|change| self.record(change, &mut new))?;
-        let version = self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
+        let version =
+            self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
         changes.iter().for_each(|change| self.adopt(change, &new));
         drop(under_way);
         self.await_gateways(group, version).await?;
-        Ok(Saved { file, saved: changes.iter().map(ToString::to_string).collect() })
+        Ok(changes.iter().map(ToString::to_string).collect())
     }
 
     /// Writes a temporary change into `spec`.
@@ -420,9 +342,18 @@ impl Manager {
             Temporary::LunAdded(lun) => {
                 let served = self.named(&lun.to_string())?.lun;
                 let added = self.configuration.additions().lun(lun, &served).flatten().cloned();
-                let added = added.ok_or_else(|| Refusal::conflict(format!("a group cannot share LUN {lun}")))?;
+                let added =
+                    added.ok_or_else(|| Refusal::conflict(format!("a group cannot share LUN {lun}")))?;
                 // An image that goes missing is then an error, not a new disk.
-                spec.put_lun(lun, Some(self.limited(lun, LunSettings { size: None, ..added })?));
+                spec.put_lun(
+                    lun,
+                    Some(
+                        self.limited(
+                            lun,
+                            LunSettings { size: None, from: None, from_format: None, ..added },
+                        )?,
+                    ),
+                );
             }
             Temporary::Limits(lun) => {
                 let limited = spec.image(lun).cloned().map(|image| self.limited(lun, image));

@@ -12,9 +12,9 @@ use super::claims::{self};
 use super::refusal::Refusal;
 use super::requests::{free_number, lun_settings, medium_spec};
 use super::state::{Manager, Named};
-use super::{health, model};
+use super::{health, model, rbd};
 use crate::backend::file::ParentFolders;
-use crate::device::MediumChange;
+use crate::device::{AccessState, MediumChange};
 use crate::image::Disk;
 use crate::server::config::LunConfig;
 use crate::server::{ChangeError, Remaining};
@@ -75,13 +75,17 @@ impl Manager {
     ) -> Result<model::LunChanged, Refusal> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let size = request.size;
-        if gateway_of(&named.lun).is_some() {
+        let access = gateway_of(&named.lun).map(|lun| lun.status().access);
+        if access == Some(AccessState::Active) {
             self.server.grow(&named.target, named.number, size).await?;
             return Ok(named.changed());
         }
         may_grow(&named.lun, size)?;
         let resizable = self.server.check_resize(&named.target, named.number, size);
         resizable.map_err(|reason| Refusal::conflict(format!("{}: {reason}", named.name())))?;
+        if access.is_some() {
+            return rbd::grow_elsewhere(&named, size).await;
+        }
         let geometry = named.lun.disk.geometry();
         // Resizing would cut off a partial last block, which is not served.
         if named.lun.format == crate::image::Format::Raw && size == geometry.size && !geometry.read_only {

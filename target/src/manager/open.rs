@@ -43,6 +43,16 @@ impl Manager {
             Some(image) => self.open_image((target, logins), number, image.clone(), others).await?,
             None => self.open_same(target, new.same_as.as_deref().unwrap_or_default(), others)?,
         };
+        // `ctl lun clone` cannot see whether an RBD image exists.
+        if let Some(image) =
+            image.as_ref().filter(|it| is_rbd(&it.path) && it.from.is_some() && !opened.lun().created)
+        {
+            opened.give_up();
+            return Err(Refusal::conflict(format!(
+                "{} exists already; serve it without `from`",
+                image.path.display()
+            )));
+        }
         let address = LunAddress { target: target.clone(), number };
         self.configuration.additions().add_lun(&address, opened.lun(), image);
         Ok(opened)
@@ -95,7 +105,12 @@ impl Manager {
     ) -> Result<OpenLun, Refusal> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         if is_rbd(&spec.path) {
-            let export = Export { target: Some(target.clone()), number, logins: logins.clone() };
+            let export = Export {
+                target: Some(target.clone()),
+                number,
+                logins: logins.clone(),
+                golden: spec.from.clone(),
+            };
             return self.open_rbd(spec.image(), export, place, &served).await;
         }
         let (state, parents) = (self.state.clone(), self.parents.clone());

@@ -8,7 +8,8 @@ use lunkeep_common::name::IscsiName;
 use super::model;
 use super::refusal::Refusal;
 use super::state::{Manager, Named};
-use crate::ceph::Image;
+use crate::backend::Backend;
+use crate::ceph::{CephError, Image};
 use crate::gateway::GatewayError;
 use crate::image::Disk as _;
 use crate::settings::addresses;
@@ -22,7 +23,9 @@ use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Export, Logins};
 
 /// Calls to OSDs have no timeout of their own.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a standby waits to see a new size.
+const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Named {
     /// Refuses a command that works on files only.
@@ -76,22 +79,72 @@ impl Manager {
     ) -> Result<(), Refusal> {
         let mut shared = self.inventoried();
         shared.retain(|(at, lun)| at.target == *name && gateway_of(lun).is_some());
-        if shared.is_empty() || self.configuration.active().ceph.gateway.is_none() {
+        let ceph = &self.configuration.active().ceph;
+        if shared.is_empty() || ceph.gateway.is_none() || ceph.group.is_some() {
             return Ok(());
         }
         let (old, new) = (self.logins(name)?, Logins::new(&spec.authentication, &spec.access));
         if !old.admits_the_same(&new) {
             return Err(Refusal::conflict(format!(
-                "the CHAP users and allowed initiators of {name} must be equal on all gateways; to change them, stop all gateways first"
+                "the CHAP users and allowed initiators of {name} must be equal on all gateways; to change them, set `group` on all gateways, or stop them"
             )));
         }
         match shared.iter().find(|(at, _)| plan.keeps(at) && old.masks(at.number) != new.masks(at.number)) {
             Some((at, _)) => Err(Refusal::conflict(format!(
-                "the initiators that see LUN {at} must be equal on all gateways; to change them, remove the LUN from all gateways first"
+                "the initiators that see LUN {at} must be equal on all gateways; to change them, set `group` on all gateways, or remove the LUN from them"
             ))),
             None => Ok(()),
         }
     }
+}
+
+async fn maintain<T: Send + 'static>(
+    lun: Arc<PreparedLun>,
+    work: impl FnOnce(&Image) -> Result<T, CephError> + Send + 'static,
+) -> Result<T, Refusal> {
+    let working = tokio::task::spawn_blocking(move || {
+        let gateway = gateway_of(&lun).ok_or_else(|| Refusal::failed("the LUN is not an RBD LUN"))?;
+        gateway.maintain(work).map_err(Refusal::conflict)
+    });
+    let Ok(done) = tokio::time::timeout(MAINTENANCE_TIMEOUT, working).await else {
+        return Err(Refusal::failed(format!("{}. The change may still be made", GatewayError::Timeout)));
+    };
+    done.map_err(|error| Refusal::failed(error.to_string()))?
+}
+
+/// Grows a LUN that another gateway owns.
+pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::LunChanged, Refusal> {
+    let resized = maintain(named.lun.clone(), move |image| Ok(Backend::resize(image, size).wait())).await?;
+    resized.map_err(|error| Refusal::conflict(format!("{}: {error}", named.name())))?;
+    // The owner publishes the size, from which the next increment starts.
+    let deadline = tokio::time::Instant::now() + SIZE_TIMEOUT;
+    while named.changed().size < size && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(model::LunChanged { size, ..named.changed() })
+}
+
+/// Removes the snapshot `name` from those of `luns` that are RBD images and have it. Returns their numbers.
+pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<u16>, Refusal> {
+    let mut numbers = Vec::new();
+    for named in luns.into_iter().filter(|named| gateway_of(&named.lun).is_some()) {
+        let name = name.to_owned();
+        let remove = move |image: &Image| match image.remove_snapshot(&name) {
+            Err(error) if error.is_not_found() => Ok(false),
+            removed => removed.map(|()| true),
+        };
+        match maintain(named.lun, remove).await {
+            Ok(removed) => numbers.extend(removed.then_some(named.number)),
+            Err(refusal) if numbers.is_empty() => return Err(refusal),
+            Err(refusal) => {
+                return Err(Refusal::failed(format!(
+                    "{}; it was deleted from LUNs {numbers:?}",
+                    refusal.reason
+                )));
+            }
+        }
+    }
+    Ok(numbers)
 }
 
 /// Creates an RBD snapshot, by default under the first free number.
@@ -105,22 +158,14 @@ pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<mode
     if lun.disk.geometry().read_only {
         return Err(Refusal::conflict(format!("{} is served read-only", path.display())));
     }
-    let create = |image: &Image| {
+    let create = move |image: &Image| {
         let taken = image.snapshots()?;
         let is_free = |name: &String| taken.iter().all(|snapshot| snapshot.name != *name);
         let first_free = || (1..=taken.len() + 1).map(|number| number.to_string()).find(is_free);
         let name = name.or_else(first_free).unwrap_or_default();
         image.create_snapshot(&name).map(|()| name)
     };
-    let creating = tokio::task::spawn_blocking(move || {
-        lun.disk.flush().map_err(|error| Refusal::failed(error.to_string()))?;
-        let gateway = gateway_of(&lun).ok_or_else(|| Refusal::failed("the LUN is not an RBD LUN"))?;
-        gateway.with_image(create).map_err(Refusal::conflict)
-    });
-    let Ok(created) = tokio::time::timeout(SNAPSHOT_TIMEOUT, creating).await else {
-        return Err(Refusal::failed(format!("{}. The snapshot may still be created", GatewayError::Timeout)));
-    };
-    let name = created.map_err(|error| Refusal::failed(error.to_string()))??;
+    let name = maintain(lun, create).await?;
     let parent = format!("{}@{name}", path.display()).into();
     Ok(model::Snapshot { lun: named.name(), path, parent, children: Vec::new() })
 }

@@ -63,7 +63,16 @@ fn lines(reasons: &[String]) -> String {
 impl Manager {
     /// Rereads and applies the configuration.
     pub(crate) async fn reload(self: Arc<Self>, request: model::Reload) -> Result<model::Reloaded, Refusal> {
-        self.try_reload(request).await?
+        self.try_reload(request, None).await?
+    }
+
+    /// Applies the part of `group` that gateways share. The configuration file is not read.
+    pub(super) async fn reload_shared(
+        self: &Arc<Self>,
+        group: &ServeSpec,
+        request: model::Reload,
+    ) -> Result<model::Reloaded, Refusal> {
+        self.clone().try_reload(request, Some(group)).await?
     }
 
     /// As [`Self::reload`], but waits for conflicting changes: the sender of a signal cannot be asked to
@@ -71,7 +80,7 @@ impl Manager {
     pub(crate) async fn reload_when_possible(self: Arc<Self>) -> Result<model::Reloaded, Refusal> {
         let reload = async {
             loop {
-                match self.clone().try_reload(model::Reload::default()).await {
+                match self.clone().try_reload(model::Reload::default(), None).await {
                     Err(NotNow::UnderWay(other)) => self.changes.over(&other).await,
                     done => return done?,
                 }
@@ -83,10 +92,11 @@ impl Manager {
     async fn try_reload(
         self: Arc<Self>,
         request: model::Reload,
+        group: Option<&ServeSpec>,
     ) -> Result<Result<model::Reloaded, Refusal>, NotNow> {
         let _alone = self.changes.begin(vec![Scope::Configuration])?;
         let reading = async {
-            let read = self.read_again().await?;
+            let read = self.read_again(group).await?;
             let images = self.images_touched_by(&read.2).await?;
             Ok((read, images))
         };
@@ -168,12 +178,15 @@ impl Manager {
     }
 
     /// Rereads the configuration. Returns the active one, the new one and the plan.
-    async fn read_again(self: &Arc<Self>) -> Result<(ServeSpec, ServeSpec, Plan), Refusal> {
-        let reader = self.clone();
-        let reading = tokio::task::spawn_blocking(move || (reader.configuration.read)());
-        let read = reading.await.map_err(|error| Refusal::failed(error.to_string()))?;
-        let new = self.configuration.named(read.map_err(unchanged)?);
+    async fn read_again(
+        self: &Arc<Self>,
+        group: Option<&ServeSpec>,
+    ) -> Result<(ServeSpec, ServeSpec, Plan), Refusal> {
         let old = self.configuration.current();
+        let new = match group {
+            Some(group) => old.clone().with_shared(group),
+            None => self.read_file(&old).await?,
+        };
         let mut plan = Plan::between(&old, &new).map_err(|restart| {
             unchanged(format!("changing {} requires a restart of the server", restart.join(", ")))
         })?;
@@ -184,6 +197,19 @@ impl Manager {
             }
         }
         Ok((old, new, plan))
+    }
+
+    async fn read_file(self: &Arc<Self>, active: &ServeSpec) -> Result<ServeSpec, Refusal> {
+        let reader = self.clone();
+        let reading = tokio::task::spawn_blocking(move || (reader.configuration.read)());
+        let read = reading.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        let file = self.configuration.named(read.map_err(unchanged)?);
+        match &self.configuration.group {
+            Some(group) if file.ceph.group == active.ceph.group => {
+                group.overlay(file, active).map_err(unchanged)
+            }
+            _ => Ok(file),
+        }
     }
 
     async fn put_in_force(

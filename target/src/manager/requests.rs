@@ -102,6 +102,6 @@ pub(crate) fn lun_settings(new: &model::NewLun) -> Result<Option<LunSettings>, R
     }
     lun.validate().map_err(|(_, reason)| Refusal::malformed(reason))?;
     let paths = lun.options().filter(|(option, _)| option.kind == Kind::Path).map(|(_, text)| text.into());
-    paths.chain((!is_rbd(path)).then(|| path.clone())).try_for_each(|path| absolute(&path))?;
+    paths.chain([path.clone()]).filter(|path| !is_rbd(path)).try_for_each(|path| absolute(&path))?;
     Ok(Some(lun))
 }

@@ -101,6 +101,10 @@ impl Manager {
     }
 
     pub(crate) async fn save(self: Arc<Self>, request: Save) -> Result<Saved, Refusal> {
+        if let Some(group) = self.configuration.current().ceph.group {
+            let saved = self.save_to_group(self.selected(&request)?, request.check).await?;
+            return Ok(Saved { file: group.to_string().into(), saved });
+        }
         let file = self.configuration.file.as_deref().ok_or_else(|| {
             Refusal::conflict(
                 "the server was started without a configuration file, so changes cannot be saved",
@@ -373,7 +377,7 @@ impl Manager {
 
     /// Copies the saved part of the file into the active configuration, so that a reload finds no difference
     /// there.
-    fn adopt(&self, change: &Temporary, saved: &ServeSpec) {
+    pub(super) fn adopt(&self, change: &Temporary, saved: &ServeSpec) {
         let mut spec = self.configuration.current();
         match change {
             Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {

@@ -36,6 +36,9 @@ use crate::volume::snapshots::{Volume, delete, replace, space};
 /// Each LUN needs one of the runtime's 512 blocking threads at the same time.
 const LUNS_MAX: usize = 256;
 
+/// An RBD rollback is not atomic, so a gateway that took over during one would serve a mix of both states.
+const ROLLBACK: &str = "stop serving it, then use `rbd snap rollback`";
+
 /// A LUN that can have snapshots.
 struct Member {
     named: Named,
@@ -59,7 +62,9 @@ impl Member {
     fn check(named: &Named) -> Result<(), Refusal> {
         let LunImage { spec, format, file } = named.lun.image().clone();
         let reason = match file {
-            _ if gateway_of(&named.lun).is_some() => "is an RBD image".into(),
+            _ if gateway_of(&named.lun).is_some() => {
+                "is an RBD image, for which there is `lun snapshot`".into()
+            }
             None => "is closed".into(),
             Some(file) if file.is_device() => "is a block device".into(),
             _ if !matches!(format, Format::Vhd | Format::Vhdx) => format!("is a {format} image"),
@@ -343,7 +348,7 @@ impl Manager {
     /// Discards a LUN's changes since its parent image.
     pub(crate) async fn reset_lun(self: Arc<Self>, request: ForceLun) -> Result<LunChanged, Refusal> {
         let (named, _under_way) = self.begin(&request.lun)?;
-        named.refuse_rbd("stop serving it, then use `rbd snap rollback`")?;
+        named.refuse_rbd(ROLLBACK)?;
         let changed = named.changed();
         if !media::is_child(&named.lun) {
             let path = changed.path.display();
@@ -434,6 +439,9 @@ impl Manager {
         request: model::RevertSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
+        if group.members.is_empty() {
+            self.writable_luns(&group.target).iter().try_for_each(|named| named.refuse_rbd(ROLLBACK))?;
+        }
         if !request.partial || request.name.is_none() {
             group.refuse_hung()?;
         }
@@ -460,6 +468,13 @@ impl Manager {
         let (group, change) = self.begin_group(target.as_deref())?;
         // It may have the snapshot too.
         self.unopened(&group.target).next().map_or(Ok(()), Err)?;
+        // A snapshot of files never includes an RBD LUN.
+        if group.entries(&name).next().is_none() {
+            let luns = rbd::delete_snapshot(self.writable_luns(&group.target), &name).await?;
+            if !luns.is_empty() {
+                return Ok(SnapshotChanged { target: group.target.to_string(), name, luns });
+            }
+        }
         self.delete(group, &change, name).await
     }
 

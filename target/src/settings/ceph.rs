@@ -1,5 +1,6 @@
 //! How the server reaches Ceph, and which options suit an RBD image.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::spec::LunSpec;
@@ -16,6 +17,15 @@ pub(super) const GATEWAY_PING: Duration = Duration::from_secs(2);
 pub(crate) struct CephSpec {
     pub(crate) client: ClientConfig,
     pub(crate) gateway: Option<String>,
+    /// Where the gateways keep one configuration for all.
+    pub(crate) group: Option<ImageName>,
+    /// That configuration is no longer the first, which gateways outside the group may have too.
+    pub(crate) has_changed: bool,
+}
+
+/// Parses the name of a group.
+pub(crate) fn group_name(text: &str) -> Result<ImageName, String> {
+    text.parse().map_err(|_| format!("{text:?} is not of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
 }
 
 /// Another gateway may take over at any time, so there is no restart at which reservations could be dropped.
@@ -32,6 +42,12 @@ pub(crate) fn no_same_as(origin: impl std::fmt::Display) -> String {
 pub(crate) fn refused(spec: &LunSpec, reason: impl ToString) -> StoreError {
     let source = std::io::Error::other(reason.to_string());
     StoreError::Host { action: "serve", path: spec.path.clone(), source }
+}
+
+/// Parses `rbd:POOL/[NAMESPACE/]IMAGE@SNAPSHOT`.
+pub(crate) fn snapshot_of(path: &Path) -> Option<(ImageName, String)> {
+    let (image, snapshot) = path.to_str()?.split_once('@').filter(|(_, snapshot)| !snapshot.is_empty())?;
+    Some((image.parse().ok()?, snapshot.into()))
 }
 
 /// The image that `spec` names, if its options suit RBD.

@@ -16,17 +16,11 @@ use super::lun::Kind;
 use super::model::{LunSource, ServeSpec, TargetSpec};
 use super::paths::is_rbd;
 use super::spec::{Access, Authentication, Credential, LunView, Secret};
-use crate::ceph::ImageName;
 use crate::iscsi::sources::Sources;
 use crate::server::config::PortalGroups;
 
 /// The beginning of the first line of a group's text as it is shown. The version follows.
 pub(crate) const VERSION_LINE: &str = "# version ";
-
-/// Parses `rbd:POOL/[NAMESPACE/]NAME`.
-pub(crate) fn name(text: &str) -> Result<ImageName, String> {
-    text.parse().map_err(|_| format!("{text:?} is not of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
-}
 
 /// The shared settings in their stored form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,12 +56,14 @@ impl Stored {
         let mut table = Table::from_iter([("name", name)]);
         table.extend(target.alias.as_deref().map(|alias| ("alias", alias)));
         if let Some(redirect) = &target.redirect {
-            let keys = [("to", Value::from(redirect.to.to_string())), ("permanent", redirect.permanent.into())];
+            let keys =
+                [("to", Value::from(redirect.to.to_string())), ("permanent", redirect.permanent.into())];
             table.insert("redirect", value(InlineTable::from_iter(keys)));
         }
         self.insert_logins(&mut table, name, &target.authentication, &target.sources);
         let luns = target.luns.iter().map(|(number, source)| {
-            lun(*number, source).ok_or_else(|| format!("LUN {name}/{number} is not an RBD image, so a group cannot share it"))
+            lun(*number, source)
+                .ok_or_else(|| format!("LUN {name}/{number} is not an RBD image, so a group cannot share it"))
         });
         table.insert("lun", Item::ArrayOfTables(luns.collect::<Result<_, _>>()?));
         if let Access::Only(allowed) = &target.access {
@@ -106,8 +102,11 @@ impl Stored {
     pub(crate) fn decode(text: String, secrets: Option<&str>) -> Result<Self, String> {
         // No error may quote its input.
         let damaged = || "the group's secrets are damaged".to_owned();
-        let secret = |form: &String| Secret::new(Zeroizing::new(BASE64.decode(form.as_bytes()).map_err(|_| damaged())?));
-        let all: BTreeMap<String, [String; 2]> = serde_json::from_str(secrets.unwrap_or("{}")).map_err(|_| damaged())?;
+        let secret = |form: &String| {
+            Secret::new(Zeroizing::new(BASE64.decode(form.as_bytes()).map_err(|_| damaged())?))
+        };
+        let all: BTreeMap<String, [String; 2]> =
+            serde_json::from_str(secrets.unwrap_or("{}")).map_err(|_| damaged())?;
         let decode = |(name, [typed, verbatim]): (String, [String; 2])| {
             Ok((name, secret(&typed)?.or_verbatim(secret(&verbatim)?)))
         };
@@ -133,10 +132,14 @@ impl Stored {
     }
 
     fn fill_secrets(&self, mut spec: ServeSpec) -> ServeSpec {
-        for logins in spec.targets.iter_mut().map(|target| &mut target.authentication).chain([&mut spec.discovery]) {
+        for logins in
+            spec.targets.iter_mut().map(|target| &mut target.authentication).chain([&mut spec.discovery])
+        {
             let Authentication::Chap { users, mutual } = logins else { continue };
             for Credential { secret, .. } in users.iter_mut().chain(mutual) {
-                if let Some(stored) = str::from_utf8(secret.bytes()).ok().and_then(|name| self.secrets.get(name)) {
+                if let Some(stored) =
+                    str::from_utf8(secret.bytes()).ok().and_then(|name| self.secrets.get(name))
+                {
                     *secret = stored.clone();
                 }
             }
@@ -232,7 +235,8 @@ mod tests {
     fn stored_form_round_trips_without_secrets_in_text() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("binary"), b"\x00\xff\x01 hidden bytes").unwrap();
-        let parse = |text| config::parse("", text, folder.path(), &|name| Some(format!("{name} hidden secret\n")));
+        let parse =
+            |text| config::parse("", text, folder.path(), &|name| Some(format!("{name} hidden secret\n")));
         let spec = parse(TEXT).unwrap();
         let stored = Stored::of(&spec).unwrap();
         assert!(!stored.text.contains("hidden"), "{}", stored.text);
@@ -240,7 +244,10 @@ mod tests {
         let again = Stored::decode(stored.text.clone(), Some(&secrets)).unwrap().parse().unwrap();
         let plan = Plan::between(&spec, &again).unwrap();
         assert_eq!(format!("{plan:?}"), format!("{:?}", Plan::default()));
-        assert_eq!((guards_changed(&spec, &again).count(), &spec.targets[0].luns), (0, &again.targets[0].luns));
+        assert_eq!(
+            (guards_changed(&spec, &again).count(), &spec.targets[0].luns),
+            (0, &again.targets[0].luns)
+        );
 
         let with_file = TEXT.replace("rbd:pool/b", "b.raw");
         assert!(Stored::of(&parse(&with_file).unwrap()).unwrap_err().contains("not an RBD image"));

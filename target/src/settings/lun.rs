@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use lunkeep_common::config::size;
 
+use super::ceph::snapshot_of;
 use super::io::{self, Cache, LunIo};
 use super::paths::is_rbd;
 use super::spec::{CreateSpec, LunSpec, Serial};
@@ -190,10 +191,16 @@ impl LunSettings {
                 Err(("fixed", "`fixed` applies only when an image is created: add a size"))
             }
             None if self.from_format.is_some() => Err(("from_format", "`from_format` requires `from`")),
-            Some(from) if is_rbd(from) || is_rbd(&self.path) => Err((
+            Some(from) if is_rbd(from) != is_rbd(&self.path) => Err((
                 "from",
-                "`from` works with files only; for RBD use `rbd clone` or `lunkeep-target image convert`",
+                "a clone and its golden image must both be files or both RBD images; use `lunkeep-target image convert`",
             )),
+            Some(from) if is_rbd(from) && snapshot_of(from).is_none() => {
+                Err(("from", "an RBD image is cloned from a snapshot: write rbd:POOL/IMAGE@SNAPSHOT"))
+            }
+            Some(from) if is_rbd(from) && self.size.is_some() => {
+                Err(("size", "an RBD clone has the size of its snapshot; use `lun grow` afterwards"))
+            }
             _ => Ok(()),
         }
     }

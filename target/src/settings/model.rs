@@ -230,8 +230,8 @@ pub(crate) enum LunSource {
 }
 
 impl ServeSpec {
-    /// Checks the RBD LUNs, and gives a gateway its portal group and timers.
-    pub(crate) fn apply_ceph(&mut self) -> Result<(), String> {
+    /// Checks the options of the RBD LUNs.
+    pub(crate) fn check_rbd(&self) -> Result<(), String> {
         for source in self.targets.iter().flat_map(|target| target.luns.values()) {
             match source {
                 LunSource::Image(lun) if is_rbd(&lun.path) => {
@@ -243,6 +243,15 @@ impl ServeSpec {
                 }
                 _ => {}
             }
+        }
+        Ok(())
+    }
+
+    /// Checks the RBD LUNs, and gives a gateway its portal group and timers.
+    pub(crate) fn apply_ceph(&mut self) -> Result<(), String> {
+        self.check_rbd()?;
+        if self.ceph.group.is_some() && self.ceph.gateway.is_none() {
+            return Err("a member of a group needs a name; add --gateway or `gateway`".into());
         }
         let Some(name) = &self.ceph.gateway else { return Ok(()) };
         gateway::check_name(name)?;

@@ -204,6 +204,7 @@ fn needs_restart(old: &ServeSpec, new: &ServeSpec) -> Vec<String> {
         ("io_engine", old.engine == new.engine),
         ("`memory_budget` of [limits]", old.memory_budget == new.memory_budget),
         ("gateway", old.ceph.gateway == new.ceph.gateway),
+        ("group", old.ceph.group == new.ceph.group),
         ("ceph_conf", old.ceph.client.conf == new.ceph.client.conf),
         ("ceph_id", old.ceph.client.id == new.ceph.client.id),
         ("ceph_keyring", old.ceph.client.keyring == new.ceph.client.keyring),

@@ -221,6 +221,11 @@ impl Secret {
         Self { verbatim: other.bytes, ..self }
     }
 
+    /// The bytes, and their undecoded form.
+    pub(crate) fn forms(&self) -> [&[u8]; 2] {
+        [&self.bytes, &self.verbatim]
+    }
+
     pub(crate) fn for_login(&self) -> ChapSecret {
         ChapSecret::new(self.bytes()).or_verbatim(&self.verbatim)
     }

@@ -89,7 +89,11 @@ impl Opening {
                 } else if is_rbd(&lun.path) {
                     check_lun(lun, (&spec.state, &self.parents), &place, &mut self.seen)?;
                     let logins = rbd::Logins::new(&target.authentication, &target.access);
-                    remote.push((at, lun, rbd::Export { target: target.name.clone(), number, logins }));
+                    remote.push((
+                        at,
+                        lun,
+                        rbd::Export { target: target.name.clone(), number, logins, golden: lun.from.clone() },
+                    ));
                 } else {
                     match self.lun(lun, &spec.state, &place) {
                         Ok(lun) => opened.push((at, number, lun)),

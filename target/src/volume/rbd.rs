@@ -21,7 +21,7 @@ use crate::ceph::{Client, ImageName};
 use crate::gateway::{GatewayError, GatewayLun, LunConfig};
 use crate::image::Format;
 use crate::server::config::{ReservationConfig, UnitConfig};
-use crate::settings::ceph::{CephSpec, image_of, refused};
+use crate::settings::ceph::{CephSpec, image_of, refused, snapshot_of};
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::paths::is_rbd;
@@ -38,6 +38,8 @@ pub(crate) struct Export {
     pub(crate) target: Option<IscsiName>,
     pub(crate) number: u16,
     pub(crate) logins: Logins,
+    /// The LUN's `from`.
+    pub(crate) golden: Option<PathBuf>,
 }
 
 /// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored
@@ -102,16 +104,25 @@ impl Logins {
 /// nothing. Blocks.
 pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &CephSpec) -> Vec<PrepareError> {
     // `image_of` has reported the malformed ones.
-    let images = luns
-        .filter(|lun| is_rbd(&lun.path))
-        .filter_map(|lun| Some((lun.image(), image_of(&lun.image()).ok()?)));
-    let probed = parallel_map(images.collect(), |(lun, name)| {
+    let images = luns.filter(|lun| is_rbd(&lun.path)).filter_map(|lun| {
+        Some((lun.image(), image_of(&lun.image()).ok()?, lun.from.as_deref().and_then(snapshot_of)))
+    });
+    let probed = parallel_map(images.collect(), |(lun, name, golden)| {
         let lun = &lun;
         let (config, may_create, block_len) =
             (ceph.client.clone(), lun.create.is_some(), lun.logical_block.unwrap_or(512));
-        let look = move || match Client::connect(&config, &name)?.open_image(&name.image, block_len, true) {
-            Err(error) if may_create && error.is_not_found() => Ok(()),
-            opened => opened.map(drop),
+        let look = move || -> Result<(), GatewayError> {
+            let client = Client::connect(&config, &name)?;
+            match (client.open_image(&name.image, block_len, true), golden) {
+                (Err(error), Some((image, snapshot))) if error.is_not_found() => {
+                    let snapshots =
+                        client.at(&image)?.open_image(&image.image, block_len, true)?.snapshots()?;
+                    let missing = || GatewayError::Refused(format!("{image} has no snapshot {snapshot}"));
+                    snapshots.iter().find(|it| it.name == snapshot).map(drop).ok_or_else(missing)
+                }
+                (Err(error), None) if may_create && error.is_not_found() => Ok(()),
+                (opened, _) => Ok(opened.map(drop)?),
+            }
         };
         let (sender, result) = mpsc::channel();
         std::thread::Builder::new()
@@ -180,17 +191,20 @@ fn join(
         image,
         client: ceph.client.clone(),
         create: spec.create.map(|create| create.size),
+        golden: export.golden.as_deref().and_then(snapshot_of),
         existing_only,
         block_len: spec.logical_block,
         read_only: spec.read_only,
         serial: spec.serial.as_ref().map(|serial| serial.as_str().to_owned()),
         gateway: ceph.gateway.clone(),
+        group: ceph.group.as_ref().map(ToString::to_string),
         target: export.target.map_or_else(unnamed, Ok)?,
         number: export.number,
         portals: Vec::new(),
         masks: export.logins.masks(export.number),
         settings: export.logins.settings,
     };
+    let config = if ceph.has_changed { config.in_group() } else { config };
     let lun = match GatewayLun::join(config) {
         Err(GatewayError::New) => return Ok(None),
         joined => joined.map_err(|error| refused(spec, error))?,

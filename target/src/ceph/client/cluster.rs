@@ -46,6 +46,16 @@ impl Client {
             .map_err(|errno| errno.during(format_args!("list the images of the Ceph pool {pool:?}")))
     }
 
+    /// Creates `name` as a clone. Returns false if it existed.
+    pub(crate) fn clone_image(&self, (image, snapshot): &(ImageName, String), name: &str) -> Result<bool> {
+        match self.io.clone_image(&self.at(image)?.io, &image.image, snapshot, name) {
+            Err(Errno(libc::EEXIST)) => Ok(false),
+            cloned => {
+                cloned.map(|()| true).map_err(|errno| errno.during(format_args!("clone {image}@{snapshot}")))
+            }
+        }
+    }
+
     /// Slow: Ceph lists all objects of the pool.
     pub(crate) fn objects(&self, prefix: &str) -> Result<Vec<String>> {
         self.io.objects(prefix).map_err(|errno| self.failed(errno, "list", &format!("{prefix}*")))

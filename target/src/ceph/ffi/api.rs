@@ -16,6 +16,7 @@ pub(super) const LIBRADOS_CMPXATTR_OP_EQ: u8 = 1;
 pub(super) const LIBRADOS_OPERATION_FULL_FORCE: c_int = 128;
 pub(super) const RBD_FEATURE_EXCLUSIVE_LOCK: u64 = 4;
 pub(super) const RBD_FEATURE_MIGRATING: u64 = 512;
+pub(super) const RBD_IMAGE_OPTION_CLONE_FORMAT: c_int = 12;
 pub(super) const RBD_LOCK_MODE_EXCLUSIVE: u32 = 0;
 pub(super) const RBD_TRASH_IMAGE_SOURCE_MIGRATION: u32 = 2;
 pub(super) const RBD_TRASH_IMAGE_SOURCE_REMOVING: u32 = 3;
@@ -157,6 +158,10 @@ api! {
     }
     "librbd.so.1" {
         fn rbd_create(Ptr, Str, u64, *mut c_int) -> c_int;
+        fn rbd_image_options_create(*mut Ptr);
+        fn rbd_image_options_destroy(Ptr);
+        fn rbd_image_options_set_uint64(Ptr, c_int, u64) -> c_int;
+        fn rbd_clone3(Ptr, Str, Str, Ptr, Str, Ptr) -> c_int;
         fn rbd_rename(Ptr, Str, Str) -> c_int;
         fn rbd_remove(Ptr, Str) -> c_int;
         fn rbd_list2(Ptr, *mut rbd_image_spec_t, *mut usize) -> c_int;
@@ -192,6 +197,7 @@ api! {
         fn rbd_list_lockers(Ptr, *mut c_int, Buf, *mut usize, Buf, *mut usize, Buf, *mut usize, Buf, *mut usize) -> isize;
         fn rbd_lock_break(Ptr, u32, Str) -> c_int;
         fn rbd_snap_create(Ptr, Str) -> c_int;
+        fn rbd_snap_remove(Ptr, Str) -> c_int;
         fn rbd_snap_list(Ptr, *mut rbd_snap_info_t, *mut c_int) -> c_int;
         fn rbd_snap_list_end(*mut rbd_snap_info_t);
         fn rbd_aio_create_completion(Ptr, Callback, *mut Ptr) -> c_int;

@@ -7,6 +7,7 @@
 #![expect(unsafe_code, reason = "librados and librbd are C libraries")]
 
 mod api;
+mod clones;
 mod listing;
 mod placement;
 mod rados;

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use lunkeep_common::text::escape;
+use lunkeep_common::text::{escape, escape_lines};
 
 use super::client::Failure;
 use super::{CtlContext, show};
+use crate::cli::output;
 use crate::manager::group::{ApplyGroup, GroupConfiguration, GroupMember};
 use crate::settings::group::VERSION_LINE;
 use crate::settings::paths::absolute;
@@ -30,7 +31,13 @@ pub(super) enum Command {
 
 pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::Show => context.get("/v1/group", text),
+        Command::Show if context.json => context.get("/v1/group", text),
+        // The usual output would escape the line ends of the text.
+        Command::Show => {
+            context.once()?;
+            output::line(escape_lines(text(&context.fetch("/v1/group")?)));
+            Ok(())
+        }
         Command::Apply { file, check, force } => {
             let request = ApplyGroup { file: absolute(file), check: *check, force: *force };
             context.post("/v1/group", &request, show::reloaded)

@@ -109,7 +109,9 @@ impl CloneArgs {
             from_format: self.from_format,
             ..self.disk.clone()
         };
-        disk.validate().map_err(|(_, reason)| Failure::Usage(reason.into()))?;
+        if self.origin().is_none() || !is_rbd(path) {
+            disk.validate().map_err(|(_, reason)| Failure::Usage(reason.into()))?;
+        }
         // The server would serve the existing file instead of cloning.
         if path.exists() {
             return Err(Failure::Refused(format!(
@@ -137,8 +139,11 @@ impl CloneArgs {
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
             disk.block_size.get_or_insert(lun.block_size);
             disk.from = Some(match &self.snapshot {
+                // The server refuses that.
+                _ if is_rbd(&lun.path) != is_rbd(&disk.path) => lun.path,
+                Some(name) if is_rbd(&lun.path) => format!("{}@{name}", lun.path.display()).into(),
                 Some(name) => snapshot_file(context, &own, lun.number, name)?,
-                None if lun.read_only || is_rbd(&lun.path) => lun.path,
+                None if lun.read_only => lun.path,
                 None => {
                     // A name of its own, since `snapshot delete` takes all snapshots of a name.
                     let stem = disk.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -377,7 +382,7 @@ fn image_path(path: &Path) -> Result<PathBuf, Failure> {
 pub(super) fn new_lun(disk: &LunSettings) -> Result<NewLun, Failure> {
     let mut lun = disk.clone();
     for (option, path) in disk.options().filter(|(option, _)| option.kind == Kind::Path) {
-        (option.set)(&mut lun, &absolute(path.as_ref())?.to_string_lossy()).map_err(Failure::Usage)?;
+        (option.set)(&mut lun, &image_path(path.as_ref())?.to_string_lossy()).map_err(Failure::Usage)?;
     }
     Ok(NewLun { path: Some(image_path(&lun.path)?), options: (&lun).into(), ..NewLun::default() })
 }

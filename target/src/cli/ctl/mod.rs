@@ -3,6 +3,7 @@
 mod client;
 mod fault;
 mod gateway;
+mod group;
 mod list;
 mod lun;
 mod save;
@@ -105,6 +106,9 @@ enum Command {
     /// Gateways of RBD LUNs: list, move, drain
     #[command(subcommand)]
     Gateway(gateway::Command),
+    /// The configuration that gateways share: show, apply
+    #[command(subcommand)]
+    Group(group::Command),
     /// Inject faults for testing, if `serve` allows it: delay, fail or drop commands, drop connections, simulate power loss
     #[command(subcommand)]
     Fault(fault::Command),
@@ -351,6 +355,7 @@ pub fn run(args: &CtlArgs) -> Exit {
             Command::Target(command) => target::run(&context, command),
             Command::Session(command) => session::run(&context, command),
             Command::Gateway(command) => gateway::run(&context, command),
+            Command::Group(command) => group::run(&context, command),
             Command::Fault(command) => fault::run(&context, command),
         }
     });
@@ -359,7 +364,7 @@ pub fn run(args: &CtlArgs) -> Exit {
         Err(failure) => {
             // A reload can fail for several reasons, one per line; the server has escaped each.
             match args.command {
-                Command::Reload(_) | Command::Save => output::error_lines(&failure),
+                Command::Reload(_) | Command::Save | Command::Group(_) => output::error_lines(&failure),
                 _ if args.save => output::error_lines(&failure),
                 _ => output::error(&failure),
             }

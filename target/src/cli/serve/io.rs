@@ -7,11 +7,13 @@ use std::path::PathBuf;
 use clap::{ArgMatches, Args, FromArgMatches};
 use lunkeep_common::login::chap::ChapAlgorithm;
 
+use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::{Network, Sources};
 use crate::server::Server;
 use crate::server::config::IoEngine;
+use crate::settings::ceph::group_name;
 use crate::settings::disk_flag::DiskFlag;
 use crate::settings::io::{self, Engine};
 use crate::settings::lun::LunSettings;
@@ -49,6 +51,10 @@ pub(crate) struct IoArgs {
     /// Join the other gateways that serve the same RBD images and target name; each needs its own NAME
     #[arg(long, value_name = "NAME", help_heading = "Ceph")]
     gateway: Option<String>,
+
+    /// Share the targets with the other gateways, in Ceph. Those given here are used only if the group has none yet
+    #[arg(long, value_name = "rbd:POOL/NAME", help_heading = "Ceph", value_parser = group_name)]
+    group: Option<ImageName>,
 
     /// Initiator without multipath, whose logins go to the gateway that owns its LUNs; may end in * and be repeated
     #[arg(long, value_name = "NAME", help_heading = "Ceph", conflicts_with = "config")]
@@ -95,6 +101,7 @@ impl IoArgs {
         client.id = flags.id.or(client.id.take());
         client.keyring = flags.keyring.or(client.keyring.take());
         spec.ceph.gateway = self.gateway.clone().or(spec.ceph.gateway.take());
+        spec.ceph.group = self.group.clone().or(spec.ceph.group.take());
         spec.single_path.extend(self.single_path.iter().cloned());
         let Some(target) = spec.targets.first_mut() else { return Ok(()) };
         if !self.allow_from.is_empty() {

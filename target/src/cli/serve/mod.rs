@@ -13,6 +13,7 @@ mod signals;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,12 +31,14 @@ use crate::http::listen::ControlSocket;
 use crate::http::registry;
 use crate::http::web::WebListener;
 use crate::limits::LOGOUT_SECONDS;
+use crate::manager::membership::Group;
 use crate::manager::state::Manager;
 use crate::server::{ShutdownReport, StartError};
 use crate::settings::address::ControlError;
 use crate::settings::addresses;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::PortalSpec;
+use crate::store::StateLocation;
 use crate::store::files::descriptors;
 use crate::volume::error::CloseError;
 use crate::volume::lun::Prepared;
@@ -61,11 +64,18 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
         output::error(error);
         return Exit::Usage;
     }
-    let spec = match read(args, io_args) {
+    let mut spec = match read(args, io_args) {
         Ok(read) => read,
         Err(error) => {
             output::error_lines(error);
             return Exit::Usage;
+        }
+    };
+    let group = match Group::join(&mut spec) {
+        Ok(group) => group,
+        Err(error) => {
+            output::error_lines(error);
+            return Exit::Failure;
         }
     };
     spec.notes.iter().for_each(output::note);
@@ -87,7 +97,7 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
             return Exit::Failure;
         }
     };
-    let exit = runtime.block_on(serve(&Arc::new(spec), args, io_args));
+    let exit = runtime.block_on(serve(&Arc::new(spec), group, args, io_args));
     // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
@@ -106,7 +116,7 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     Ok(spec)
 }
 
-async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exit {
+async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: &ServeArgs, io_args: &IoArgs) -> Exit {
     let mut signals = match Signals::new(args.config.is_none()) {
         Ok(signals) => signals,
         Err(error) => {
@@ -145,13 +155,18 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
     };
     prepared.notes.iter().for_each(output::note);
     resources::low_limits(spec).iter().for_each(|advice| tracing::warn!("{advice}"));
-    let control = match bind_control(spec, &prepared) {
-        Ok(control) => control,
-        Err(error) => {
-            output::error(error);
-            return close(Closing::Prepared(prepared), None, &mut signals).await;
-        }
+    let founded = match &group {
+        Some(group) => group.found(spec).await,
+        None => Ok(()),
     };
+    let control =
+        match founded.and_then(|()| bind_control(spec, &prepared).map_err(|error| error.to_string())) {
+            Ok(control) => control,
+            Err(error) => {
+                output::error(error);
+                return close(Closing::Prepared(prepared), None, &mut signals).await;
+            }
+        };
     let web = match &spec.web {
         None => None,
         Some(web) => match WebListener::bind(web.listen).await {
@@ -183,12 +198,13 @@ async fn serve(spec: &Arc<ServeSpec>, args: &ServeArgs, io_args: &IoArgs) -> Exi
     let manager =
         Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), reader);
     *manager.failed() = failed;
-    let manager = Arc::new(manager.saving_to(args.config.clone()));
+    let manager = Arc::new(manager.saving_to(args.config.clone()).in_group(group));
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
     }
     tokio::spawn(manager.clone().resume_merges());
     let stop_control = CancellationToken::new();
+    tokio::spawn(stop_control.clone().run_until_cancelled_owned(manager.clone().follow_group()));
     if let Some(hangups) = hangups {
         tokio::spawn(reload_at(hangups, manager.clone()));
     }
@@ -271,6 +287,10 @@ async fn reload_at(mut hangups: Hangups, manager: Arc<Manager>) {
 
 /// Binds the control socket, unless it is disabled.
 fn bind_control(spec: &ServeSpec, prepared: &Prepared) -> Result<Option<ControlSocket>, ControlError> {
+    // A gateway can start without a LUN, whose state would create the directory. Binding reports a failure.
+    if let (Some(_), StateLocation::Folder(folder)) = (&spec.ceph.group, &spec.state) {
+        drop(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder));
+    }
     spec.control_path(prepared.first_state()).as_deref().map(ControlSocket::bind).transpose()
 }
 

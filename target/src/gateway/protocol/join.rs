@@ -16,6 +16,10 @@ pub(crate) trait Applicant<D> {
     fn ports(&self) -> (u16, u16);
     /// The digest of its LUN masks.
     fn masks(&self) -> &str;
+    /// Whether the members' masks may differ from its own, because they change with a shared configuration.
+    fn shares_masks(&self, _lun: &D) -> bool {
+        false
+    }
     /// The first setting that differs from the group's.
     fn difference(&self, lun: &D) -> Option<String>;
     /// Makes its settings those of the group.
@@ -40,7 +44,8 @@ pub(crate) async fn join<R: Rados>(
         state.version += 1;
         dead.iter().for_each(|id| state.evict(*id));
         let difference = config.difference(&state.lun);
-        let masks = rados.read_attributes().await?.masks;
+        let mut masks = rados.read_attributes().await?.masks;
+        masks.retain(|_, _| !config.shares_masks(&state.lun));
         let has_other_masks = |other: &str| {
             let instance = state.gateways.get(other).and_then(|gateway| gateway.instance.as_ref());
             instance.and_then(|instance| masks.get(&instance.id)).is_some_and(|it| it != config.masks())

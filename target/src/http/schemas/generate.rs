@@ -8,7 +8,7 @@ use schemars::SchemaGenerator;
 use serde_json::{Map, Value};
 
 use crate::manager::snapshots::model as snapshots;
-use crate::manager::{detach, gateways, health, io, listing, model, refusal, save};
+use crate::manager::{detach, gateways, group, health, io, listing, model, refusal, save};
 
 const HEADER: &str = "\
 //! The schema of each request and response. Generated from their types by `schemas/generate.rs`; do not edit.
@@ -29,6 +29,7 @@ fn definitions() -> Map<String, Value> {
     add! {
         detach::{DetachLun}
         gateways::{DrainGateway, Gateways, MoveLun}
+        group::{ApplyGroup, GroupConfiguration}
         health::{HealthAsked, ServerHealth, Status}
         io::{LunLimits}
         listing::{LunList, LunsAsked, TargetList}

@@ -19,7 +19,7 @@ use crate::gateway;
 use crate::iscsi::sources::Sources;
 use crate::limits::SESSION_MEMORY_MIN;
 use crate::server::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
-use crate::settings::ceph::CephSpec;
+use crate::settings::ceph::{CephSpec, group_name};
 use crate::settings::io;
 use crate::settings::lun::LunOption;
 use crate::settings::lun::{Kind, LunSettings};
@@ -78,7 +78,7 @@ impl Resolver<'_> {
         let default_are_used = file.portal.is_empty();
         let portals = if default_are_used { default_portals() } else { self.portals(&file.portal) };
         self.groups = portals.iter().map(|portal| portal.group).collect();
-        if file.target.is_empty() {
+        if file.target.is_empty() && file.group.is_none() {
             self.problems.push(Problem::new(
                 None,
                 "there is no [[target]]",
@@ -218,7 +218,8 @@ impl Resolver<'_> {
         }
         let [conf, keyring] = [conf, keyring].map(|path| path.map(|path| self.folder.join(path.get_ref())));
         let client = ClientConfig { conf, id: id.map(At::into_inner), keyring };
-        CephSpec { client, gateway: gateway.map(At::into_inner) }
+        let group = file.group.as_ref().and_then(|name| self.keep(name.span(), group_name(name.get_ref())));
+        CephSpec { client, gateway: gateway.map(At::into_inner), group, has_changed: false }
     }
 
     fn reservations(&mut self, table: &Reservations, settings: &mut Settings) {

@@ -38,6 +38,7 @@ pub const KEYS: [(&str, &[&str]); 12] = [
             "chap_algorithms",
             "io_engine",
             "gateway",
+            "group",
             "single_path",
             "ceph_conf",
             "ceph_id",
@@ -126,6 +127,7 @@ pub(crate) struct File {
     pub(crate) chap_algorithms: Option<List>,
     pub(crate) io_engine: Option<At<String>>,
     pub(crate) gateway: Option<At<String>>,
+    pub(crate) group: Option<At<String>>,
     #[serde(default)]
     pub(crate) single_path: Vec<At<String>>,
     pub(crate) ceph_conf: Option<At<String>>,

@@ -1,9 +1,11 @@
 //! Groups of gateway processes: forming them, moving LUNs, and fencing under faults.
 
+mod configuration;
 mod faults;
 mod group;
 mod images;
 mod load;
+mod maintenance;
 mod membership;
 mod numbers;
 mod offline;

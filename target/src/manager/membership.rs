@@ -1,0 +1,153 @@
+//! This server's access to the configuration of its [group](super::group).
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::refusal::Refusal;
+use crate::gateway::GatewayError;
+use crate::gateway::group::{GroupStore, Report, Revision};
+use crate::settings::group::Stored;
+use crate::settings::model::ServeSpec;
+
+pub(super) const POLL: Duration = Duration::from_millis(250);
+/// Calls to OSDs have no timeout of their own.
+const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// This server's place in its group.
+#[derive(Debug)]
+pub(crate) struct Group {
+    store: GroupStore,
+    pub(super) gateway: String,
+    /// The shared part of this server's own settings at its start, and the last one that was applied from here.
+    pub(super) own: Mutex<[Stored; 2]>,
+    pub(super) report: Mutex<Report>,
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, GatewayError> + Send + 'static,
+) -> Result<T, Refusal> {
+    match timeout(CEPH_TIMEOUT, tokio::task::spawn_blocking(work)).await {
+        Ok(Ok(done)) => done.map_err(|error| Refusal::conflict(error.to_string())),
+        Ok(Err(error)) => Err(Refusal::failed(error.to_string())),
+        Err(_) => Err(Refusal::failed(GatewayError::Timeout.to_string())),
+    }
+}
+
+pub(super) fn stored_of(revision: &Revision) -> Result<Stored, Refusal> {
+    let secrets = revision.secrets.as_deref().map(String::as_str);
+    Stored::decode(revision.text.clone(), secrets).map_err(Refusal::conflict)
+}
+
+/// `own` with the shared settings of `revision`.
+pub(super) fn settings_of(revision: &Revision, own: ServeSpec) -> Result<ServeSpec, Refusal> {
+    let mut spec = own.with_shared(&stored_of(revision)?.parse().map_err(Refusal::conflict)?);
+    spec.ceph.has_changed = revision.version > 1;
+    spec.check_rbd().map_err(Refusal::conflict)?;
+    Ok(spec)
+}
+
+fn has_shared_part(spec: &ServeSpec) -> bool {
+    let empty = ServeSpec { ceph: spec.ceph.clone(), ..ServeSpec::default() };
+    Stored::of(spec) != Stored::of(&empty)
+}
+
+impl Group {
+    /// Replaces the shared part of `spec` with its group's, if that has stored one. Changes nothing in Ceph. Blocks.
+    pub(crate) fn join(spec: &mut ServeSpec) -> Result<Option<Self>, String> {
+        let (Some(name), Some(gateway)) = (spec.ceph.group.clone(), spec.ceph.gateway.clone()) else {
+            return Ok(None);
+        };
+        let failed =
+            |refusal: Refusal| format!("cannot read the configuration of group {name}: {}", refusal.reason);
+        let (client, place) = (spec.ceph.client.clone(), name.clone());
+        let own = Stored::of(spec)?;
+        let (sender, result) = mpsc::channel();
+        let read = move || GroupStore::connect(&client, &place).and_then(|store| Ok((store.read()?, store)));
+        std::thread::Builder::new()
+            .spawn(move || drop(sender.send(read())))
+            .map_err(|error| error.to_string())?;
+        let read = result.recv_timeout(CEPH_TIMEOUT).unwrap_or(Err(GatewayError::Timeout));
+        let (revision, store) = read.map_err(|error| failed(Refusal::conflict(error.to_string())))?;
+        let group =
+            Self { store, gateway, own: Mutex::new([own.clone(), own.clone()]), report: Mutex::default() };
+        if revision.version > 0 {
+            let is_overridden = has_shared_part(spec) && own != stored_of(&revision).map_err(failed)?;
+            *spec = settings_of(&revision, spec.clone()).map_err(failed)?;
+            spec.notes.extend(is_overridden.then(|| {
+                format!("the targets of group {name} are served, and not this server's own, which differ; see `ctl group show`")
+            }));
+            lock(&group.report).applied = revision.version;
+        }
+        Ok(Some(group))
+    }
+
+    /// Stores this server's settings as the group's first, once its LUNs have been admitted.
+    pub(crate) async fn found(&self, spec: &ServeSpec) -> Result<(), String> {
+        if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
+            let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
+            let version =
+                stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;
+            lock(&self.report).applied = version.unwrap_or(0);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&GroupStore) -> Result<T, GatewayError> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let store = self.store.clone();
+        blocking(move || work(&store)).await
+    }
+
+    pub(super) async fn publish(
+        &self,
+        current: Revision,
+        new: &Stored,
+        force: bool,
+    ) -> Result<Option<u64>, Refusal> {
+        let (text, secrets) = (new.text.clone(), new.encoded_secrets());
+        self.call(move |store| store.publish(&current, text, secrets, force)).await
+    }
+
+    /// The settings for a reload of this server's own `file`. An edit of its shared part is refused, since
+    /// its author would otherwise think it in force.
+    pub(super) fn overlay(&self, file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
+        let shared = Stored::of(&file)?;
+        if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {
+            return Err("the targets, [discovery] and single_path belong to the group; change them with `ctl group apply FILE`".into());
+        }
+        Ok(file.with_shared(active))
+    }
+
+    /// Writes this gateway's reports, and announces each version that it finds. Never returns.
+    pub(super) async fn watch(self: Arc<Self>, versions: watch::Sender<u64>) {
+        loop {
+            let group = self.clone();
+            // No timeout, so that hung calls do not accumulate.
+            let round = tokio::task::spawn_blocking(move || {
+                let (version, reports) = group.store.poll()?;
+                let count = reports.get(&group.gateway).map_or(0, |last| last.count.wrapping_add(1));
+                let report = Report { count, ..lock(&group.report).clone() };
+                if version > 0 {
+                    group.store.report(&group.gateway, &report)?;
+                }
+                Ok::<_, GatewayError>(version)
+            });
+            match round.await {
+                Ok(Ok(version)) => {
+                    versions.send_if_modified(|last| std::mem::replace(last, version) != version);
+                }
+                failed => tracing::debug!(?failed, "cannot poll the group's configuration"),
+            }
+            sleep(POLL).await;
+        }
+    }
+}

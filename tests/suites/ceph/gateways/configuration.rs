@@ -1,0 +1,280 @@
+//! One configuration for a group of gateways.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use lunkeep_tests::ceph::{Pool, USER};
+use lunkeep_tests::foreign;
+use lunkeep_tests::process::{Outcome, PATIENCE, run};
+use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::target::{Folder, Target};
+use lunkeep_tests::wire::Peer;
+
+use super::group::{PROGRAMS, iqn_of, wait_for};
+
+const ONE: &str = "iqn.2026-11.org.example:one";
+const TWO: &str = "iqn.2026-11.org.example:two";
+const SECRETS: [&str; 2] = ["the first secret", "the second secret"];
+
+struct Site {
+    pool: Pool,
+    folder: Folder,
+    /// The keys that name the Ceph user.
+    user: String,
+}
+
+impl Site {
+    fn new() -> Option<Self> {
+        Some(Self { pool: Pool::shared()?, folder: Folder::new(), user: format!("ceph_id = '{USER}'") })
+    }
+
+    /// Uses a Ceph user with the capabilities that the manual lists for CHAP.
+    fn with_key_store(mut self) -> Self {
+        let (name, keyring) = (self.pool.name(), self.folder.name("keyring"));
+        let allow =
+            |verb| format!(r#", allow command "config-key {verb}" with key prefix lunkeep/{name}/site/"#);
+        let (mon, osd) = (
+            format!("profile rbd{}", ["get", "set", "rm"].map(allow).concat()),
+            format!("profile rbd pool={name}"),
+        );
+        self.pool.ceph(&[
+            "auth",
+            "get-or-create",
+            &format!("client.{name}"),
+            "mon",
+            &mon,
+            "osd",
+            &osd,
+            "-o",
+            &keyring,
+        ]);
+        self.user = format!("ceph_id = '{name}'\nceph_keyring = '{keyring}'");
+        self
+    }
+
+    fn group(&self) -> String {
+        format!("group = '{}'\n", self.pool.image("site"))
+    }
+
+    fn target(&self, keys: &str) -> String {
+        let lun = format!("{{ path = '{}', size = '4M' }}", self.pool.image("d0"));
+        format!("[[target]]\nname = '{}'\nlun = [{lun}]\n{keys}\n", iqn_of(&self.pool))
+    }
+
+    fn command(&self, program: impl Into<PathBuf>, name: &str, text: &str) -> Command {
+        let head = format!(
+            "gateway = '{name}'\nstate = '{name}'\nceph_conf = '{}'\n{}\n",
+            self.pool.conf(),
+            self.user
+        );
+        let mut command = Command::new(program.into());
+        command.args(["serve", "--json", "--listen", "127.0.0.1:0"]);
+        command.arg(self.folder.write(&format!("{name}.toml"), head + text));
+        command
+    }
+
+    fn start(&self, name: &str, text: &str) -> Target {
+        Target::start(self.command(PROGRAMS.target, name, &(self.group() + text)))
+    }
+
+    fn ctl(&self, name: &str, words: &[&str]) -> Outcome {
+        PROGRAMS.target([&["ctl", "--state", &self.folder.name(name)], words].concat())
+    }
+
+    fn apply(&self, name: &str, text: &str) -> Outcome {
+        self.ctl(name, &["group", "apply", self.folder.write("new.toml", text).to_str().unwrap()])
+    }
+
+    fn login(&self, gateway: &Target, initiator: &str, secret: Option<&str>) -> Option<Peer> {
+        let (iqn, keys) = (iqn_of(&self.pool), [("InitiatorName", initiator)]);
+        match secret {
+            Some(secret) => Peer::login_as(gateway.portal(), &iqn, 1, ("user", secret), &keys).ok(),
+            None => Peer::login_with(gateway.portal(), &iqn, 1, &keys).ok(),
+        }
+    }
+
+    fn chap(&self, secret: &str) -> String {
+        format!(
+            "chap = [{{ user = 'user', secret_file = '{}' }}]",
+            self.folder.write("secret", secret).display()
+        )
+    }
+}
+
+fn initiators(names: &[&str]) -> String {
+    format!(
+        "initiator = [{}]",
+        names.iter().map(|name| format!("{{ name = '{name}' }},")).collect::<String>()
+    )
+}
+
+fn lun_count(gateway: &Target) -> usize {
+    PROGRAMS.ctl(gateway, &["status"])["targets"][0]["luns"].as_array().unwrap().len()
+}
+
+#[test]
+fn change_reaches_every_gateway() {
+    let Some(site) = Site::new().map(Site::with_key_store) else { return };
+    let first = site.target(&format!("{}\n{}", site.chap(SECRETS[0]), initiators(&[ONE, TWO])));
+    let (a, b) = (site.start("a", &first), site.start("b", ""));
+    let mut revoked = site.login(&a, TWO, Some(SECRETS[0])).unwrap();
+    let shown = site.ctl("b", &["group", "show"]).expect_success();
+
+    // The stored secret is kept.
+    site.apply("b", &shown.replace(TWO, "iqn.2026-11.org.example:three")).expect_success();
+    revoked.until_closed();
+    for gateway in [&a, &b] {
+        assert!(site.login(gateway, TWO, Some(SECRETS[0])).is_none());
+        site.login(gateway, ONE, Some(SECRETS[0])).unwrap().logout();
+    }
+    assert!(site.apply("a", &shown).expect_failure().contains("was made from version 1"));
+    // Its own file still allows the initiator.
+    site.ctl("a", &["reload"]).expect_success();
+    assert!(site.login(&a, TWO, Some(SECRETS[0])).is_none());
+
+    a.stop();
+    let second = site.target(&format!("{}\n{}", site.chap(SECRETS[1]), initiators(&[ONE])));
+    assert!(site.apply("b", &second).expect_success().contains("gateway a is down"));
+    site.ctl("b", &["--save", "lun", "add", &format!("{},size=4M", site.pool.image("d1"))]).expect_success();
+    site.folder.write("secret", SECRETS[0]);
+    let a = site.start("a", &first);
+    assert!(
+        site.login(&a, ONE, Some(SECRETS[0])).is_none() && site.login(&a, ONE, Some(SECRETS[1])).is_some()
+    );
+    assert_eq!(lun_count(&a), 2);
+}
+
+#[test]
+fn secrets_are_hidden_from_other_clients() {
+    if !full() {
+        return skip("", "runs several Ceph tools: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let refused = run(
+        &mut site.command(PROGRAMS.target, "a", &(site.group() + &site.target(&site.chap(SECRETS[0])))),
+        PATIENCE,
+    );
+    assert!(refused.expect_failure().contains(r#"allow command "config-key set""#));
+
+    let site = site.with_key_store();
+    let _a = site.start("a", &site.target(&site.chap(SECRETS[0])));
+    site.apply("a", &site.target(&site.chap(SECRETS[1]))).expect_success();
+    let keys: Vec<String> = serde_json::from_str(&site.pool.ceph(&["config-key", "ls"])).unwrap();
+    let own: Vec<_> = keys.iter().filter(|key| key.contains(site.pool.name())).collect();
+    let [key] = own[..] else { panic!("the old secrets remain: {own:?}") };
+    let encoded = "dGhlIHNlY29uZCBzZWNyZXQ";
+    assert!(site.pool.ceph(&["config-key", "get", key]).contains(encoded));
+    assert!(
+        site.pool.run("ceph", &["--id", USER, "config-key", "get", key]).expect_failure().contains("EACCES")
+    );
+    let object =
+        site.pool.run("rados", &["-p", site.pool.name(), "get", "lunkeep.group.site", "-"]).expect_success();
+    assert!(object.contains(key.as_str()) && !object.contains(encoded) && !object.contains(SECRETS[1]));
+}
+
+#[test]
+fn luns_and_masks_change_online() {
+    if !full() {
+        return skip("", "makes many changes: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let gateways = [site.start("a", ""), site.start("b", "")];
+    site.apply("a", &site.target("")).expect_success();
+    site.ctl("b", &["--save", "lun", "add", &format!("{},size=4M", site.pool.image("d1"))]).expect_success();
+    assert_eq!(gateways.each_ref().map(lun_count), [2, 2]);
+    let edit = |change: &dyn Fn(String) -> String| {
+        site.apply("a", &change(site.ctl("a", &["group", "show"]).expect_success()))
+    };
+
+    edit(&|text| format!("{text}\n[[target.initiator]]\nname = '{ONE}'\nluns = [0]\n")).expect_success();
+    for gateway in &gateways {
+        let mut peer = site.login(gateway, ONE, None).unwrap();
+        assert_eq!(peer.write16(1, 0, &[1; 512], 512).sense_code(), Some((5, 0x25, 0)));
+        peer.logout();
+    }
+    // Each gateway can open it again only after the other has closed it.
+    edit(&|text| text.replace("number = 1\n", "number = 1\nread_only = true\n")).expect_success();
+    for gateway in &gateways {
+        assert_eq!(PROGRAMS.ctl(gateway, &["status"])["targets"][0]["luns"][1]["read_only"], true);
+    }
+    assert!(edit(&|text| text.replace("/d1", "/missing")).expect_failure().contains("nothing was changed"));
+    assert!(
+        edit(&|text| text.replace(&site.pool.image("d1"), "local.raw"))
+            .expect_failure()
+            .contains("not an RBD image")
+    );
+    site.ctl("a", &["--save", "lun", "remove", "1"]).expect_success();
+    assert_eq!(gateways.each_ref().map(lun_count), [1, 1]);
+
+    edit(&|text| text.replace("[[target]]\n", "[[target]]\nallow_from = ['192.0.2.0/24']\n"))
+        .expect_success();
+    assert!(gateways.iter().all(|gateway| site.login(gateway, ONE, None).is_none()));
+    site.command(PROGRAMS.target, "b", &(site.group() + &site.target("")));
+    assert!(site.ctl("b", &["reload"]).expect_failure().contains("ctl group apply"));
+}
+
+#[test]
+fn unusable_image_does_not_delay_revocation() {
+    if !full() {
+        return skip("", "waits for retries: tests/run --full");
+    }
+    let (Some(site), Some(other)) = (Site::new(), Pool::shared()) else { return };
+    let _a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
+    // This user cannot read the other pool.
+    let site = site.with_key_store();
+    let b = site.start("b", "");
+    let more = format!("}}, {{ path = '{}', size = '4M' }}]", other.image("d1"));
+    let said = site.apply("a", &site.target(&initiators(&[ONE])).replacen("}]", &more, 1)).expect_failure();
+    assert!(said.contains("gateway b: ") && said.contains("permission denied"), "{said}");
+    assert!(site.login(&b, TWO, None).is_none());
+    assert_eq!(lun_count(&b), 1);
+}
+
+/// `LUNKEEP_RELEASED/0.1.1` may have that release. Otherwise a gateway without `group` stands for it.
+#[test]
+fn gateways_join_group_one_at_a_time() {
+    if !full() {
+        return skip("", "waits for missing reports: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let released =
+        std::env::var_os("LUNKEEP_RELEASED").map(|all| PathBuf::from(all).join("0.1.1/lunkeep-target"));
+    let old = released.filter(|path| path.exists()).unwrap_or_else(|| PROGRAMS.target.into());
+    let (before, after) = (site.target(&initiators(&[ONE, TWO])), site.target(&initiators(&[ONE])));
+    let [a, b] = ["a", "b"].map(|name| Target::start(site.command(&old, name, &before)));
+    a.stop();
+    let a = site.start("a", &before);
+    assert!(site.apply("a", &after).expect_failure().contains("gateway b does not follow"));
+    assert!(site.login(&a, TWO, None).is_some());
+    b.stop();
+    let b = site.start("b", &before);
+    site.apply("b", &after).expect_success();
+    assert!([&a, &b].iter().all(|gateway| site.login(gateway, TWO, None).is_none()));
+    b.stop();
+    assert!(
+        run(&mut site.command(&old, "b", &before), PATIENCE)
+            .expect_failure()
+            .contains("conflicts with gateway a")
+    );
+    let mut peer = site.login(&a, ONE, None).unwrap();
+    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
+}
+
+#[test]
+fn stored_fixture_loads() {
+    let Some(mut site) = Site::new() else { return };
+    // The fixture names the pool "rbd", and creates its image there.
+    site.user = "ceph_id = 'admin'".into();
+    let fixture =
+        |name: &str| foreign::root().join("fixtures/gateway-group-1").join(name).to_str().unwrap().to_owned();
+    let key = std::fs::read_to_string(fixture("key")).unwrap();
+    site.pool.ceph(&["config-key", "set", key.trim(), "-i", &fixture("secrets")]);
+    site.pool
+        .run("rados", &["-p", "rbd", "put", "lunkeep.group.fixture", &fixture("object")])
+        .expect_success();
+    let a = Target::start(site.command(PROGRAMS.target, "a", "group = 'rbd:rbd/fixture'"));
+    let login = |name| {
+        Peer::login_as(a.portal(), &a.iqn(), 1, ("user", SECRETS[0]), &[("InitiatorName", name)]).is_ok()
+    };
+    assert_eq!([ONE, TWO].map(login), [true, false]);
+}
