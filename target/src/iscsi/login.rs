@@ -25,10 +25,10 @@ use super::lifecycle::{self, Joining};
 use super::session::{Link, NewSession, Origin, SessionHandle};
 use super::sessions::Admission;
 use super::shared::Shared;
-use super::single_path;
 use super::target::Target;
 use super::trace::Route;
 use super::wire::Wire;
+use super::{moves, single_path};
 use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
 use crate::telemetry::events::EventKind;
@@ -279,7 +279,7 @@ async fn begin(
         };
         match admission {
             Admission::Added(session) => {
-                single_path::follow(shared, &session, wire.route);
+                moves::follow(shared, &session, wire.route);
                 let link = session.lead(connection, source);
                 shared.counters.sessions_begun.fetch_add(1, Ordering::Relaxed);
                 let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();

@@ -17,6 +17,7 @@ pub(crate) mod known_disks;
 mod lifecycle;
 mod login;
 pub(crate) mod logins;
+mod moves;
 pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod shared;

@@ -9,9 +9,7 @@
 use std::any::Any;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
@@ -19,19 +17,10 @@ use lunkeep_common::scsi::{Asc, Status};
 use lunkeep_common::text::address::TargetAddress;
 use tokio::sync::Notify;
 
-use super::session::SessionHandle;
-use super::shared::Shared;
 use super::trace::Route;
 use crate::device::{AccessState, Completion};
 use crate::gateway::GatewayLun;
 use crate::lun::unit::{LunView, Unit};
-use crate::telemetry::events::EventKind;
-
-const POLL: Duration = Duration::from_millis(250);
-/// How long commands get BUSY while only some of a session's LUNs are here. A drain moves them one by one.
-const SPLIT_GRACE: Duration = Duration::from_secs(10);
-const SPLIT: &str = "not all LUNs of this single-path initiator are on one gateway that it can be redirected to, so \
-    its commands to the others fail; move them together with `ctl gateway move`, or show it only one LUN";
 
 /// An initiator name, or the beginning of one followed by `*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +62,7 @@ impl NamePattern {
 
 /// Where a LUN, or all LUNs of a session, can be used.
 #[derive(Debug, PartialEq, Eq)]
-enum Location {
+pub(super) enum Location {
     Here,
     At(TargetAddress),
     /// No owner is known, as during a takeover.
@@ -99,7 +88,7 @@ fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
 }
 
 /// If no LUN is here, the first one's owner is chosen: the others follow once no initiator uses their owners.
-fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
+pub(super) fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
     let all: Vec<_> = units.values().map(|unit| locate_unit(unit, own, route)).collect();
     if all.contains(&Location::Here) || all.is_empty() {
         return if all.iter().all(|it| *it == Location::Here) { Location::Here } else { Location::Split };
@@ -137,8 +126,8 @@ pub(super) fn admit(units: &LunView, own: PortalGroupTag, route: Route) -> Resul
 /// The part of a session that follows its LUNs.
 #[derive(Debug, Default)]
 pub(super) struct Follower {
-    answers_busy: AtomicBool,
-    refused: Notify,
+    pub(super) answers_busy: AtomicBool,
+    pub(super) refused: Notify,
 }
 
 impl Follower {
@@ -156,45 +145,6 @@ impl Follower {
         self.refused.notify_one();
         Completion::without_data(Status::Busy)
     }
-}
-
-/// Watches a new session of a single-path initiator, and drops it when its LUNs have left.
-pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: Route) {
-    let Some(port) = session.target.clone().filter(|_| shared.is_single_path(&session.initiator.name)) else {
-        return;
-    };
-    let (session, events) = (session.clone(), shared.events.clone());
-    session.follower.answers_busy.store(true, Ordering::Relaxed);
-    shared.tasks.spawn(async move {
-        let (mut closed, follower) = (session.closed.subscribe(), &session.follower);
-        let (mut split_since, mut reported, mut is_new, mut is_waiting) = (None, false, true, false);
-        loop {
-            match locate(&session.view.now().units, port.portal_group, route) {
-                Location::Here => (split_since, reported) = (None, false),
-                // An idle session can wait: the LUN may come back here.
-                Location::Unknown if !is_waiting => split_since = None,
-                Location::At(_) | Location::Unknown => {
-                    tracing::info!(initiator = %session.initiator, "dropping a single-path session whose LUNs have moved");
-                    return session.cancel.cancel();
-                }
-                Location::Split => drop(split_since.get_or_insert_with(Instant::now)),
-            }
-            let is_stranded = split_since.is_some_and(|since| since.elapsed() >= SPLIT_GRACE);
-            follower.answers_busy.store(!is_stranded, Ordering::Relaxed);
-            if !reported && (is_stranded || is_new && split_since.is_some()) {
-                tracing::warn!(initiator = %session.initiator, target = %port.name, "{SPLIT}");
-                events.tell(EventKind::Session, &port.name, &session.initiator, SPLIT);
-                reported = true;
-            }
-            is_new = false;
-            is_waiting = tokio::select! {
-                _ = closed.wait_for(|closed| *closed) => return,
-                () = session.cancel.cancelled() => return,
-                () = follower.refused.notified() => true,
-                () = tokio::time::sleep(POLL) => false,
-            };
-        }
-    });
 }
 
 #[cfg(test)]
