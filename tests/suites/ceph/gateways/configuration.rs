@@ -262,6 +262,9 @@ fn gateways_join_group_one_at_a_time() {
 
 #[test]
 fn stored_fixture_loads() {
+    if !full() {
+        return skip("", "runs several Ceph tools: tests/run --full");
+    }
     let Some(mut site) = Site::new() else { return };
     // The fixture names the pool "rbd", and creates its image there.
     site.user = "ceph_id = 'admin'".into();

@@ -1,12 +1,16 @@
 //! Growing, snapshots and clones through a gateway that does not own the LUN.
 
 use lunkeep_tests::ceph::Pool;
+use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::wire::Peer;
 
 use super::group::{Group, IMAGE, PROGRAMS, wait_for};
 
 #[test]
 fn standby_grows_snapshots_and_clones() {
+    if !full() {
+        return skip("", "exports two images: tests/run --full");
+    }
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
     group.ctl(0, &["gateway", "drain", "b"]);

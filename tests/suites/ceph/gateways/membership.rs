@@ -14,7 +14,8 @@ use super::group::{Group, IMAGE, PROGRAMS, wait_for};
 fn conflicting_gateway_is_refused() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 1);
-    let (disk, other) = (group.pool.image(IMAGE), format!("{},size=4M", group.pool.image("other")));
+    group.pool.rbd(&["namespace", "create", &group.pool.spec("space")]);
+    let (disk, other) = (group.pool.image(IMAGE), format!("{},size=4M", group.pool.image("space/other")));
     let (read_only, other_iqn) = (format!("{disk},ro"), "iqn.2026-11.org.example:other");
     for (flags, reason) in [
         (

@@ -25,6 +25,9 @@ fn objects(pool: &Pool) -> Vec<String> {
 
 #[test]
 fn number_is_compared_across_pools_and_namespaces() {
+    if !full() {
+        return skip("", "needs a second pool: tests/run --full");
+    }
     let Some(pool) = Pool::shared() else { return };
     let (group, other) = (Group::on(pool, 1), Pool::shared().unwrap());
     group.pool.rbd(&["namespace", "create", &group.pool.spec("space")]);

@@ -31,6 +31,9 @@ fn wait_until_lost(group: &Group) {
 
 #[test]
 fn restore_keeps_identity_and_unfences_nobody() {
+    if !full() {
+        return skip("", "waits for the gateway to rejoin: tests/run --full");
+    }
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     let (image, file) = (group.pool.image(IMAGE), group.folder.name("exported"));
@@ -84,6 +87,9 @@ fn restore_reaches_all_gateways() {
 /// The file has the parked claim of node 5.
 #[test]
 fn exported_fixture_restores() {
+    if !full() {
+        return skip("", "runs several Ceph tools: tests/run --full");
+    }
     let Some(pool) = Pool::shared() else { return };
     pool.rbd(&["create", "--size", "4M", &pool.spec(IMAGE)]);
     let mut group = Group::on(pool, 0);
@@ -101,6 +107,9 @@ fn exported_fixture_restores() {
 
 #[test]
 fn prune_removes_only_state_of_deleted_images() {
+    if !full() {
+        return skip("", "runs several Ceph tools: tests/run --full");
+    }
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 1);
     for image in ["deleted", "trashed"] {
