@@ -135,7 +135,7 @@ fn unflushed(reporter: &Reporter) -> Failure {
 fn lost_writes(reporter: &Reporter, stopped: &str) -> Failure {
     reporter.writes_lost();
     let message = format!(
-        "the target has lost unflushed writes, so the claim has ended{stopped}. The disk is as after a power \
+        "the target may have lost unflushed writes, so the claim has ended{stopped}. The disk is as after a power \
          failure; claim it again to recover"
     );
     Failure { exit: Exit::ClaimLost, message }
