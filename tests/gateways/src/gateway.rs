@@ -54,12 +54,15 @@ pub(crate) struct Server {
     former_clients: RefCell<Vec<Rc<Client>>>,
     pub(crate) image: RefCell<Option<Rc<Image>>>,
     pub(crate) unit: Unit,
-    /// The result of the running test of a takeover.
-    check: RefCell<Option<Rc<Cell<Option<Result<()>>>>>>,
+    /// The running test of a takeover.
+    check: RefCell<Option<Pending>>,
     /// It has opened the image, for a test or to serve it.
     has_opened: Cell<bool>,
     group_size: Cell<usize>,
 }
+
+/// A result that another task sets.
+type Pending = Rc<Cell<Option<Result<()>>>>;
 
 struct Config(usize);
 
