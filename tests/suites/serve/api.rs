@@ -218,15 +218,17 @@ fn every_route_matches_openapi() {
         })
         .collect();
     // These succeed only during a merge, or on a gateway, which the suite `ceph` has.
-    for (path, body, status) in [
-        ("/v1/snapshots/cancel", r#"{"name": "one"}"#, 409),
-        ("/v1/gateways/move", r#"{"lun": "0", "gateway": "a"}"#, 409),
-        ("/v1/gateways/drain", r#"{"gateway": "a"}"#, 404),
+    for (method, path, body, status) in [
+        ("POST", "/v1/snapshots/cancel", Some(r#"{"name": "one"}"#), 409),
+        ("POST", "/v1/gateways/move", Some(r#"{"lun": "0", "gateway": "a"}"#), 409),
+        ("POST", "/v1/gateways/drain", Some(r#"{"gateway": "a"}"#), 404),
+        ("GET", "/v1/group", None, 409),
+        ("POST", "/v1/group", Some(r#"{"file": "/site.toml"}"#), 409),
     ] {
-        let reply = lab.local().ask("POST", path, Some(body));
+        let reply = lab.local().ask(method, path, body);
         assert_eq!(reply.status, status, "{path}: {}", reply.body);
-        described("POST", path, &reply);
-        left.remove(&(path.to_owned(), "post".to_owned()));
+        described(method, path, &reply);
+        left.remove(&(path.to_owned(), method.to_lowercase()));
     }
     for (method, path, body) in questions {
         let body = (!body.is_null()).then(|| body.to_string());

@@ -195,7 +195,7 @@ pub fn create(
 /// Creates a differencing disk in an empty file and syncs it.
 ///
 /// # Errors
-/// As [`create`].
+/// As [`create()`].
 pub fn create_child(
     file: &dyn BlockFile,
     options: &ChildOptions,
