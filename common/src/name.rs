@@ -12,8 +12,8 @@ use std::sync::Arc;
 use crate::config::printable::is_unprintable;
 use crate::limits::ISCSI_NAME_LEN_MAX;
 
-/// An iSCSI node name of at most 223 bytes. `parse` requires the standard `iqn.`, `eui.` or `naa.` form, and
-/// is for the names of our own targets. [`IscsiName::foreign`] is for all others.
+/// An iSCSI node name of at most 223 bytes. `parse` requires the standard `iqn.`, `eui.` or `naa.` form.
+/// [`IscsiName::foreign`] also accepts the other names that are in use.
 ///
 /// Names are case-insensitive (RFC 7143 §4.2.7.1), so they are compared, printed and stored in lower case.
 /// [`IscsiName::as_given`] keeps the original spelling for peers that compare case-sensitively.

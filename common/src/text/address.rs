@@ -168,7 +168,9 @@ pub enum ListingError {
 pub fn encode_listing(targets: &[DiscoveredTarget]) -> Pairs {
     let mut pairs = Pairs::new();
     for target in targets {
-        pairs.push(Key::TargetName, target.name.as_str());
+        // Only standard names are known to be compared without regard to case.
+        let name = &target.name;
+        pairs.push(Key::TargetName, if name.is_standard() { name.as_str() } else { name.as_given() });
         for address in &target.addresses {
             pairs.push(Key::TargetAddress, address.to_string());
         }

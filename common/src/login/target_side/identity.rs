@@ -27,7 +27,7 @@ impl Identity {
             Some("Discovery") => None,
             Some("Normal") | None => {
                 let name = text.get(Key::TargetName).ok_or(E::Missing { key: Key::TargetName })?;
-                Some(name.parse().map_err(E::TargetName)?)
+                Some(IscsiName::foreign(name).map_err(E::TargetName)?)
             }
             Some(other) => return Err(E::SessionType { value: other.into() }),
         };

@@ -322,15 +322,18 @@ impl TargetLogin {
         reply: &mut Pairs,
     ) -> Result<(), TargetLoginError> {
         let identity = self.identity.insert(Identity::read(header, text)?);
+        let admission = policy
+            .admit(&identity.as_request(header))
+            .map_err(|refusal| TargetLoginError::Refused { refusal, target: identity.target.clone() })?;
+        if let Some(offer) = policy.offer(&identity.as_request(header)) {
+            self.negotiation = Negotiation::new(Role::Target, offer);
+        }
         if identity.target.is_none() {
             self.negotiation.set_discovery();
         }
         if header.tsih.0 != 0 {
             self.negotiation.set_not_leading();
         }
-        let admission = policy
-            .admit(&identity.as_request(header))
-            .map_err(|refusal| TargetLoginError::Refused { refusal, target: identity.target.clone() })?;
         let authentication = match admission.authentication {
             Authentication::NotRequired => AuthenticationState::NotRequired,
             Authentication::Chap(chap) => {

@@ -1,6 +1,7 @@
 //! The interface through which a login consults the owner of the targets and sessions.
 
 use crate::login::chap::{ChapCredentials, ChapPolicy};
+use crate::login::offer::ValidOffer;
 use crate::name::{Cid, IscsiName, Isid, PortalGroupTag, Tsih};
 use crate::pdu::login::LoginStatus;
 use crate::serial::CmdSn;
@@ -44,6 +45,11 @@ pub trait TargetPolicy {
     /// # Errors
     /// Returns the reason for refusing the login, which determines its status code.
     fn admit(&self, identity: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal>;
+
+    /// The offer for an admitted login, instead of the one that it was created with.
+    fn offer(&self, _identity: &LoginIdentity<'_>) -> Option<ValidOffer> {
+        None
+    }
 }
 
 /// The terms on which a login may proceed.
