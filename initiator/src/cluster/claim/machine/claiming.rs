@@ -460,7 +460,10 @@ impl Machine {
         self.adopt_site();
         let Some(own) = self.key else { return self.another_round() };
         // A record with our key may be from an earlier claim, if other software held the LUN in between.
-        let behind = last.filter(|last| Some(last.key) != self.attempt.recorded && last.epoch >= self.epoch);
+        // One that an earlier round of this attempt wrote may have a higher epoch than this round's key.
+        let is_ours =
+            |last: &ClaimRecord| Some(last.key) == self.attempt.recorded && last.epoch == self.epoch;
+        let behind = last.filter(|last| last.epoch >= self.epoch && !is_ours(last));
         let (kind, epoch) = match behind {
             _ if self.is_shared() => (KeyKind::Shared, Some(self.epoch)),
             Some(last) => (KeyKind::Exclusive, last.epoch.checked_add(1)),
