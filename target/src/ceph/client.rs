@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::config::{ClientConfig, EarlyArguments};
+use super::descriptors::Reservation;
 use super::error::{CephError, Errno};
 use super::ffi::{self, Change, Cluster, IoCtx, Open};
 use super::{Image, ImageName, Result};
@@ -122,6 +123,7 @@ impl std::fmt::Debug for Watch {
 impl Client {
     /// Connects to the pool and namespace of `name`. The image need not exist.
     pub(crate) fn connect(config: &ClientConfig, name: &ImageName) -> Result<Self> {
+        let _descriptors = Reservation::take()?;
         let early = EarlyArguments::new(config, &std::env::var("CEPH_ARGS").unwrap_or_default());
         let cluster = configure(config, &early)?;
         let option = |option| cluster.get(option).unwrap_or_default();
@@ -193,10 +195,18 @@ impl Client {
 
     /// Asks the monitors whether this client is on the blocklist. Needs no OSD.
     pub(crate) fn is_blocklisted(&self) -> Result<bool> {
+        Ok(self.blocklist_expiry(&self.facts.address)?.is_some())
+    }
+
+    /// When the blocklist entry of `address` ends, if there is one.
+    pub(crate) fn blocklist_expiry(&self, address: &str) -> Result<Option<SystemTime>> {
+        let failed = |errno: Errno| errno.during("read the blocklist");
         let list = self
             .ask_monitors(|io| io.monitor_command(r#"{"prefix": "osd blocklist ls"}"#, &[]))
-            .map_err(|errno| errno.during("read the blocklist"))?;
-        Ok(list.split_whitespace().any(|word| plain_address(word) == self.facts.address))
+            .map_err(failed)?;
+        let mut entries = list.lines().filter_map(|line| line.split_once(' '));
+        let entry = entries.find(|(listed, _)| plain_address(listed) == address);
+        entry.map(|(_, time)| parse_time(time).ok_or_else(|| failed(Errno(libc::EPROTO)))).transpose()
     }
 
     pub(super) fn ask_monitors<T: Send + 'static>(
@@ -420,10 +430,33 @@ fn with_timeout<T: Send + 'static>(
     receiver.recv_timeout(MONITOR_TIMEOUT).unwrap_or(Err(Errno(libc::ETIMEDOUT)))
 }
 
+/// Parses a time as Ceph prints it, in the monitor's zone: `2026-01-31T12:00:00.000000+0100`.
+fn parse_time(text: &str) -> Option<SystemTime> {
+    let (local, zone) = text.trim().split_at_checked(text.trim().len().checked_sub(5)?)?;
+    let (local, zone) = (humantime::parse_rfc3339_weak(local).ok()?, zone.parse::<i16>().ok()?);
+    let minutes = u64::from(zone.unsigned_abs() / 100 * 60 + zone.unsigned_abs() % 100);
+    let offset = Duration::from_secs(minutes * 60);
+    if zone < 0 { local.checked_add(offset) } else { local.checked_sub(offset) }
+}
+
 /// The first address of `ADDRESS`, `v2:ADDRESS` or `[v2:ADDRESS,v1:ADDRESS]`. Brackets also enclose an IPv6
 /// address.
 fn plain_address(addresses: &str) -> String {
     let list = addresses.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(addresses);
     let first = list.split(',').next().unwrap_or(list);
     ["v1:", "v2:", "any:"].iter().find_map(|kind| first.strip_prefix(kind)).unwrap_or(first).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_converted_to_utc() {
+        let noon = humantime::parse_rfc3339("2030-01-31T12:00:00Z").ok();
+        for text in ["12:00:00.000000+0000", "17:30:00.000000+0530", "04:00:00.000000-0800"] {
+            assert_eq!(parse_time(&format!("2030-01-31T{text}")), noon, "{text}");
+        }
+        assert_eq!(parse_time("0.000000"), None);
+    }
 }

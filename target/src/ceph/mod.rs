@@ -9,6 +9,7 @@
 
 mod client;
 mod config;
+mod descriptors;
 mod error;
 mod fencing;
 mod ffi;

@@ -84,15 +84,15 @@ impl Host for Arc<Shared> {
     async fn end(&self, link: Arc<Link>) {
         drop(self.gate.close());
         *lock(&self.link) = None;
-        lock(&self.former_clients).retain(|_, client| !client.is_gone());
+        lock(&self.former_clients).retain(|_, client| client.linger() != Some(Duration::ZERO));
         lock(&self.former_clients).insert(link.object.client.address(), FormerClient::of(&link));
         *lock(&self.check) = None;
         let watch = lock(&self.watch).take();
         drop(watch);
     }
 
-    fn has_shut_down(&self, address: &str) -> bool {
-        lock(&self.former_clients).get_mut(address).is_none_or(FormerClient::is_gone)
+    fn linger(&self, address: &str) -> Option<Duration> {
+        lock(&self.former_clients).get_mut(address).map_or(Some(Duration::ZERO), FormerClient::linger)
     }
 
     async fn watch(&self, link: &Arc<Link>) {

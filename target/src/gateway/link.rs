@@ -2,7 +2,7 @@
 //! does.
 
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio_util::sync::CancellationToken;
 
@@ -183,6 +183,11 @@ impl Member for Link {
 
     async fn blocklist(&self, address: &str, time: Duration) -> Result<()> {
         Ok(self.object.client.blocklist(address, u32::try_from(time.as_secs()).unwrap_or(u32::MAX))?)
+    }
+
+    async fn blocklisted_for(&self, address: &str) -> Result<Duration> {
+        let expiry = self.object.client.blocklist_expiry(address)?;
+        Ok(expiry.and_then(|expiry| expiry.duration_since(SystemTime::now()).ok()).unwrap_or_default())
     }
 
     async fn unblocklist(&self, address: &str) -> Result<()> {

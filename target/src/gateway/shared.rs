@@ -37,9 +37,10 @@ impl FormerClient {
         Self { shutdown: link.object.client.shutdown(), linger, closed_at: None }
     }
 
-    pub(super) fn is_gone(&mut self) -> bool {
-        self.shutdown.is_finished()
-            && self.closed_at.get_or_insert_with(Instant::now).elapsed() >= self.linger
+    /// The time for which its writes can still arrive, once it has shut down.
+    pub(super) fn linger(&mut self) -> Option<Duration> {
+        let left = || self.linger.saturating_sub(self.closed_at.get_or_insert_with(Instant::now).elapsed());
+        self.shutdown.is_finished().then(left)
     }
 }
 

@@ -87,6 +87,15 @@ impl Default for Ceph {
     }
 }
 
+/// Blocklists a client for `time`. As in Ceph, an entry that exists keeps its expiry.
+pub(crate) fn add_entry(world: &World, number: usize, time: u64) {
+    let (ceph, now) = (&world.ceph, world.now());
+    ceph.epoch.set(ceph.epoch.get() + 1);
+    let entry = &mut ceph.blocklist.borrow_mut()[number];
+    let new = Entry { epoch: ceph.epoch.get(), since: now, until: now + time };
+    *entry = entry.filter(|entry| entry.until > now).or(Some(new));
+}
+
 pub(crate) fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
@@ -100,7 +109,7 @@ pub(crate) fn failure(message: &str, is_blocklisted: bool) -> GatewayError {
 pub(crate) struct Client {
     pub(crate) world: Rc<World>,
     machine: usize,
-    number: usize,
+    pub(crate) number: usize,
     epoch: Cell<u64>,
     pub(crate) id: Cell<u64>,
     pub(crate) lost: Cell<bool>,
@@ -267,18 +276,24 @@ impl Member for Client {
         let number: usize = address.parse().map_err(|_| failure("invalid address", false))?;
         let time = if world.has(Safeguard::LongEntries) { micros(time) } else { 3 * SECOND };
         self.ask_monitors(move |world| {
-            let (ceph, now) = (&world.ceph, world.now());
-            ceph.epoch.set(ceph.epoch.get() + 1);
             world.count("blocklistings");
-            let entry = &mut ceph.blocklist.borrow_mut()[number];
-            let first = entry.filter(|entry| entry.until > now).unwrap_or(Entry {
-                epoch: ceph.epoch.get(),
-                since: now,
-                until: 0,
-            });
-            *entry = world.has(Safeguard::Blocklist).then_some(Entry { until: now + time, ..first });
+            if world.has(Safeguard::Blocklist) {
+                add_entry(world, number, time);
+            }
         })
         .await
+    }
+
+    async fn blocklisted_for(&self, address: &str) -> Result<Duration> {
+        let number: usize = address.parse().map_err(|_| failure("invalid address", false))?;
+        self.ask_monitors(|_| ()).await?;
+        let world = &self.world;
+        let checks = [Safeguard::Blocklist, Safeguard::LongEntries, Safeguard::EntryCheck];
+        if !checks.into_iter().all(|safeguard| world.has(safeguard)) {
+            return Ok(Duration::MAX);
+        }
+        let until = world.ceph.blocklist.borrow()[number].map_or(0, |entry| entry.until);
+        Ok(Duration::from_micros(until.saturating_sub(world.now())))
     }
 
     async fn unblocklist(&self, address: &str) -> Result<()> {

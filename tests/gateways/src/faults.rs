@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::ceph::OSDS;
+use crate::ceph::{OSDS, add_entry};
 use crate::executor::{MS, SECOND};
 use crate::gateway::{Server, supervise};
 use crate::initiators::{fence_writers, read_reservations, use_disk};
@@ -32,10 +32,12 @@ enum Fault {
     FailProbe,
     /// A move is requested while requests wait for an OSD.
     SlowMove,
+    /// An administrator blocklists a gateway that is cut off, for less time than it stays so.
+    ShortEntry,
 }
 
 /// The first seven concern one gateway, and may be permanent.
-const FAULTS: [Fault; 17] = [
+const FAULTS: [Fault; 18] = [
     Fault::Kill,
     Fault::Pause,
     Fault::CutFromCeph,
@@ -53,6 +55,7 @@ const FAULTS: [Fault; 17] = [
     Fault::FailProbe,
     Fault::SlowMove,
     Fault::CutFromCeph,
+    Fault::ShortEntry,
 ];
 
 fn inject(world: &Rc<World>, fault: Fault, machine: usize, time: u64) {
@@ -92,6 +95,12 @@ fn inject(world: &Rc<World>, fault: Fault, machine: usize, time: u64) {
                     (_, None) => {}
                 }
             });
+        }
+        Fault::ShortEntry => {
+            inject(world, Fault::CutFromCeph, machine, time);
+            if let Some(link) = server.and_then(|server| server.current()) {
+                add_entry(world, link.number, time / 2);
+            }
         }
         Fault::LoseMonitors => extend(&world.ceph.monitors_down),
         Fault::Move | Fault::Drain => {

@@ -264,9 +264,11 @@ impl Host for Rc<Server> {
     }
 
     /// As in the server, requests keep their client alive.
-    fn has_shut_down(&self, address: &str) -> bool {
+    fn linger(&self, address: &str) -> Option<Duration> {
         let is_in_use = |client: &Rc<Client>| client.address() == address && Rc::strong_count(client) > 1;
-        !self.world.has(Safeguard::Shutdown) || !self.former_clients.borrow().iter().any(is_in_use)
+        let is_open =
+            self.world.has(Safeguard::Shutdown) && self.former_clients.borrow().iter().any(is_in_use);
+        (!is_open).then_some(Duration::ZERO)
     }
 
     async fn watch(&self, _: &Rc<Client>) {}

@@ -25,6 +25,8 @@ pub enum Safeguard {
     Blocklist,
     /// Blocklist entries outlast any pause.
     LongEntries,
+    /// A former owner counts as fenced only if its entry lasts, whichever program made it.
+    EntryCheck,
     /// An entry is removed only after its client has shut down.
     Shutdown,
     /// A gateway gets the latest OSD map after it has blocklisted another.

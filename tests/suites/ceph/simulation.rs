@@ -39,6 +39,7 @@ fn each_safeguard_is_needed() {
         (Safeguard::Blocklist, "fence"),
         (Safeguard::Blocklist, "linearizable"),
         (Safeguard::LongEntries, "fence"),
+        (Safeguard::EntryCheck, "fence"),
         (Safeguard::Shutdown, "fence"),
         (Safeguard::LatestMap, "fence"),
         (Safeguard::SpreadMap, "fence"),

@@ -129,6 +129,8 @@ impl<H: Host + Clone> Coordinator<H> {
         self.host.watch(&self.link).await;
         let attributes = poll(&*self.link, &mut self.state).await?;
         self.detector.observe(self.link.id(), &self.state, &attributes.heartbeats);
+        let has_initiators = attributes.heartbeats.values().any(|beat| !beat.initiators.is_empty());
+        self.host.local().has_initiators.store(has_initiators, Relaxed);
         self.host.follow(&self.link, &self.state)?;
         self.catch_up();
         self.finish_hand_over().await?;
@@ -265,7 +267,13 @@ impl<H: Host + Clone> Coordinator<H> {
             }
             return self.hand_over(&successor).await;
         }
-        blocklist_evicted(&*self.link, &mut self.state).await
+        self.blocklist_evicted().await
+    }
+
+    async fn blocklist_evicted(&mut self) -> Result<()> {
+        let is_own = |address: &str| self.former_clients.iter().any(|own| own == address);
+        let linger = |address: &str| self.host.linger(address).filter(|_| is_own(address));
+        blocklist_evicted(&*self.link, &mut self.state, linger).await
     }
 
     /// Gives a LUN that could not be activated to another gateway, if there is one that can take it.
@@ -317,7 +325,7 @@ impl<H: Host + Clone> Coordinator<H> {
     async fn activate(&mut self) -> Result<()> {
         let fences = !self.state.to_blocklist.is_empty();
         if !self.host.is_open() {
-            blocklist_evicted(&*self.link, &mut self.state).await?;
+            self.blocklist_evicted().await?;
             // Another gateway may have done the blocklisting. With the latest map, our requests make each OSD
             // catch up before it serves them.
             self.link.wait_for_latest_osdmap().await?;
@@ -405,8 +413,9 @@ impl<H: Host + Clone> Coordinator<H> {
 
     /// Removes the blocklist entry of an earlier instance, once it is made and that client has shut down.
     async fn unblocklist_former_client(&mut self) {
-        let is_over =
-            |address: &String| !self.state.to_blocklist.contains(address) && self.host.has_shut_down(address);
+        let is_over = |address: &String| {
+            !self.state.to_blocklist.contains(address) && self.host.linger(address) == Some(Duration::ZERO)
+        };
         let due = self.former_clients.iter().find(|address| is_over(address));
         let Some(address) = due.filter(|_| self.next_removal.is_over(self.host.now())).cloned() else {
             return;

@@ -31,6 +31,11 @@ pub(crate) enum GatewayError {
         "Ceph does not answer; check `ceph -s` for OSDs that are down and placement groups that are inactive"
     )]
     Timeout,
+    #[error(
+        "another program has blocklisted the LUN's former owner for a short time only, after which it could write again. \
+         Run `ceph osd blocklist rm {0}`; the gateway then makes a lasting entry"
+    )]
+    ShortBlocklistEntry(String),
     #[error("no gateway serves the LUN: {0}")]
     Unserved(String),
 }
@@ -41,7 +46,12 @@ impl GatewayError {
         match self {
             Self::Ceph { cause, .. } => *cause == CephCause::Blocklisted,
             Self::Damaged { .. } | Self::Newer(_) | Self::NotMember => true,
-            Self::New | Self::Refused(_) | Self::Contended | Self::Timeout | Self::Unserved(_) => false,
+            Self::New
+            | Self::Refused(_)
+            | Self::Contended
+            | Self::Timeout
+            | Self::ShortBlocklistEntry(_)
+            | Self::Unserved(_) => false,
         }
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Local {
     pub(crate) retiring: AtomicBool,
     pub(crate) leaving: AtomicBool,
     pub(crate) left: AtomicBool,
+    /// The last heartbeat of some gateway, which may be down by now, lists an initiator.
+    pub(crate) has_initiators: AtomicBool,
     /// This instance has opened the image or passed [`Host::check`], and has not failed to open it since.
     pub(super) fit: AtomicBool,
     /// Periods since the heartbeat and the coordinator last finished a round.
@@ -74,8 +76,9 @@ pub(crate) trait Host {
     fn lose(&self, link: &Self::Link);
     /// Starts to shut down the client of a lost instance.
     async fn end(&self, link: Self::Link);
-    /// Whether this process's client at `address` has shut down, and none of its writes can arrive any more.
-    fn has_shut_down(&self, address: &str) -> bool;
+    /// The time for which writes of this process's client at `address` can still arrive. `None` until that
+    /// client has shut down.
+    fn linger(&self, address: &str) -> Option<Duration>;
     /// Has changes of the state wake the coordinator, if possible.
     async fn watch(&self, link: &Self::Link);
     /// Publishes the state to the logical unit and to status requests.

@@ -37,7 +37,7 @@ pub(crate) async fn wait_for_members(
         pause = POLL_MAX.min(pause * 2);
     }
     // Also for members that another gateway has evicted.
-    blocklist_evicted(link, &mut state).await
+    blocklist_evicted(link, &mut state, |_| None).await
 }
 
 /// Confirms an answer that `link` gave from its own reservation record. While it is a member, no change

@@ -11,6 +11,8 @@ use super::state::{LunData, State};
 const SWAP_ATTEMPTS_MAX: u32 = 100;
 /// Ten years. With Ceph's default of one hour, a gateway that was paused for longer could still write.
 const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// An entry that ends sooner was made by another program.
+const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
 /// reservation change.
@@ -82,7 +84,10 @@ pub(crate) trait Member {
     /// A lost instance serves and acknowledges nothing more, because its writes may still be in flight.
     fn is_lost(&self) -> bool;
     async fn write_heartbeat(&self, heartbeat: &Heartbeat) -> Result<()>;
+    /// Ceph does not extend an entry that exists.
     async fn blocklist(&self, address: &str, time: Duration) -> Result<()>;
+    /// The time for which `address` stays on the blocklist.
+    async fn blocklisted_for(&self, address: &str) -> Result<Duration>;
     /// Also succeeds if this client is not permitted to remove entries.
     async fn unblocklist(&self, address: &str) -> Result<()>;
     async fn is_blocklisted(&self) -> Result<bool>;
@@ -155,14 +160,26 @@ pub(super) async fn modify<M: Member>(
     .await
 }
 
-/// Blocklists the evicted clients that `state` lists. Needs a monitor quorum.
-pub(super) async fn blocklist_evicted<M: Member>(link: &M, state: &mut StateOf<M>) -> Result<()> {
+/// Blocklists the evicted clients that `state` lists. Needs a monitor quorum. `linger` gives the time for which
+/// a client's writes can still arrive, if that is known.
+pub(super) async fn blocklist_evicted<M: Member>(
+    link: &M,
+    state: &mut StateOf<M>,
+    linger: impl Fn(&str) -> Option<Duration>,
+) -> Result<()> {
     let addresses = state.to_blocklist.clone();
     if addresses.is_empty() {
         return Ok(());
     }
     for address in &addresses {
         link.blocklist(address, BLOCKLIST_TIME).await?;
+    }
+    // Replacing a short entry is left to the administrator: a gateway that was paused before its removal
+    // could later remove the lasting one.
+    for address in addresses.intersection(&state.lock_holders) {
+        if link.blocklisted_for(address).await? < linger(address).unwrap_or(LASTING_ENTRY_MIN) {
+            return Err(GatewayError::ShortBlocklistEntry(address.clone()));
+        }
     }
     link.wait_for_latest_osdmap().await?;
     // An OSD can take seconds to learn of a new map by itself, and accepts the former owner's writes until then.

@@ -1,0 +1,44 @@
+//! Refuses a new RADOS client while file descriptors are short. librados aborts the process if it cannot get
+//! one as it starts.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::process::{Resource, getrlimit};
+
+use super::{CephError, Result};
+
+/// For a client's event loop and its first connections.
+const PER_CLIENT: u64 = 24;
+/// For what other threads open meanwhile.
+const SPARE: u64 = 24;
+
+static STARTING: AtomicU64 = AtomicU64::new(0);
+
+/// Descriptors that are counted as used while a client starts.
+pub(super) struct Reservation(());
+
+impl Reservation {
+    pub(super) fn take() -> Result<Self> {
+        let (clients, reservation) = (STARTING.fetch_add(1, Ordering::SeqCst) + 1, Self(()));
+        let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(reservation) };
+        let open = match std::fs::read_dir("/proc/self/fd") {
+            Ok(entries) => entries.count() as u64,
+            Err(error) if error.raw_os_error() == Some(libc::EMFILE) => limit,
+            Err(_) => 0,
+        };
+        let needed = open + clients * PER_CLIENT + SPARE;
+        if needed > limit {
+            return Err(CephError::new(format!(
+                "too few file descriptors are left for a Ceph client; raise the limit of open files from {limit} to \
+                 at least {needed} (LimitNOFILE, ulimit -n)"
+            )));
+        }
+        Ok(reservation)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        STARTING.fetch_sub(1, Ordering::SeqCst);
+    }
+}
