@@ -5,6 +5,7 @@
 //! Each version that changes them has a new key, written before the object that names it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -13,6 +14,7 @@ use super::error::CephCause;
 use super::join::running;
 use super::{GatewayError, GatewayLun};
 use crate::ceph::{Client, ClientConfig, ImageName};
+use crate::store::Naa;
 use crate::store::record::{self, Fault};
 
 type Result<T> = std::result::Result<T, GatewayError>;
@@ -30,9 +32,25 @@ pub(crate) struct Revision {
     pub(crate) text: String,
     /// LUN numbers may be reused although initiators have seen other disks under them.
     pub(crate) force: bool,
+    /// What earlier versions have shown to initiators, and this one does not. Oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) retired: Vec<Binding>,
     secrets_key: Option<String>,
     #[serde(skip)]
     pub(crate) secrets: Option<Zeroizing<String>>,
+}
+
+/// The disk that an initiator sees under a LUN number.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Binding {
+    pub(crate) target: String,
+    /// `None` for all that the target does not name.
+    pub(crate) initiator: Option<String>,
+    pub(crate) number: u16,
+    pub(crate) image: PathBuf,
+    /// `None` if the gateway did not have the image open.
+    pub(crate) naa: Option<Naa>,
+    pub(crate) block_len: Option<u32>,
 }
 
 impl record::Record for Revision {
@@ -88,22 +106,26 @@ impl GroupStore {
         }
     }
 
+    pub(crate) fn read_without_secrets(&self) -> Result<Revision> {
+        match self.client.read(&self.object(), 0, LEN_MAX) {
+            Err(error) if error.is_not_found() => Ok(Revision::default()),
+            // It has only reports.
+            Ok(bytes) if bytes.is_empty() => Ok(Revision::default()),
+            read => record::decode(&read?).map_err(|fault| match fault {
+                Fault::Version(found) => {
+                    refused(format!("it has format version {found}; use a newer lunkeep-target"))
+                }
+                Fault::Damaged(reason) => {
+                    refused(format!("the object {} is damaged: {reason}", self.object()))
+                }
+            }),
+        }
+    }
+
     /// The current version, with its secrets.
     pub(crate) fn read(&self) -> Result<Revision> {
         for _ in 0..READ_ATTEMPTS_MAX {
-            let mut revision: Revision = match self.client.read(&self.object(), 0, LEN_MAX) {
-                Err(error) if error.is_not_found() => return Ok(Revision::default()),
-                // It has only reports.
-                Ok(bytes) if bytes.is_empty() => return Ok(Revision::default()),
-                read => record::decode(&read?).map_err(|fault| match fault {
-                    Fault::Version(found) => {
-                        refused(format!("it has format version {found}; use a newer lunkeep-target"))
-                    }
-                    Fault::Damaged(reason) => {
-                        refused(format!("the object {} is damaged: {reason}", self.object()))
-                    }
-                })?,
-            };
+            let mut revision = self.read_without_secrets()?;
             let Some(key) = &revision.secrets_key else { return Ok(revision) };
             if !key.starts_with(&self.key_prefix()) {
                 return Err(refused(format!(
@@ -128,9 +150,11 @@ impl GroupStore {
         text: String,
         secrets: Option<Zeroizing<String>>,
         force: bool,
+        retired: Vec<Binding>,
     ) -> Result<Option<u64>> {
         let version = current.version + 1;
-        let mut next = Revision { version, text, force, secrets_key: current.secrets_key.clone(), secrets };
+        let mut next =
+            Revision { version, text, force, retired, secrets_key: current.secrets_key.clone(), secrets };
         let has_new_secrets = next.secrets != current.secrets;
         if has_new_secrets {
             let key = format!("{}{:016x}", self.key_prefix(), getrandom::u64().map_err(refused)?);

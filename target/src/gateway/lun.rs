@@ -19,7 +19,7 @@ use super::state::State;
 use super::sync::{lock, run_blocking, spawn, wait_until};
 use super::{driver, join, numbers, origin};
 use crate::backend::{Backend as _, into_disk};
-use crate::ceph::{CephError, Client, Image};
+use crate::ceph::{CephError, Client, ClientConfig, Image, ImageName};
 use crate::device::AccessState;
 use crate::image::{Disk, Geometry};
 use crate::store::{Confirmation, GatewayUnit, LunStateStore, Naa, Ownership, ParameterStore};
@@ -112,6 +112,34 @@ impl GatewayLun {
 
     pub(crate) fn serial(&self) -> String {
         self.shared.config.serial.clone().unwrap_or_else(|| self.naa().to_string())
+    }
+
+    /// The identity that the image `name` was served with, if any. Blocks.
+    pub(crate) fn peek(config: ClientConfig, name: ImageName) -> Result<Option<Naa>> {
+        bounded(CHANGE_TIMEOUT, move || {
+            let client = Client::connect(&config, &name)?;
+            let id = client.open_image(&name.image, 512, true)?.id();
+            Ok(StateObject::of(client, &id).read()?.map(|state| state.naa))
+        })
+    }
+
+    /// Whether the LUN's image has this name now. Blocks.
+    pub(crate) fn is_named(&self, name: ImageName) -> Result<bool> {
+        let shared = self.shared.clone();
+        if name != (ImageName { image: name.image.clone(), ..shared.config.image.clone() }) {
+            return Ok(false);
+        }
+        bounded(CHANGE_TIMEOUT, move || {
+            match Client::connect(&shared.config.client, &name)?.open_image(&name.image, 512, true) {
+                Err(error) if error.is_not_found() => Ok(false),
+                image => Ok(image?.id() == shared.image_id),
+            }
+        })
+    }
+
+    /// Whether an initiator is logged in to any gateway, or was when that went down.
+    pub(crate) fn has_initiators(&self) -> bool {
+        self.shared.local.has_initiators.load(Ordering::Relaxed)
     }
 
     /// Whether this server has just created the image.

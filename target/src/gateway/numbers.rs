@@ -13,13 +13,14 @@ use super::error::{GatewayError, Result};
 use super::join::running;
 use super::link::StateObject;
 use super::state::State;
-use crate::ceph::{Client, ImageName};
+use crate::ceph::{Client, ImageName, Presence};
 
 /// For the search of the other pools. One that is unavailable must not stop LUNs that do not use it.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state objects of images that were served under a number, by pool, namespace and object name.
-type Entries = BTreeMap<ImageName, (StateObject, String)>;
+/// The state objects, identifiers and names of images that were served under a number, by pool, namespace and
+/// object name.
+type Entries = BTreeMap<ImageName, (StateObject, String, String)>;
 
 fn object_name(config: &LunConfig) -> String {
     format!("lunkeep.target.{}", config.target)
@@ -40,7 +41,7 @@ fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
     let entry = |(_, value): (_, &Vec<u8>)| {
         let (id, image) = str::from_utf8(value).ok()?.split_once(' ')?;
         let object = StateObject::of(client.clone(), id);
-        Some((key_of(&object), (object, image.to_owned())))
+        Some((key_of(&object), (object, id.to_owned(), image.to_owned())))
     };
     Ok(values.filter_map(entry).collect())
 }
@@ -89,10 +90,20 @@ pub(super) fn check(
     };
     // A reload opens a LUN's new image before it closes the old one.
     let is_other = |name: &str| name != config.member();
-    for (_, (other, image)) in
+    for (_, (other, id, image)) in
         search(client, config)?.into_iter().filter(|(key, _)| Some(key) != own.as_ref())
     {
         let Some(state) = other.read().ok().flatten().filter(same_place) else { continue };
+        // The name has gone to another image, or to none, while the configuration has stayed the same.
+        let is_in_use = own.is_none() || state.instances().next().is_some();
+        if image == config.image.to_string() && is_in_use && other.client.presence(&id)? == Presence::Listed {
+            return Err(GatewayError::Refused(format!(
+                "the image of LUN {} of {} (identifier {id}) is no longer named {image}; put its new name into the \
+                 configuration, or rename it back. To serve another disk under that name, create it with `rbd create` \
+                 once all gateways have stopped serving the old one",
+                config.number, config.target
+            )));
+        }
         if let Some(name) = running(&other, &state, is_other)? {
             return Err(GatewayError::Refused(format!(
                 "LUN {} of {} is {} here, but {image} on gateway {name}",

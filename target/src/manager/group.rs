@@ -27,6 +27,8 @@ use crate::settings::spec::LunAddress;
 use crate::volume::lun::gateway_of;
 use crate::volume::parallel::parallel_map;
 
+/// Part of the error for a change that is stored, but not in force on all gateways.
+pub(crate) const STORED: &str = "is stored, and the gateways keep trying to apply it";
 /// How long a gateway of the group may take to write a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
@@ -84,6 +86,9 @@ impl Manager {
     }
 
     pub(crate) fn in_group(mut self, group: Option<Group>) -> Self {
+        if let Some(group) = &group {
+            self.adopt_numbers(&group.retired_at_start, &self.configuration.current());
+        }
         self.configuration.group = group.map(Arc::new);
         self
     }
@@ -122,13 +127,28 @@ impl Manager {
     }
 
     async fn apply_revision(self: &Arc<Self>, group: &Group) -> Result<u64, Refusal> {
-        let revision = group.call(GroupStore::read).await?;
-        let active = self.configuration.current();
-        let new = settings_of(&revision, active.clone())?;
+        let mut active = self.configuration.current();
+        let (revision, unreadable) = match group.call(GroupStore::read).await {
+            Ok(revision) => (revision, None),
+            Err(refusal) => (group.call(GroupStore::read_without_secrets).await?, Some(refusal)),
+        };
+        let stored = match unreadable {
+            None => stored_of(&revision)?,
+            Some(_) => Stored::of(&active)
+                .and_then(|own| own.with_text(&revision.text))
+                .map_err(Refusal::conflict)?,
+        };
+        let new = settings_of(&stored, revision.version, active.clone())?;
+        self.adopt_numbers(&revision.retired, &new);
+        self.follow_renames(&mut active, &new).await?;
         // A session whose mask changes is ended, and then has to scan its LUNs again.
         let restricted = active.without_additions(new.clone());
         self.reload_shared(&restricted, model::Reload { check: false, force: true }).await?;
-        self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await?;
+        unreadable.map_or(Ok(()), Err)?;
+        let added = self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await;
+        // The new LUNs have their identities now.
+        self.adopt_numbers(&revision.retired, &new);
+        added?;
         if new.ceph.has_changed {
             // The gateway that made the change may not have had all of these LUNs open.
             self.restrict_luns(group).await?;
@@ -208,9 +228,12 @@ impl Manager {
                 current.version
             )));
         }
-        let new = active.with_shared(&loaded);
+        let new = active.clone().with_shared(&loaded);
         new.check_rbd().map_err(Refusal::conflict)?;
         let shared = Stored::of(&new).map_err(Refusal::conflict)?;
+        if current.version > 0 {
+            self.adopt_numbers(&current.retired, &settings_of(&stored, current.version, active)?);
+        }
         let mut report = self.reload_shared(&new, model::Reload { check: true, force }).await?;
         report.notes = loaded.notes;
         if !check {
@@ -234,29 +257,29 @@ impl Manager {
         force: bool,
     ) -> Result<u64, Refusal> {
         // Every gateway must be able to start with it.
-        new.parse().map_err(Refusal::conflict)?;
+        let spec = new.parse().map_err(Refusal::conflict)?;
         self.restrict_luns(group).await?;
-        let version = group.publish(current, new, force).await?;
+        let version = group.publish(current, new, force, self.retired_by(&spec)).await?;
         version
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
     /// Waits until the gateways that are up have applied `version`. Returns a note for each other gateway.
     async fn await_gateways(&self, group: &Group, version: u64) -> Result<Vec<String>, Refusal> {
-        let incomplete = |lines: String| {
-            Refusal::failed(format!(
-                "version {version} is stored, and the gateways keep trying to apply it:\n{lines}"
-            ))
-        };
+        let incomplete = |lines: String| Refusal::failed(format!("version {version} {STORED}:\n{lines}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
-        let ((_, first), since) = (poll().await?, Instant::now());
-        let mut failures_before = BTreeMap::new();
+        let ((_, mut last), since) = (poll().await?, Instant::now());
+        let (mut failures_before, mut reported_at) = (BTreeMap::new(), BTreeMap::new());
         loop {
             sleep(POLL / 2).await;
             let ((_, mut reports), up) = (poll().await?, self.gateways_up());
+            let changed = reports.keys().filter(|name| has_reported(name, &last, &reports));
+            reported_at.extend(changed.map(|name| (name.clone(), Instant::now())));
+            last.clone_from(&reports);
             up.iter().chain([&group.gateway]).for_each(|name| _ = reports.entry(name.clone()).or_default());
             let is_up = |name: &String| {
-                *name == group.gateway || up.contains(name) || has_reported(name, &first, &reports)
+                let is_reporting = reported_at.get(name).is_some_and(|at| at.elapsed() < REPORT_TIMEOUT);
+                *name == group.gateway || up.contains(name) || is_reporting
             };
             let behind = reports.iter().filter(|(_, report)| report.applied < version);
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));

@@ -156,7 +156,7 @@ impl Manager {
     /// Removes a LUN, and closes its image unless another target exports it. Returns whether it was closed.
     pub(crate) async fn end_lun(&self, named: Named) -> Result<bool, Refusal> {
         hand_over(vec![named.lun.clone()]).await;
-        self.remember_numbers();
+        self.remember_numbers(&named.target);
         let removed = self.server.remove_lun(&named.target, named.number).await;
         if matches!(removed, Ok(_) | Err(ChangeError::StillBusy { .. }))
             && let Some(target) = self.inventory().get_mut(&named.target)

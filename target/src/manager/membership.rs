@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::refusal::Refusal;
 use crate::gateway::GatewayError;
-use crate::gateway::group::{GroupStore, Report, Revision};
+use crate::gateway::group::{Binding, GroupStore, Report, Revision};
 use crate::settings::group::Stored;
 use crate::settings::model::ServeSpec;
 
@@ -24,6 +24,7 @@ pub(crate) struct Group {
     /// The shared part of this server's own settings at its start, and the last one that was applied from here.
     pub(super) own: Mutex<[Stored; 2]>,
     pub(super) report: Mutex<Report>,
+    pub(super) retired_at_start: Vec<Binding>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -45,10 +46,10 @@ pub(super) fn stored_of(revision: &Revision) -> Result<Stored, Refusal> {
     Stored::decode(revision.text.clone(), secrets).map_err(Refusal::conflict)
 }
 
-/// `own` with the shared settings of `revision`.
-pub(super) fn settings_of(revision: &Revision, own: ServeSpec) -> Result<ServeSpec, Refusal> {
-    let mut spec = own.with_shared(&stored_of(revision)?.parse().map_err(Refusal::conflict)?);
-    spec.ceph.has_changed = revision.version > 1;
+/// `own` with the shared settings of a version.
+pub(super) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, Refusal> {
+    let mut spec = own.with_shared(&stored.parse().map_err(Refusal::conflict)?);
+    spec.ceph.has_changed = version > 1;
     spec.check_rbd().map_err(Refusal::conflict)?;
     Ok(spec)
 }
@@ -75,11 +76,17 @@ impl Group {
             .map_err(|error| error.to_string())?;
         let read = result.recv_timeout(CEPH_TIMEOUT).unwrap_or(Err(GatewayError::Timeout));
         let (revision, store) = read.map_err(|error| failed(Refusal::conflict(error.to_string())))?;
-        let group =
-            Self { store, gateway, own: Mutex::new([own.clone(), own.clone()]), report: Mutex::default() };
+        let group = Self {
+            store,
+            gateway,
+            own: Mutex::new([own.clone(), own.clone()]),
+            report: Mutex::default(),
+            retired_at_start: revision.retired.clone(),
+        };
         if revision.version > 0 {
-            let is_overridden = has_shared_part(spec) && own != stored_of(&revision).map_err(failed)?;
-            *spec = settings_of(&revision, spec.clone()).map_err(failed)?;
+            let stored = stored_of(&revision).map_err(failed)?;
+            let is_overridden = has_shared_part(spec) && own != stored;
+            *spec = settings_of(&stored, revision.version, spec.clone()).map_err(failed)?;
             spec.notes.extend(is_overridden.then(|| {
                 format!("the targets of group {name} are served, and not this server's own, which differ; see `ctl group show`")
             }));
@@ -91,7 +98,7 @@ impl Group {
     /// Stores this server's settings as the group's first, once its LUNs have been admitted.
     pub(crate) async fn found(&self, spec: &ServeSpec) -> Result<(), String> {
         if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
-            let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
+            let stored = self.publish(Revision::default(), &Stored::of(spec)?, false, Vec::new()).await;
             let version =
                 stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;
             lock(&self.report).applied = version.unwrap_or(0);
@@ -112,9 +119,10 @@ impl Group {
         current: Revision,
         new: &Stored,
         force: bool,
+        retired: Vec<Binding>,
     ) -> Result<Option<u64>, Refusal> {
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
-        self.call(move |store| store.publish(&current, text, secrets, force)).await
+        self.call(move |store| store.publish(&current, text, secrets, force, retired)).await
     }
 
     /// The settings for a reload of this server's own `file`. An edit of its shared part is refused, since

@@ -19,23 +19,28 @@ use crate::settings::spec::{Access, LunAddress, LunView};
 use crate::store::LunFolder;
 use crate::store::claims::ImageId;
 use crate::volume::lun::PreparedLun;
+use crate::volume::rbd;
 
 impl DiskId {
-    fn of(lun: &PreparedLun) -> Self {
+    pub(super) fn of(lun: &PreparedLun) -> Self {
         let image = lun.image();
         let file = image.file.as_ref().filter(|_| image.spec.path == lun.path).and_then(|file| file.id());
         Self {
-            path: lun.path.clone(),
+            // An RBD image may have been renamed.
+            path: if is_rbd(&lun.path) { image.spec.path.clone() } else { lun.path.clone() },
             naa: Some(lun.naa),
             file,
-            block: file.map(|_| lun.disk.geometry().logical_block),
+            block: (file.is_some() || is_rbd(&lun.path)).then(|| lun.disk.geometry().logical_block),
         }
     }
 
-    fn is(&self, other: &Self) -> bool {
+    /// Whether `other` is the disk that was seen as `self`.
+    pub(super) fn is(&self, other: &Self) -> bool {
+        if self.naa.is_none() {
+            return self.path == other.path;
+        }
         let same_blocks = self.block.zip(other.block).is_none_or(|(own, other)| own == other);
         self.naa == other.naa && self.may_be_in(other.file) && same_blocks
-            || is_rbd(&other.path) && self.path == other.path
     }
 
     fn may_be_in(&self, file: Option<ImageId>) -> bool {
@@ -72,7 +77,7 @@ impl Manager {
         let sessions = self.server.sessions().into_iter();
         let nexuses: BTreeSet<_> =
             sessions.filter_map(|session| Some((session.target?.name, session.initiator.name))).collect();
-        let mut seen = self.numbers.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.numbers.of_sessions.lock().unwrap_or_else(PoisonError::into_inner);
         seen.retain(|nexus, _| nexuses.contains(nexus));
         for (target, initiator) in nexuses {
             let (access, luns) = self.served_disks(&target);
@@ -82,11 +87,12 @@ impl Manager {
         seen
     }
 
-    pub(super) fn remember_numbers(&self) {
+    pub(super) fn remember_numbers(&self, target: &IscsiName) {
         drop(self.seen_numbers());
+        self.remember_for_group(target);
     }
 
-    fn served_disks(&self, target: &IscsiName) -> (Access, Luns) {
+    pub(super) fn served_disks(&self, target: &IscsiName) -> (Access, Luns) {
         let inventory = self.inventory();
         let Some(target) = inventory.get(target) else { return (Access::Everyone, Luns::new()) };
         (target.access.clone(), target.luns.iter().map(|(number, lun)| (*number, DiskId::of(lun))).collect())
@@ -119,7 +125,9 @@ impl Manager {
         lun: &PreparedLun,
     ) -> Result<(), Refusal> {
         let (access, _) = self.served_disks(target);
-        self.refuse_swap(target, &access, &Luns::from([(number, DiskId::of(lun))])).map_err(|reason| {
+        let luns = Luns::from([(number, DiskId::of(lun))]);
+        let allowed = self.refuse_swap(target, &access, &luns);
+        allowed.and_then(|()| self.refuse_group_swap(target, &access, &luns)).map_err(|reason| {
             Refusal::conflict(format!(
                 "{reason}. Choose another number, or remove the old disk on the initiators and use --force"
             ))
@@ -130,8 +138,8 @@ impl Manager {
     pub(super) fn retired_numbers(&self, target: &IscsiName, path: Option<&Path>) -> BTreeSet<u16> {
         let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name);
         let file = path.as_deref().and_then(file_at);
+        let mut retired = self.retired_in_group(target, path.as_deref());
         let ((access, _), seen) = (self.served_disks(target), self.seen_numbers());
-        let mut retired = BTreeSet::new();
         for ((_, initiator), before) in seen.iter().filter(|((own, _), _)| own == target) {
             let others =
                 before.iter().filter(|(_, old)| Some(&old.path) != path.as_ref() || !old.may_be_in(file));
@@ -143,14 +151,22 @@ impl Manager {
         retired
     }
 
-    /// Checks the numbers and masks that the targets have after `plan`. Blocks.
-    pub(super) fn refuse_renumbering(&self, plan: &Plan, config: &ServeSpec) -> Result<(), String> {
+    /// Checks the numbers and masks that the targets have after `plan`. A configuration that a group has stored was
+    /// compared with the group's earlier numbers before. Blocks.
+    pub(super) fn refuse_renumbering(
+        &self,
+        plan: &Plan,
+        config: &ServeSpec,
+        is_stored: bool,
+    ) -> Result<(), String> {
         let served = self.inventoried();
+        let command = if config.ceph.group.is_some() { "group apply" } else { "reload" };
         let find = |address: &LunAddress| {
             let path = real_name(&config.image(address)?.path);
             let naa = match served.iter().find(|(_, lun)| lun.path == path) {
+                // The name may belong to another image by now.
+                _ if is_rbd(&path) => rbd::peek(&path, &config.ceph),
                 Some((_, lun)) => Some(lun.naa),
-                None if is_rbd(&path) => None,
                 // Opening reports an error.
                 None => LunFolder::peek(&self.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
             };
@@ -164,10 +180,12 @@ impl Manager {
             luns.retain(|number, _| plan.keeps(&LunAddress { target: name.clone(), number: *number }));
             let added = plan.added_luns.iter().filter(|(address, _)| address.target == *name);
             luns.extend(added.filter_map(|(address, _)| find(address)));
-            self.refuse_swap(name, &spec.access, &luns).map_err(|reason| {
+            let in_group =
+                || if is_stored { Ok(()) } else { self.refuse_group_swap(name, &spec.access, &luns) };
+            self.refuse_swap(name, &spec.access, &luns).and_then(|()| in_group()).map_err(|reason| {
                 format!(
                     "{reason}. Give each LUN its present number with `number = N`, or remove the old disk on the \
-                     initiators and use `ctl reload --force`"
+                     initiators and use `ctl {command} --force`"
                 )
             })?;
         }

@@ -44,10 +44,13 @@ impl Manager {
         place: String,
         served: &[(String, Arc<PreparedLun>)],
     ) -> Result<OpenLun, Refusal> {
-        if let Some((first, _)) = served.iter().find(|(_, lun)| lun.path == spec.path) {
+        if let Some((first, _)) = served.iter().find(|(_, lun)| lun.image().spec.path == spec.path) {
             return Err(
                 PrepareError::SameImage { path: spec.path, first: first.clone(), second: place }.into()
             );
+        }
+        if let Some(golden) = &export.golden {
+            self.refuse_old_name(golden).await?;
         }
         let in_force = self.configuration.active();
         ceph::needs_aptpl(&in_force.settings).map_err(Refusal::conflict)?;
@@ -149,7 +152,7 @@ pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<
 
 /// Creates an RBD snapshot, by default under the first free number.
 pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<model::Snapshot, Refusal> {
-    let (lun, path) = (named.lun.clone(), named.lun.path.clone());
+    let (lun, path) = (named.lun.clone(), named.lun.image().spec.path.clone());
     let is_invalid =
         |name: &&String| name.is_empty() || name.contains(['/', '@']) || name.contains(char::is_control);
     if let Some(name) = name.as_ref().filter(is_invalid) {

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -95,8 +96,9 @@ impl Manager {
         group: Option<&ServeSpec>,
     ) -> Result<Result<model::Reloaded, Refusal>, NotNow> {
         let _alone = self.changes.begin(vec![Scope::Configuration])?;
+        let mut renamed = Vec::new();
         let reading = async {
-            let read = self.read_again(group).await?;
+            let read = self.read_again(group, &mut renamed).await?;
             let images = self.images_touched_by(&read.2).await?;
             Ok((read, images))
         };
@@ -109,6 +111,7 @@ impl Manager {
         let mut reloaded = self.put_in_force(request, &old, new, plan).await;
         drop(under_way);
         if let (Ok(report), false) = (&mut reloaded, request.check) {
+            self.show_renames(renamed);
             for address in self.failed_origins_first() {
                 match self.open_failed(&address).await {
                     Ok(_) => report.added.push(address.to_string()),
@@ -177,16 +180,18 @@ impl Manager {
         targets.chain(added).chain(changed).chain(origins).chain(luns).collect()
     }
 
-    /// Rereads the configuration. Returns the active one, the new one and the plan.
+    /// Rereads the configuration. Returns the active one, the new one and the plan, and sets `renamed`.
     async fn read_again(
         self: &Arc<Self>,
         group: Option<&ServeSpec>,
+        renamed: &mut Vec<(LunAddress, PathBuf)>,
     ) -> Result<(ServeSpec, ServeSpec, Plan), Refusal> {
-        let old = self.configuration.current();
+        let mut old = self.configuration.current();
         let new = match group {
             Some(group) => old.clone().with_shared(group),
             None => self.read_file(&old).await?,
         };
+        *renamed = self.follow_renames(&mut old, &new).await.map_err(|refusal| unchanged(refusal.reason))?;
         let mut plan = Plan::between(&old, &new).map_err(|restart| {
             unchanged(format!("changing {} requires a restart of the server", restart.join(", ")))
         })?;
@@ -226,7 +231,9 @@ impl Manager {
                 if request.force {
                     return Ok(broken);
                 }
-                let numbers = tokio::task::spawn_blocking(move || manager.refuse_renumbering(&plan, &new));
+                let is_stored = new.ceph.group.is_some() && !request.check;
+                let numbers =
+                    tokio::task::spawn_blocking(move || manager.refuse_renumbering(&plan, &new, is_stored));
                 let numbers = numbers.await.map_err(|error| Refusal::failed(error.to_string()))?;
                 numbers.map(|()| broken).map_err(|reason| Refusal::conflict(escape(reason)))
             })

@@ -21,6 +21,7 @@ use super::model;
 use super::refusal::Refusal;
 use super::requests::parsed;
 use crate::backend::file::ParentFolders;
+use crate::gateway::group::Binding;
 use crate::image::Disk;
 use crate::server::ServerHandle;
 use crate::server::config::PortalGroups;
@@ -297,7 +298,7 @@ impl BusyImages {
 #[derive(Clone, Debug)]
 pub(super) struct DiskId {
     pub(super) path: PathBuf,
-    /// `None` for an image that has no identity yet, or an RBD image that is not open.
+    /// `None` for an image that has no identity yet, or whose identity was not read.
     pub(super) naa: Option<Naa>,
     /// A file inherits the NAA of the one that it replaces. `None` if it is not known.
     pub(super) file: Option<ImageId>,
@@ -307,6 +308,10 @@ pub(super) struct DiskId {
 
 pub(super) type Luns = BTreeMap<u16, DiskId>;
 
-/// For each target and initiator, the disk that it last saw under each number.
 #[derive(Debug, Default)]
-pub(super) struct SeenNumbers(pub(super) Mutex<BTreeMap<(IscsiName, IscsiName), Luns>>);
+pub(super) struct SeenNumbers {
+    /// For each target and logged-in initiator, the disk that it last saw under each number.
+    pub(super) of_sessions: Mutex<BTreeMap<(IscsiName, IscsiName), Luns>>,
+    /// What initiators may have seen through any gateway, oldest first.
+    pub(super) of_group: Mutex<Vec<Binding>>,
+}

@@ -9,7 +9,7 @@ use super::changes::{Change, Scope};
 use super::model;
 use super::refusal::Refusal;
 use super::requests::{authentication, free_number, initiator_name, lun_settings, parsed, redirect};
-use super::state::Manager;
+use super::state::{DiskId, Manager};
 use crate::iscsi::sources::Sources;
 use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
@@ -83,6 +83,13 @@ impl Manager {
                 }
             }
         }
+        let disks = opened.iter().map(|(number, opened)| (*number, DiskId::of(opened.lun()))).collect();
+        if let Err(reason) = self.refuse_group_swap(&name, &access, &disks) {
+            opened.into_values().for_each(OpenLun::give_up);
+            return Err(Refusal::conflict(format!(
+                "{reason}. Choose another number, or add the target without this LUN and use `lun add --force`"
+            )));
+        }
         let target = PreparedTarget {
             name: name.clone(),
             alias,
@@ -141,6 +148,7 @@ impl Manager {
     ) -> Result<model::SessionsEnded, Refusal> {
         hand_over(self.served_where(|lun| lun.target == *name).into_iter().map(|(_, lun)| lun).collect())
             .await;
+        self.remember_for_group(name);
         match self.server.remove_target(name, within).await {
             Ok(RemovedTarget { sessions, last }) => {
                 self.close_all(self.take_out(name, &last)).await?;

@@ -21,6 +21,7 @@ use crate::server::config::PortalGroups;
 
 /// The beginning of the first line of a group's text as it is shown. The version follows.
 pub(crate) const VERSION_LINE: &str = "# version ";
+const SECRET_PREFIX: &str = "group-secret-";
 
 /// The shared settings in their stored form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +79,7 @@ impl Stored {
         let Authentication::Chap { users, mutual } = logins else { return };
         let mut entry = |key: &str, Credential { name, secret }: &Credential| {
             let digest = HEXLOWER.encode(&Sha256::digest(format!("{owner}\0{key}\0{name}")));
-            let reference = format!("group-secret-{digest:.24}");
+            let reference = format!("{SECRET_PREFIX}{digest:.24}");
             self.secrets.insert(reference.clone(), secret.clone());
             Table::from_iter([("user", name.clone()), ("secret_env", reference)])
         };
@@ -111,6 +112,17 @@ impl Stored {
             Ok((name, secret(&typed)?.or_verbatim(secret(&verbatim)?)))
         };
         Ok(Self { text, secrets: all.into_iter().map(decode).collect::<Result<_, String>>()? })
+    }
+
+    /// `text` with these secrets, for a gateway that cannot read those of `text`. A new user gets a random
+    /// secret, and so cannot log in.
+    pub(crate) fn with_text(mut self, text: &str) -> Result<Self, String> {
+        for name in text.split('"').filter(|word| word.starts_with(SECRET_PREFIX)) {
+            let mut random = Zeroizing::new(vec![0; 32]);
+            getrandom::fill(&mut random).map_err(|error| error.to_string())?;
+            self.secrets.entry(name.into()).or_insert(Secret::new(random)?);
+        }
+        Ok(Self { text: text.into(), ..self })
     }
 
     /// The settings. Only their shared part has a meaning.

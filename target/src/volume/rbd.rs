@@ -4,7 +4,7 @@
 //! and control socket.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::{Access, Authentication, LunSpec, LunView};
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, Naa, StateLocation};
 
 const PREFIX: &str = ImageName::PREFIX;
 /// Calls to OSDs have no timeout of their own.
@@ -132,6 +132,11 @@ pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &Ceph
         looked.map_err(|error| refused(lun, error))
     });
     probed.into_iter().filter_map(Result::err).map(PrepareError::from).collect()
+}
+
+/// The identity of the image at `path`, if it has one that can be read. Blocks.
+pub(crate) fn peek(path: &Path, ceph: &CephSpec) -> Option<Naa> {
+    GatewayLun::peek(ceph.client.clone(), path.to_str()?.parse().ok()?).ok().flatten()
 }
 
 /// Moves the RBD LUNs among `luns` to other gateways, while initiators are still connected and can learn the

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::CtlContext;
 use super::client::Failure;
 use crate::cli::output;
+use crate::manager::group::STORED;
 use crate::manager::save::{Save, Saved};
 
 const ROUTE: &str = "/v1/save";
@@ -23,6 +24,8 @@ impl CtlContext {
         self.once()?;
         let save = |request: Save, outcome: &str| {
             self.send::<Saved>(Method::POST, ROUTE, Some(&request)).map_err(|failure| match failure {
+                // A group has stored the change although a gateway cannot apply it.
+                Failure::Refused(reason) if reason.contains(STORED) => Failure::Refused(reason),
                 Failure::Refused(reason) => Failure::Refused(format!("{reason}\n{outcome}")),
                 other => other,
             })

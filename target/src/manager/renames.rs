@@ -1,0 +1,68 @@
+//! Recognises a served RBD image under the name that `rbd rename` has given it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::refusal::Refusal;
+use super::state::Manager;
+use crate::settings::ceph::snapshot_of;
+use crate::settings::lun::LunSettings;
+use crate::settings::model::{LunSource, ServeSpec};
+use crate::settings::paths::is_rbd;
+use crate::settings::spec::LunAddress;
+use crate::volume::lun::{PreparedLun, gateway_of};
+
+/// Whether `path` names the image that `lun` serves.
+async fn is_named(lun: Arc<PreparedLun>, path: &Path) -> Result<bool, Refusal> {
+    let Some(name) = path.to_str().and_then(|path| path.parse().ok()) else { return Ok(false) };
+    let asking =
+        tokio::task::spawn_blocking(move || gateway_of(&lun).map_or(Ok(false), |lun| lun.is_named(name)));
+    asking
+        .await
+        .map_err(|error| Refusal::failed(error.to_string()))?
+        .map_err(|error| Refusal::conflict(error.to_string()))
+}
+
+impl Manager {
+    /// Gives the LUNs of `old` the new names that their images have in `new`, so that a reload keeps them.
+    pub(super) async fn follow_renames(
+        &self,
+        old: &mut ServeSpec,
+        new: &ServeSpec,
+    ) -> Result<Vec<(LunAddress, PathBuf)>, Refusal> {
+        let mut renamed = Vec::new();
+        for (address, lun) in self.inventoried() {
+            let (Some(before), Some(after)) = (old.image(&address), new.image(&address)) else { continue };
+            if before.path != after.path && is_rbd(&after.path) && is_named(lun, &after.path).await? {
+                let image = LunSettings { path: after.path.clone(), ..before.clone() };
+                old.put_lun(&address, Some(LunSource::Image(image)));
+                renamed.push((address, after.path.clone()));
+            }
+        }
+        Ok(renamed)
+    }
+
+    pub(super) fn show_renames(&self, renamed: Vec<(LunAddress, PathBuf)>) {
+        for (address, path) in renamed {
+            if let Ok(named) = self.named(&address.to_string()) {
+                named.lun.image().spec.path = path;
+            }
+        }
+    }
+
+    /// Refuses a `golden` snapshot that is given by the outdated name of a served image.
+    pub(super) async fn refuse_old_name(&self, golden: &Path) -> Result<(), Refusal> {
+        let Some((image, snapshot)) = snapshot_of(golden) else { return Ok(()) };
+        let path = PathBuf::from(image.to_string());
+        for (address, lun) in self.inventoried() {
+            let has_name = lun.image().spec.path == path;
+            if has_name && !is_named(lun, &path).await? {
+                return Err(Refusal::conflict(format!(
+                    "the image of LUN {address} is no longer named {image}; put its new name into the configuration, or \
+                     clone rbd:POOL/NEW-NAME@{snapshot}"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
