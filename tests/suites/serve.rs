@@ -20,6 +20,8 @@ mod faults;
 mod formats;
 #[path = "serve/hung.rs"]
 mod hung;
+#[path = "serve/identity.rs"]
+mod identity;
 #[path = "serve/inputs.rs"]
 mod inputs;
 #[path = "serve/io.rs"]

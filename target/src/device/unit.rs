@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lunkeep_common::pdu::scsi_command::TaskAttribute;
+use lunkeep_common::scsi::designator::Designation;
 use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation, ReservationRule};
 use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey, Status};
 use rustc_hash::FxHashMap;
@@ -18,6 +19,7 @@ use super::copy::records::CopyRecords;
 use super::copy::tokens::Tokens;
 use super::fence::{Reservations, Resumed};
 use super::gateway::PortGroups;
+use super::identity::ChosenIdentity;
 use super::media::{MediaFailure, MediaOp, MediaReply};
 use super::nexus::Nexus;
 use super::reservation::{Record, Refusal};
@@ -69,6 +71,7 @@ pub(super) struct Attached {
 #[derive(Debug)]
 pub struct LogicalUnit {
     pub(super) config: LogicalUnitConfig,
+    pub(super) designators: Vec<Designation>,
     pub(super) state: State,
     pub(super) nexuses: FxHashMap<NexusId, Attached>,
     pub(super) attentions: UnitAttentions,
@@ -95,6 +98,7 @@ impl LogicalUnit {
         config.medium.checked()?;
         let (tasks, state) = (TaskSet::new(config.tasks), State::new(&config));
         Ok(Self {
+            designators: ChosenIdentity::NONE.designators(&config.identity),
             config,
             state,
             nexuses: FxHashMap::default(),
@@ -111,6 +115,13 @@ impl LogicalUnit {
             groups: PortGroups::default(),
             claims: Claims::default(),
         })
+    }
+
+    /// Reports the `chosen` identifiers in place of the configured ones.
+    pub(crate) fn with_identity(mut self, chosen: &ChosenIdentity) -> Self {
+        chosen.apply(&mut self.config.identity);
+        self.designators = chosen.designators(&self.config.identity);
+        self
     }
 
     /// Attaches the nexus of a session that has logged in.
@@ -464,6 +475,7 @@ impl LogicalUnit {
         let (access, groups, claims) = (self.access, &self.groups, &self.claims);
         let context = Context {
             config,
+            designators: &self.designators,
             nexus,
             command,
             state,

@@ -26,6 +26,8 @@ pub(crate) struct LunConfig {
     pub(crate) block_len: Option<u32>,
     pub(crate) read_only: bool,
     pub(crate) serial: Option<String>,
+    /// The options of a chosen identity that are set.
+    pub(crate) identity: Vec<(&'static str, String)>,
     /// `None` for the LUN's only server.
     pub(crate) gateway: Option<String>,
     /// The group whose configuration it follows.
@@ -74,7 +76,11 @@ impl LunConfig {
             ("serial number", self.serial.clone().unwrap_or_else(|| "the default".into())),
             ("--gateway", if self.gateway.is_some() { "set" } else { "not set" }.into()),
         ];
-        own.into_iter().map(|(key, value)| (key.to_owned(), value)).chain(self.settings.clone()).collect()
+        own.into_iter()
+            .chain(self.identity.clone())
+            .map(|(key, value)| (key.to_owned(), value))
+            .chain(self.settings.clone())
+            .collect()
     }
 }
 

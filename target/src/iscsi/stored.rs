@@ -101,7 +101,7 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
         Err(source) => return Err(StartError::Parameters { name, number, source }),
     }
     let mut device = match LogicalUnit::new(device) {
-        Ok(device) => device,
+        Ok(device) => device.with_identity(parameters.identity()),
         Err(source) => return Err(StartError::Shape { name, number, source }),
     };
     let places: Vec<_> = export.places.iter().map(|(name, number)| format!("{name} LUN {number}")).collect();

@@ -110,6 +110,7 @@ impl Manager {
                 number,
                 logins: logins.clone(),
                 golden: spec.from.clone(),
+                identity: spec.identity.clone(),
             };
             return self.open_rbd(spec.image(), export, place, &served).await;
         }

@@ -306,8 +306,7 @@ impl Manager {
     async fn look_at_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, Refusal> {
         let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
         let mut served = self.served_where(|own| plan.keeps(own));
-        let mut serials: BTreeMap<_, _> =
-            served.iter().map(|(place, lun)| (lun.serial.clone(), place.clone())).collect();
+        let mut seen = Seen::configured(&served);
         for (name, number, image) in images_of(plan) {
             let own = LunAddress { target: name.clone(), number };
             let place = own.to_string();
@@ -321,10 +320,11 @@ impl Manager {
                 }
                 Ok(Some(Use::Medium(lun))) => {
                     let serial = image.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
-                    if let Some(first) = serials.insert(serial.to_owned(), place.clone()) {
-                        let (second, what) = (place.clone(), format!("serial number {serial:?}"));
-                        wrong.push(PrepareError::SameIdentity { first, second, what }.to_string());
-                    }
+                    wrong.extend(
+                        seen.identity(&place, &image.identity, Some(serial))
+                            .err()
+                            .map(|error| error.to_string()),
+                    );
                     served.push((place, lun.clone()));
                     open.push((lun, image.clone()));
                 }
@@ -363,7 +363,7 @@ impl Manager {
             let probe = |image| rbd::probe(std::iter::once(image), &ceph).pop().map(|error| (image, error));
             let mut errors: Vec<_> = optional.into_iter().filter_map(probe).collect();
             let images = new.iter().map(|(own, image)| (own.to_string(), image));
-            errors.extend(check_images(images, &state, &parents, Seen::with_serials(&served, serials)));
+            errors.extend(check_images(images, &state, &parents, seen.stored(&served)));
             let mut broken = FailedLuns::new();
             for (image, error) in errors {
                 match new.iter().find(|(_, own)| std::ptr::eq(own, image) && image.optional) {
@@ -654,6 +654,7 @@ fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let serial = wanted.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
     let block = lun.disk.geometry().logical_block;
     (&now.path, &lun.path) == (&path, &path)
+        && wanted.identity == *lun.identity()
         && wanted.format.is_none_or(|format| format == lun.format)
         && wanted.block_size.is_none_or(|wanted| wanted == block)
         && (wanted.read_only, wanted.removable, serial) == (now.read_only, lun.removable, &*lun.serial)

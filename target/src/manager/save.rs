@@ -79,8 +79,8 @@ enum Conflict {
     OtherImage(LunAddress),
     #[error("it would name {} twice", .0.display())]
     SameImage(PathBuf),
-    #[error("it would have the serial number {0:?} twice")]
-    SameSerial(String),
+    #[error("it would have the {0} twice")]
+    SameIdentifier(String),
     #[error("it would serve the golden image {} writable", .0.display())]
     WritableGolden(PathBuf),
     #[error("{} needs `from` or `parent_dirs` to reach its parent {}", clone.display(), parent.display())]
@@ -327,7 +327,7 @@ impl Manager {
                 other => *other == Temporary::LunAdded(lun.clone()),
             })
         };
-        let (mut files, mut written, mut serials) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut files, mut written, mut identifiers) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let mut chains = Vec::new();
         for (name, target) in spec.targets.iter().filter_map(|target| Some((target.name.clone()?, target))) {
             for (&number, source) in &target.luns {
@@ -348,9 +348,10 @@ impl Manager {
                 if !files.insert(path.clone()) {
                     return Err(Conflict::SameImage(path));
                 }
-                if let Some(serial) = image.serial.as_ref().filter(|serial| !serials.insert(serial.as_str()))
-                {
-                    return Err(Conflict::SameSerial(serial.as_str().into()));
+                let mut own =
+                    image.identity.unique(image.serial.as_ref().map(|serial| serial.as_str())).into_iter();
+                if let Some(twice) = own.find(|what| !identifiers.insert(what.clone())) {
+                    return Err(Conflict::SameIdentifier(twice));
                 }
                 written.extend((!image.read_only).then_some(path));
                 chains.extend(served);

@@ -91,7 +91,7 @@ impl Manager {
                 erasing: status.erasing.map(|parts| f64::from(parts) / 65536.0),
                 tasks: status.tasks,
                 serial: lun.serial.clone(),
-                naa: lun.naa.to_string(),
+                naa: lun.reported_naa(),
                 counted: counted(&status.totals),
             };
             Some(health::Lun { lun, health, io, gateway })

@@ -11,7 +11,9 @@ use super::ceph::snapshot_of;
 use super::io::{self, Cache, LunIo};
 use super::paths::is_rbd;
 use super::spec::{CreateSpec, LunSpec, Serial};
+use crate::device::identity::{Ascii, ChosenIdentity, NaaDesignator};
 use crate::image::{Allocation, Format};
+use crate::limits::SERIAL_LEN_MAX;
 use crate::server::config::IoLimits;
 
 /// A LUN's image and options. Each option has a line in [`OPTIONS`], which describes it.
@@ -29,6 +31,7 @@ pub(crate) struct LunSettings {
     pub(crate) removable: bool,
     pub(crate) optional: bool,
     pub(crate) serial: Option<Serial>,
+    pub(crate) identity: ChosenIdentity,
     pub(crate) cache: Cache,
     pub(crate) iops: Option<NonZeroU64>,
     pub(crate) bandwidth: Option<NonZeroU64>,
@@ -36,7 +39,7 @@ pub(crate) struct LunSettings {
 
 /// Defines an option by its field, whose name is also its key in TOML and JSON.
 macro_rules! option {
-    ($field:ident, $flag:literal, $kind:ident, $effect:ident, $parse:expr, $about:literal) => {
+    ($field:ident $(in $group:ident)?, $flag:literal, $kind:ident, $effect:ident, $parse:expr, $about:literal) => {
         LunOption {
             key: stringify!($field),
             flag: $flag,
@@ -44,8 +47,8 @@ macro_rules! option {
             effect: Effect::$effect,
             #[cfg(test)]
             about: $about,
-            set: |lun, text| $parse(text).map(|value| lun.$field = value),
-            get: |lun| lun.$field.text(),
+            set: |lun, text| $parse(text).map(|value| lun$(.$group)?.$field = value),
+            get: |lun| lun$(.$group)?.$field.text(),
         }
     };
 }
@@ -64,6 +67,13 @@ pub(crate) const OPTIONS: &[LunOption] = &[
     option!(removable, "removable", Flag, Reopen, flag, "The medium is removable"),
     option!(optional, "optional", Flag, Open, flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
     option!(serial, "serial=TEXT", Text, Reopen, parsed, "Serial number to use instead of the stored one"),
+    option!(serial_width in identity, "serial_width=36", Number, Reopen, serial_width, "Right-align the serial number in this many bytes"),
+    option!(naa in identity, "naa=60014050123456789abcdef012345678", Text, Reopen, parsed, "NAA designator to report instead of the stored one: 32 or 16 hexadecimal digits"),
+    option!(second_naa in identity, "second_naa=3000000100000001", Text, Reopen, parsed, "A further NAA designator; requires `naa`"),
+    option!(t10_id in identity, "t10_id=TEXT", Text, Reopen, parsed, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
+    option!(vendor in identity, "vendor=TEXT", Text, Reopen, parsed, "Vendor identification, at most 8 characters"),
+    option!(product in identity, "product=TEXT", Text, Reopen, parsed, "Product identification, at most 16 characters"),
+    option!(revision in identity, "revision=TEXT", Text, Reopen, parsed, "Product revision level, at most 4 characters"),
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent or 0: none"),
     option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent or 0: none"),
@@ -144,6 +154,11 @@ pub(crate) fn block_size(text: &str) -> Result<Option<u32>, String> {
     valid.map(Some).ok_or_else(|| "the block size must be 512 or 4096".into())
 }
 
+fn serial_width(text: &str) -> Result<Option<u32>, String> {
+    let valid = text.parse().ok().filter(|width| (1..=SERIAL_LEN_MAX).contains(&(*width as usize)));
+    valid.map(Some).ok_or_else(|| format!("the width of the serial number must be 1 to {SERIAL_LEN_MAX}"))
+}
+
 /// Converts a field back to the text that [`LunOption::set`] takes.
 trait Field {
     fn text(&self) -> Option<String>;
@@ -169,6 +184,13 @@ fields! {
     Option<Format>: |format| format.map(|format| format.name().into());
     Option<PathBuf>: |path| path.as_ref().map(|path| path.to_string_lossy().into());
     Option<Serial>: |serial| serial.as_ref().map(|serial| serial.as_str().into());
+    Option<NaaDesignator>: |naa| naa.as_ref().map(ToString::to_string);
+}
+
+impl<const MAX: usize> Field for Option<Ascii<MAX>> {
+    fn text(&self) -> Option<String> {
+        self.as_ref().map(ToString::to_string)
+    }
 }
 
 /// The golden image that `from` names.
@@ -186,7 +208,11 @@ impl LunSettings {
 
     /// Checks the combination of options. An error has the key that it is about.
     pub(crate) fn validate(&self) -> Result<(), (&'static str, &'static str)> {
+        let ChosenIdentity { naa, second_naa, .. } = &self.identity;
         match &self.from {
+            _ if second_naa.is_some() && (naa.is_none() || naa == second_naa) => {
+                Err(("second_naa", "`second_naa` requires a different `naa`"))
+            }
             _ if self.fixed && self.size.is_none() => {
                 Err(("fixed", "`fixed` applies only when an image is created: add a size"))
             }

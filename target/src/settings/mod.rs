@@ -9,6 +9,7 @@ pub(crate) mod ceph;
 pub(crate) mod config;
 pub(crate) mod disk_flag;
 pub(crate) mod group;
+pub(crate) mod identity;
 pub(crate) mod io;
 pub(crate) mod lun;
 pub(crate) mod model;

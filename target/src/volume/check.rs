@@ -15,7 +15,7 @@ use crate::settings::ceph;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{absolute, folder_of, is_rbd};
-use crate::settings::spec::LunSpec;
+use crate::settings::spec::{LunSpec, Serial};
 use crate::store::lun_folder::aside_of;
 use crate::store::snapshots::{Catalog, file_of};
 use crate::store::{LunFolder, StateLocation};
@@ -79,11 +79,11 @@ pub(super) fn check_lun(
     seen: &mut Seen,
 ) -> Result<(Option<OpenImage>, Option<clone::Source>), PrepareError> {
     let (lun, golden) = (&sector_size::of_new(settings, state), settings.golden());
-    let serial = lun.serial.as_ref().map(|serial| serial.as_str().to_owned());
+    let serial = lun.serial.as_ref().map(Serial::as_str);
     if is_rbd(&lun.path) {
         ceph::image_of(lun)?;
         seen.new_image(place, &lun.path)?;
-        return seen.serial(place, serial).map(|()| (None, None));
+        return seen.identity(place, &settings.identity, serial).map(|()| (None, None));
     }
     state.check(&lun.path)?;
     refuse_to_replace(settings, state)?;
@@ -94,7 +94,7 @@ pub(super) fn check_lun(
             None => (images::check(lun, None, parents)?, None),
         };
         seen.new_image(place, &lun.path)?;
-        seen.serial(place, serial)?;
+        seen.identity(place, &settings.identity, serial)?;
         return Ok(locked);
     }
     let access = images::access_of(lun);
@@ -111,7 +111,7 @@ pub(super) fn check_lun(
     if let Some(kept) = &kept {
         seen.naa(place, kept.naa)?;
     }
-    seen.serial(place, serial.or(kept.map(|kept| kept.serial)))?;
+    seen.identity(place, &settings.identity, serial.or(kept.as_ref().map(|kept| &*kept.serial)))?;
     Ok((image, None))
 }
 

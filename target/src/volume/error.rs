@@ -82,7 +82,7 @@ pub enum PrepareError {
     },
     /// Two LUNs have the same serial number or NAA designator.
     #[error(
-        "{first} and {second} have the same {what}; give one of them a different serial number or its own identity"
+        "{first} and {second} have the same {what}; give one of them a different value or its own identity"
     )]
     SameIdentity {
         /// The first LUN.

@@ -11,6 +11,7 @@ use super::error::{CloseError, PrepareError};
 use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
+use crate::device::ChosenIdentity;
 use crate::gateway::GatewayLun;
 use crate::image::{Disk as _, Format};
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
@@ -82,7 +83,7 @@ pub struct PreparedLun {
     pub image: Mutex<LunImage>,
     /// Whether the image was created when this LUN was opened.
     pub created: bool,
-    /// NAA designator.
+    /// The stored NAA designator, which identifies it within the server even if initiators see another.
     pub naa: Naa,
     /// Serial number.
     pub serial: String,
@@ -111,6 +112,15 @@ impl PreparedLun {
     /// Locks the currently loaded image.
     pub fn image(&self) -> MutexGuard<'_, LunImage> {
         self.image.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn identity(&self) -> &ChosenIdentity {
+        self.unit.parameters.identity()
+    }
+
+    /// The NAA designator that initiators see.
+    pub(crate) fn reported_naa(&self) -> String {
+        self.identity().naa.as_ref().map_or_else(|| self.naa.to_string(), ToString::to_string)
     }
 
     /// The open files of the image and its parents, the nearest first. Does not block.

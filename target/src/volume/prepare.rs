@@ -24,6 +24,7 @@ use super::snapshots::space;
 use super::{displaced, probe, rbd, sector_size, swapped};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
+use crate::device::ChosenIdentity;
 use crate::image::{BlockFile, Disk, Format};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
@@ -92,7 +93,13 @@ impl Opening {
                     remote.push((
                         at,
                         lun,
-                        rbd::Export { target: target.name.clone(), number, logins, golden: lun.from.clone() },
+                        rbd::Export {
+                            target: target.name.clone(),
+                            number,
+                            logins,
+                            golden: lun.from.clone(),
+                            identity: lun.identity.clone(),
+                        },
                     ));
                 } else {
                     match self.lun(lun, &spec.state, &place) {
@@ -207,7 +214,7 @@ impl Opening {
         let identity = state.identity();
         let serial = spec.serial.as_ref().map_or(&*identity.serial, |serial| serial.as_str()).to_owned();
         self.seen.naa(place, identity.naa)?;
-        self.seen.serial(place, Some(serial.clone()))?;
+        self.seen.identity(place, &settings.identity, Some(&serial))?;
         // For a device this is the real node, which differs from the name in its state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
         if needs_traces {
@@ -232,6 +239,7 @@ impl Opening {
             created,
             disk,
             serial,
+            identity: settings.identity.clone(),
             state,
             cache: settings.cache,
         })
@@ -257,6 +265,7 @@ struct OpenedLun<'a> {
     created: bool,
     disk: Arc<SwappableDisk>,
     serial: String,
+    identity: ChosenIdentity,
     state: Settled<'a>,
     cache: Cache,
 }
@@ -269,7 +278,7 @@ impl OpenedLun<'_> {
     }
 
     fn commit(self) -> Result<PreparedLun, PrepareError> {
-        let Self { spec, path, format, file, created, disk, serial, mut state, cache } = self;
+        let Self { spec, path, format, file, created, disk, serial, identity, mut state, cache } = self;
         state.image_changed = file.was_changed_elsewhere();
         if state.image_changed {
             tracing::info!(image = %path.display(), "the image has changed since it was last served; claims that are held will end");
@@ -283,7 +292,7 @@ impl OpenedLun<'_> {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
         let naa = folder.identity().naa;
-        let unit = unit_config(&disk, &folder, (naa, &serial), spec.removable);
+        let unit = unit_config(&disk, &folder, (naa, &serial), identity, spec.removable);
         let spec = LunSpec { path: path.clone(), format: Some(format), ..spec };
         let lun = PreparedLun {
             path,

@@ -15,17 +15,19 @@ use super::error::PrepareError;
 use super::lun::gateway_of;
 use super::lun::{LunImage, PreparedLun};
 use super::parallel::parallel_map;
-use super::server_config::unit_config;
+use super::server_config::device_config;
 use crate::backend::SwappableDisk;
 use crate::ceph::{Client, ImageName};
+use crate::device::ChosenIdentity;
 use crate::gateway::{GatewayError, GatewayLun, LunConfig};
-use crate::image::Format;
+use crate::image::{Disk as _, Format};
 use crate::server::config::{ReservationConfig, UnitConfig};
 use crate::settings::ceph::{CephSpec, image_of, refused, snapshot_of};
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::{Access, Authentication, LunSpec, LunView};
+use crate::store::parameters::Identified;
 use crate::store::{LunFolder, Naa, StateLocation};
 
 const PREFIX: &str = ImageName::PREFIX;
@@ -40,6 +42,7 @@ pub(crate) struct Export {
     pub(crate) logins: Logins,
     /// The LUN's `from`.
     pub(crate) golden: Option<PathBuf>,
+    pub(crate) identity: ChosenIdentity,
 }
 
 /// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored
@@ -192,6 +195,7 @@ fn join(
     // Without a name there are no other gateways to agree with.
     let unnamed =
         || name::proposal(&name::of_host(), &spec.path).parse().map_err(|error| refused(spec, error));
+    let chosen = LunSettings { identity: export.identity.clone(), ..LunSettings::default() };
     let config = LunConfig {
         image,
         client: ceph.client.clone(),
@@ -201,6 +205,7 @@ fn join(
         block_len: spec.logical_block,
         read_only: spec.read_only,
         serial: spec.serial.as_ref().map(|serial| serial.as_str().to_owned()),
+        identity: chosen.options().map(|(option, text)| (option.key, text)).collect(),
         gateway: ceph.gateway.clone(),
         group: ceph.group.as_ref().map(ToString::to_string),
         target: export.target.map_or_else(unnamed, Ok)?,
@@ -222,7 +227,8 @@ fn join(
         ownership: lun.clone(),
         audit: Some(Arc::new(folder.audit_trail())),
     };
-    let device = unit_config(&disk, &folder, (naa, &serial), false).device;
+    let device = device_config(disk.geometry(), (naa, &serial), false);
+    let parameters = Arc::new(Identified(lun.parameters(), export.identity));
     Ok(Some(PreparedLun {
         path: spec.path.clone(),
         format: Format::Raw,
@@ -231,7 +237,7 @@ fn join(
         naa,
         serial,
         removable: false,
-        unit: Arc::new(UnitConfig { device, disk: lun.disk(), reservations, parameters: lun.parameters() }),
+        unit: Arc::new(UnitConfig { device, disk: lun.disk(), reservations, parameters }),
         disk,
         folder,
     }))

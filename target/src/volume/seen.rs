@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::dependents::Dependents;
 use super::error::PrepareError;
 use super::lun::PreparedLun;
+use crate::device::ChosenIdentity;
 use crate::settings::paths::real_name;
 use crate::store::Naa;
 
@@ -25,7 +26,7 @@ pub(crate) fn refuse_twin(
         same_image(seen.images.remove(&key), place, &lun.path)?;
     }
     seen.naa(place, lun.naa)?;
-    seen.serial(place, Some(lun.serial.clone()))
+    seen.identity(place, lun.identity(), Some(&lun.serial))
 }
 
 /// The images and identifiers in use, each with its LUN's name.
@@ -34,31 +35,36 @@ pub(crate) struct Seen {
     images: BTreeMap<(u64, u64), String>,
     /// Images that do not exist yet, by canonical path.
     new_images: BTreeMap<PathBuf, String>,
-    naas: BTreeMap<Naa, String>,
-    serials: BTreeMap<String, String>,
+    /// By their description, which includes the value.
+    identifiers: BTreeMap<String, String>,
     pub(super) dependents: Dependents,
 }
 
 impl Seen {
-    /// As [`Self::of`], with the serial numbers that the LUNs will have after a reload.
-    pub(crate) fn with_serials(
-        served: &[(String, Arc<PreparedLun>)],
-        serials: BTreeMap<String, String>,
-    ) -> Self {
-        Self { serials, ..Self::of(served) }
+    /// The images and stored designators of `served`, without the identifiers that a reload can change.
+    pub(crate) fn stored(mut self, served: &[(String, Arc<PreparedLun>)]) -> Self {
+        for (place, lun) in served {
+            self.identifiers.insert(describe(lun.naa), place.clone());
+            if let Some(key) = lun.key() {
+                self.images.insert(key, place.clone());
+            }
+        }
+        self
+    }
+
+    /// The identifiers that the settings of `served` determine. Does not block.
+    pub(crate) fn configured(served: &[(String, Arc<PreparedLun>)]) -> Self {
+        let mut seen = Self::default();
+        for (place, lun) in served {
+            let own = lun.identity().unique(Some(&lun.serial));
+            seen.identifiers.extend(own.into_iter().map(|what| (what, place.clone())));
+        }
+        seen
     }
 
     /// The images and identifiers of the served LUNs.
     pub(crate) fn of(served: &[(String, Arc<PreparedLun>)]) -> Self {
-        let mut seen = Self::default();
-        for (place, lun) in served {
-            seen.naas.insert(lun.naa, place.clone());
-            seen.serials.insert(lun.serial.clone(), place.clone());
-            if let Some(key) = lun.key() {
-                seen.images.insert(key, place.clone());
-            }
-        }
-        seen
+        Self::configured(served).stored(served)
     }
 
     pub(crate) fn image(&mut self, place: &str, path: &Path) -> Result<(), PrepareError> {
@@ -72,26 +78,36 @@ impl Seen {
     }
 
     pub(crate) fn naa(&mut self, place: &str, naa: Naa) -> Result<(), PrepareError> {
-        same(self.naas.insert(naa, place.into()), place, || format!("NAA designator {naa}"))
+        self.identifier(place, describe(naa))
     }
 
-    pub(crate) fn serial(&mut self, place: &str, serial: Option<String>) -> Result<(), PrepareError> {
-        let Some(serial) = serial else { return Ok(()) };
-        let what = format!("serial number {serial:?}");
-        same(self.serials.insert(serial, place.into()), place, || what)
+    pub(crate) fn identity(
+        &mut self,
+        place: &str,
+        chosen: &ChosenIdentity,
+        serial: Option<&str>,
+    ) -> Result<(), PrepareError> {
+        chosen.unique(serial).into_iter().try_for_each(|what| self.identifier(place, what))
     }
+
+    fn identifier(&mut self, place: &str, what: String) -> Result<(), PrepareError> {
+        match self.identifiers.insert(what.clone(), place.into()) {
+            // A LUN may choose the designator that it has stored.
+            Some(first) if first != place => {
+                Err(PrepareError::SameIdentity { first, second: place.into(), what })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn describe(naa: Naa) -> String {
+    format!("NAA designator {naa}")
 }
 
 fn same_image(first: Option<String>, second: &str, path: &Path) -> Result<(), PrepareError> {
     match first {
         None => Ok(()),
         Some(first) => Err(PrepareError::SameImage { path: path.into(), first, second: second.into() }),
-    }
-}
-
-fn same(first: Option<String>, second: &str, what: impl FnOnce() -> String) -> Result<(), PrepareError> {
-    match first {
-        None => Ok(()),
-        Some(first) => Err(PrepareError::SameIdentity { first, second: second.into(), what: what() }),
     }
 }

@@ -8,7 +8,8 @@ use lunkeep_common::login::target_side::Authentication as LoginAuthentication;
 
 use super::lun::{Prepared, PreparedTarget};
 use crate::backend::SwappableDisk;
-use crate::device::{CommandLimits, Identity, LogicalUnitConfig, TaskLimits};
+use crate::device::identity::{PRODUCT, VENDOR};
+use crate::device::{ChosenIdentity, CommandLimits, Identity, LogicalUnitConfig, TaskLimits};
 use crate::image::{Disk, Geometry};
 use crate::server::config::{
     AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, TargetConfig, UnitConfig,
@@ -16,11 +17,8 @@ use crate::server::config::{
 use crate::server::{TargetSettings, shape_of};
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
+use crate::store::parameters::Identified;
 use crate::store::{AlwaysOwner, LunFolder, Naa};
-
-/// T10 vendor identification. It is not registered with T10, and collides with no registered one.
-const VENDOR: &str = "LUNKEEP";
-const PRODUCT: &str = "Virtual Disk";
 
 /// The engine's configuration for serving `prepared` with the settings of `spec`.
 pub(crate) fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
@@ -89,6 +87,7 @@ pub(crate) fn unit_config(
     disk: &Arc<SwappableDisk>,
     folder: &LunFolder,
     (naa, serial): (Naa, &str),
+    identity: ChosenIdentity,
     removable: bool,
 ) -> UnitConfig {
     let device = device_config(disk.geometry(), (naa, serial), removable);
@@ -97,7 +96,8 @@ pub(crate) fn unit_config(
         ownership: Arc::new(AlwaysOwner),
         audit: Some(Arc::new(folder.audit_trail())),
     };
-    UnitConfig { device, disk: disk.clone(), reservations, parameters: Arc::new(folder.parameters()) }
+    let parameters = Arc::new(Identified(Arc::new(folder.parameters()), identity));
+    UnitConfig { device, disk: disk.clone(), reservations, parameters }
 }
 
 pub(crate) fn device_config(

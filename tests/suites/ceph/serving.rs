@@ -245,6 +245,24 @@ fn added_lun_joins_gateway_group() {
 }
 
 #[test]
+fn chosen_identity_must_match_in_group() {
+    const NAA: &str = "6001405abd0100000000000000000000";
+    let Some(pool) = Pool::shared() else { return };
+    let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));
+    let tables = |keys: &str| rbd_lun(&pool, "i", &format!("number = 7\n{keys}"));
+    let chosen = tables(&format!("naa = '{NAA}'\nvendor = 'LIO-ORG'"));
+    let first = a.serve(&chosen);
+    b.configure(&tables("vendor = 'LIO-ORG'"));
+    assert_refused(b.run(&["serve", "serve.toml"]), "naa is not set here");
+    let second = b.serve(&chosen);
+    for gateway in [first, second] {
+        let info = PROGRAMS.initiator(["info", &url(&gateway, 7)]).expect_success();
+        assert!(info.to_lowercase().contains(NAA) && info.contains("LIO-ORG"), "{info}");
+        gateway.stop();
+    }
+}
+
+#[test]
 fn lun_masks_must_match_in_group() {
     let Some(pool) = Pool::shared() else { return };
     let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));

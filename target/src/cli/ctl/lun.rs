@@ -55,7 +55,7 @@ pub(super) enum Command {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("what").args(["disk", "same_as"]).required(true))]
 pub(super) struct AddArgs {
-    /// The image or rbd:POOL/IMAGE, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT,
+    /// The image or rbd:POOL/IMAGE, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT, naa=HEX, vendor=TEXT, product=TEXT,
     /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, break_children, optional
     #[arg(value_name = "PATH[,OPTIONS]")]
     disk: Option<LunSettings>,

@@ -223,7 +223,7 @@ fn lun_facts(target: &str, number: u16, lun: &PreparedLun, addresses: &[String])
         read_only: geometry.read_only,
         created: lun.created,
         serial: lun.serial.clone(),
-        naa: lun.naa.to_string(),
+        naa: lun.reported_naa(),
         state: lun.folder.path().into(),
     }
 }

@@ -1,17 +1,15 @@
 //! INQUIRY: standard data and vital product data (SPC-4 §6.6, §7.8; SBC-3 §6.5).
 
-use std::fmt::Write as _;
-
 use lunkeep_common::claim_format::ClaimSupport;
+use lunkeep_common::scsi::Sense;
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use lunkeep_common::scsi::inquiry::{Peripheral, StandardInquiry, version};
 use lunkeep_common::scsi::mode::{ALL_PAGES, ALL_SUBPAGES};
 use lunkeep_common::scsi::vpd::{
     self, BlockCharacteristics, BlockLimits, ExtendedInquiry, LogicalBlockProvisioning, ProvisioningType,
 };
-use lunkeep_common::scsi::{Sense, ascii_field};
 
-use super::super::config::{Identity, LogicalUnitConfig};
+use super::super::config::LogicalUnitConfig;
 use super::super::nexus::ExportPort;
 use super::{Context, Next, Outcome, data_in, port_groups, third_party_copy};
 
@@ -97,7 +95,7 @@ fn standard(context: &Context<'_>) -> StandardInquiry {
 /// The designators of the logical unit, the receiving target port and the target device (SPC-4 §7.8.6.2).
 fn designations(context: &Context<'_>) -> Vec<Designation> {
     use Association::{TargetDevice, TargetPort};
-    let (identity, nexus) = (&context.config.identity, context.nexus);
+    let nexus = context.nexus;
     let ports = [
         (TargetPort, Designator::RelativeTargetPort(nexus.relative_target_port)),
         (TargetPort, Designator::TargetPortGroup(port_groups::own(context))),
@@ -105,35 +103,7 @@ fn designations(context: &Context<'_>) -> Vec<Designation> {
         (TargetDevice, Designator::ScsiName(nexus.target.name.to_string())),
     ];
     let ports = ports.into_iter().map(|(association, designator)| Designation { association, designator });
-    designators(identity).chain(ports).collect()
-}
-
-/// The logical unit's NAA designator.
-pub(super) fn naa_designator(identity: &Identity) -> Designation {
-    let designator = Designator::Naa(identity.naa.clone());
-    Designation { association: Association::LogicalUnit, designator }
-}
-
-/// All designators of the logical unit.
-pub(super) fn designators(identity: &Identity) -> impl Iterator<Item = Designation> {
-    let association = Association::LogicalUnit;
-    let naa_name = identity.naa.iter().fold(String::from("naa."), |mut name, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(name, "{byte:02X}");
-        name
-    });
-    // The product name makes the serial number unique across a vendor's products (SPC-4 §7.8.6.4).
-    let vendor_specific = [&ascii_field::<16>(&identity.product), identity.serial.as_bytes()].concat();
-    let vendor = identity.vendor.clone();
-    [
-        Designation {
-            association,
-            designator: Designator::T10VendorId { vendor, identifier: vendor_specific },
-        },
-        naa_designator(identity),
-        Designation { association, designator: Designator::ScsiName(naa_name) },
-    ]
-    .into_iter()
+    context.designators.iter().cloned().chain(ports).collect()
 }
 
 /// A SCSI port descriptor (SPC-4 §7.8.14): no initiator port, one name of the target port.

@@ -35,7 +35,7 @@ use lunkeep_common::scsi::{Asc, Cdb, Sense};
 
 use super::access_state::AccessState;
 use super::claims::Claims;
-use super::config::{Identity, LogicalUnitConfig, MediumShape};
+use super::config::{LogicalUnitConfig, MediumShape};
 use super::copy;
 use super::copy::records::CopyRecords;
 use super::erase::OverwritePattern;
@@ -52,16 +52,6 @@ use third_party_copy::PendingCopy;
 
 pub(super) use report::report_luns;
 
-/// The logical unit's designators, as in its Device Identification page.
-pub(super) fn designators(identity: &Identity) -> impl Iterator<Item = Designation> {
-    inquiry::designators(identity)
-}
-
-/// The logical unit's NAA designator, which is short enough for every descriptor.
-pub(super) fn naa_designator(identity: &Identity) -> Designation {
-    inquiry::naa_designator(identity)
-}
-
 /// Codes of the VPD pages.
 #[cfg(test)]
 pub(super) fn inquiry_page_codes() -> impl Iterator<Item = u8> {
@@ -77,6 +67,7 @@ pub(super) fn log_page_codes() -> impl Iterator<Item = u8> {
 /// The read-only state available to command handlers.
 pub(super) struct Context<'a> {
     pub(super) config: &'a LogicalUnitConfig,
+    pub(super) designators: &'a [Designation],
     pub(super) nexus: &'a Nexus,
     pub(super) command: &'a Command<'a>,
     pub(super) state: &'a State,

@@ -20,7 +20,7 @@ pub(super) mod records;
 pub(super) mod tokens;
 
 use bytes::Bytes;
-use lunkeep_common::scsi::designator::{Association, Designation, Designator};
+use lunkeep_common::scsi::designator::Designation;
 use lunkeep_common::scsi::opcode_table::{Operation, ReservationRule};
 use lunkeep_common::scsi::third_party_copy::{
     CopyStatus, ExtendedCopyList, ListIdUsage, PopulateTokenList, RodToken, TransferCount,
@@ -28,7 +28,7 @@ use lunkeep_common::scsi::third_party_copy::{
 };
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
-use super::commands::{self, Next};
+use super::commands::Next;
 use super::config::MediumShape;
 use super::media::MediaOp;
 use super::step::{Completion, NexusId, Step, TaskId};
@@ -129,10 +129,7 @@ impl LogicalUnit {
     /// Whether the designator identifies this logical unit.
     #[must_use]
     pub fn is_named(&self, name: &Designation) -> bool {
-        match (name.association, &name.designator) {
-            (Association::LogicalUnit, Designator::Naa(naa)) => *naa == self.config.identity.naa,
-            _ => commands::designators(&self.config.identity).any(|own| own == *name),
-        }
+        self.designators.contains(name)
     }
 
     /// Admits a copy of this nexus; `None` if the nexus is not attached or the LUN is being withdrawn from
@@ -258,7 +255,7 @@ impl LogicalUnit {
             return self.end_copy(task, Err(Completion::without_data(Status::Busy)), None);
         }
         let blocks: u64 = list.ranges.iter().map(|range| u64::from(range.blocks)).sum();
-        let token = tokens::new_token(&self.config, blocks, random);
+        let token = tokens::new_token(&self.config, &self.designators, blocks, random);
         match self.tokens.add(nexus, token.clone(), ranges, list.inactivity_timeout, now_ms) {
             Ok(()) => {
                 let bytes = blocks.saturating_mul(medium.logical_block.into());

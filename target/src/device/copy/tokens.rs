@@ -8,12 +8,12 @@
 
 use std::ops::Range;
 
+use lunkeep_common::scsi::designator::{Designation, Designator};
 use lunkeep_common::scsi::third_party_copy::list::IDENTIFICATION_CSCD;
 use lunkeep_common::scsi::third_party_copy::rod::{TokenFacts, rod_type};
 use lunkeep_common::scsi::third_party_copy::{BlockRange, RodToken};
 use lunkeep_common::scsi::{Asc, Sense};
 
-use super::super::commands::naa_designator;
 use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::step::NexusId;
 use crate::limits::{TOKEN_INACTIVITY_DEFAULT, TOKENS_PER_NEXUS_MAX, TOKENS_PER_UNIT_MAX};
@@ -145,11 +145,17 @@ pub(super) fn byte_ranges(medium: &MediumShape, ranges: &[BlockRange]) -> Vec<Ra
 }
 
 /// Builds a token for this many blocks. The first 8 random bytes become its identifier.
-pub(super) fn new_token(config: &LogicalUnitConfig, blocks: u64, random: &[u8; 40]) -> RodToken {
+pub(super) fn new_token(
+    config: &LogicalUnitConfig,
+    designators: &[Designation],
+    blocks: u64,
+    random: &[u8; 40],
+) -> RodToken {
     let (identifier, secret) = random.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
     let mut creator = [0; 32];
     creator[0] = IDENTIFICATION_CSCD;
-    let name = naa_designator(&config.identity).encode();
+    let naa = designators.iter().find(|name| matches!(name.designator, Designator::Naa(_)));
+    let name = naa.map(Designation::encode).unwrap_or_default();
     creator[4..28].iter_mut().zip(name).for_each(|(to, from)| *to = from);
     creator[29..].copy_from_slice(&config.medium.logical_block.to_be_bytes()[1..]);
     let mut capacity = [0; 24];

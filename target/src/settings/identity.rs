@@ -1,0 +1,107 @@
+//! Derives the identifiers that tgt and LIO give a LUN, so that hosts recognise their disks after a move.
+//!
+//! tgt's defaults are the same on every server, so they are never used unless asked for.
+
+use std::str::FromStr;
+
+use super::lun::LunSettings;
+use crate::device::identity::ChosenIdentity;
+
+/// The length of tgt's `scsi_id` and `scsi_sn`.
+const TGT_ID_LEN: u8 = 36;
+
+/// The parameters from which tgt derives a LUN's identity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TgtIdentity {
+    /// `tid << 32 | lun`.
+    number: u64,
+    pub(crate) scsi_id: String,
+    pub(crate) scsi_sn: String,
+    pub(crate) vendor_id: String,
+    pub(crate) product_id: String,
+    pub(crate) product_rev: String,
+}
+
+impl TgtIdentity {
+    pub(crate) fn new(tid: u32, lun: u16) -> Self {
+        Self {
+            number: u64::from(tid) << 32 | u64::from(lun),
+            scsi_id: format!("IET     {tid:04x}{lun:04x}"),
+            scsi_sn: format!("beaf{tid}{lun}"),
+            vendor_id: "IET".into(),
+            product_id: "VIRTUAL-DISK".into(),
+            product_rev: "0001".into(),
+        }
+    }
+
+    /// Sets a parameter, truncated as by tgt. Returns false if `key` is not one of the identity.
+    pub(crate) fn set(&mut self, key: &str, value: &str) -> bool {
+        let (field, len) = match key {
+            "scsi_id" => (&mut self.scsi_id, TGT_ID_LEN),
+            "scsi_sn" => (&mut self.scsi_sn, TGT_ID_LEN),
+            "vendor_id" => (&mut self.vendor_id, 8),
+            "product_id" => (&mut self.product_id, 16),
+            "product_rev" => (&mut self.product_rev, 4),
+            _ => return false,
+        };
+        *field = value.chars().take(len.into()).collect();
+        true
+    }
+
+    /// Gives `lun` this identity. Fails if a text is empty or not printable ASCII.
+    pub(crate) fn apply(&self, lun: &mut LunSettings) -> Result<(), String> {
+        // Each character is one digit, and those that do not fit are shifted out on the left.
+        let digits = self.scsi_id.chars().map(|c| u128::from(c.to_digit(16).unwrap_or(0)));
+        let naa = digits.fold(0, |value, digit| value << 4 | digit) & u128::MAX >> 4 | 6 << 124;
+        lun.serial = field("scsi_sn", &self.scsi_sn)?;
+        lun.identity = ChosenIdentity {
+            naa: field("scsi_id", &format!("{naa:032x}"))?,
+            second_naa: field("tid", &format!("{:016x}", self.number | 3 << 60))?,
+            t10_id: field("scsi_id", &self.scsi_id)?,
+            vendor: field("vendor_id", &self.vendor_id)?,
+            product: field("product_id", &self.product_id)?,
+            revision: field("product_rev", &self.product_rev)?,
+            serial_width: Some(TGT_ID_LEN.into()),
+        };
+        Ok(())
+    }
+}
+
+fn field<T: FromStr<Err = String>>(name: &str, text: &str) -> Result<Option<T>, String> {
+    text.trim().parse().map(Some).map_err(|reason| format!("{name}: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn options(identity: &TgtIdentity) -> Vec<String> {
+        let mut lun = LunSettings::default();
+        identity.apply(&mut lun).unwrap();
+        lun.options().map(|(option, text)| format!("{}={text}", option.key)).collect()
+    }
+
+    #[test]
+    fn tgt_defaults() {
+        let expected = [
+            "serial=beaf12",
+            "serial_width=36",
+            "naa=60000000000000000e00000000010002",
+            "second_naa=3000000100000002",
+            "t10_id=IET     00010002",
+            "vendor=IET",
+            "product=VIRTUAL-DISK",
+            "revision=0001",
+        ];
+        assert_eq!(options(&TgtIdentity::new(1, 2)), expected);
+    }
+
+    #[test]
+    fn tgt_keeps_last_digits_of_truncated_id() {
+        let mut identity = TgtIdentity::new(1, 1);
+        assert!(identity.set("scsi_id", "a19767d8-31bc-4396-a62f-3b35fd57185f-cut"));
+        assert!(identity.set("vendor_id", "ABCDEFG HIJ") && !identity.set("removable", "1"));
+        let options = options(&identity);
+        assert_eq!((&*options[2], &*options[5]), ("naa=67d8031bc043960a62f03b35fd57185f", "vendor=ABCDEFG"));
+    }
+}
