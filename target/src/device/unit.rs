@@ -446,6 +446,9 @@ impl LogicalUnit {
             Cdb::StartStopUnit { start: true, .. } | Cdb::PreventAllowMediumRemoval { prevent: false } => {
                 ReservationRule::Allowed
             }
+            // SPC-4 §5.13.1 has this conflict, but Linux would then assume that there is no write cache, and
+            // send no flush after it has taken the disk over.
+            Cdb::ModeSense(sense) if sense.page == CACHING_PAGE => ReservationRule::Always,
             _ => info.reservation,
         };
         if let Some(sense) = self.check_access(info) {
@@ -618,6 +621,8 @@ fn write_through(mut op: MediaOp, then: Then) -> (MediaOp, Then) {
     }
     (op, then)
 }
+
+const CACHING_PAGE: u8 = 0x08;
 
 /// Commands that run despite a pending unit attention, and either leave it pending or report it as data
 /// (SAM-5 §5.14).

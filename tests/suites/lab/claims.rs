@@ -4,7 +4,7 @@ use std::process::Command;
 
 use lunkeep_tests::lab::{Guest, Lab};
 use lunkeep_tests::process::{PATIENCE, run};
-use lunkeep_tests::report::full;
+use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Target;
 
 /// The last record that the guest has reported as synced.
@@ -36,13 +36,16 @@ fn count(lab: &Lab, number: u32, disk: &str, target: Target) -> u32 {
 
 #[test]
 fn synced_files_survive_host_failure() {
+    if !full() {
+        return skip("", "boots eight guests: tests/run --full");
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     if !lab.has_qemu() {
         return;
     }
     let (disk, target) = serve(&lab);
     let mut owner = lab.claim_for_guest(1, &[], "").ready();
-    let last = if full() { 8 } else { 2 };
+    let last = 8;
     let mut promised = 0;
     for number in 2..=last {
         owner.run("append /records >/dev/null 2>&1 &");
@@ -54,6 +57,30 @@ fn synced_files_survive_host_failure() {
         }
     }
     let there = count(&lab, last, &disk, target);
+    assert!(there >= promised, "{there} of {promised} acknowledged records");
+}
+
+/// The recipe of docs/howto.md.
+#[test]
+fn guest_survives_target_restart_and_moves_to_standby() {
+    let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
+    if !lab.has_qemu() {
+        return;
+    }
+    let (disk, target) = serve(&lab);
+    let flags = ["--standby", "--patience", "60"];
+    let mut owner = lab.claim_for_guest(1, &flags, "").ready();
+    let standby = lab.claim_for_guest(2, &flags, "");
+    owner.run("append /records >/dev/null 2>&1 &");
+    owner.wait_for_console("record 5");
+    target.kill();
+    let _target = lab.serve(["--disk", &disk]);
+    owner.wait_for_console(&format!("record {}", acknowledged(&owner) + 10));
+    assert!(!owner.console().contains("failed"), "{}", owner.console());
+
+    owner.kill();
+    let (promised, mut standby) = (acknowledged(&owner), standby.ready());
+    let there: u32 = standby.run("append /records count").trim().parse().unwrap();
     assert!(there >= promised, "{there} of {promised} acknowledged records");
 }
 

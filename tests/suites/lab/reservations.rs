@@ -1,7 +1,7 @@
 //! Persistent reservations of two guests, with sg_persist: every service action and type, and their effect on
 //! reads and writes.
 
-use lunkeep_tests::lab::{Guest, Lab};
+use lunkeep_tests::lab::{A, Guest, IQN, Lab};
 
 /// Exit codes of sg3-utils.
 const GOOD: i32 = 0;
@@ -147,4 +147,33 @@ fn all_service_actions_and_types() {
     nodes.out(1, "--register --param-rk=0x1 --param-sark=0x0", GOOD);
     assert!(nodes.checks > 35, "{} checks", nodes.checks);
     target.stop();
+}
+
+#[test]
+fn standby_flushes_after_takeover() {
+    let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
+    let disk = lab.folder.name("disk.img,size=8M");
+    let target = lab.serve(["--disk", &disk]);
+    let (state, url) = (lab.folder.name("owner"), format!("iscsi://{A}/{IQN}/0"));
+    lab.initiator(["pr", "register", &url, "--state", &state, "--key", "1"]);
+    lab.initiator(["pr", "reserve", &url, "--state", &state, "--key", "1", "--type", "3"]);
+    let mut standby = lab.boot(1);
+    standby.run(
+        "login
+        D=$(readlink -f $(disk 0))
+        echo D=$D >>/lab/env
+        sg_turs $D || true
+        sg_persist --no-inquiry --out --register-ignore --param-sark=2 $D
+        sg_persist --no-inquiry --out --preempt --param-rk=2 --param-sark=1 --prout-type=3 $D",
+    );
+    target.kill();
+    let _target = lab.serve(["--disk", &disk]);
+    // Field 16 counts the flushes that the device has completed.
+    let flushes = standby.run(
+        "flushes() { awk '{ print $16 }' /sys/block/${D#/dev/}/stat; }
+        before=$(flushes)
+        for _ in 1 2 3; do dd if=/dev/zero of=$D bs=4k count=1 conv=fsync status=none; done
+        echo $(($(flushes) - before))",
+    );
+    assert!(flushes.trim().parse::<u32>().unwrap() >= 3, "{flushes}");
 }

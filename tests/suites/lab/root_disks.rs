@@ -5,7 +5,7 @@ use std::process::Command;
 
 use lunkeep_tests::lab::{A, Guest, IQN, Lab, host};
 use lunkeep_tests::process::{PATIENCE, run};
-use lunkeep_tests::report::full;
+use lunkeep_tests::report::{full, skip};
 
 /// The last record that the guest has reported as synced.
 fn acknowledged(guest: &Guest) -> u32 {
@@ -30,6 +30,9 @@ fn take(lab: &Lab, number: u32, victim: Option<u32>) {
 
 #[test]
 fn root_disk_takeover_fences_old_host() {
+    if !full() {
+        return skip("", "boots six guests: tests/run --full");
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     if !lab.has_qemu() {
         return;
@@ -39,7 +42,7 @@ fn root_disk_takeover_fences_old_host() {
     let target = lab.serve(["--disk", &image]);
     let mut owner = lab.boot_from_lun(1, || take(&lab, 1, None));
     let mut there = 0;
-    for number in 2..if full() { 7 } else { 3 } {
+    for number in 2..7 {
         owner.run("append /records >/dev/null 2>&1 &");
         owner.wait_for_console(&format!("record {}", there + 10));
         owner.freeze();
