@@ -281,3 +281,76 @@ fn stored_fixture_loads() {
     };
     assert_eq!([ONE, TWO].map(login), [true, false]);
 }
+
+/// Gateway b has no session, and the change is made while a is down.
+#[test]
+fn numbers_keep_their_images_across_the_group() {
+    let Some(site) = Site::new() else { return };
+    let lun = |number: u16, image| {
+        format!("{{ number = {number}, path = '{}', size = '4M' }},", site.pool.image(image))
+    };
+    let target = |luns: &str, keys: &str| {
+        format!("[[target]]\nname = '{}'\nlun = [{luns}]\n{keys}", iqn_of(&site.pool))
+    };
+    let both = lun(0, "x") + &lun(1, "y");
+    let _a = site.start("a", &target(&both, ""));
+    let masked = format!("initiator = [{{ name = '{ONE}', luns = {{ 0 = 1 }} }}]");
+    for text in [target(&(lun(0, "y") + &lun(1, "x")), ""), target(&both, &masked)] {
+        let said = site.apply("a", &text).expect_failure();
+        assert!(said.contains("may know LUN") && said.contains("nothing was changed"), "{said}");
+    }
+    site.ctl("a", &["--save", "lun", "remove", "0"]).expect_success();
+
+    // A gateway that has never served the LUN knows of it too.
+    let b = site.start("b", "");
+    let new = format!("{},size=4M", site.pool.image("z"));
+    assert!(
+        site.ctl("b", &["lun", "add", "--number", "0", &new]).expect_failure().contains("may know LUN 0")
+    );
+    assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/2"));
+    site.ctl("b", &["lun", "remove", "2"]).expect_success();
+    site.ctl("b", &["--save", "lun", "add", "--number", "0", "--force", &new]).expect_success();
+    site.apply("a", &site.ctl("a", &["group", "show"]).expect_success()).expect_success();
+}
+
+#[test]
+fn renamed_image_stays_served() {
+    if !full() {
+        return skip("", "runs several Ceph tools: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let a = site.start("a", &site.target(""));
+    let mut peer = site.login(&a, ONE, None).unwrap();
+    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
+    site.ctl("a", &["lun", "snapshot", "0", "--name", "gold"]).expect_success();
+    site.pool.rbd(&["rename", &site.pool.spec("d0"), &site.pool.spec("new")]);
+
+    // Neither a start nor a clone takes the old name for the image.
+    let said = run(&mut site.command(PROGRAMS.target, "b", &site.group()), PATIENCE).expect_failure();
+    assert!(said.contains("is no longer named"), "{said}");
+    assert_eq!(site.pool.rbd(&["ls", site.pool.name()]).trim(), "new");
+    let clone = ["lun", "clone", "0", &site.pool.image("clone"), "--snapshot", "gold"];
+    assert!(site.ctl("a", &clone).expect_failure().contains("is no longer named"));
+
+    site.apply("a", &site.target("").replace("/d0", "/new")).expect_success();
+    // A LUN that was removed and added again would report a unit attention.
+    assert_eq!(peer.write16(0, 0, &[1; 512], 512).status, 0);
+    site.ctl("a", &clone).expect_success();
+    assert_eq!(site.pool.export("new")[..512], [1; 512]);
+}
+
+#[test]
+fn unreadable_secrets_do_not_delay_revocation() {
+    if !full() {
+        return skip("", "waits for retries: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let b = site.start("b", &site.target(&initiators(&[ONE, TWO])));
+    let site = site.with_key_store();
+    let _a = site.start("a", "");
+    let mut revoked = site.login(&b, TWO, None).unwrap();
+    let text = site.target(&format!("{}\n{}", site.chap(SECRETS[0]), initiators(&[ONE])));
+    assert!(site.apply("a", &text).expect_failure().contains("config-key get"));
+    revoked.until_closed();
+    assert!(site.login(&b, ONE, None).is_none());
+}

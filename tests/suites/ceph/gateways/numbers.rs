@@ -9,6 +9,7 @@ use lunkeep_tests::wire::Peer;
 use rustix::process::Signal;
 
 use super::group::{Group, IMAGE, PROGRAMS, wait_for};
+use super::questions::session;
 
 fn gateway_b(group: &Group, disks: &[String]) -> Vec<String> {
     let own = ["--gateway", "b", "--iqn", &group.iqn].map(str::to_owned);
@@ -60,4 +61,21 @@ fn paused_gateway_loses_its_number() {
     assert!(!peer.is_ready(0));
     b.stop();
     wait_for("the number is free again", || peer.is_ready(0).then_some(()));
+}
+
+#[test]
+fn number_seen_on_another_gateway_is_not_reused() {
+    let Some(pool) = Pool::shared() else { return };
+    let group = Group::on(pool, 2);
+    let _peer = session(&group, 1);
+    let object = group.object();
+    let heartbeats = || group.rados(&["getxattr", &object, "gateway.b"]).expect_success();
+    wait_for("b reports the initiator", || (!heartbeats().contains(r#""initiators":[]"#)).then_some(()));
+    // The move shows that gateway a has read the heartbeats since.
+    group.ctl(0, &["gateway", "move", "0", "b"]);
+    for gateway in [0, 1] {
+        group.ctl(gateway, &["lun", "remove", "0"]);
+    }
+    let added = group.ctl(0, &["lun", "add", &format!("{},size=4M", group.pool.image("other"))]);
+    assert_eq!(added["lun"], format!("{}/1", group.iqn));
 }

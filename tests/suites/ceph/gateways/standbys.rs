@@ -1,12 +1,15 @@
 //! Gateways that do not own the LUN: their eligibility, their eviction, and what survives their restart.
 
+use std::process::Command;
+
 use lunkeep_tests::ceph::Pool;
+use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::{full, skip};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::group::{Group, IMAGE, NAMES, wait_for};
+use super::group::{Group, IMAGE, NAMES, PROGRAMS, wait_for};
 use super::questions::{receive, session};
 
 #[test]
@@ -108,4 +111,47 @@ fn every_gateway_reports_unserved_lun() {
     await_health(true);
     group.pool.rbd(&["config", "image", "remove", &spec, "rbd_cache"]);
     await_health(false);
+}
+
+#[test]
+fn short_blocklist_entry_is_no_fence() {
+    if !full() {
+        return skip("", "waits for a failed takeover: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 2);
+    let owner = group.pin();
+    let address = |group: &Group, at: usize| {
+        group.state()["gateways"][NAMES[at]]["instance"]["address"].as_str().unwrap().to_owned()
+    };
+    // An owner that runs shuts its client down, after which an hour is enough.
+    let first = address(&group, owner);
+    group.pool.ceph(&["osd", "blocklist", "add", &first]);
+    wait_for("the owner is evicted", || {
+        (!group.state()["gateways"].to_string().contains(&first)).then_some(())
+    });
+    let owner = group.pin();
+
+    let (paused, other) = (address(&group, owner), 1 - owner);
+    group.gateway(other).daemon().signal(Signal::STOP);
+    group.gateway(owner).daemon().signal(Signal::STOP);
+    group.pool.ceph(&["osd", "blocklist", "add", &paused]);
+    group.gateway(other).daemon().signal(Signal::CONT);
+    group.gateway(other).wait_for_log(&format!("ceph osd blocklist rm {paused}"));
+    assert!(!session(&group, other).is_ready(0));
+    group.pool.ceph(&["osd", "blocklist", "rm", &paused]);
+    group.take(owner).kill();
+    assert_eq!(group.settled(), other);
+    assert!(group.pool.ceph(&["osd", "blocklist", "ls"]).contains(&paused));
+}
+
+#[test]
+fn descriptor_shortage_is_an_error() {
+    let Some(pool) = Pool::shared() else { return };
+    let group = Group::on(pool, 0);
+    let mut command = Command::new("prlimit");
+    command.args(["--nofile=40", PROGRAMS.target]).args(group.serve("a", "127.0.0.1:0"));
+    command.args(["--disk", &format!("{},size=4M", group.pool.image("disk"))]);
+    let said = run(&mut command, PATIENCE).expect_failure();
+    assert!(said.contains("too few file descriptors are left for a Ceph client"), "{said}");
 }
