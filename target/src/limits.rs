@@ -256,6 +256,9 @@ pub const FENCE_ROUNDS_OVERTAKEN_MAX: u32 = 8;
 /// Size in bytes at which a LUN's audit log is rotated, keeping one old file. About 20,000 entries.
 pub const AUDIT_FILE_LEN_MAX: u64 = 8 << 20;
 
+/// Initiator ports that the status lists as used from two addresses. Peers choose the ports.
+pub(crate) const DUPLICATE_INITIATORS_MAX: usize = 64;
+
 /// Names of removed targets that the running server remembers, so that logins get "target removed" instead of
 /// "not found". At most 256 bytes each.
 pub const TARGETS_REMOVED_REMEMBERED_MAX: usize = 1024;

@@ -14,6 +14,8 @@ mod dependents;
 mod detach;
 #[path = "serve/displaced.rs"]
 mod displaced;
+#[path = "serve/empty.rs"]
+mod empty;
 #[path = "serve/faults.rs"]
 mod faults;
 #[path = "serve/formats.rs"]

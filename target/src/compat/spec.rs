@@ -243,6 +243,6 @@ impl ServeArgs {
     /// Fails, with a message of one or more lines, if they are invalid or have restrictions that a
     /// [`ServeSpec`] cannot hold.
     pub fn spec(&self) -> Result<ServeSpec, String> {
-        Ok(ServeSpec::frozen(self.settings()?)?)
+        Ok(ServeSpec::frozen(self.settings(false)?)?)
     }
 }

@@ -649,6 +649,7 @@ pub(super) static STATUS: Schema = Schema { name: "Status", about: "The state of
     must("targets", List(&Object(&TARGET)), "In the order of their names"),
     may("temporary", List(&Text), "Changes that are not in the configuration file, and end with the server"),
     must("version", Text, "Program version"),
+    may("warnings", List(&Text), "Initiator ports whose session was replaced from another address in the last hour"),
 ]};
 
 #[rustfmt::skip]

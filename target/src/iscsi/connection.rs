@@ -273,8 +273,11 @@ impl Connection {
             session.lock().announce_connection_drop(link.cid);
             session.wake_others();
         }
-        if matches!(outcome, Err(ConnectionError::Io(_))) && session.lock().has_logged_out(link.cid) {
-            // An initiator may close before it reads the logout response, as open-iscsi does after discovery.
+        if matches!(outcome, Err(ConnectionError::Io(_)))
+            && (session.target.is_none() || session.lock().has_logged_out(link.cid))
+        {
+            // An initiator may close before it reads the logout response. open-iscsi ends a discovery with a TCP
+            // reset and no logout.
             outcome = Ok(());
         }
         if matches!(outcome, Err(ConnectionError::Cut)) {

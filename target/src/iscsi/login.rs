@@ -290,6 +290,7 @@ async fn begin(
             Admission::Full(refusal) => return Err(refusal),
             Admission::Occupied(old) => {
                 tracing::info!(initiator = %outcome.initiator, "session reinstatement ends the old session");
+                warn_of_duplicate(shared, &old, peer.ip());
                 old.cancel.cancel();
                 if wait_closed(&old.closed, Instant::now() + SUPERSEDE_AFTER).await.is_err() {
                     lifecycle::supersede(&old, shared);
@@ -297,6 +298,19 @@ async fn begin(
                 reinstates = true;
             }
         }
+    }
+}
+
+fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
+    let Some(TargetPort { name, .. }) = old.target.as_ref().filter(|_| !old.cancel.is_cancelled()) else {
+        return;
+    };
+    let now = Instant::now();
+    if let Some(warning) = shared.duplicates.replaced((&old.initiator, name), &old.peers(), peer, now) {
+        if let Some(left_out) = shared.failures.admit(now) {
+            tracing::warn!(left_out, "{warning}");
+        }
+        shared.events.tell(EventKind::Session, name, &old.initiator, warning);
     }
 }
 

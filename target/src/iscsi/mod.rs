@@ -11,6 +11,7 @@ pub(crate) mod config;
 pub(crate) mod connection;
 mod directory;
 mod dispatch;
+mod duplicates;
 pub(crate) mod error;
 pub mod faults;
 pub(crate) mod known_disks;

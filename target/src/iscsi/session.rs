@@ -201,6 +201,12 @@ impl SessionHandle {
         peers.push(Arc::downgrade(peer));
     }
 
+    /// The source addresses of its current and joining connections.
+    pub(crate) fn peers(&self) -> Vec<IpAddr> {
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.iter().filter_map(Weak::upgrade).map(|peer| *peer).collect()
+    }
+
     /// Whether all of its connections come from `sources`.
     pub(crate) fn is_from(&self, sources: &Sources) -> bool {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);

@@ -14,6 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use super::busy_poll::Activity;
 use super::config::{PortalConfig, Settings};
+use super::duplicates::Duplicates;
 use super::faults::Faults;
 use super::logins::Logins;
 use super::sessions::Sessions;
@@ -53,6 +54,7 @@ pub(crate) struct Shared {
     pub(crate) faults: Arc<Faults>,
     /// Rate-limits the log of failed connections.
     pub(crate) failures: LogLimit,
+    pub(crate) duplicates: Duplicates,
     pub(crate) traces: Arc<Traces>,
     pub(crate) logins: Arc<Logins>,
     /// Discovery sessions.
@@ -98,6 +100,7 @@ impl Shared {
             events: context.events.clone(),
             faults: Arc::default(),
             failures: LogLimit::default(),
+            duplicates: Duplicates::default(),
             traces: Arc::default(),
             logins: Arc::new(Logins::new(settings.logins_max)),
             discoveries: Arc::new(Logins::new(DISCOVERY_SESSIONS_MAX)),

@@ -9,7 +9,7 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 use super::model;
 use super::refusal::Refusal;
-use super::requests::initiator_name;
+use super::requests::iscsi_name;
 use super::state::{Manager, Named};
 use crate::device::Completion;
 use crate::server::faults::{Fault, FaultEffect, FaultOperation, FaultStatus};
@@ -50,7 +50,7 @@ impl Manager {
         let fault = Fault {
             effect: effect(&asked)?,
             lun: lun.map(|Named { target, number, .. }| (target, number)),
-            initiator: asked.initiator.as_deref().map(initiator_name).transpose()?,
+            initiator: asked.initiator.as_deref().map(iscsi_name).transpose()?,
             operation: asked.operation.as_deref().map(operation).transpose()?,
             after: asked.after.unwrap_or(0),
             times: asked.times,
@@ -81,7 +81,7 @@ impl Manager {
     ) -> Result<model::SessionsHit, Refusal> {
         self.faults_allowed()?;
         let Named { target, number, .. } = self.named(&asked.lun)?;
-        let initiator = asked.initiator.as_deref().map(initiator_name).transpose()?;
+        let initiator = asked.initiator.as_deref().map(iscsi_name).transpose()?;
         let [code, qualifier] = hexadecimal(&asked.code).ok_or_else(|| {
             Refusal::malformed(format!("invalid ASC/ASCQ {:?}: expected a value such as 29/00", asked.code))
         })?;

@@ -217,7 +217,7 @@ impl Manager {
                 file.display()
             )));
         }
-        let loaded = stored.load(&file).map_err(Refusal::conflict)?;
+        let loaded = stored.load(&file, active.allow_short_secrets).map_err(Refusal::conflict)?;
         if let Some(other) = loaded.ceph.group.as_ref().filter(|_| loaded.ceph.group != active.ceph.group) {
             return Err(Refusal::conflict(format!("{} is for another group, {other}", file.display())));
         }

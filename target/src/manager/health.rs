@@ -61,6 +61,9 @@ pub(crate) struct Status {
     /// Changes that are not in the configuration file, and end with the server.
     #[serde(default)]
     pub(crate) temporary: Vec<String>,
+    /// Initiator ports whose session was replaced from another address in the last hour.
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// A target.

@@ -18,7 +18,7 @@ pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -
     text.parse().map_err(|error: T::Err| Refusal::malformed(error.to_string()))
 }
 
-pub(crate) fn initiator_name(text: &str) -> Result<IscsiName, Refusal> {
+pub(crate) fn iscsi_name(text: &str) -> Result<IscsiName, Refusal> {
     IscsiName::foreign(text).map_err(|error| Refusal::malformed(error.to_string()))
 }
 
@@ -69,7 +69,10 @@ pub(crate) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> R
     wanted.or_else(free).ok_or_else(|| Refusal::conflict("the target has reached its LUN limit"))
 }
 
-pub(crate) fn authentication(request: &model::AddTarget) -> Result<Authentication, Refusal> {
+pub(crate) fn authentication(
+    request: &model::AddTarget,
+    allow_short: bool,
+) -> Result<Authentication, Refusal> {
     let users = match (&request.chap_user, &request.chap_secret_file) {
         (None, None) => Vec::new(),
         (Some(name), Some(path)) => {
@@ -78,7 +81,7 @@ pub(crate) fn authentication(request: &model::AddTarget) -> Result<Authenticatio
             if path.metadata().is_ok_and(|found| !found.is_file()) {
                 return Err(Refusal::conflict(format!("{} is not a regular file", path.display())));
             }
-            let secret = secret::from_file(path).map_err(Refusal::conflict)?;
+            let secret = secret::file(path, allow_short).map_err(Refusal::conflict)?;
             vec![Credential { name: name.clone(), secret }]
         }
         _ => return Err(Refusal::malformed("`chap_user` and `chap_secret_file` must be given together")),

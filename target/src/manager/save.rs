@@ -14,7 +14,7 @@ use toml_edit::{Array, InlineTable, Value};
 
 use super::changes::{NotNow, Scope};
 use super::refusal::Refusal;
-use super::requests::parsed;
+use super::requests::{iscsi_name, parsed};
 use super::state::Manager;
 use super::temporary::Temporary;
 use crate::backend::file::bounded;
@@ -23,6 +23,7 @@ use crate::server::config::{PortalGroups, Redirect};
 use crate::settings::config::edit::{EditError, Editor};
 use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
 use crate::settings::model::{LunSource, ServeSpec};
+use crate::settings::name;
 use crate::settings::paths::{absolute, real_name};
 use crate::settings::spec::{Access, Authentication, LunAddress};
 use crate::volume::lun::PreparedLun;
@@ -111,7 +112,7 @@ impl Manager {
             )
         })?;
         if request.check {
-            Editor::open(file).map_err(SaveError::from)?;
+            Editor::open(file, self.configuration.active().allow_short_secrets).map_err(SaveError::from)?;
             return Ok(Saved { file: absolute(file), saved: Vec::new() });
         }
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
@@ -140,7 +141,7 @@ impl Manager {
         match (&request.lun, &request.target) {
             (None, None) => {}
             (None, Some(name)) => {
-                let name: IscsiName = parsed(name)?;
+                let name = iscsi_name(name)?;
                 changes.retain(|change| matches!(change.scope(), Scope::Target(own) | Scope::Settings(own) if own == name));
             }
             (Some(lun), None) => {
@@ -167,8 +168,8 @@ impl Manager {
         if changes.is_empty() {
             return Ok(());
         }
-        let (mut editor, before) = Editor::open(file)?;
         let in_force = self.configuration.current();
+        let (mut editor, before) = Editor::open(file, in_force.allow_short_secrets)?;
         for change in changes {
             if !is_unedited(change, &before, &in_force) {
                 return Err(SaveError::Edited { what: change.scope(), file: file.into() });
@@ -181,6 +182,9 @@ impl Manager {
             let names = self.real_names(&after, &in_force).map_err(SaveError::Unresolved)?;
             self.check_images(changes, &after, &names)
                 .map_err(|source| SaveError::Incomplete { file: file.into(), source })?;
+        }
+        if after.credentials().any(|credential| credential.note().is_some()) {
+            editor.allow_short_secrets();
         }
         editor.write()?;
         changes.iter().for_each(|change| self.adopt(change, &after));
@@ -241,7 +245,7 @@ impl Manager {
             PortalGroups::Only(groups) => list(groups.iter().map(|group| i64::from(group.0))),
         };
         table([
-            ("name", Some(name.as_str().into())),
+            ("name", Some(name::shown(name).into())),
             ("alias", target.alias.as_deref().map(Value::from)),
             ("chap", chap),
             ("initiator", initiators),

@@ -19,7 +19,7 @@ use super::configuration::{Configuration, Reader};
 use super::leaving::Leaving;
 use super::model;
 use super::refusal::Refusal;
-use super::requests::parsed;
+use super::requests::{iscsi_name, parsed};
 use crate::backend::file::ParentFolders;
 use crate::gateway::group::Binding;
 use crate::image::Disk;
@@ -172,7 +172,7 @@ impl Manager {
         let inventory = self.inventory();
         match name {
             Some(name) => {
-                let name = parsed::<IscsiName>(name)?;
+                let name = iscsi_name(name)?;
                 let there = inventory.contains_key(&name);
                 if there { Ok(name) } else { Err(Refusal::absent(format!("there is no target {name}"))) }
             }
@@ -180,6 +180,9 @@ impl Manager {
                 let mut names = inventory.keys();
                 match (names.next(), names.next()) {
                     (Some(only), None) => Ok(only.clone()),
+                    (None, _) => {
+                        Err(Refusal::malformed("no target is served; add one with `ctl target add`"))
+                    }
                     _ => Err(Refusal::malformed(format!(
                         "{} targets are served: specify one, as TARGET/NUMBER or by name",
                         inventory.len()

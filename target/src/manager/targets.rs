@@ -8,12 +8,13 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use super::changes::{Change, Scope};
 use super::model;
 use super::refusal::Refusal;
-use super::requests::{authentication, free_number, initiator_name, lun_settings, parsed, redirect};
+use super::requests::{authentication, free_number, iscsi_name, lun_settings, parsed, redirect};
 use super::state::{DiskId, Manager};
 use crate::iscsi::sources::Sources;
 use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
-use crate::settings::spec::{Access, Authentication, LunView, alias};
+use crate::settings::name;
+use crate::settings::spec::{Access, Authentication, Credential, LunView, alias};
 use crate::volume::lun::{PreparedLun, PreparedTarget};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{Logins, hand_over};
@@ -34,7 +35,7 @@ impl Manager {
         self: Arc<Self>,
         request: model::AddTarget,
     ) -> Result<model::TargetChanged, Refusal> {
-        let name = parsed::<IscsiName>(&request.name)?;
+        let name = iscsi_name(&request.name)?;
         let sources = request.luns.iter().filter_map(|new| self.source(new));
         let change =
             self.changes.begin([Scope::Target(name.clone())].into_iter().chain(sources).collect())?;
@@ -44,12 +45,14 @@ impl Manager {
         let access = match request.initiators.as_slice() {
             [] => Access::Everyone,
             names => {
-                let names = names.iter().map(|name| Ok((initiator_name(name)?, LunView::All)));
+                let names = names.iter().map(|name| Ok((iscsi_name(name)?, LunView::All)));
                 Access::Only(names.collect::<Result<_, Refusal>>()?)
             }
         };
         let allowed = Sources(request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
-        let authentication = authentication(&request)?;
+        let authentication = authentication(&request, self.configuration.active().allow_short_secrets)?;
+        let notes = authentication.credentials().filter_map(Credential::note).chain(name::note(&name));
+        let notes: Vec<_> = notes.collect();
         let check = |target: &IscsiName, own: &Authentication| {
             let in_force = self.configuration.active();
             self.check_own_secrets([(target, own)], &[], &in_force.discovery)
@@ -109,6 +112,7 @@ impl Manager {
             return Err(refusal);
         }
         self.serve_target(target, allowed, opened, Some(&change)).await?;
+        notes.iter().for_each(|note| tracing::warn!("{note}"));
         self.configuration.additions().targets.insert(name.clone(), request.chap_secret_file);
         numbers.into_iter().zip(options).try_for_each(|(number, io)| self.limit_new(&name, number, io))?;
         Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })

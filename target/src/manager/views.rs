@@ -44,6 +44,7 @@ impl Manager {
             portals: self.portals.iter().map(ToString::to_string).collect(),
             targets: targets.collect(),
             memory: Some(self.memory()),
+            warnings: self.server.warnings(),
             temporary: self.temporary().iter().map(ToString::to_string).collect(),
         })
     }

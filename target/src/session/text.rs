@@ -149,7 +149,7 @@ impl Session {
             // target.
             ("All" | "", _) => return refused(),
             (name, _) => {
-                let Ok(name) = name.parse() else { return refused() };
+                let Ok(name) = IscsiName::foreign(name) else { return refused() };
                 named = name;
                 SendTargets::Named(&named)
             }

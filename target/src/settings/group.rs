@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 use super::config;
 use super::lun::Kind;
 use super::model::{LunSource, ServeSpec, TargetSpec};
+use super::name;
 use super::paths::is_rbd;
 use super::spec::{Access, Authentication, Credential, LunView, Secret};
 use crate::iscsi::sources::Sources;
@@ -54,7 +55,7 @@ impl Stored {
         if target.portal_groups != PortalGroups::All {
             return Err("a gateway has a single portal group; remove `portal_groups`".into());
         }
-        let mut table = Table::from_iter([("name", name)]);
+        let mut table = Table::from_iter([("name", target.name.as_ref().map_or("", name::shown))]);
         table.extend(target.alias.as_deref().map(|alias| ("alias", alias)));
         if let Some(redirect) = &target.redirect {
             let keys =
@@ -104,7 +105,7 @@ impl Stored {
         // No error may quote its input.
         let damaged = || "the group's secrets are damaged".to_owned();
         let secret = |form: &String| {
-            Secret::new(Zeroizing::new(BASE64.decode(form.as_bytes()).map_err(|_| damaged())?))
+            Secret::checked(Zeroizing::new(BASE64.decode(form.as_bytes()).map_err(|_| damaged())?), true)
         };
         let all: BTreeMap<String, [String; 2]> =
             serde_json::from_str(secrets.unwrap_or("{}")).map_err(|_| damaged())?;
@@ -133,8 +134,9 @@ impl Stored {
     }
 
     /// Reads a configuration file, which may name these secrets besides its own.
-    pub(crate) fn load(&self, path: &Path) -> Result<ServeSpec, String> {
-        let loaded = config::load(path, &|name| self.placeholder(name).or_else(|| std::env::var(name).ok()));
+    pub(crate) fn load(&self, path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, String> {
+        let variable = &|name: &str| self.placeholder(name).or_else(|| std::env::var(name).ok());
+        let loaded = config::Parser { variable, allow_short_secrets }.load(path);
         Ok(self.fill_secrets(loaded.map_err(|error| error.to_string())?))
     }
 

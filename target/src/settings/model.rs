@@ -13,7 +13,7 @@ use super::io::Engine;
 use super::lun::LunSettings;
 use super::paths::{absolute, is_rbd};
 use super::spec::{
-    Access, Authentication, Control, LunAddress, PortalSpec, default_portals, exclude_each_other,
+    Access, Authentication, Control, Credential, LunAddress, PortalSpec, default_portals, exclude_each_other,
 };
 use super::token::Token;
 use crate::gateway;
@@ -34,7 +34,7 @@ pub(crate) struct ServeSpec {
     pub(crate) state: StateLocation,
     /// Directories, besides the image's own, that may contain parents of differencing disks.
     pub(crate) parent_dirs: Vec<PathBuf>,
-    /// The targets; at least one, with different names.
+    /// The targets, with different names.
     pub(crate) targets: Vec<TargetSpec>,
     /// Authentication for discovery sessions.
     pub(crate) discovery: Authentication,
@@ -54,6 +54,8 @@ pub(crate) struct ServeSpec {
     pub(crate) single_path: Vec<NamePattern>,
     /// The algorithms that logins may use.
     pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
+    /// Whether a CHAP secret may have fewer than 12 bytes.
+    pub(crate) allow_short_secrets: bool,
     pub(crate) engine: Engine,
     pub(crate) memory_budget: u64,
     pub(crate) ceph: CephSpec,
@@ -76,6 +78,7 @@ impl Default for ServeSpec {
             discovery_sources: Sources::default(),
             single_path: Vec::new(),
             chap_algorithms: ChapAlgorithm::ALL.into(),
+            allow_short_secrets: false,
             engine: Engine::Auto,
             memory_budget: MEMORY_BUDGET_DEFAULT,
             ceph: CephSpec::default(),
@@ -94,6 +97,12 @@ impl ServeSpec {
     /// The LUNs of all targets that have an image.
     pub(crate) fn images(&self) -> impl Iterator<Item = &LunSettings> {
         self.targets.iter().flat_map(TargetSpec::images).map(|(_, lun)| lun)
+    }
+
+    /// The CHAP credentials of all targets and of discovery.
+    pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
+        let all = self.targets.iter().map(|target| &target.authentication).chain([&self.discovery]);
+        all.flat_map(Authentication::credentials)
     }
 
     /// The engine's I/O settings. Fails if io_uring is required and unavailable.
@@ -181,7 +190,7 @@ pub(crate) struct TargetSpec {
     pub(crate) name: Option<IscsiName>,
     /// Human-readable alias (TargetAlias).
     pub(crate) alias: Option<String>,
-    /// Its logical units by number; at least one, unless it is redirected.
+    /// Its logical units by number.
     pub(crate) luns: BTreeMap<u16, LunSource>,
     /// How initiators authenticate.
     pub(crate) authentication: Authentication,

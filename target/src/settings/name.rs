@@ -1,8 +1,9 @@
-//! Generates the default target name.
+//! Target names: the default one, and the warning about unusual ones.
 
 use std::path::Path;
 
 use lunkeep_common::limits::ISCSI_NAME_LEN_MAX;
+use lunkeep_common::name::IscsiName;
 
 /// Prefix of generated names.
 const PREFIX: &str = "iqn.2026-11.org.lunkeep:";
@@ -15,6 +16,17 @@ pub fn proposal(host: &str, image: &Path) -> String {
     let room = ISCSI_NAME_LEN_MAX - PREFIX.len() - host.len() - 1;
     let stem = image.file_stem().unwrap_or_default().to_string_lossy();
     format!("{PREFIX}{host}:{}", clean(&stem, room))
+}
+
+/// A warning if a target's name has no standard form.
+pub(crate) fn note(name: &IscsiName) -> Option<String> {
+    let error = name.as_str().parse::<IscsiName>().err()?;
+    Some(format!("{error}. The target is served, but some initiators may refuse its name"))
+}
+
+/// A target's name as discovery reports it. An initiator may compare one that is not standard bytewise.
+pub(crate) fn shown(name: &IscsiName) -> &str {
+    if name.is_standard() { name.as_str() } else { name.as_given() }
 }
 
 /// The host's name.
@@ -43,7 +55,6 @@ fn clean(text: &str, room: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lunkeep_common::name::IscsiName;
 
     #[test]
     fn generated_name_is_always_valid() {

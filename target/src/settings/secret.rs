@@ -21,14 +21,19 @@ const FILE_LEN_MAX: usize = 4 * CHAP_SECRET_LEN_MAX;
 /// # Errors
 /// Fails if the file cannot be read or the secret has an invalid length.
 pub fn from_file(path: &Path) -> Result<Secret, String> {
+    file(path, false)
+}
+
+pub(crate) fn file(path: &Path, allow_short: bool) -> Result<Secret, String> {
     let content = content(path)?;
-    from_content(&content, secret::verbatim(&content), &path.display().to_string())
+    from_content(&content, secret::verbatim(&content), &path.display().to_string(), allow_short)
 }
 
 /// `verbatim` stays valid beside the typed text, since initiators may have a copy of the same file.
-fn from_content(content: &[u8], verbatim: &[u8], source: &str) -> Result<Secret, String> {
+fn from_content(content: &[u8], verbatim: &[u8], source: &str, allow_short: bool) -> Result<Secret, String> {
     let new = |bytes: &[u8]| {
-        Secret::new(Zeroizing::new(bytes.to_vec())).map_err(|error| format!("{source}: {error}"))
+        Secret::checked(Zeroizing::new(bytes.to_vec()), allow_short)
+            .map_err(|error| format!("{source}: {error}"))
     };
     let Some(text) = secret::typed(content) else { return new(verbatim) };
     if let Some(surprise) = secret::surprise(&text) {
@@ -88,9 +93,17 @@ fn content(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
 /// # Errors
 /// Fails if the variable is not set or the secret has an invalid length.
 pub fn from_variable(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<Secret, String> {
+    environment(name, variable, false)
+}
+
+pub(crate) fn environment(
+    name: &str,
+    variable: &dyn Fn(&str) -> Option<String>,
+    allow_short: bool,
+) -> Result<Secret, String> {
     let value = variable(name).ok_or_else(|| format!("the environment variable {name} is not set"))?;
     let value = Zeroizing::new(value.into_bytes());
-    from_content(&value, &value, &format!("environment variable {name}"))
+    from_content(&value, &value, &format!("environment variable {name}"), allow_short)
 }
 
 /// Whether the file's permissions let other users read it.

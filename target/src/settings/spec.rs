@@ -81,7 +81,7 @@ impl FromStr for LunAddress {
         let wrong = || format!("{text:?} does not name a LUN: write TARGET/NUMBER");
         let (target, number) = text.rsplit_once('/').ok_or_else(wrong)?;
         let number = number.parse().map_err(|_| wrong())?;
-        let target = target.parse().map_err(|error| format!("{}: {error}", wrong()))?;
+        let target = IscsiName::foreign(target).map_err(|error| format!("{}: {error}", wrong()))?;
         Ok(Self { target, number })
     }
 }
@@ -168,11 +168,23 @@ impl Authentication {
         })
     }
 
-    fn users(&self) -> &[Credential] {
+    pub(crate) fn users(&self) -> &[Credential] {
         match self {
             Self::None => &[],
             Self::Chap { users, .. } => users,
         }
+    }
+
+    pub(crate) const fn mutual(&self) -> Option<&Credential> {
+        match self {
+            Self::None => None,
+            Self::Chap { mutual, .. } => mutual.as_ref(),
+        }
+    }
+
+    /// The users and the target's own credential.
+    pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
+        self.users().iter().chain(self.mutual())
     }
 }
 
@@ -183,6 +195,19 @@ pub struct Credential {
     pub name: String,
     /// The secret.
     pub secret: Secret,
+}
+
+impl Credential {
+    /// A warning if the secret is short.
+    pub(crate) fn note(&self) -> Option<String> {
+        (self.secret.bytes.len() < CHAP_SECRET_LEN_MIN).then(|| {
+            format!(
+                "the CHAP secret of {:?} is shorter than {CHAP_SECRET_LEN_MIN} bytes: it can be guessed from a \
+                 captured login, and Windows refuses it",
+                self.name
+            )
+        })
+    }
 }
 
 /// A CHAP secret. It is wiped from memory when dropped, and never shown.
@@ -199,9 +224,16 @@ impl Secret {
     /// # Errors
     /// Fails for any other length.
     pub fn new(bytes: Zeroizing<Vec<u8>>) -> Result<Self, String> {
+        Self::checked(bytes, false)
+    }
+
+    /// With `allow_short`, one byte is enough.
+    pub(crate) fn checked(bytes: Zeroizing<Vec<u8>>, allow_short: bool) -> Result<Self, String> {
         match bytes.len() {
-            n if n < CHAP_SECRET_LEN_MIN => Err(format!(
-                "the secret has {n} bytes; a CHAP secret needs at least {CHAP_SECRET_LEN_MIN} (RFC 7143 9.2.1)"
+            0 if allow_short => Err("the secret is empty".into()),
+            n if n < CHAP_SECRET_LEN_MIN && !allow_short => Err(format!(
+                "the secret has {n} bytes; a CHAP secret needs at least {CHAP_SECRET_LEN_MIN} (RFC 7143 9.2.1), \
+                 unless the server has --allow-short-secrets"
             )),
             n if n > CHAP_SECRET_LEN_MAX => {
                 Err(format!("the secret has {n} bytes; at most {CHAP_SECRET_LEN_MAX} are supported"))

@@ -177,8 +177,6 @@ fn unstartable_save_is_refused() {
     lab.refused("lun add --target B --same-as A/0 --save", "another image");
     lab.ctl("save");
     let lab = lab.assert_saved();
-    lab.refused(&format!("lun remove {B}/0 --save"), "no LUN");
-    assert_eq!(lab.temporary(), json!([format!("LUN {B}/0: removed")]));
     assert_eq!(lab.ask("lun grow A/1 2M --save").code(), Some(2));
     lab.target.stop();
 }

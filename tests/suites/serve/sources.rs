@@ -13,7 +13,7 @@ const GUARDED: &str = "iqn.2026-11.org.example:guarded";
 const OPEN: &str = "iqn.2026-11.org.example:open";
 const FORBIDDEN: Option<Refused> = Some(Refused { class: 2, detail: 2 });
 
-fn connect(target: &Target, host: u8) -> Peer {
+pub(super) fn connect(target: &Target, host: u8) -> Peer {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::from((Ipv4Addr::new(127, 0, 0, host), 0)).into()).unwrap();
     socket.connect(&target.portal().into()).unwrap();
@@ -28,12 +28,12 @@ fn login(target: &Target, name: &str, host: u8, isid: u16, session: (u16, u16)) 
     peer.negotiate(isid, session, &keys.into_iter().chain(more).collect::<Vec<_>>()).map(|()| peer)
 }
 
-fn discovery(target: &Target, host: u8) -> Result<Peer, Refused> {
+pub(super) fn discovery(target: &Target, host: u8) -> Result<Peer, Refused> {
     let mut peer = connect(target, host);
     peer.negotiate(99, (0, 0), &[("InitiatorName", INITIATOR), ("SessionType", "Discovery")]).map(|()| peer)
 }
 
-fn send_targets(peer: &mut Peer) -> Vec<String> {
+pub(super) fn send_targets(peer: &mut Peer) -> Vec<String> {
     let request = Frame::new(opcode::TEXT | 0x40).flags(0x80).word(16, 7).word(20, u32::MAX);
     peer.send(&request.word(24, peer.cmd_sn).word(28, peer.exp_stat_sn).data("SendTargets=All\0"));
     let keys = text_keys(&peer.expect(opcode::TEXT_RESPONSE).data);
@@ -122,5 +122,34 @@ fn allow_from_flags_apply() {
         assert_eq!(login(&target, name, other, 1, (0, 0)).err(), FORBIDDEN);
     }
     assert_eq!(discovery(&target, 3).err(), FORBIDDEN);
+    target.stop();
+}
+
+#[test]
+fn cloned_initiators_are_reported() {
+    let folder = Folder::new();
+    let target = Target::configured(PROGRAMS, &folder.write("lab.toml", config("", "")), &[]);
+    let mut finder = discovery(&target, 2).unwrap();
+    // A response that is never read makes the close a TCP reset, as with `iscsiadm -m discovery`.
+    let request = Frame::new(opcode::TEXT | 0x40).flags(0x80).word(16, 7).word(20, u32::MAX);
+    finder.send(&request.word(24, finder.cmd_sn).word(28, finder.exp_stat_sn).data("SendTargets=All\0"));
+    let mut peers = vec![login(&target, OPEN, 2, 1, (0, 0)).unwrap()];
+    peers[0].ping();
+    drop(finder);
+    target.wait_for_log("session ended");
+    peers.push(login(&target, OPEN, 2, 1, (0, 0)).unwrap());
+    assert_eq!(ctl(&target, &["status"])["warnings"], json!([]), "a reconnect");
+    assert!(!target.log().contains("WARN"), "{}", target.log());
+
+    peers.extend([3, 2, 3].map(|host| login(&target, OPEN, host, 1, (0, 0)).unwrap()));
+    let names_both = |line: &&str| line.contains("127.0.0.2 ") && line.contains("127.0.0.3 ");
+    assert!(target.wait_for_log("replaced the session").contains("WARN"));
+    assert_eq!(target.log().lines().filter(names_both).count(), 1);
+    let (status, events) = (ctl(&target, &["status"]), ctl(&target, &["events"]));
+    let warning = status["warnings"][0].as_str().unwrap();
+    assert!(names_both(&warning) && warning.contains("replacements: 3"), "{warning}");
+    let texts = events["events"].as_array().unwrap().iter().map(|event| event["text"].as_str().unwrap());
+    assert_eq!(texts.filter(names_both).count(), 1);
+    drop(peers);
     target.stop();
 }

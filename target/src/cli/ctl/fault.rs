@@ -94,7 +94,7 @@ pub(super) struct Whose {
     /// Session number from `session list`
     session: Option<u16>,
     /// All sessions of this target
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     target: Option<IscsiName>,
 }
 

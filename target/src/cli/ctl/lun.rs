@@ -63,7 +63,7 @@ pub(super) struct AddArgs {
     #[arg(long, value_name = "TARGET/NUMBER")]
     same_as: Option<LunAddress>,
     /// The target; optional if only one is served
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     target: Option<IscsiName>,
     /// LUN number [default: the lowest under which no logged-in initiator has seen another disk]
     #[arg(long, value_name = "N")]
@@ -88,7 +88,7 @@ pub(super) struct CloneArgs {
     #[arg(long, value_name = "FORMAT")]
     from_format: Option<Format>,
     /// The target; optional if only one is served
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     target: Option<IscsiName>,
     /// LUN number [default: the lowest under which no logged-in initiator has seen another disk]
     #[arg(long, value_name = "N")]

@@ -48,7 +48,7 @@ pub(super) struct LogoutArgs {
     /// Session number from `session list`
     session: Option<u16>,
     /// All sessions of this target
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     target: Option<IscsiName>,
     /// Seconds to wait for initiators to log out [default: 2]
     #[arg(long, value_name = "SECONDS")]

@@ -19,6 +19,7 @@ pub(super) fn status(status: &Status) -> String {
             size::display(memory.budget)
         )
     }));
+    lines.extend(status.warnings.iter().map(|warning| format!("Warning: {warning}")));
     for target in &status.targets {
         lines.extend([String::new(), heading(target)]);
         if !target.luns.is_empty() {

@@ -8,9 +8,11 @@ use lunkeep_common::text::address::TargetAddress;
 
 use super::client::Failure;
 use super::{CtlContext, absolute, list, lun, show};
+use crate::cli::output;
 use crate::iscsi::sources::Network;
 use crate::manager::model;
 use crate::settings::lun::LunSettings;
+use crate::settings::name;
 use crate::settings::spec::redirect_to;
 
 #[derive(Debug, Subcommand)]
@@ -27,6 +29,7 @@ pub(super) enum Command {
 #[command(group = ArgGroup::new("where").args(["to", "off"]).required(true))]
 pub(super) struct RedirectArgs {
     /// iSCSI name of the target
+    #[arg(value_parser = IscsiName::foreign)]
     name: IscsiName,
     /// The portal to redirect logins to
     #[arg(long, value_name = "HOST[:PORT]", value_parser = redirect_to)]
@@ -43,6 +46,7 @@ pub(super) struct RedirectArgs {
 #[derive(Debug, Args)]
 pub(super) struct AddArgs {
     /// iSCSI name of the target
+    #[arg(value_parser = IscsiName::foreign)]
     name: IscsiName,
     /// An image to serve, with the options of `serve --disk`; repeat for LUN 0, 1, ...
     #[arg(long, value_name = "PATH[,OPTIONS]")]
@@ -71,6 +75,7 @@ pub(super) struct AddArgs {
 #[derive(Debug, Args)]
 pub(super) struct RemoveArgs {
     /// iSCSI name of the target
+    #[arg(value_parser = IscsiName::foreign)]
     name: IscsiName,
     /// Seconds to wait for initiators to log out [default: 2]
     #[arg(long, value_name = "SECONDS")]
@@ -81,9 +86,10 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
     match command {
         Command::List => context.get("/v1/targets", list::targets),
         Command::Add(args) => {
+            name::note(&args.name).iter().for_each(output::note);
             let luns = args.disk.iter().map(lun::new_lun);
             let request = model::AddTarget {
-                name: args.name.to_string(),
+                name: name::shown(&args.name).into(),
                 alias: args.alias.clone(),
                 luns: luns.collect::<Result<_, _>>()?,
                 chap_user: args.chap_user.clone(),

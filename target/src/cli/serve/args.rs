@@ -16,18 +16,20 @@ use crate::settings::spec::{
     parse_listen, parse_web,
 };
 use crate::settings::token::Token;
-use crate::settings::{config, secret};
+use crate::settings::{config, name, secret};
 use crate::store::StateLocation;
 
 /// The flags of `serve`.
 #[derive(Clone, Debug, Args)]
-#[command(group = ArgGroup::new("what").args(["config", "disk"]).required(true))]
+#[command(group = ArgGroup::new("what").args(["config", "disk"]))]
+#[command(group = ArgGroup::new("needed").args(["config", "disk", "state", "control"]).multiple(true).required(true))]
 #[command(after_help = "\
 Each --disk is a LUN of one target: the first is LUN 0, the next LUN 1, and so on.
 
   serve --disk shared.vhdx,size=1G              create shared.vhdx when it is missing, and serve it
   serve --disk quorum.vhdx --disk data.img,ro   LUN 0 and LUN 1
   serve lab.toml                                several targets, users and LUN masks: see docs/serve.md
+  serve --state DIR                             no target yet: add them with `ctl`
 
 The identity of a LUN (NAA designator and serial number) is kept in IMAGE.lunkeep next to the image, or under --state DIR, and never changes.
 
@@ -53,7 +55,7 @@ pub struct ServeArgs {
     pub announce: Option<Announce>,
 
     /// Target name [default: derived from the host name and the first image on first start, then kept]
-    #[arg(long, value_name = "NAME", conflicts_with = "config")]
+    #[arg(long, value_name = "NAME", conflicts_with = "config", value_parser = IscsiName::foreign)]
     pub iqn: Option<IscsiName>,
 
     /// State directory for LUN identities and reservations [default: IMAGE.lunkeep next to each image]
@@ -116,12 +118,15 @@ pub struct ServeArgs {
 
 impl ServeArgs {
     /// Builds the settings from the flags and the configuration file.
-    pub(crate) fn settings(&self) -> Result<ServeSpec, String> {
+    pub(crate) fn settings(&self, allow_short_secrets: bool) -> Result<ServeSpec, String> {
         let mut spec = match &self.config {
             Some(path) => {
-                config::load(path, &|name| std::env::var(name).ok()).map_err(|error| error.to_string())?
+                let variable = &|name: &str| std::env::var(name).ok();
+                config::Parser { variable, allow_short_secrets }
+                    .load(path)
+                    .map_err(|error| error.to_string())?
             }
-            None => self.spec_of_flags()?,
+            None => self.spec_of_flags(allow_short_secrets)?,
         };
         if !self.listen.is_empty() {
             spec.default_portals = false;
@@ -150,7 +155,7 @@ impl ServeArgs {
         PortalSpec { listen, announce: self.announce.clone(), group: PortalGroupTag(1) }
     }
 
-    fn spec_of_flags(&self) -> Result<ServeSpec, String> {
+    fn spec_of_flags(&self, allow_short_secrets: bool) -> Result<ServeSpec, String> {
         if self.disk.len() > usize::from(Lun::NUMBER_MAX) + 1 {
             return Err(format!("a target has at most {} LUNs", u32::from(Lun::NUMBER_MAX) + 1));
         }
@@ -165,7 +170,12 @@ impl ServeArgs {
             if secret::is_exposed(path) {
                 notes.push(secret::exposed_note(path));
             }
-            users.push(Credential { name: name.clone(), secret: secret::from_file(path)? });
+            users.push(Credential { name: name.clone(), secret: secret::file(path, allow_short_secrets)? });
+        }
+        notes.extend(users.iter().filter_map(Credential::note).chain(self.iqn.as_ref().and_then(name::note)));
+        let has_target = !luns.is_empty() || self.iqn.is_some();
+        if !has_target && (!users.is_empty() || !self.allow_initiator.is_empty()) {
+            return Err("--chap-user and --allow-initiator need a target: add --disk or --iqn".into());
         }
         let access = if self.allow_initiator.is_empty() {
             Access::Everyone
@@ -182,7 +192,8 @@ impl ServeArgs {
         };
         Ok(ServeSpec {
             portals: default_portals().into_iter().map(|portal| self.portal(portal.listen)).collect(),
-            targets: vec![target],
+            targets: has_target.then_some(target).into_iter().collect(),
+            allow_short_secrets,
             settings: Settings { force_aptpl: !self.no_force_aptpl, ..Settings::default() },
             notes,
             ..ServeSpec::default()
@@ -214,7 +225,7 @@ mod tests {
 
     #[test]
     fn disks_are_numbered_in_order() {
-        let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().settings().unwrap();
+        let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().settings(false).unwrap();
         let [target] = &spec.targets[..] else { panic!("one target") };
         let luns: Vec<_> = target
             .luns
@@ -239,7 +250,7 @@ mod tests {
         .unwrap();
         let spec = args(&format!("{} --listen 127.0.0.1:0 --state other", file.display()))
             .unwrap()
-            .settings()
+            .settings(false)
             .unwrap();
         assert_eq!(spec.portals.len(), 1);
         assert_eq!(spec.portals[0].listen.to_string(), "127.0.0.1:0");
@@ -256,7 +267,7 @@ mod tests {
              --announce storage.example",
             file.display()
         );
-        let spec = args(&line).unwrap().settings().unwrap();
+        let spec = args(&line).unwrap().settings(false).unwrap();
         let target = &spec.targets[0];
         assert_eq!(target.name.as_ref().unwrap().as_str(), "iqn.2026-11.org.example:a");
         assert!(
@@ -286,7 +297,8 @@ mod tests {
             "--disk a,size=x",
             "lab.toml --disk a",
             "lab.toml --iqn iqn.2026-11.org.example:a",
-            "--disk a --iqn disk",
+            "--disk a --iqn \x7f",
+            "--listen 127.0.0.1:0",
             "--disk a --listen localhost:3260",
             "--disk a --announce a,b",
             "--disk a --chap-user alice",

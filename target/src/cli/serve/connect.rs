@@ -70,7 +70,7 @@ fn names(authentication: &Authentication) -> Option<(&str, Option<&str>)> {
 }
 
 fn open_iscsi(c: &Connection<'_>) -> Vec<String> {
-    let (portal, target) = (shell(c.portal), c.target);
+    let (portal, target) = (shell(c.portal), shell(c.target));
     let discover = format!("sudo iscsiadm -m discoverydb -t sendtargets -p {portal}");
     let node = format!("sudo iscsiadm -m node -T {target} -p {portal}");
     let mut lines = Vec::new();
@@ -138,16 +138,10 @@ fn windows(c: &Connection<'_>, portals: &[&str]) -> Vec<String> {
     lines
 }
 
-/// A warning about secrets that are too long for the Windows initiator, if any. Secrets that are too short
-/// for it are already rejected.
+/// A warning about secrets that are too long for the Windows initiator, if any.
 pub(crate) fn windows_secret_note(spec: &ServeSpec) -> Option<String> {
-    let all = spec.targets.iter().map(|target| &target.authentication).chain([&spec.discovery]);
-    let credentials = all.filter_map(|authentication| match authentication {
-        Authentication::None => None,
-        Authentication::Chap { users, mutual } => Some(users.iter().chain(mutual)),
-    });
     let long =
-        credentials.flatten().filter(|credential| credential.secret.bytes().len() > WINDOWS_SECRET_LEN_MAX);
+        spec.credentials().filter(|credential| credential.secret.bytes().len() > WINDOWS_SECRET_LEN_MAX);
     let names: BTreeSet<String> = long.map(|credential| format!("{:?}", credential.name)).collect();
     (!names.is_empty()).then(|| {
         format!(

@@ -14,6 +14,7 @@ use crate::image::advice::shell;
 use crate::image::{Disk as _, Format};
 use crate::server::config::PortalGroups;
 use crate::settings::addresses::reachable;
+use crate::settings::name;
 use crate::settings::spec::{Access, Authentication, PortalSpec};
 use crate::volume::lun::{Prepared, PreparedLun, PreparedTarget};
 use lunkeep_common::config::size;
@@ -183,7 +184,7 @@ fn target_facts(
     addresses: &[String],
     paths: &[&str],
 ) -> TargetFacts {
-    let name = target.name.as_str();
+    let name = name::shown(&target.name);
     let connection = Connection {
         portal: addresses.first().map_or("", String::as_str),
         target: name,
@@ -232,6 +233,9 @@ impl fmt::Display for Facts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for target in &self.targets {
             writeln!(f, "{target}")?;
+        }
+        if self.targets.is_empty() {
+            writeln!(f, "No target is served.")?;
         }
         let addresses: Vec<_> =
             self.portals.iter().flat_map(|portal| &portal.addresses).map(String::as_str).collect();

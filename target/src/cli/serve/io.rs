@@ -36,6 +36,10 @@ pub(crate) struct IoArgs {
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = io::chap_algorithm)]
     chap_algorithms: Vec<ChapAlgorithm>,
 
+    /// Accept CHAP secrets of fewer than 12 bytes, as tgt and LIO do; for tests
+    #[arg(long)]
+    pub(super) allow_short_secrets: bool,
+
     /// File containing a second token for --web, which allows no changes: for Prometheus and the status page
     #[arg(long, value_name = "FILE", requires = "web")]
     web_read_token_file: Option<PathBuf>,
@@ -103,7 +107,12 @@ impl IoArgs {
         spec.ceph.gateway = self.gateway.clone().or(spec.ceph.gateway.take());
         spec.ceph.group = self.group.clone().or(spec.ceph.group.take());
         spec.single_path.extend(self.single_path.iter().cloned());
-        let Some(target) = spec.targets.first_mut() else { return Ok(()) };
+        let Some(target) = spec.targets.first_mut() else {
+            return match self.allow_from.is_empty() {
+                true => Ok(()),
+                false => Err("--allow-from needs a target: add --disk or --iqn".into()),
+            };
+        };
         if !self.allow_from.is_empty() {
             target.sources = Sources(self.allow_from.clone());
             spec.discovery_sources = target.sources.clone();

@@ -37,7 +37,7 @@ use crate::server::{ShutdownReport, StartError};
 use crate::settings::address::ControlError;
 use crate::settings::addresses;
 use crate::settings::model::ServeSpec;
-use crate::settings::spec::PortalSpec;
+use crate::settings::spec::{Control, PortalSpec};
 use crate::store::StateLocation;
 use crate::store::files::descriptors;
 use crate::volume::error::CloseError;
@@ -105,7 +105,7 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
 
 /// Reads the settings from the flags and the configuration file.
 fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
-    let mut spec = args.settings()?;
+    let mut spec = args.settings(io_args.allow_short_secrets)?;
     io_args.apply(&mut spec)?;
     spec.apply_ceph()?;
     if spec.default_portals && !addresses::has_ipv6() {
@@ -287,11 +287,17 @@ async fn reload_at(mut hangups: Hangups, manager: Arc<Manager>) {
 
 /// Binds the control socket, unless it is disabled.
 fn bind_control(spec: &ServeSpec, prepared: &Prepared) -> Result<Option<ControlSocket>, ControlError> {
-    // A gateway can start without a LUN, whose state would create the directory. Binding reports a failure.
-    if let (Some(_), StateLocation::Folder(folder)) = (&spec.ceph.group, &spec.state) {
+    // There may be no LUN, whose state would create the directory. Binding reports a failure.
+    if let StateLocation::Folder(folder) = &spec.state {
         drop(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder));
     }
-    spec.control_path(prepared.first_state()).as_deref().map(ControlSocket::bind).transpose()
+    let path = spec.control_path(prepared.first_state());
+    if path.is_none() && spec.control == Control::InState {
+        output::note(
+            "there is no control socket, because there is no image to put it beside; set `state` or `control`",
+        );
+    }
+    path.as_deref().map(ControlSocket::bind).transpose()
 }
 
 /// Images to close.

@@ -155,6 +155,11 @@ impl ServerHandle {
         Ok(RemovedTarget { sessions: ended, last })
     }
 
+    /// Warnings about initiator ports that were recently used from two addresses.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.shared.duplicates.warnings(Instant::now())
+    }
+
     /// The disks that initiators have under their LUN numbers.
     pub(crate) fn known_disks(&self) -> KnownDisks {
         self.shared.sessions.known_disks()

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use lunkeep_common::config::encoding;
 use lunkeep_common::name::IscsiName;
 use rustix::fs::{Access, access};
-use toml_edit::{Array, DocumentMut, InlineTable, Item, RawString, Table, TableLike, Value};
+use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, RawString, Table, TableLike, Value};
 
 use crate::backend::file::HostFileError;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
@@ -42,12 +42,13 @@ pub(crate) struct Editor {
     path: PathBuf,
     original: Vec<u8>,
     has_crlf: bool,
+    allow_short_secrets: bool,
     document: DocumentMut,
 }
 
 impl Editor {
     /// Opens and parses the file. Fails unless it is valid and can be replaced.
-    pub(crate) fn open(path: &Path) -> Result<(Self, ServeSpec), EditError> {
+    pub(crate) fn open(path: &Path, allow_short_secrets: bool) -> Result<(Self, ServeSpec), EditError> {
         let place = place_of(path)?;
         for needed in [&place, folder_of(&place)] {
             access(needed, Access::WRITE_OK)
@@ -55,14 +56,28 @@ impl Editor {
         }
         let original = std::fs::read(path).map_err(at(path))?;
         let text = encoding::decode(&original).map_err(at(path))?;
-        let read = parse(path, &text)?;
+        let read = parse(path, &text, allow_short_secrets)?;
         let document = text.parse().map_err(at(path))?;
-        Ok((Self { path: path.into(), original, has_crlf: text.contains("\r\n"), document }, read))
+        Ok((
+            Self {
+                path: path.into(),
+                original,
+                has_crlf: text.contains("\r\n"),
+                allow_short_secrets,
+                document,
+            },
+            read,
+        ))
     }
 
     /// Parses the edited text.
     pub(crate) fn parse(&self) -> Result<ServeSpec, EditError> {
-        parse(&self.path, &self.text())
+        parse(&self.path, &self.text(), self.allow_short_secrets)
+    }
+
+    /// Lets the file start without `--allow-short-secrets`.
+    pub(crate) fn allow_short_secrets(&mut self) {
+        set(self.document.as_table_mut(), "allow_short_secrets", Some(true.into()));
     }
 
     fn text(&self) -> String {
@@ -90,6 +105,14 @@ impl Editor {
     }
 
     pub(crate) fn add_target(&mut self, keys: InlineTable) {
+        if self.document.get("target").and_then(Item::as_array).is_some_and(Array::is_empty) {
+            // The comments at the top of the file belong to this key.
+            let key = self.document.remove_entry("target").map(|(key, _)| key);
+            let mut comments = Table::new();
+            comments.decor_mut().set_prefix(text_of(key.as_ref().and_then(|key| key.leaf_decor().prefix())));
+            self.add_target(keys);
+            return self.keep_comments(Some(comments));
+        }
         // Append after all tables, or the LUNs that follow would belong to the new target.
         let mut last = 0;
         each_table(self.document.as_table_mut(), &mut |table| last = last.max(table.position().unwrap_or(0)));
@@ -100,6 +123,11 @@ impl Editor {
         let Some(index) = self.target_index(name) else { return };
         let removed = remove(self.document.as_table_mut(), "target", index);
         self.keep_comments(removed);
+        // A file without any key is invalid.
+        let is_empty = |item: &Item| item.as_array_of_tables().is_some_and(ArrayOfTables::is_empty);
+        if self.document.iter().all(|(_, item)| is_empty(item)) {
+            self.document.insert("target", Item::Value(Array::new().into()));
+        }
     }
 
     /// Sets a key of a target, or with `None` removes it.
@@ -139,7 +167,7 @@ impl Editor {
     fn target_index(&mut self, name: &IscsiName) -> Option<usize> {
         entries(self.document.as_table_mut(), "target").iter().position(|target| {
             let own = target.get("name").and_then(Item::as_str);
-            own.is_some_and(|own| own.parse::<IscsiName>().is_ok_and(|own| own == *name))
+            own.is_some_and(|own| IscsiName::foreign(own).is_ok_and(|own| own == *name))
         })
     }
 
@@ -174,12 +202,13 @@ impl Editor {
     }
 }
 
-fn parse(path: &Path, text: &str) -> Result<ServeSpec, EditError> {
+fn parse(path: &Path, text: &str, allow_short_secrets: bool) -> Result<ServeSpec, EditError> {
     if text.len() as u64 > CONFIG_LEN_MAX {
         return Err(EditError::TooLong(path.into()));
     }
     let (name, folder) = (path.display().to_string(), path.parent().unwrap_or(Path::new("")));
-    super::parse(&name, text, folder, &|name| std::env::var(name).ok())
+    super::Parser { variable: &|name| std::env::var(name).ok(), allow_short_secrets }
+        .parse(&name, text, folder)
         .map_err(|e| EditError::Invalid(e.into()))
 }
 
@@ -326,7 +355,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("lab.toml");
         std::fs::write(&path, text.replace("'A'", &format!("'{NAME}'"))).unwrap();
-        let (mut editor, _) = Editor::open(&path).unwrap();
+        let (mut editor, _) = Editor::open(&path, false).unwrap();
         edit(&mut editor);
         editor.parse().unwrap();
         editor.write().unwrap();
@@ -387,7 +416,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("lab.toml");
         std::fs::write(&path, format!("target = [{{ name = '{NAME}', lun = [{{ path = 'a' }}] }}]")).unwrap();
-        let (editor, _) = Editor::open(&path).unwrap();
+        let (editor, _) = Editor::open(&path, false).unwrap();
         std::fs::write(&path, "# newer").unwrap();
         assert!(matches!(editor.write(), Err(EditError::Changed(_))));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "# newer");

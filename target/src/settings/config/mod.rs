@@ -12,40 +12,71 @@ pub(crate) mod tables;
 
 use std::path::Path;
 
-use lunkeep_common::config::ConfigError;
+use lunkeep_common::config::{ConfigError, Problem};
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
 use super::model::ServeSpec;
 use crate::limits::CONFIG_LEN_MAX;
 
-/// Reads the configuration file at `path`. Relative paths in it start at its directory. `variable` looks up an
-/// environment variable.
-pub(crate) fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
-    let name = path.display().to_string();
-    let unreadable = |reason: String| ConfigError::unreadable(name.clone(), &reason);
-    let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
-    if length > CONFIG_LEN_MAX {
-        return Err(unreadable(format!("it has {length} bytes; the limit is {CONFIG_LEN_MAX}")));
-    }
-    let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
-    let text = lunkeep_common::config::encoding::decode(&bytes).map_err(unreadable)?;
-    let folder = path.parent().unwrap_or(Path::new(""));
-    parse(&name, &text, folder, variable)
+/// Reads a configuration, with what it needs from outside the file.
+#[derive(Clone, Copy)]
+pub(crate) struct Parser<'a> {
+    /// Looks up an environment variable.
+    pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
+    /// As the key of that name, which the file may also set.
+    pub(crate) allow_short_secrets: bool,
 }
 
-/// Parses the configuration `text`; `name` is the file name in error messages.
+impl Parser<'_> {
+    /// Reads the configuration file at `path`. Relative paths in it start at its directory.
+    pub(crate) fn load(self, path: &Path) -> Result<ServeSpec, ConfigError> {
+        let name = path.display().to_string();
+        let unreadable = |reason: String| ConfigError::unreadable(name.clone(), &reason);
+        let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
+        if length > CONFIG_LEN_MAX {
+            return Err(unreadable(format!("it has {length} bytes; the limit is {CONFIG_LEN_MAX}")));
+        }
+        let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
+        let text = lunkeep_common::config::encoding::decode(&bytes).map_err(unreadable)?;
+        self.parse(&name, &text, path.parent().unwrap_or(Path::new("")))
+    }
+
+    /// Parses the configuration `text`; `name` is the file name in error messages.
+    pub(crate) fn parse(self, name: &str, text: &str, folder: &Path) -> Result<ServeSpec, ConfigError> {
+        let explain = |error: toml::de::Error| {
+            ConfigError::toml(name, text, error.span(), error.message(), &tables::WORDS)
+        };
+        let document = DeTable::parse(text).map_err(explain)?;
+        // A reload of a truncated file must not remove every target.
+        if document.get_ref().is_empty() {
+            let help = "add a [[target]] with a `name` and its LUNs, or write `target = []` to serve none";
+            return Err(ConfigError::new(
+                name,
+                text,
+                vec![Problem::new(None, "there is no [[target]]", help)],
+            ));
+        }
+        let mut tables = tables::File::deserialize(Deserializer::from(document)).map_err(explain)?;
+        tables.allow_short_secrets |= self.allow_short_secrets;
+        resolve::resolve(tables, folder, self.variable)
+            .map_err(|problems| ConfigError::new(name, text, problems))
+    }
+}
+
+/// [`Parser::load`] for a file that stands alone.
+pub(crate) fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
+    Parser { variable, allow_short_secrets: false }.load(path)
+}
+
+/// [`Parser::parse`] for a text that stands alone.
 pub(crate) fn parse(
     name: &str,
     text: &str,
     folder: &Path,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ServeSpec, ConfigError> {
-    let explain =
-        |error: toml::de::Error| ConfigError::toml(name, text, error.span(), error.message(), &tables::WORDS);
-    let document = DeTable::parse(text).map_err(explain)?;
-    let tables = tables::File::deserialize(Deserializer::from(document)).map_err(explain)?;
-    resolve::resolve(tables, folder, variable).map_err(|problems| ConfigError::new(name, text, problems))
+    Parser { variable, allow_short_secrets: false }.parse(name, text, folder)
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use crate::settings::io;
 use crate::settings::lun::LunOption;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
+use crate::settings::name;
 use crate::settings::paths::is_rbd;
 use crate::settings::secret;
 use crate::settings::spec::{
@@ -45,7 +46,8 @@ pub(crate) fn resolve(
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ServeSpec, Vec<Problem>> {
     let (problems, notes, groups) = Default::default();
-    let mut resolver = Resolver { folder, variable, problems, notes, groups };
+    let mut resolver =
+        Resolver { folder, variable, allow_short: file.allow_short_secrets, problems, notes, groups };
     let spec = resolver.file(file);
     if resolver.problems.is_empty() { Ok(spec) } else { Err(resolver.problems) }
 }
@@ -53,6 +55,7 @@ pub(crate) fn resolve(
 struct Resolver<'a> {
     folder: &'a Path,
     variable: &'a dyn Fn(&str) -> Option<String>,
+    allow_short: bool,
     problems: Vec<Problem>,
     notes: Vec<String>,
     /// Portal groups of the portals.
@@ -78,13 +81,6 @@ impl Resolver<'_> {
         let default_are_used = file.portal.is_empty();
         let portals = if default_are_used { default_portals() } else { self.portals(&file.portal) };
         self.groups = portals.iter().map(|portal| portal.group).collect();
-        if file.target.is_empty() && file.group.is_none() {
-            self.problems.push(Problem::new(
-                None,
-                "there is no [[target]]",
-                "add a [[target]] with a `name` and at least one [[target.lun]]",
-            ));
-        }
         let discovery = file.discovery.as_ref().map_or(Authentication::None, |discovery| {
             self.authentication(&discovery.chap, discovery.mutual_chap.as_ref())
         });
@@ -145,6 +141,7 @@ impl Resolver<'_> {
             discovery_sources,
             single_path,
             chap_algorithms: chap_algorithms.unwrap_or(default.chap_algorithms),
+            allow_short_secrets: file.allow_short_secrets,
             engine: engine.unwrap_or(default.engine),
             memory_budget: budget.unwrap_or(default.memory_budget),
             ceph,
@@ -317,11 +314,9 @@ impl Resolver<'_> {
     }
 
     fn target(&mut self, table: &Target) -> TargetSpec {
-        let name = self.parsed::<IscsiName>(&table.name);
+        let name = self.keep(table.name.span(), IscsiName::foreign(table.name.get_ref()));
+        self.notes.extend(name.as_ref().and_then(name::note));
         let alias = table.alias.as_ref().and_then(|text| self.keep(text.span(), alias(text.get_ref())));
-        if table.lun.is_empty() && table.redirect.is_none() {
-            self.problem(table.name.span(), "this target has no LUN", "add a [[target.lun]] with a `path`");
-        }
         let mut luns = BTreeMap::new();
         for (place, lun) in table.lun.iter().enumerate() {
             let (number, at) = match &lun.get_ref().number {
@@ -562,10 +557,10 @@ impl Resolver<'_> {
                 if secret::is_exposed(&path) {
                     self.notes.push(secret::exposed_note(&path));
                 }
-                self.keep(file.span(), secret::from_file(&path))
+                self.keep(file.span(), secret::file(&path, self.allow_short))
             }
             (None, Some(name)) => {
-                self.keep(name.span(), secret::from_variable(name.get_ref(), self.variable))
+                self.keep(name.span(), secret::environment(name.get_ref(), self.variable, self.allow_short))
             }
             (None, None) => {
                 self.problem(
@@ -584,7 +579,9 @@ impl Resolver<'_> {
                 None
             }
         };
-        Some(Credential { name: name.clone(), secret: secret? })
+        let credential = Credential { name: name.clone(), secret: secret? };
+        self.notes.extend(credential.note());
+        Some(credential)
     }
 }
 

@@ -36,6 +36,7 @@ pub const KEYS: [(&str, &[&str]); 12] = [
             "parent_dirs",
             "faults",
             "chap_algorithms",
+            "allow_short_secrets",
             "io_engine",
             "gateway",
             "group",
@@ -125,6 +126,8 @@ pub(crate) struct File {
     #[serde(default)]
     pub(crate) faults: bool,
     pub(crate) chap_algorithms: Option<List>,
+    #[serde(default)]
+    pub(crate) allow_short_secrets: bool,
     pub(crate) io_engine: Option<At<String>>,
     pub(crate) gateway: Option<At<String>>,
     pub(crate) group: Option<At<String>>,
