@@ -256,6 +256,9 @@ pub const FENCE_ROUNDS_OVERTAKEN_MAX: u32 = 8;
 /// Size in bytes at which a LUN's audit log is rotated, keeping one old file. About 20,000 entries.
 pub const AUDIT_FILE_LEN_MAX: u64 = 8 << 20;
 
+/// The highest MaxConnections that can be configured.
+pub(crate) const CONNECTIONS_PER_SESSION_MAX: u16 = 64;
+
 /// Initiator ports that the status lists as used from two addresses. Peers choose the ports.
 pub(crate) const DUPLICATE_INITIATORS_MAX: usize = 64;
 

@@ -1,5 +1,7 @@
 //! `lunkeep-target serve` as a process: output, access control, shutdown and errors.
 
+#[path = "serve/access.rs"]
+mod access;
 #[path = "serve/administration.rs"]
 mod administration;
 #[path = "serve/api.rs"]

@@ -8,6 +8,7 @@ use lunkeep_common::name::IscsiName;
 
 use crate::cli::serve::ServeArgs;
 use crate::server::config::{PortalGroups, Redirect, Settings};
+use crate::settings::access::AccessRules;
 use crate::settings::model;
 pub use crate::settings::spec::{
     Access, Announce, Authentication, Control, CreateSpec, Credential, DEFAULT_PORT, LunAddress, LunSpec,
@@ -169,8 +170,17 @@ impl ServeSpec {
             // With `size`, an empty disk would be created in place of the clone.
             return Err("`from` is supported only by `lunkeep-target serve`");
         }
-        if !spec.discovery_sources.is_any() || spec.targets.iter().any(|target| !target.sources.is_any()) {
+        if !spec.discovery_sources.is_any()
+            || spec.targets.iter().any(|target| !target.access.sources.is_any())
+        {
             return Err("`allow_from` is supported only by `lunkeep-target serve`");
+        }
+        let is_list =
+            |own: &AccessRules| *own == AccessRules::of_list(own.authentication.clone(), own.list());
+        if spec.targets.iter().any(|target| !is_list(&target.access) || !target.login.values().is_empty()) {
+            return Err(
+                "`others`, `login` and an initiator's keys besides `name` and `luns` are supported only by `lunkeep-target serve`",
+            );
         }
         let model::ServeSpec {
             portals,
@@ -216,8 +226,7 @@ impl TargetSpec {
             name,
             alias,
             luns,
-            authentication,
-            access,
+            access: AccessRules::of_list(authentication, access),
             portal_groups,
             redirect,
             ..Default::default()
@@ -225,14 +234,21 @@ impl TargetSpec {
     }
 
     fn frozen(target: model::TargetSpec) -> Self {
-        let model::TargetSpec { name, alias, luns, authentication, access, portal_groups, redirect, .. } =
-            target;
+        let model::TargetSpec { name, alias, luns, access, portal_groups, redirect, .. } = target;
         let lun = |source| match source {
             model::LunSource::Image(lun) => LunSource::Image(lun.image()),
             model::LunSource::SameAs(origin) => LunSource::SameAs(origin),
         };
         let luns = luns.into_iter().map(|(number, source)| (number, lun(source))).collect();
-        Self { name, alias, luns, authentication, access, portal_groups, redirect }
+        Self {
+            name,
+            alias,
+            luns,
+            access: access.list(),
+            authentication: access.authentication,
+            portal_groups,
+            redirect,
+        }
     }
 }
 

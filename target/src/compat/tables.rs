@@ -3,10 +3,14 @@
 use serde::Deserialize;
 
 use crate::settings::config::tables::{self as current, as_text};
-pub use crate::settings::config::tables::{
-    At, Chap, Initiator, KEYS, LunMap, Portal, Redirect, Reservations, WORDS,
-};
+pub use crate::settings::config::tables::{At, Chap, LunMap, Portal, Redirect, Reservations, WORDS};
 use crate::settings::lun::LunOption;
+
+/// The released tables with their keys.
+pub const KEYS: [(&str, &[&str]); 12] = {
+    let all = current::KEYS;
+    [all[0], all[1], all[2], all[3], all[4], all[5], all[6], all[7], all[8], all[11], all[12], all[13]]
+};
 
 /// The whole file.
 #[derive(Debug, Deserialize)]
@@ -110,6 +114,16 @@ pub struct Target {
     pub redirect: Option<Redirect>,
 }
 
+/// `[[target.initiator]]`
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Initiator {
+    /// iSCSI name.
+    pub name: At<String>,
+    /// The LUNs visible to it; by default all.
+    pub luns: Option<At<LunMap>>,
+}
+
 /// `[[target.lun]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -196,13 +210,18 @@ impl Target {
     fn current(self) -> current::Target {
         let Self { name, alias, lun, chap, mutual_chap, initiator, portal_groups, redirect } = self;
         let lun = lun.into_iter().map(|lun| At::new(lun.span(), lun.into_inner().current())).collect();
+        let entry = |Initiator { name, luns }| {
+            At::new(name.span(), current::Initiator { name: Some(name), luns, ..Default::default() })
+        };
         current::Target {
             name,
             alias,
             lun,
             chap,
             mutual_chap,
-            initiator,
+            initiator: initiator.into_iter().map(entry).collect(),
+            others: None,
+            login: None,
             allow_from: None,
             portal_groups,
             redirect,

@@ -42,6 +42,7 @@ pub mod media;
 pub mod nexus;
 mod online;
 mod parameters;
+mod protection;
 pub mod reservation;
 mod state;
 pub mod step;

@@ -22,6 +22,7 @@ use super::gateway::PortGroups;
 use super::identity::ChosenIdentity;
 use super::media::{MediaFailure, MediaOp, MediaReply};
 use super::nexus::Nexus;
+use super::protection;
 use super::reservation::{Record, Refusal};
 use super::state::{MediumState, State};
 use super::step::{Command, Completion, NexusId, Step, TaskId};
@@ -63,6 +64,8 @@ pub(super) struct Attached {
     pub(super) slot: Slot,
     /// The LUN is being withdrawn from this nexus.
     pub(super) leaving: bool,
+    /// The nexus may not change the LUN; see `protection`.
+    pub(super) is_read_only: bool,
     /// The abort generation at its attach or its last task set abort; see `copy`.
     pub(super) aborts: u64,
 }
@@ -131,8 +134,21 @@ impl LogicalUnit {
         self.groups.record_login(&nexus.initiator.name);
         self.aborts += 1;
         let slot = self.attentions.attach((nexus.initiator.clone(), nexus.target.clone()));
-        self.nexuses
-            .insert(id, Attached { nexus: Arc::new(nexus), slot, leaving: false, aborts: self.aborts });
+        self.nexuses.insert(
+            id,
+            Attached {
+                nexus: Arc::new(nexus),
+                slot,
+                leaving: false,
+                is_read_only: false,
+                aborts: self.aborts,
+            },
+        );
+    }
+
+    /// Makes the LUN read-only for an attached nexus, before its first command.
+    pub(crate) fn write_protect(&mut self, id: NexusId) {
+        self.nexuses.entry(id).and_modify(|attached| attached.is_read_only = true);
     }
 
     /// Handles I_T nexus loss (SAM-5 §6.3.4): aborts its tasks and queues a unit attention for its next
@@ -423,7 +439,7 @@ impl LogicalUnit {
     /// Stores the command's reservation rule in `rule`.
     fn process(
         &mut self,
-        Attached { nexus, slot, .. }: &Attached,
+        Attached { nexus, slot, is_read_only, .. }: &Attached,
         command: &Command<'_>,
         rule: &mut ReservationRule,
     ) -> Outcome {
@@ -462,6 +478,9 @@ impl LogicalUnit {
         if let Some(sense) = self.state.refusal(&self.config, info).filter(|_| !finds_path) {
             return Err(sense);
         }
+        if *is_read_only && protection::changes_unit(&self.config, info, &cdb) {
+            return Err(protection::sense());
+        }
         let attention = match cdb {
             // REQUEST SENSE reports and clears the next unit attention. REPORT LUNS clears only REPORTED LUNS
             // DATA HAS CHANGED (SPC-4 §6.39, §6.33).
@@ -480,6 +499,7 @@ impl LogicalUnit {
             config,
             designators: &self.designators,
             nexus,
+            is_read_only: *is_read_only,
             command,
             state,
             ports,

@@ -166,14 +166,27 @@ async fn answer_to(
     Ok(respond(StatusCode::OK, &value))
 }
 
-/// Makes a change and logs it. Requests name secrets only by their files.
+/// A request as it may be logged. The schemas allow a secret only in a member named `secret`.
+fn redacted(request: &Value) -> Value {
+    let member = |(name, value): (&String, &Value)| {
+        (name.clone(), if name == "secret" && !value.is_null() { "(hidden)".into() } else { redacted(value) })
+    };
+    match request {
+        Value::Object(members) => members.iter().map(member).collect(),
+        Value::Array(items) => items.iter().map(redacted).collect(),
+        other => other.clone(),
+    }
+}
+
+/// Makes a change and logs it.
 async fn change(
     route: &Route,
     manager: Arc<Manager>,
     question: Value,
     peer: Option<SocketAddr>,
 ) -> Result<Value, Refusal> {
-    let (peer, request) = (peer.map_or("local".into(), |peer| peer.to_string()), question.to_string());
+    let (peer, request) =
+        (peer.map_or("local".into(), |peer| peer.to_string()), redacted(&question).to_string());
     let done = changes::make((route.run)(manager, question)).await;
     let outcome = done.as_ref().map_or_else(|refusal| refusal.status, |_| StatusCode::OK).as_u16();
     tracing::info!(%peer, path = route.path, %request, outcome, "change requested over the control interface");

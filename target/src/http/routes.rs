@@ -10,10 +10,11 @@ use serde_json::Value;
 
 use super::schema::Schema;
 use super::schemas as s;
+use crate::manager::access::model as access;
 use crate::manager::refusal::Refusal;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
-use crate::manager::{detach, gateways, group, health, io, listing, model, save};
+use crate::manager::{connections, detach, gateways, group, health, io, listing, model, save};
 
 /// The future that a handler returns.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
@@ -90,6 +91,18 @@ pub static ROUTES: &[Route] = &[
         "Refuse new logins and ask initiators to log out"),
     route!(POST "/v1/sessions/logout" logout(LOGOUT: model::Logout) -> SESSIONS_ENDED: model::SessionsEnded,
         "Ask initiators to log out, and drop the sessions that do not"),
+    route!(GET "/v1/connections" connections(NOTHING: model::Nothing) -> CONNECTIONS: connections::Connections,
+        "List the connections of all sessions"),
+    route!(POST "/v1/connections/close" close_connection(CLOSE_CONNECTION: connections::CloseConnection) -> CONNECTIONS_CLOSED: connections::ConnectionsClosed,
+        "Close a connection or a session at once"),
+    route!(GET "/v1/access" show_access(ACCESS_ASKED: access::AccessAsked) -> ACCESS_RULES: access::AccessRules,
+        "Show who may log in to a target or to discovery"),
+    route!(POST "/v1/access" change_access(CHANGE_ACCESS: access::ChangeAccess) -> ACCESS_CHANGED: access::AccessChanged,
+        "Change the initiators, addresses and CHAP accounts of a target or of discovery"),
+    route!(GET "/v1/targets/login" show_login(LOGIN_ASKED: access::LoginAsked) -> TARGET_LOGIN: access::TargetLogin,
+        "Show the login keys that a target offers"),
+    route!(POST "/v1/targets/login" change_login(TARGET_LOGIN: access::TargetLogin) -> TARGET_LOGIN: access::TargetLogin,
+        "Change the login keys that a target offers"),
     route!(GET "/v1/targets" list_targets(NOTHING: model::Nothing) -> TARGET_LIST: listing::TargetList,
         "List targets with the space that they use"),
     route!(POST "/v1/targets" add_target(ADD_TARGET: model::AddTarget) -> TARGET_CHANGED: model::TargetChanged,

@@ -7,6 +7,37 @@ use super::schema::{Schema, may, must};
 mod generate;
 
 #[rustfmt::skip]
+pub(super) static ACCESS_ASKED: Schema = Schema { name: "AccessAsked", about: "Selects a target, or discovery.", fields: &[
+    may("discovery", Flag, "Discovery sessions instead of a target"),
+    may("target", Text, "The target; optional if there is only one"),
+]};
+
+#[rustfmt::skip]
+pub(super) static ACCESS_CHANGED: Schema = Schema { name: "AccessChanged", about: "The result of a change to access rules.", fields: &[
+    must("kept", Number(u64::MAX), "Sessions that go on with their earlier access, because `end_sessions` was not set"),
+    must("notes", List(&Text), "Warnings"),
+    must("sessions", Object(&SESSIONS_ENDED), "How sessions ended"),
+    may("target", Text, "The target; null for discovery"),
+]};
+
+#[rustfmt::skip]
+pub(super) static ACCESS_RULES: Schema = Schema { name: "AccessRules", about: "The access rules of a target or of discovery, without secrets.", fields: &[
+    must("allow_from", List(&Text), "The networks from which all logins must come; empty: any"),
+    must("chap", List(&Object(&ACCOUNT)), "CHAP users; empty: no authentication"),
+    must("initiators", List(&Object(&INITIATOR)), "The entries. A name takes precedence over an address, and a longer prefix over a shorter one"),
+    may("mutual_chap", Object(&ACCOUNT), "The target's own credential"),
+    must("others", Text, "What a login gets that matches no entry: `allow`, `read-only` or `deny`"),
+    may("target", Text, "The target; null for discovery"),
+]};
+
+#[rustfmt::skip]
+pub(super) static ACCOUNT: Schema = Schema { name: "Account", about: "A CHAP account. A request has one of `secret` and `secret_file`, and a response has neither.", fields: &[
+    may("secret", Text, "The secret"),
+    may("secret_file", Text, "Absolute path of a file on the server that contains the secret"),
+    must("user", Text, "CHAP name"),
+]};
+
+#[rustfmt::skip]
 pub(super) static ADD_FAULT: Schema = Schema { name: "AddFault", about: "A fault to inject.", fields: &[
     may("after", Number(u32::MAX as u64), "Matching commands to skip first"),
     may("answer", Text, "With `error`: `KEY/ASC/ASCQ`, `busy`, `task-set-full` or `reservation-conflict`"),
@@ -56,8 +87,10 @@ pub(super) static ADD_TARGET: Schema = Schema { name: "AddTarget", about: "A tar
     may("chap_secret_file", Text, "Absolute path of the file containing the CHAP secret"),
     may("chap_user", Text, "CHAP user name that initiators log in with"),
     may("initiators", List(&Text), "Initiators that may log in; empty: any"),
+    may("login", Object(&LOGIN_KEYS), "The login keys to offer"),
     may("luns", List(&Object(&NEW_LUN)), "Its LUNs"),
     must("name", Text, "iSCSI name"),
+    may("others", Text, "What initiators get that are not named: `allow`, `read-only` or `deny`; absent: `deny` if any is named"),
     may("portal_groups", List(&Number(65535)), "Portal groups that expose the target; empty: all"),
     may("redirect", Object(&REDIRECT), "Redirect logins to this portal"),
 ]};
@@ -70,10 +103,54 @@ pub(super) static APPLY_GROUP: Schema = Schema { name: "ApplyGroup", about: "A n
 ]};
 
 #[rustfmt::skip]
+pub(super) static CHANGE_ACCESS: Schema = Schema { name: "ChangeAccess", about: "A change to access rules, which is applied as a whole or not at all. Removals come before additions.", fields: &[
+    may("allow_from", List(&Text), "The networks from which all logins must come; empty: any; absent: unchanged"),
+    may("discovery", Flag, "Change discovery instead of a target. It has only `allow_from` and CHAP"),
+    may("end_sessions", Flag, "End the sessions that the new rules would refuse, or give other LUNs or write protection"),
+    may("force", Flag, "Remove the last CHAP user, or show another disk under a number that a logged-in initiator has seen"),
+    may("mutual_chap", Object(&ACCOUNT), "The target's own credential, for mutual CHAP"),
+    may("others", Text, "What a login gets that matches no entry: `allow`, `read-only` or `deny`; absent: unchanged"),
+    may("remove_chap", List(&Text), "CHAP users to remove"),
+    may("remove_initiators", List(&Object(&INITIATOR_SELECTOR)), "Entries to remove"),
+    may("remove_mutual_chap", Flag, "Remove the target's own credential"),
+    may("set_chap", List(&Object(&ACCOUNT)), "CHAP users to add, or to give a new secret"),
+    may("set_initiators", List(&Object(&INITIATOR)), "Entries to add. Each replaces the one with the same `name` and `from`"),
+    may("target", Text, "The target; optional if there is only one"),
+    may("within", Number(65535), "Seconds to wait for their initiators to log out; absent: 2"),
+]};
+
+#[rustfmt::skip]
 pub(super) static CLAIM: Schema = Schema { name: "Claim", about: "A claim, according to the LUN's claim record.", fields: &[
     must("epoch", Number(u32::MAX as u64), "Its epoch: later claims have higher ones"),
     must("in_force", Flag, "Whether the claim's key is registered now"),
     must("node", Number(65535), "The node"),
+]};
+
+#[rustfmt::skip]
+pub(super) static CLOSE_CONNECTION: Schema = Schema { name: "CloseConnection", about: "Closes connections at once. The initiator may log in again.", fields: &[
+    may("connection", Number(65535), "The CID; absent: the whole session"),
+    must("session", Number(65535), "The session's handle (TSIH)"),
+]};
+
+#[rustfmt::skip]
+pub(super) static CONNECTION: Schema = Schema { name: "Connection", about: "A connection.", fields: &[
+    must("connection", Number(65535), "Its CID"),
+    must("initiator", Text, "Name of the initiator"),
+    may("initiator_alias", Text, "InitiatorAlias, if it was sent"),
+    must("isid", Text, "ISID of the initiator port, in hexadecimal digits"),
+    must("peer", Text, "Address of the initiator"),
+    must("session", Number(65535), "Its session's handle (TSIH)"),
+    may("target", Text, "The target; null for discovery"),
+]};
+
+#[rustfmt::skip]
+pub(super) static CONNECTIONS: Schema = Schema { name: "Connections", about: "The connections that are logged in.", fields: &[
+    must("connections", List(&Object(&CONNECTION)), "In the order of their sessions"),
+]};
+
+#[rustfmt::skip]
+pub(super) static CONNECTIONS_CLOSED: Schema = Schema { name: "ConnectionsClosed", about: "Connections that were closed.", fields: &[
+    must("connections", Number(u64::MAX), "Their number"),
 ]};
 
 #[rustfmt::skip]
@@ -291,6 +368,23 @@ pub(super) static HISTORY_ENTRY: Schema = Schema { name: "HistoryEntry", about: 
 ]};
 
 #[rustfmt::skip]
+pub(super) static INITIATOR: Schema = Schema { name: "Initiator", about: "An entry of the access list. It has `name`, `from` or both, and applies to the logins that match all of them.", fields: &[
+    may("chap", List(&Object(&ACCOUNT)), "CHAP users that replace the target's `chap` and `mutual_chap`"),
+    may("from", List(&Text), "Addresses or networks (CIDR); empty: any"),
+    may("luns", List(&Object(&MAPPED_LUN)), "The LUNs that it sees; absent: all"),
+    may("mutual_chap", Object(&ACCOUNT), "The target's own credential towards these users"),
+    may("name", Text, "Name of the initiator; absent: any"),
+    may("read_only", Flag, "All LUNs are write-protected for it"),
+    may("read_only_luns", List(&Number(65535)), "The LUNs that are write-protected for it, by the numbers that it sees"),
+]};
+
+#[rustfmt::skip]
+pub(super) static INITIATOR_SELECTOR: Schema = Schema { name: "InitiatorSelector", about: "Names an entry of the access list.", fields: &[
+    may("from", List(&Text), "All of its `from`"),
+    may("name", Text, "Its `name`, if it has one"),
+]};
+
+#[rustfmt::skip]
 pub(super) static INSERT_MEDIUM: Schema = Schema { name: "InsertMedium", about: "A medium for a LUN.", fields: &[
     may("block_size", Number(u32::MAX as u64), "Logical block size, 512 or 4096"),
     may("format", Text, "Image format, as for a new LUN"),
@@ -328,6 +422,28 @@ pub(super) static LISTED_TARGET: Schema = Schema { name: "ListedTarget", about: 
     must("name", Text, "iSCSI name"),
     must("sessions", Number(u64::MAX), "Number of sessions"),
     must("size", Number(u64::MAX), "Their size"),
+]};
+
+#[rustfmt::skip]
+pub(super) static LOGIN_ASKED: Schema = Schema { name: "LoginAsked", about: "Selects a target.", fields: &[
+    may("target", Text, "The target; optional if there is only one"),
+]};
+
+#[rustfmt::skip]
+pub(super) static LOGIN_KEYS: Schema = Schema { name: "LoginKeys", about: "The login keys that a target offers. An absent key has the value of the preset.", fields: &[
+    may("data_digest", Text, "DataDigest: `refuse`, `accept` or `require`"),
+    may("default_time2retain", Number(65535), "DefaultTime2Retain, in seconds"),
+    may("default_time2wait", Number(65535), "DefaultTime2Wait, in seconds"),
+    may("error_recovery_level", Number(255), "ErrorRecoveryLevel"),
+    may("first_burst_length", Number(u32::MAX as u64), "FirstBurstLength, in bytes; MaxBurstLength limits it"),
+    may("header_digest", Text, "HeaderDigest: `refuse`, `accept` or `require`"),
+    may("immediate_data", Flag, "ImmediateData"),
+    may("initial_r2t", Flag, "InitialR2T"),
+    may("max_burst_length", Number(u32::MAX as u64), "MaxBurstLength, in bytes"),
+    may("max_connections", Number(65535), "MaxConnections"),
+    may("max_outstanding_r2t", Number(65535), "MaxOutstandingR2T"),
+    may("max_recv_data_segment_length", Number(u32::MAX as u64), "MaxRecvDataSegmentLength, in bytes"),
+    may("preset", Text, "`lunkeep` (the default), `lio` or `tgt`"),
 ]};
 
 #[rustfmt::skip]
@@ -421,6 +537,12 @@ pub(super) static LUN_REMOVED: Schema = Schema { name: "LunRemoved", about: "A r
 #[rustfmt::skip]
 pub(super) static LUNS_ASKED: Schema = Schema { name: "LunsAsked", about: "Which LUNs to list.", fields: &[
     may("target", Text, "Only those of this target"),
+]};
+
+#[rustfmt::skip]
+pub(super) static MAPPED_LUN: Schema = Schema { name: "MappedLun", about: "A LUN as an initiator sees it.", fields: &[
+    must("lun", Number(65535), "The target's LUN"),
+    must("number", Number(65535), "The number that the initiator sees"),
 ]};
 
 #[rustfmt::skip]
@@ -561,8 +683,9 @@ pub(super) static REVERT_SNAPSHOT: Schema = Schema { name: "RevertSnapshot", abo
 #[rustfmt::skip]
 pub(super) static SAVE: Schema = Schema { name: "Save", about: "Which temporary changes to write to the configuration file: all, or those of one LUN or target.", fields: &[
     may("check", Flag, "Only check that the file is valid and writable"),
+    may("discovery", Flag, "The access rules of discovery"),
     may("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
-    may("target", Text, "The addition, removal or redirection of this target"),
+    may("target", Text, "The addition, removal or settings of this target"),
 ]};
 
 #[rustfmt::skip]
@@ -673,6 +796,12 @@ pub(super) static TARGET_CHANGED: Schema = Schema { name: "TargetChanged", about
 #[rustfmt::skip]
 pub(super) static TARGET_LIST: Schema = Schema { name: "TargetList", about: "The targets.", fields: &[
     must("targets", List(&Object(&LISTED_TARGET)), "In the order of their names"),
+]};
+
+#[rustfmt::skip]
+pub(super) static TARGET_LOGIN: Schema = Schema { name: "TargetLogin", about: "The login keys of a target.", fields: &[
+    must("login", Object(&LOGIN_KEYS), "In a request the keys to change, where a preset first resets all. In a response every key"),
+    may("target", Text, "The target; optional in a request if there is only one"),
 ]};
 
 #[rustfmt::skip]

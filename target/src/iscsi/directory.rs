@@ -37,7 +37,9 @@ impl Directory for ConnectionDirectory {
         };
         let topology = self.shared.topology();
         let targets = topology.targets.values();
-        let visible = targets.filter(wanted).filter(|target| target.admits_from(&self.initiator, self.peer));
+        let visible = targets
+            .filter(wanted)
+            .filter(|target| target.logins.access.admit(&self.initiator, self.peer).is_some());
         visible
             .map(|target| DiscoveredTarget { name: target.name.clone(), addresses: self.addresses(target) })
             .collect()

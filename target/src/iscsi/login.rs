@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lunkeep_common::login::SessionParameters;
 use lunkeep_common::login::chap::ChapRandom;
+use lunkeep_common::login::offer::ValidOffer;
 use lunkeep_common::login::target_side::{
     Admission as LoginAdmission, Authentication, CompletedLogin, LoginIdentity, LoginOutcome, LoginRefusal,
     LoginSession, RequestedSession, SessionLogin, SessionNumbers, TargetLogin, TargetLoginError,
@@ -19,16 +20,17 @@ use lunkeep_common::pdu::{
 };
 use tokio::sync::watch;
 
+use super::access::Grant;
 use super::config::Redirect;
 use super::directory::ConnectionDirectory;
 use super::lifecycle::{self, Joining};
-use super::session::{Link, NewSession, Origin, SessionHandle};
+use super::session::{Link, NewSession, Origin, Peer, SessionHandle};
 use super::sessions::Admission;
 use super::shared::Shared;
 use super::target::Target;
 use super::trace::Route;
 use super::wire::Wire;
-use super::{moves, single_path};
+use super::{moves, single_path, view};
 use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
 use crate::telemetry::events::EventKind;
@@ -223,7 +225,7 @@ async fn begin(
     };
     let key = port.clone().map(|port| (outcome.initiator.clone(), port));
     let connection = new_connection(shared, wire, outcome);
-    let source = Arc::new(peer.ip());
+    let source = Arc::new(Peer { address: peer, alias: outcome.initiator_alias.clone() });
     let mut reinstates = false;
     loop {
         let admission = {
@@ -233,12 +235,12 @@ async fn begin(
             if shared.draining.load(Ordering::SeqCst) {
                 return Err(LoginRefusal::ServiceUnavailable);
             }
-            let luns = match &port {
-                None => LunView::new(),
+            let (luns, grant, offer) = match &port {
+                None => (LunView::new(), Grant::FULL, None),
                 Some(port) => {
                     let target = topology.target(&port.name)?;
-                    recheck_access(target, outcome, *source)?;
-                    target.view(&outcome.initiator.name)
+                    let grant = recheck_access(target, outcome, peer.ip())?;
+                    (grant.view(&target.units), grant.clone(), target.logins.offer.clone())
                 }
             };
             let make = |nexus, tsih| {
@@ -246,14 +248,16 @@ async fn begin(
                 let machine = Session::new(
                     kind,
                     parameters.clone(),
-                    shared.offer.clone(),
+                    offer.unwrap_or_else(|| shared.offer.clone()),
                     shared.settings.session,
                     outcome.initial_cmd_sn,
                     shared.numbers.clone(),
                 );
                 if let Some(port) = &port {
                     let nexus_value = topology.nexus(&outcome.initiator, port);
-                    luns.values().for_each(|unit| unit.lock().attach(nexus, nexus_value.clone()));
+                    for (number, unit) in &luns {
+                        view::attach(unit, nexus, &nexus_value, grant.protects(*number));
+                    }
                 }
                 let cancel = shared.stop.child_token();
                 let place = port.is_none().then(|| shared.discoveries.enter_as(cancel.clone()));
@@ -262,7 +266,8 @@ async fn begin(
                     tsih,
                     initiator: outcome.initiator.clone(),
                     target: port.clone(),
-                    luns: luns.clone(),
+                    luns,
+                    grant,
                     credentials: outcome.authenticated_as.clone(),
                     peer: Arc::downgrade(&source),
                     machine,
@@ -316,12 +321,16 @@ fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
 
 /// Checks a completed login against the current access rules, which may have changed during it. A failure
 /// asks the initiator to retry; the retry then gets the specific error.
-fn recheck_access(target: &Target, outcome: &LoginOutcome, peer: IpAddr) -> Result<(), LoginRefusal> {
-    let credentials = outcome.authenticated_as.as_ref();
-    if target.admits_from(&outcome.initiator.name, peer) && target.authentication.accepts(credentials) {
-        Ok(())
-    } else {
-        Err(LoginRefusal::ServiceUnavailable)
+fn recheck_access<'a>(
+    target: &'a Target,
+    outcome: &LoginOutcome,
+    peer: IpAddr,
+) -> Result<&'a Grant, LoginRefusal> {
+    match target.logins.access.admit(&outcome.initiator.name, peer) {
+        Some((grant, authentication)) if authentication.accepts(outcome.authenticated_as.as_ref()) => {
+            Ok(grant)
+        }
+        _ => Err(LoginRefusal::ServiceUnavailable),
     }
 }
 
@@ -347,12 +356,16 @@ async fn join(
         old.cancel.cancel();
         wait_closed(&old.closed, deadline).await?;
     }
-    let source = Arc::new(wire.route.initiator.ip());
+    let source = Arc::new(Peer { address: wire.route.initiator, alias: outcome.initiator_alias.clone() });
     {
         // Hold the lock until the credentials and address are recorded, so that a rule change either precedes
         // this or sees them.
         let topology = shared.topology();
-        recheck_access(topology.target(target)?, outcome, *source)?;
+        let target = topology.target(target)?;
+        // Another address may match another entry.
+        if !target.grants_agree(recheck_access(target, outcome, source.address.ip())?, &session.grant()) {
+            return Err(LoginRefusal::CantIncludeInSession);
+        }
         session.add_peer(&source);
         session.add_credentials(outcome.authenticated_as.clone());
     }
@@ -399,7 +412,11 @@ impl TargetPolicy for Policy<'_> {
         let is_allowed = match identity.session {
             RequestedSession::Discovery => self.shared.admits_discovery(peer),
             RequestedSession::Normal { target } => {
-                self.shared.topology().targets.get(target).is_none_or(|own| own.sources.admits(peer))
+                let topology = self.shared.topology();
+                topology
+                    .targets
+                    .get(target)
+                    .is_none_or(|own| own.logins.access.admit(identity.initiator, peer).is_some())
             }
         };
         if !is_allowed {
@@ -414,9 +431,8 @@ impl TargetPolicy for Policy<'_> {
             RequestedSession::Normal { target } => {
                 let topology = self.shared.topology();
                 let target = topology.target(target)?;
-                if !target.admits(identity.initiator) {
-                    return Err(LoginRefusal::AuthorizationFailure);
-                }
+                let admitted = target.logins.access.admit(identity.initiator, peer);
+                let (grant, authentication) = admitted.ok_or(LoginRefusal::AuthorizationFailure)?;
                 if !target.portal_groups.contains(self.portal_group) {
                     return Err(LoginRefusal::NotFound);
                 }
@@ -431,9 +447,9 @@ impl TargetPolicy for Policy<'_> {
                     });
                 }
                 if numbers.is_none() && self.shared.is_single_path(identity.initiator) {
-                    single_path::admit(&target.view(identity.initiator), self.portal_group, self.route)?;
+                    single_path::admit(&grant.view(&target.units), self.portal_group, self.route)?;
                 }
-                (target.authentication.clone(), target.alias.clone())
+                (authentication.clone(), target.alias.clone())
             }
         };
         if let Authentication::Chap(policy) = &mut authentication {
@@ -441,6 +457,11 @@ impl TargetPolicy for Policy<'_> {
             policy.algorithms = policy.algorithms.iter().copied().filter(allowed).collect();
         }
         Ok(LoginAdmission { authentication, portal_group: Some(self.portal_group), target_alias, numbers })
+    }
+
+    fn offer(&self, identity: &LoginIdentity<'_>) -> Option<ValidOffer> {
+        let RequestedSession::Normal { target } = identity.session else { return None };
+        self.shared.topology().targets.get(target)?.logins.offer.clone()
     }
 }
 

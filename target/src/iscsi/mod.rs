@@ -5,6 +5,7 @@
 //! to `commands`, `task_management` and `lifecycle` (logout and connection loss). `topology` holds the
 //! targets and LUNs, and `shared` the state common to all connections.
 
+pub(crate) mod access;
 mod busy_poll;
 mod commands;
 pub(crate) mod config;

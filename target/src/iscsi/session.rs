@@ -14,10 +14,10 @@ use lunkeep_common::scsi::Lun;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::access::Grant;
 use super::faults::{Disturbance, Disturbed, Faults};
 use super::logins::LoginPlace;
 use super::single_path::Follower;
-use super::sources::Sources;
 use super::trace::{Route, Standing, Tap};
 use super::view::View;
 use crate::budget::Account;
@@ -49,11 +49,12 @@ pub(crate) struct SessionHandle {
     /// `None` in a discovery session.
     pub(crate) target: Option<TargetPort>,
     pub(crate) view: View,
+    grant: Mutex<Grant>,
     /// The distinct credentials that its connections logged in with. `None` means unauthenticated.
     credentials: Mutex<Vec<Option<ChapCredentials>>>,
     /// The source addresses of its current and joining connections. Unlike `links`, this may be locked while
     /// holding the topology lock.
-    peers: Mutex<Vec<Weak<IpAddr>>>,
+    peers: Mutex<Vec<Weak<Peer>>>,
     machine: Mutex<Session>,
     links: Mutex<Vec<Arc<Link>>>,
     /// Serializes event processing across the session's connections.
@@ -90,6 +91,14 @@ pub(crate) struct Origin {
     pub(crate) since: SystemTime,
 }
 
+/// The other end of a connection.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    pub(crate) address: SocketAddr,
+    /// InitiatorAlias.
+    pub(crate) alias: Option<String>,
+}
+
 /// A handle through which other tasks signal a connection.
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -105,8 +114,8 @@ pub(crate) struct Link {
     pub(crate) closed: watch::Sender<bool>,
     /// The injected fault, if any.
     pub(crate) disturbed: Disturbed,
-    /// Keeps its entry in the session's `peers` alive.
-    _peer: Arc<IpAddr>,
+    /// Also keeps its entry in the session's `peers` alive.
+    pub(crate) peer: Arc<Peer>,
 }
 
 /// The arguments of [`SessionHandle::new`].
@@ -116,10 +125,11 @@ pub(crate) struct NewSession {
     pub(crate) initiator: InitiatorPort,
     pub(crate) target: Option<TargetPort>,
     pub(crate) luns: LunView,
+    pub(crate) grant: Grant,
     /// The credentials of its first connection.
     pub(crate) credentials: Option<ChapCredentials>,
     /// The source address of its first connection.
-    pub(crate) peer: Weak<IpAddr>,
+    pub(crate) peer: Weak<Peer>,
     pub(crate) machine: Session,
     /// The event loop of its first connection.
     pub(crate) reactor: Reactor,
@@ -142,6 +152,7 @@ impl SessionHandle {
             initiator: new.initiator,
             target: new.target,
             view: View::new(new.luns),
+            grant: Mutex::new(new.grant),
             credentials: Mutex::new(vec![new.credentials]),
             peers: Mutex::new(vec![new.peer]),
             machine: Mutex::new(new.machine),
@@ -169,7 +180,7 @@ impl SessionHandle {
         self.machine.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn links(&self) -> MutexGuard<'_, Vec<Arc<Link>>> {
+    pub(crate) fn links(&self) -> MutexGuard<'_, Vec<Arc<Link>>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -195,7 +206,7 @@ impl SessionHandle {
     }
 
     /// Records the source address of a joining connection, for as long as `peer` is alive.
-    pub(crate) fn add_peer(&self, peer: &Arc<IpAddr>) {
+    pub(crate) fn add_peer(&self, peer: &Arc<Peer>) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         peers.retain(|peer| peer.strong_count() > 0);
         peers.push(Arc::downgrade(peer));
@@ -204,13 +215,12 @@ impl SessionHandle {
     /// The source addresses of its current and joining connections.
     pub(crate) fn peers(&self) -> Vec<IpAddr> {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        peers.iter().filter_map(Weak::upgrade).map(|peer| *peer).collect()
+        peers.iter().filter_map(Weak::upgrade).map(|peer| peer.address.ip()).collect()
     }
 
-    /// Whether all of its connections come from `sources`.
-    pub(crate) fn is_from(&self, sources: &Sources) -> bool {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        peers.iter().filter_map(Weak::upgrade).all(|peer| sources.admits(*peer))
+    /// What its login was granted. Change it only under the topology lock.
+    pub(crate) fn grant(&self) -> MutexGuard<'_, Grant> {
+        self.grant.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Number of logged-in connections.
@@ -231,7 +241,7 @@ impl SessionHandle {
     pub(crate) fn connect(
         &self,
         connection: NewConnection,
-        peer: Arc<IpAddr>,
+        peer: Arc<Peer>,
     ) -> Result<Arc<Link>, LoginRefusal> {
         let mut links = self.links();
         let mut machine = self.lock();
@@ -245,7 +255,7 @@ impl SessionHandle {
     }
 
     /// Adds the leading connection of a new session.
-    pub(crate) fn lead(&self, connection: NewConnection, peer: Arc<IpAddr>) -> Arc<Link> {
+    pub(crate) fn lead(&self, connection: NewConnection, peer: Arc<Peer>) -> Arc<Link> {
         let mut links = self.links();
         self.add(&mut links, &mut self.lock(), connection, peer)
     }
@@ -255,7 +265,7 @@ impl SessionHandle {
         links: &mut Vec<Arc<Link>>,
         machine: &mut Session,
         connection: NewConnection,
-        peer: Arc<IpAddr>,
+        peer: Arc<Peer>,
     ) -> Arc<Link> {
         let link = Arc::new(Link {
             cid: connection.cid,
@@ -264,7 +274,7 @@ impl SessionHandle {
             cancel: self.cancel.child_token(),
             closed: watch::Sender::new(false),
             disturbed: Disturbed::default(),
-            _peer: peer,
+            peer,
         });
         machine.add_connection(connection, Instant::now());
         links.push(link.clone());

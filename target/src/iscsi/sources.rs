@@ -9,8 +9,15 @@ use ipnet::{IpNet, Ipv4Net};
 const MAPPED_PREFIX: u8 = 96;
 
 /// A network in CIDR notation, or a single address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Network(IpNet);
+
+impl Network {
+    /// The length of its prefix, if it contains `peer`.
+    pub(super) fn prefix_matching(self, peer: IpAddr) -> Option<u8> {
+        self.0.contains(&peer.to_canonical()).then(|| self.0.prefix_len())
+    }
+}
 
 impl FromStr for Network {
     type Err = String;
@@ -49,7 +56,7 @@ impl Sources {
     }
 
     pub(crate) fn admits(&self, peer: IpAddr) -> bool {
-        self.is_any() || self.0.iter().any(|network| network.0.contains(&peer.to_canonical()))
+        self.is_any() || self.0.iter().any(|network| network.prefix_matching(peer).is_some())
     }
 
     pub(crate) fn to_strings(&self) -> Vec<String> {

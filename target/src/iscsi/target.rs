@@ -1,14 +1,13 @@
 //! An iSCSI target: its name, access rules and logical units.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
+use lunkeep_common::login::offer::ValidOffer;
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
 
+use super::access::{Grant, Rules};
 use super::config::{AccessList, PortalGroups, Redirect, TargetConfig};
-use super::sources::Sources;
-use super::view::mapped;
 use crate::lun::config::UnitConfig;
 use crate::lun::unit::LunView;
 
@@ -17,40 +16,34 @@ use crate::lun::unit::LunView;
 pub(crate) struct Target {
     pub(crate) name: IscsiName,
     pub(crate) alias: Option<String>,
-    pub(crate) authentication: Authentication,
-    pub(crate) access: AccessList,
-    pub(crate) sources: Sources,
+    pub(crate) logins: LoginPolicy,
     pub(crate) portal_groups: PortalGroups,
     pub(crate) redirect: Option<Redirect>,
     pub(crate) units: LunView,
 }
 
+/// The terms of a target's logins.
+#[derive(Clone, Debug)]
+pub(crate) struct LoginPolicy {
+    pub(crate) access: Rules<Authentication>,
+    /// `None`: the server's.
+    pub(crate) offer: Option<ValidOffer>,
+}
+
+impl LoginPolicy {
+    pub(crate) fn new(authentication: Authentication, list: AccessList) -> Self {
+        let access = match list {
+            AccessList::Everyone => Rules::open(authentication),
+            AccessList::Only(list) => Rules::only(authentication, list),
+        };
+        Self { access, offer: None }
+    }
+}
+
 impl Target {
     pub(crate) fn new(config: TargetConfig, units: LunView) -> Self {
         let TargetConfig { name, alias, authentication, access, portal_groups, redirect, .. } = config;
-        Self {
-            name,
-            alias,
-            authentication,
-            access,
-            sources: Sources::default(),
-            portal_groups,
-            redirect,
-            units,
-        }
-    }
-
-    /// Whether an initiator may log in.
-    pub(crate) fn admits(&self, initiator: &IscsiName) -> bool {
-        match &self.access {
-            AccessList::Everyone => true,
-            AccessList::Only(known) => known.contains_key(initiator),
-        }
-    }
-
-    /// Whether an initiator may log in from `peer`.
-    pub(crate) fn admits_from(&self, initiator: &IscsiName, peer: IpAddr) -> bool {
-        self.admits(initiator) && self.sources.admits(peer)
+        Self { name, alias, logins: LoginPolicy::new(authentication, access), portal_groups, redirect, units }
     }
 
     /// The LUN under which the target exports the unit with this configuration.
@@ -59,14 +52,12 @@ impl Target {
         luns.find(|(_, other)| Arc::ptr_eq(&other.config, unit)).map(|(number, _)| *number)
     }
 
-    /// The LUNs that an initiator sees.
-    pub(crate) fn view(&self, initiator: &IscsiName) -> LunView {
-        match &self.access {
-            AccessList::Everyone => self.units.clone(),
-            AccessList::Only(known) => match known.get(initiator) {
-                None => LunView::new(),
-                Some(map) => mapped(&self.units, map.as_ref()),
-            },
-        }
+    /// Whether two grants show the same units under the same numbers, with the same write protection.
+    pub(crate) fn grants_agree(&self, one: &Grant, other: &Grant) -> bool {
+        let terms = |grant: &Grant| -> Vec<_> {
+            let view = grant.view(&self.units);
+            view.iter().map(|(seen, unit)| (*seen, Arc::as_ptr(unit), grant.protects(*seen))).collect()
+        };
+        one == other || terms(one) == terms(other)
     }
 }

@@ -11,9 +11,8 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, PortalGroupTag, TargetPort}
 
 use super::config::{LunConfig, PortalGroups, Settings, TargetConfig};
 use super::error::StartError;
-use super::sources::Sources;
 use super::stored::{Export, LoadPlan, Stored, StoredUnit, exports};
-use super::target::Target;
+use super::target::{LoginPolicy, Target};
 use crate::device::{ExportPort, Nexus, ReservationSetup};
 use crate::limits::TARGETS_REMOVED_REMEMBERED_MAX;
 use crate::lun::config::UnitConfig;
@@ -179,10 +178,10 @@ impl Topology {
         Ok(())
     }
 
-    /// Restricts a target to `sources`, from the next login on.
-    pub(crate) fn set_sources(&mut self, name: &IscsiName, sources: Sources) {
+    /// Sets the terms of a new target, before its first login.
+    pub(crate) fn set_logins(&mut self, name: &IscsiName, logins: LoginPolicy) {
         if let Some(target) = self.targets.get_mut(name) {
-            Arc::make_mut(target).sources = sources;
+            Arc::make_mut(target).logins = logins;
         }
     }
 

@@ -1,10 +1,10 @@
 //! The LUNs that one session sees. They can change while it is logged in.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use lunkeep_common::scsi::Lun;
 
+use super::access::Grant;
 use super::known_disks::disk_of;
 use crate::device::{Nexus, NexusId};
 use crate::lun::unit::{LunView, Unit};
@@ -102,7 +102,8 @@ impl View {
     /// Replaces the session's LUNs: attaches the nexus to new units, and raises REPORTED LUNS DATA HAS
     /// CHANGED on all. The caller has already withdrawn removed units from the nexus; they stay listed until
     /// [`View::forget`].
-    pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, units: LunView) {
+    pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, grant: &Grant, served: &LunView) {
+        let units = grant.view(served);
         let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let same = |a: &LunView, b: &LunView| {
             a.len() == b.len() && a.iter().zip(b).all(|((n, u), (m, v))| n == m && Arc::ptr_eq(u, v))
@@ -111,8 +112,8 @@ impl View {
             return;
         }
         let known: Vec<_> = seen.units.values().map(Arc::as_ptr).collect();
-        for unit in units.values().filter(|unit| !known.contains(&Arc::as_ptr(unit))) {
-            unit.lock().attach(id, nexus.clone());
+        for (number, unit) in units.iter().filter(|(_, unit)| !known.contains(&Arc::as_ptr(unit))) {
+            attach(unit, id, nexus, grant.protects(*number));
         }
         for unit in units.values() {
             unit.lock().tell_inventory_changed(id);
@@ -161,8 +162,10 @@ impl View {
     }
 }
 
-/// The LUNs of the target that an initiator sees, under its own numbers.
-pub(crate) fn mapped(units: &LunView, map: Option<&BTreeMap<u16, u16>>) -> LunView {
-    let Some(map) = map else { return units.clone() };
-    map.iter().filter_map(|(seen, number)| Some((*seen, units.get(number)?.clone()))).collect()
+pub(super) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, is_read_only: bool) {
+    let mut device = unit.lock();
+    device.attach(id, nexus.clone());
+    if is_read_only {
+        device.write_protect(id);
+    }
 }

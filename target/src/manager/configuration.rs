@@ -87,8 +87,7 @@ impl std::fmt::Debug for Configuration {
 /// Unsaved additions by `ctl`, with their requested options.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
-    /// Each with the file of its CHAP secret.
-    pub(crate) targets: BTreeMap<IscsiName, Option<PathBuf>>,
+    pub(crate) targets: BTreeSet<IscsiName>,
     /// Each with its settings, unless it is `same_as` another.
     pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
 }

@@ -22,7 +22,7 @@ use super::temporary::Temporary;
 use crate::gateway::group::{GroupStore, Report, Revision};
 use crate::settings::group::{Stored, VERSION_LINE};
 use crate::settings::lun::LunSettings;
-use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::gateway_of;
 use crate::volume::parallel::parallel_map;
@@ -342,17 +342,7 @@ impl Manager {
         match change {
             Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {
                 spec.targets.retain(|target| target.name.as_ref() != Some(name));
-                let sources = self.server.sources(name);
-                spec.targets.extend(self.inventory().get(name).map(|own| TargetSpec {
-                    name: Some(name.clone()),
-                    alias: own.alias.clone(),
-                    luns: BTreeMap::new(),
-                    authentication: own.authentication.clone(),
-                    access: own.access.clone(),
-                    portal_groups: own.portal_groups.clone(),
-                    redirect: own.redirect.clone(),
-                    sources,
-                }));
+                spec.targets.extend(self.target_spec(name).ok());
                 for (lun, _) in self.inventoried().into_iter().filter(|(lun, _)| lun.target == *name) {
                     self.record(&Temporary::LunAdded(lun), spec)?;
                 }
@@ -361,6 +351,11 @@ impl Manager {
                 let redirect = self.inventory().get(name).and_then(|own| own.redirect.clone());
                 let named = spec.targets.iter_mut().filter(|target| target.name.as_ref() == Some(name));
                 named.for_each(|target| target.redirect.clone_from(&redirect));
+            }
+            Temporary::Access(target) => spec.set_access(target.as_ref(), self.access(target.as_ref())?),
+            Temporary::Login(name) => {
+                let keys = self.target_spec(name)?.login;
+                spec.target_mut(name).into_iter().for_each(|target| target.login = keys.clone());
             }
             Temporary::LunAdded(lun) => {
                 let served = self.named(&lun.to_string())?.lun;

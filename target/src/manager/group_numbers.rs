@@ -14,27 +14,39 @@ use super::membership::lock;
 use super::state::{DiskId, Luns, Manager};
 use crate::gateway::GatewayLun;
 use crate::gateway::group::Binding;
+use crate::iscsi::access::{Others, Selector};
+use crate::iscsi::config::LunMap;
+use crate::settings::access::AccessRules;
 use crate::settings::model::{ServeSpec, TargetSpec};
-use crate::settings::spec::{Access, LunAddress, LunView};
+use crate::settings::spec::LunAddress;
 use crate::volume::lun::gateway_of;
 
 /// The oldest are forgotten first.
 const RETIRED_MAX: usize = 20_000;
 
-/// The initiators that `access` names, and `None` for all others if they are admitted.
-fn viewers(access: &Access) -> Vec<(Option<String>, &LunView)> {
-    match access {
-        Access::Everyone => vec![(None, &LunView::All)],
-        Access::Only(views) => views.iter().map(|(name, view)| (Some(name.to_string()), view)).collect(),
-    }
+/// The entries of `access`, and `None` for all others if they are admitted, each with its LUN map.
+fn viewers(access: &AccessRules) -> Vec<(Option<String>, Option<&LunMap>)> {
+    let entries = access
+        .entries
+        .iter()
+        .map(|(selector, entry)| (Some(selector.to_string()), entry.grant.luns.as_ref()));
+    entries.chain((access.others != Others::Deny).then_some((None, None))).collect()
 }
 
-fn bindings(target: &IscsiName, access: &Access, luns: &Luns) -> Vec<Binding> {
+/// Whether one initiator may match both of these viewers.
+fn may_overlap(one: Option<&String>, other: Option<&String>) -> bool {
+    fn name(viewer: Option<&String>) -> Option<&str> {
+        viewer?.split(" from ").next().filter(|name| *name != Selector::ANY_NAME)
+    }
+    name(one).zip(name(other)).is_none_or(|(one, other)| one == other)
+}
+
+fn bindings(target: &IscsiName, access: &AccessRules, luns: &Luns) -> Vec<Binding> {
     let mut all = Vec::new();
     for (initiator, view) in viewers(access) {
         let numbers: Vec<(u16, u16)> = match view {
-            LunView::All => luns.keys().map(|&own| (own, own)).collect(),
-            LunView::Map(map) => map.iter().map(|(&seen, &own)| (seen, own)).collect(),
+            None => luns.keys().map(|&own| (own, own)).collect(),
+            Some(map) => map.iter().map(|(&seen, &own)| (seen, own)).collect(),
         };
         all.extend(numbers.into_iter().filter_map(|(number, own)| {
             let DiskId { path, naa, block, .. } = luns.get(&own)?.clone();
@@ -50,7 +62,7 @@ fn disk(binding: &Binding) -> DiskId {
 }
 
 /// The pairs of an index into `known` and the binding of `new` that takes its place. `new` is of one target.
-fn successions<'a>(known: &[Binding], access: &Access, new: &'a [Binding]) -> Vec<(usize, &'a Binding)> {
+fn successions<'a>(known: &[Binding], access: &AccessRules, new: &'a [Binding]) -> Vec<(usize, &'a Binding)> {
     let named: BTreeSet<_> = viewers(access).into_iter().filter_map(|(name, _)| name).collect();
     let mut by_number = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (index, old) in known.iter().enumerate() {
@@ -60,8 +72,13 @@ fn successions<'a>(known: &[Binding], access: &Access, new: &'a [Binding]) -> Ve
     for binding in new {
         let Some(seen) = by_number.get(&(&binding.target, binding.number)) else { continue };
         if binding.initiator.is_some() {
-            let own = seen.get(&binding.initiator.as_ref()).or_else(|| seen.get(&None));
-            pairs.extend(own.map(|&index| (index, binding)));
+            let own = binding.initiator.as_ref();
+            // Initiators come from other entries if this one is new, or if those are gone.
+            let is_new = !seen.contains_key(&own);
+            let moves = |old: Option<&String>| is_new || old.is_some_and(|old| !named.contains(old));
+            let earlier =
+                seen.iter().filter(|(old, _)| **old == own || moves(**old) && may_overlap(**old, own));
+            pairs.extend(earlier.map(|(_, &index)| (index, binding)));
         } else {
             let others = seen.iter().filter(|(name, _)| name.is_none_or(|name| !named.contains(name)));
             pairs.extend(others.map(|(_, &index)| (index, binding)));
@@ -71,7 +88,7 @@ fn successions<'a>(known: &[Binding], access: &Access, new: &'a [Binding]) -> Ve
 }
 
 /// Removes from `known` what `new` replaces.
-fn retire(known: &mut Vec<Binding>, access: &Access, new: &[Binding]) {
+fn retire(known: &mut Vec<Binding>, access: &AccessRules, new: &[Binding]) {
     // What unnamed initiators have seen stays when one of them gets a name.
     let replaced: BTreeSet<usize> = successions(known, access, new)
         .into_iter()
@@ -88,7 +105,7 @@ impl Manager {
     }
 
     /// The disks that `spec` has, by target.
-    fn configured<'a>(&self, spec: &'a ServeSpec, known: &[Binding]) -> Vec<(&'a Access, Vec<Binding>)> {
+    fn configured<'a>(&self, spec: &'a ServeSpec, known: &[Binding]) -> Vec<(&'a AccessRules, Vec<Binding>)> {
         let served = self.inventoried();
         let mut disks: BTreeMap<_, _> = known.iter().map(|old| (old.image.clone(), disk(old))).collect();
         disks.extend(served.iter().map(|(_, lun)| DiskId::of(lun)).map(|id| (id.path.clone(), id)));
@@ -125,7 +142,7 @@ impl Manager {
         if ceph.gateway.is_none() || ceph.group.is_some() {
             return;
         }
-        let (access, mut luns) = self.served_disks(target);
+        let (access, mut luns) = (self.access(Some(target)).unwrap_or_default(), self.served_disks(target));
         let served = self.inventoried();
         let is_used = |number: &u16| {
             let address = LunAddress { target: target.clone(), number: *number };
@@ -144,7 +161,7 @@ impl Manager {
     pub(super) fn refuse_group_swap(
         &self,
         target: &IscsiName,
-        access: &Access,
+        access: &AccessRules,
         luns: &Luns,
     ) -> Result<(), String> {
         self.remember_for_group(target);
@@ -164,16 +181,14 @@ impl Manager {
 
     /// The numbers of `target` that [`Self::refuse_group_swap`] would refuse for an image at `path`.
     pub(super) fn retired_in_group(&self, target: &IscsiName, path: Option<&Path>) -> BTreeSet<u16> {
-        let ((access, _), known) = (self.served_disks(target), self.group_bindings().clone());
+        let (access, known) = (self.access(Some(target)).unwrap_or_default(), self.group_bindings().clone());
         let others = known.iter().filter(|old| old.target == target.as_str() && Some(&*old.image) != path);
         let (mut retired, viewers) = (BTreeSet::new(), viewers(&access));
         for old in others {
-            let sees = viewers
-                .iter()
-                .filter(|(name, _)| name.is_none() || old.initiator.is_none() || *name == old.initiator);
+            let sees = viewers.iter().filter(|(name, _)| may_overlap(name.as_ref(), old.initiator.as_ref()));
             retired.extend(sees.filter_map(|(_, view)| match view {
-                LunView::All => Some(old.number),
-                LunView::Map(map) => map.get(&old.number).copied(),
+                None => Some(old.number),
+                Some(map) => map.get(&old.number).copied(),
             }));
         }
         retired
@@ -183,36 +198,48 @@ impl Manager {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::spec::Authentication;
 
     fn name(text: &str) -> IscsiName {
         format!("iqn.2026-11.org.example:{text}").parse().unwrap()
     }
 
-    fn masked(lun: u16) -> Access {
-        Access::Only([(name("guest"), LunView::Map([(0, lun)].into()))].into())
+    fn masked(lun: u16) -> AccessRules {
+        AccessRules::only(Authentication::None, [(name("guest"), Some([(0, lun)].into()))])
     }
 
-    fn shown(access: &Access) -> Vec<Binding> {
+    fn shown(access: &AccessRules) -> Vec<Binding> {
         let disk = |path: &str| DiskId { path: path.into(), naa: None, file: None, block: None };
         bindings(&name("target"), access, &[(0, disk("rbd:p/x")), (1, disk("rbd:p/y"))].into())
     }
 
-    fn is_swap(known: &[Binding], access: &Access) -> bool {
+    fn is_swap(known: &[Binding], access: &AccessRules) -> bool {
         let new = shown(access);
         successions(known, access, &new).iter().any(|(index, new)| !disk(&known[*index]).is(&disk(new)))
     }
 
     #[test]
     fn masks_are_compared_with_the_open_view() {
-        assert!(!is_swap(&shown(&Access::Everyone), &masked(0)));
-        assert!(is_swap(&shown(&Access::Everyone), &masked(1)));
-        assert!(is_swap(&shown(&masked(1)), &Access::Everyone));
+        assert!(!is_swap(&shown(&AccessRules::default()), &masked(0)));
+        assert!(is_swap(&shown(&AccessRules::default()), &masked(1)));
+        assert!(is_swap(&shown(&masked(1)), &AccessRules::default()));
         assert!(is_swap(&shown(&masked(1)), &masked(0)));
     }
 
     #[test]
+    fn masks_are_compared_with_address_entries() {
+        let mut by_address = masked(1);
+        let (_, entry) = by_address.entries.pop_first().unwrap();
+        by_address.entries.insert(Selector { name: None, from: ["::1".parse().unwrap()].into() }, entry);
+        let mut both = masked(0);
+        both.entries.extend(by_address.entries.clone());
+        assert!(is_swap(&shown(&by_address), &both) && is_swap(&shown(&both), &by_address));
+        assert!(!is_swap(&shown(&both), &both));
+    }
+
+    #[test]
     fn forced_change_is_not_refused_again() {
-        for (before, after) in [(Access::Everyone, masked(1)), (masked(1), Access::Everyone)] {
+        for (before, after) in [(AccessRules::default(), masked(1)), (masked(1), AccessRules::default())] {
             let mut known = shown(&before);
             retire(&mut known, &after, &shown(&after));
             known.extend(shown(&after));

@@ -4,9 +4,11 @@
 //! their types. `changes` excludes conflicting changes. A change is `temporary`, except in the images
 //! themselves, until [`save`] writes it to the configuration file.
 
+pub(crate) mod access;
 pub(crate) mod changes;
 mod claims;
 pub(crate) mod configuration;
+pub(crate) mod connections;
 pub(crate) mod detach;
 mod faults;
 pub(crate) mod gateways;

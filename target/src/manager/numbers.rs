@@ -12,10 +12,11 @@ use lunkeep_common::name::IscsiName;
 use super::refusal::Refusal;
 use super::state::{DiskId, Luns, Manager};
 use crate::image::{Access as Mode, Disk as _};
+use crate::settings::access::AccessRules;
 use crate::settings::model::ServeSpec;
 use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::plan::Plan;
-use crate::settings::spec::{Access, LunAddress, LunView};
+use crate::settings::spec::LunAddress;
 use crate::store::LunFolder;
 use crate::store::claims::ImageId;
 use crate::volume::lun::PreparedLun;
@@ -52,37 +53,21 @@ fn file_at(path: &Path) -> Option<ImageId> {
     path.metadata().ok().map(|found| ImageId::of(&found))
 }
 
-fn view_of<'a>(access: &'a Access, initiator: &IscsiName) -> Option<&'a LunView> {
-    match access {
-        Access::Everyone => Some(&LunView::All),
-        Access::Only(views) => views.get(initiator),
-    }
-}
-
-/// `luns` under the numbers that `initiator` sees.
-fn view(access: &Access, initiator: &IscsiName, luns: &Luns) -> Luns {
-    match view_of(access, initiator) {
-        None => Luns::new(),
-        Some(LunView::All) => luns.clone(),
-        Some(LunView::Map(map)) => {
-            map.iter().filter_map(|(seen, own)| Some((*seen, luns.get(own)?.clone()))).collect()
-        }
-    }
-}
-
 impl Manager {
     /// Adds what is served now to what each logged-in initiator has seen, and forgets the other initiators.
     /// Must precede every change that takes a disk out of a view.
     fn seen_numbers(&self) -> MutexGuard<'_, BTreeMap<(IscsiName, IscsiName), Luns>> {
-        let sessions = self.server.sessions().into_iter();
-        let nexuses: BTreeSet<_> =
-            sessions.filter_map(|session| Some((session.target?.name, session.initiator.name))).collect();
+        let targets: BTreeSet<_> =
+            self.server.sessions().into_iter().filter_map(|own| Some(own.target?.name)).collect();
         let mut seen = self.numbers.of_sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.retain(|nexus, _| nexuses.contains(nexus));
-        for (target, initiator) in nexuses {
-            let (access, luns) = self.served_disks(&target);
-            let now = view(&access, &initiator, &luns);
-            seen.entry((target, initiator)).or_default().extend(now);
+        let mut before = std::mem::take(&mut *seen);
+        for target in targets {
+            let luns = self.served_disks(&target);
+            for (initiator, _, grant) in self.server.grants(&target) {
+                let nexus = (target.clone(), initiator);
+                let known = before.remove(&nexus).unwrap_or_default();
+                seen.entry(nexus).or_insert(known).extend(grant.view(&luns));
+            }
         }
         seen
     }
@@ -92,17 +77,26 @@ impl Manager {
         self.remember_for_group(target);
     }
 
-    pub(super) fn served_disks(&self, target: &IscsiName) -> (Access, Luns) {
+    pub(super) fn served_disks(&self, target: &IscsiName) -> Luns {
         let inventory = self.inventory();
-        let Some(target) = inventory.get(target) else { return (Access::Everyone, Luns::new()) };
-        (target.access.clone(), target.luns.iter().map(|(number, lun)| (*number, DiskId::of(lun))).collect())
+        let luns = inventory.get(target).into_iter().flat_map(|own| &own.luns);
+        luns.map(|(number, lun)| (*number, DiskId::of(lun))).collect()
     }
 
-    /// Checks that `target` may have `luns` with `access`.
-    fn refuse_swap(&self, target: &IscsiName, access: &Access, luns: &Luns) -> Result<(), String> {
+    /// Checks that `target` may have `luns`, with the grants of its sessions or with those of a new `access`.
+    pub(super) fn refuse_swap(
+        &self,
+        target: &IscsiName,
+        access: Option<&AccessRules>,
+        luns: &Luns,
+    ) -> Result<(), String> {
         let seen = self.seen_numbers();
-        for ((_, initiator), before) in seen.iter().filter(|((own, _), _)| own == target) {
-            for (number, new) in view(access, initiator, luns) {
+        for (initiator, peer, own) in self.server.grants(target) {
+            let grant = access.map_or(Some(&own), |access| Some(access.admit(&initiator, peer)?.0));
+            let (Some(grant), Some(before)) = (grant, seen.get(&(target.clone(), initiator.clone()))) else {
+                continue;
+            };
+            for (number, new) in grant.view(luns) {
                 if let Some(old) = before.get(&number).filter(|old| !old.is(&new)) {
                     return Err(format!(
                         "{initiator} is logged in to {target} and knows LUN {number} as {}; its writes would go \
@@ -124,9 +118,9 @@ impl Manager {
         number: u16,
         lun: &PreparedLun,
     ) -> Result<(), Refusal> {
-        let (access, _) = self.served_disks(target);
+        let access = self.access(Some(target))?;
         let luns = Luns::from([(number, DiskId::of(lun))]);
-        let allowed = self.refuse_swap(target, &access, &luns);
+        let allowed = self.refuse_swap(target, None, &luns);
         allowed.and_then(|()| self.refuse_group_swap(target, &access, &luns)).map_err(|reason| {
             Refusal::conflict(format!(
                 "{reason}. Choose another number, or remove the old disk on the initiators and use --force"
@@ -138,14 +132,15 @@ impl Manager {
     pub(super) fn retired_numbers(&self, target: &IscsiName, path: Option<&Path>) -> BTreeSet<u16> {
         let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name);
         let file = path.as_deref().and_then(file_at);
+        let seen = self.seen_numbers();
         let mut retired = self.retired_in_group(target, path.as_deref());
-        let ((access, _), seen) = (self.served_disks(target), self.seen_numbers());
-        for ((_, initiator), before) in seen.iter().filter(|((own, _), _)| own == target) {
+        for (initiator, _, grant) in self.server.grants(target) {
+            let Some(before) = seen.get(&(target.clone(), initiator)) else { continue };
             let others =
                 before.iter().filter(|(_, old)| Some(&old.path) != path.as_ref() || !old.may_be_in(file));
-            retired.extend(others.filter_map(|(number, _)| match view_of(&access, initiator) {
-                Some(LunView::Map(map)) => map.get(number),
-                _ => Some(number),
+            retired.extend(others.filter_map(|(number, _)| match &grant.luns {
+                Some(map) => map.get(number),
+                None => Some(number),
             }));
         }
         retired
@@ -176,13 +171,17 @@ impl Manager {
             ))
         };
         for (name, spec) in config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))) {
-            let (_, mut luns) = self.served_disks(name);
+            let mut luns = self.served_disks(name);
             luns.retain(|number, _| plan.keeps(&LunAddress { target: name.clone(), number: *number }));
             let added = plan.added_luns.iter().filter(|(address, _)| address.target == *name);
             luns.extend(added.filter_map(|(address, _)| find(address)));
-            let in_group =
-                || if is_stored { Ok(()) } else { self.refuse_group_swap(name, &spec.access, &luns) };
-            self.refuse_swap(name, &spec.access, &luns).and_then(|()| in_group()).map_err(|reason| {
+            let changed = plan.changed_targets.iter().find(|(changed, _)| changed == name);
+            let changed = changed.map(|(_, spec)| &spec.access);
+            let in_group = || match is_stored {
+                true => Ok(()),
+                false => self.refuse_group_swap(name, changed.unwrap_or(&spec.access), &luns),
+            };
+            self.refuse_swap(name, changed, &luns).and_then(|()| in_group()).map_err(|reason| {
                 format!(
                     "{reason}. Give each LUN its present number with `number = N`, or remove the old disk on the \
                      initiators and use `ctl {command} --force`"

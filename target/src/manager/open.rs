@@ -22,7 +22,7 @@ use crate::volume::rbd::{Export, Logins};
 impl Manager {
     /// Who may log in to a target that is served.
     pub(crate) fn logins(&self, target: &IscsiName) -> Result<Logins, Refusal> {
-        let found = self.inventory().get(target).map(|own| Logins::new(&own.authentication, &own.access));
+        let found = self.inventory().get(target).map(|own| Logins::new(&own.access));
         found.ok_or_else(|| Refusal::absent(format!("there is no target {target}")))
     }
 

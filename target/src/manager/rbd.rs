@@ -12,9 +12,9 @@ use crate::backend::Backend;
 use crate::ceph::{CephError, Image};
 use crate::gateway::GatewayError;
 use crate::image::Disk as _;
+use crate::settings::access::AccessRules;
 use crate::settings::addresses;
 use crate::settings::ceph;
-use crate::settings::model::TargetSpec;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunSpec;
 use crate::volume::error::PrepareError;
@@ -78,7 +78,7 @@ impl Manager {
         &self,
         plan: &Plan,
         name: &IscsiName,
-        spec: &TargetSpec,
+        access: &AccessRules,
     ) -> Result<(), Refusal> {
         let mut shared = self.inventoried();
         shared.retain(|(at, lun)| at.target == *name && gateway_of(lun).is_some());
@@ -86,7 +86,7 @@ impl Manager {
         if shared.is_empty() || ceph.gateway.is_none() || ceph.group.is_some() {
             return Ok(());
         }
-        let (old, new) = (self.logins(name)?, Logins::new(&spec.authentication, &spec.access));
+        let (old, new) = (self.logins(name)?, Logins::new(access));
         if !old.admits_the_same(&new) {
             return Err(Refusal::conflict(format!(
                 "the CHAP users and allowed initiators of {name} must be equal on all gateways; to change them, set `group` on all gateways, or stop them"

@@ -20,9 +20,10 @@ use lunkeep_common::text::escape;
 use super::changes::{self, NotNow, Scope};
 use super::model;
 use super::refusal::Refusal;
-use super::state::{Manager, Named};
+use super::state::{Manager, Named, ServedTarget};
 use super::targets::all_ended;
 use crate::image::Disk as _;
+use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{is_rbd, real_name};
@@ -31,11 +32,10 @@ use crate::settings::plan::{Plan, guards_changed};
 use crate::settings::spec::{LunAddress, Serial};
 use crate::volume::check::check_images;
 use crate::volume::error::PrepareError;
-use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, PreparedTarget, gateway_of};
+use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, gateway_of};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Logins};
 use crate::volume::seen::Seen;
-use crate::volume::server_config::{authentication, target_settings};
 use crate::volume::writable::may_write;
 use crate::volume::{media, probe};
 
@@ -224,6 +224,7 @@ impl Manager {
         mut new: ServeSpec,
         mut plan: Plan,
     ) -> Result<model::Reloaded, Refusal> {
+        self.keep_temporary(&mut plan, old);
         let looking = {
             let (manager, plan, new) = (self.clone(), plan.clone(), new.clone());
             changes::make(async move {
@@ -249,11 +250,12 @@ impl Manager {
         }
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
         // Targets that `ctl` added stay, and the file does not know their users.
-        let users: Vec<_> = users.map(|(name, spec)| (name, &spec.authentication)).collect();
+        let users: Vec<_> = users.map(|(name, spec)| (Some(name), &spec.access)).collect();
+        let discovery = self.discovery().updated(&old.discovery_access(), &new.discovery_access());
         // The lock is held across disk I/O below, so take it only if users change.
         let are_same = users.is_empty() && old.discovery == new.discovery;
         let _users = if are_same { None } else { Some(self.users.lock().await) };
-        self.check_own_secrets(users, &plan.removed_targets, &new.discovery)
+        self.check_own_secrets(users.into_iter().chain([(None, &discovery)]), &plan.removed_targets)
             .map_err(|refusal| unchanged(refusal.reason))?;
         let mut report = report(&plan, &new);
         report.changed.extend(guards_changed(old, &new).map(String::from));
@@ -268,7 +270,7 @@ impl Manager {
             refusal.reason.push_str("\nnothing was changed");
             refusal
         })?;
-        self.admit_by(&new);
+        self.admit_by(&new, discovery);
         self.configuration.additions().adopt(&plan);
         let applied = self.apply(plan, opened, old, &mut new).await;
         broken.retain(|lun, _| new.lun(lun).is_some());
@@ -285,9 +287,8 @@ impl Manager {
     }
 
     /// Applies the new discovery authentication, address lists and web token.
-    fn admit_by(&self, new: &ServeSpec) {
-        self.server.set_discovery_sources(new.discovery_sources.clone());
-        self.server.set_discovery_authentication(authentication(&new.discovery));
+    fn admit_by(&self, new: &ServeSpec, discovery: AccessRules) {
+        self.set_discovery(discovery);
         self.server.set_single_path(new.single_path.clone());
         let ServeSpec { discovery, discovery_sources, single_path, web, .. } = new.clone();
         self.configuration.activate(ServeSpec {
@@ -335,7 +336,7 @@ impl Manager {
         let names = names.filter(|name| self.inventory().contains_key(*name));
         wrong.extend(names.map(|name| format!("target {name} was added by `ctl` already: remove it first")));
         let regrouped =
-            plan.changed_targets.iter().map(|(name, spec)| self.check_group_logins(plan, name, spec));
+            plan.changed_targets.iter().map(|(name, spec)| self.check_group_logins(plan, name, &spec.access));
         wrong.extend(regrouped.filter_map(Result::err).map(|refusal| refusal.reason));
         let ceph = self.configuration.active().ceph.clone();
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
@@ -408,7 +409,7 @@ impl Manager {
             }));
             let mut targets = plan.added_targets.iter().chain(&plan.changed_targets);
             let logins = match targets.find(|(target, _)| target == name) {
-                Some((_, spec)) => Logins::new(&spec.authentication, &spec.access),
+                Some((_, spec)) => Logins::new(&spec.access),
                 None => self.logins(name)?,
             };
             let lun = self.open_beside((name, &logins), number, image.clone(), served).await?;
@@ -429,7 +430,7 @@ impl Manager {
     ) -> Result<Option<Use>, Refusal> {
         let path = real_name(&wanted.path);
         let inventory = self.inventory();
-        let luns_of = |(name, target): (&IscsiName, &PreparedTarget)| {
+        let luns_of = |(name, target): (&IscsiName, &ServedTarget)| {
             let own = |number: &u16| LunAddress { target: name.clone(), number: *number };
             target.luns.iter().map(|(number, lun)| (own(number), lun.clone())).collect::<Vec<_>>()
         };
@@ -509,7 +510,7 @@ impl Manager {
             }
         }
         for (name, spec) in &plan.changed_targets {
-            if fails(name, self.set(name, old.target(name), spec).await) {
+            if fails(name, self.set(name, spec).await) {
                 self.configuration.unsettled().insert(name.clone());
             } else {
                 self.configuration.unsettled().remove(name);
@@ -560,30 +561,26 @@ impl Manager {
         )))
     }
 
-    /// Updates a target's settings. A redirection set by `ctl` stays, unless the configured one has changed.
-    async fn set(
-        &self,
-        name: &IscsiName,
-        before: Option<&TargetSpec>,
-        spec: &TargetSpec,
-    ) -> Result<(), Refusal> {
-        let mut settings = target_settings(spec);
-        if before.is_some_and(|before| before.redirect == spec.redirect) {
-            settings.redirect = self.inventory().get(name).and_then(|own| own.redirect.clone());
+    /// Gives the plan's changed targets the settings that `ctl` has made and the new configuration does not
+    /// contradict.
+    fn keep_temporary(&self, plan: &mut Plan, old: &ServeSpec) {
+        let inventory = self.inventory();
+        for (name, new) in &mut plan.changed_targets {
+            let (Some(own), Some(old)) = (inventory.get(name), old.target(name)) else { continue };
+            new.access = own.access.updated(&old.access, &new.access);
+            if old.redirect == new.redirect {
+                new.redirect.clone_from(&own.redirect);
+            }
+            if old.login == new.login {
+                new.login.clone_from(&own.login);
+            }
         }
-        let redirect = settings.redirect.clone();
+    }
+
+    async fn set(&self, name: &IscsiName, spec: &TargetSpec) -> Result<(), Refusal> {
         let is_unsettled = self.configuration.unsettled().contains(name);
-        let ended = self
-            .server
-            .update_restricted_target(name, settings, Some(spec.sources.clone()), is_unsettled)
-            .await?;
-        if let Some(own) = self.inventory().get_mut(name) {
-            own.alias.clone_from(&spec.alias);
-            own.authentication = spec.authentication.clone();
-            own.access = spec.access.clone();
-            own.redirect = redirect;
-        }
-        all_ended(ended).map(drop)
+        let excluded = self.set_target(name, spec.clone(), is_unsettled).await?;
+        all_ended(self.server.end_excluded(excluded, None).await).map(drop)
     }
 
     async fn add(
@@ -592,7 +589,7 @@ impl Manager {
         spec: &TargetSpec,
         mut luns: BTreeMap<u16, OpenLun>,
     ) -> Result<(), Refusal> {
-        let logins = Logins::new(&spec.authentication, &spec.access);
+        let logins = Logins::new(&spec.access);
         for (number, source) in &spec.luns {
             if let (LunSource::Image(image), false) = (source, luns.contains_key(number)) {
                 match self.open_image((name, &logins), *number, image.clone(), &luns).await {
@@ -604,20 +601,12 @@ impl Manager {
                 }
             }
         }
-        let target = PreparedTarget {
-            name: name.clone(),
-            alias: spec.alias.clone(),
-            luns: BTreeMap::new(),
-            authentication: spec.authentication.clone(),
-            access: spec.access.clone(),
-            portal_groups: spec.portal_groups.clone(),
-            redirect: spec.redirect.clone(),
-        };
+        let target = ServedTarget::new(name.clone(), spec.clone());
         if let Err(refusal) = self.keep_ports(name, &target.portal_groups, luns.values().map(OpenLun::lun)) {
             luns.into_values().for_each(OpenLun::give_up);
             return Err(refusal);
         }
-        self.serve_target(target, spec.sources.clone(), luns, None).await
+        self.serve_target(target, luns, None).await
     }
 
     /// Adds a LUN to an existing target as `config` describes it, using `early` if it is already open.

@@ -12,7 +12,7 @@ use crate::server::config::Redirect;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::paths::is_rbd;
 use crate::settings::secret;
-use crate::settings::spec::{Authentication, Credential, LunSpec, redirect_to};
+use crate::settings::spec::{Authentication, Credential, LunSpec, Secret, redirect_to};
 
 pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Refusal> {
     text.parse().map_err(|error: T::Err| Refusal::malformed(error.to_string()))
@@ -69,6 +69,15 @@ pub(crate) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> R
     wanted.or_else(free).ok_or_else(|| Refusal::conflict("the target has reached its LUN limit"))
 }
 
+pub(crate) fn secret_file(path: &Path, allow_short: bool) -> Result<Secret, Refusal> {
+    absolute(path)?;
+    // Reading a pipe would block until it has a writer, and delay other changes.
+    if path.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(Refusal::conflict(format!("{} is not a regular file", path.display())));
+    }
+    secret::file(path, allow_short).map_err(Refusal::conflict)
+}
+
 pub(crate) fn authentication(
     request: &model::AddTarget,
     allow_short: bool,
@@ -76,13 +85,7 @@ pub(crate) fn authentication(
     let users = match (&request.chap_user, &request.chap_secret_file) {
         (None, None) => Vec::new(),
         (Some(name), Some(path)) => {
-            absolute(path)?;
-            // Reading a pipe would block until it has a writer, and delay other changes.
-            if path.metadata().is_ok_and(|found| !found.is_file()) {
-                return Err(Refusal::conflict(format!("{} is not a regular file", path.display())));
-            }
-            let secret = secret::file(path, allow_short).map_err(Refusal::conflict)?;
-            vec![Credential { name: name.clone(), secret }]
+            vec![Credential { name: name.clone(), secret: secret_file(path, allow_short)? }]
         }
         _ => return Err(Refusal::malformed("`chap_user` and `chap_secret_file` must be given together")),
     };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
-use toml_edit::{Array, InlineTable, Value};
+use toml_edit::{InlineTable, Value};
 
 use super::changes::{NotNow, Scope};
 use super::refusal::Refusal;
@@ -21,11 +21,13 @@ use crate::backend::file::bounded;
 use crate::image::Disk as _;
 use crate::server::config::{PortalGroups, Redirect};
 use crate::settings::config::edit::{EditError, Editor};
+use crate::settings::config::secret_files::SecretFiles;
+use crate::settings::config::write::{self, list, table};
 use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::name;
 use crate::settings::paths::{absolute, real_name};
-use crate::settings::spec::{Access, Authentication, LunAddress};
+use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
 
 /// How long a save waits for other saves, a reload, or a change to what it saves.
@@ -38,8 +40,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Save {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub(crate) lun: Option<String>,
-    /// The addition, removal or redirection of this target.
+    /// The addition, removal or settings of this target.
     pub(crate) target: Option<String>,
+    /// The access rules of discovery.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) discovery: bool,
     /// Only check that the file is valid and writable.
     pub(crate) check: bool,
 }
@@ -139,7 +144,10 @@ impl Manager {
         let mut changes = self.temporary();
         changes.retain(|change| !matches!(change, Temporary::Medium(_)));
         match (&request.lun, &request.target) {
-            (None, None) => {}
+            (None, None) => changes.retain(|change| !request.discovery || *change == Temporary::Access(None)),
+            _ if request.discovery => {
+                return Err(Refusal::malformed("`discovery` excludes `lun` and `target`"));
+            }
             (None, Some(name)) => {
                 let name = iscsi_name(name)?;
                 changes.retain(|change| matches!(change.scope(), Scope::Target(own) | Scope::Settings(own) if own == name));
@@ -170,15 +178,23 @@ impl Manager {
         }
         let in_force = self.configuration.current();
         let (mut editor, before) = Editor::open(file, in_force.allow_short_secrets)?;
+        let mut secrets = SecretFiles::new(file, &before);
         for change in changes {
             if !is_unedited(change, &before, &in_force) {
                 return Err(SaveError::Edited { what: change.scope(), file: file.into() });
             }
-            self.edit(&mut editor, change)?;
+            self.edit(&mut editor, change, &before, &mut secrets)?;
         }
+        secrets.write()?;
         let after = editor.parse().map_err(|source| SaveError::Invalid { file: file.into(), source })?;
-        // Limits and redirections depend on no image.
-        if !changes.iter().all(|change| matches!(change, Temporary::Limits(_) | Temporary::Redirect(_))) {
+        let is_setting = |change: &Temporary| {
+            matches!(
+                change,
+                Temporary::Limits(_) | Temporary::Redirect(_) | Temporary::Access(_) | Temporary::Login(_)
+            )
+        };
+        // Settings depend on no image.
+        if !changes.iter().all(is_setting) {
             let names = self.real_names(&after, &in_force).map_err(SaveError::Unresolved)?;
             self.check_images(changes, &after, &names)
                 .map_err(|source| SaveError::Incomplete { file: file.into(), source })?;
@@ -186,17 +202,26 @@ impl Manager {
         if after.credentials().any(|credential| credential.note().is_some()) {
             editor.allow_short_secrets();
         }
+        // A write that fails may still have replaced the file.
+        secrets.keep();
         editor.write()?;
+        secrets.remove_unused(&after);
         changes.iter().for_each(|change| self.adopt(change, &after));
         tracing::info!(file = %file.display(), changes = changes.len(), "configuration saved");
         Ok(())
     }
 
-    fn edit(&self, editor: &mut Editor, change: &Temporary) -> Result<(), SaveError> {
+    fn edit(
+        &self,
+        editor: &mut Editor,
+        change: &Temporary,
+        before: &ServeSpec,
+        secrets: &mut SecretFiles<'_>,
+    ) -> Result<(), SaveError> {
         match change {
             Temporary::TargetAdded(name) => {
                 editor.remove_target(name);
-                editor.add_target(self.target_keys(editor, name));
+                editor.add_target(self.target_keys(name, secrets)?);
                 for (address, _) in self.inventoried().iter().filter(|(own, _)| own.target == *name) {
                     editor.add_lun(name, self.lun_keys(editor, address)?);
                 }
@@ -205,6 +230,15 @@ impl Manager {
             Temporary::Redirect(name) => {
                 let redirect = self.inventory().get(name).and_then(|target| target.redirect.clone());
                 editor.set_target_key(name, "redirect", redirect.as_ref().map(redirect_value));
+            }
+            Temporary::Access(target) => {
+                let (old, new) = (before.access(target.as_ref()), self.access(target.as_ref()));
+                let rules = (&old.unwrap_or_default(), &new.map_err(SaveError::Gone)?);
+                editor.set_access(target.as_ref(), rules, &mut |_, credential| secrets.name(credential));
+            }
+            Temporary::Login(name) => {
+                let keys = self.target_spec(name).map_err(SaveError::Gone)?.login;
+                editor.set_target_key(name, "login", write::login(&keys));
             }
             Temporary::LunAdded(lun) => {
                 editor.remove_lun(lun);
@@ -225,34 +259,20 @@ impl Manager {
         Ok(())
     }
 
-    fn target_keys(&self, editor: &Editor, name: &IscsiName) -> InlineTable {
-        let secret = self.configuration.additions().targets.get(name).cloned().flatten();
-        let (secret, sources) = (secret.map(|file| editor.path_value(&file)), self.server.sources(name));
-        let inventory = self.inventory();
-        let Some(target) = inventory.get(name) else { return InlineTable::new() };
-        let chap = match &target.authentication {
-            Authentication::None => None,
-            Authentication::Chap { users, .. } => list(users.iter().map(|user| {
-                table([("user", Some(user.name.as_str().into())), ("secret_file", secret.clone())])
-            })),
-        };
-        let initiators = match &target.access {
-            Access::Everyone => None,
-            Access::Only(all) => list(all.keys().map(|name| table([("name", Some(name.as_str().into()))]))),
-        };
+    fn target_keys(&self, name: &IscsiName, secrets: &mut SecretFiles<'_>) -> Result<InlineTable, SaveError> {
+        let target = self.target_spec(name).map_err(SaveError::Gone)?;
         let groups = match &target.portal_groups {
             PortalGroups::All => None,
             PortalGroups::Only(groups) => list(groups.iter().map(|group| i64::from(group.0))),
         };
-        table([
-            ("name", Some(name::shown(name).into())),
-            ("alias", target.alias.as_deref().map(Value::from)),
-            ("chap", chap),
-            ("initiator", initiators),
-            ("allow_from", list(sources.to_strings())),
+        let first =
+            [("name", Some(name::shown(name).into())), ("alias", target.alias.as_deref().map(Value::from))];
+        let access = write::access(&target.access, &mut |_, credential| secrets.name(credential));
+        Ok(table(first.into_iter().chain(access).chain([
+            ("login", write::login(&target.login)),
             ("portal_groups", groups),
             ("redirect", target.redirect.as_ref().map(redirect_value)),
-        ])
+        ])))
     }
 
     /// Without `size`, and without `from` for a full copy: an image that goes missing is then an error, not a new disk.
@@ -395,6 +415,17 @@ impl Manager {
                     target.redirect = saved.target(name).and_then(|target| target.redirect.clone());
                 }
             }
+            Temporary::Access(target) => {
+                saved
+                    .access(target.as_ref())
+                    .into_iter()
+                    .for_each(|own| spec.set_access(target.as_ref(), own));
+            }
+            Temporary::Login(name) => {
+                if let (Some(own), Some(saved)) = (spec.target_mut(name), saved.target(name)) {
+                    own.login.clone_from(&saved.login);
+                }
+            }
             Temporary::LunAdded(lun) | Temporary::LunRemoved(lun) | Temporary::Limits(lun) => {
                 spec.put_lun(lun, saved.lun(lun).cloned());
                 self.configuration.additions().luns.remove(lun);
@@ -414,21 +445,15 @@ fn is_unedited(change: &Temporary, file: &ServeSpec, in_force: &ServeSpec) -> bo
         Temporary::Redirect(name) => {
             file.target(name).map(|own| &own.redirect) == in_force.target(name).map(|own| &own.redirect)
         }
+        Temporary::Access(target) => file.access(target.as_ref()) == in_force.access(target.as_ref()),
+        Temporary::Login(name) => {
+            file.target(name).map(|own| &own.login) == in_force.target(name).map(|own| &own.login)
+        }
         Temporary::LunAdded(lun)
         | Temporary::LunRemoved(lun)
         | Temporary::Limits(lun)
         | Temporary::Medium(lun) => file.target(&lun.target).is_some() && file.lun(lun) == in_force.lun(lun),
     }
-}
-
-/// A table of the keys that have a value.
-fn table(keys: impl IntoIterator<Item = (&'static str, Option<Value>)>) -> InlineTable {
-    keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
-}
-
-/// `None` if there are no items.
-fn list(items: impl IntoIterator<Item: Into<Value>>) -> Option<Value> {
-    Some(items.into_iter().collect::<Array>()).filter(|array| !array.is_empty()).map(Value::Array)
 }
 
 fn redirect_value(redirect: &Redirect) -> Value {

@@ -24,8 +24,10 @@ use crate::backend::file::ParentFolders;
 use crate::gateway::group::Binding;
 use crate::image::Disk;
 use crate::server::ServerHandle;
-use crate::server::config::PortalGroups;
-use crate::settings::model::ServeSpec;
+use crate::server::config::{PortalGroups, Redirect};
+use crate::settings::access::AccessRules;
+use crate::settings::login::LoginKeys;
+use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::spec::LunAddress;
 use crate::store::claims::ImageId;
 use crate::store::{Naa, StateLocation};
@@ -39,7 +41,9 @@ pub struct Manager {
     pub(crate) parents: Arc<ParentFolders>,
     pub(crate) state: StateLocation,
     pub(crate) changes: Changes,
-    inventory: Mutex<BTreeMap<IscsiName, PreparedTarget>>,
+    inventory: Mutex<BTreeMap<IscsiName, ServedTarget>>,
+    /// The access rules of discovery that are in force.
+    discovery: Mutex<AccessRules>,
     failed: Mutex<FailedLuns>,
     /// Serializes the duplicate-identity check with the addition of a LUN.
     pub(super) additions: tokio::sync::Mutex<()>,
@@ -52,6 +56,33 @@ pub struct Manager {
     pub(crate) claims: Arc<Claims>,
     /// The configuration, and how to read it again.
     pub(crate) configuration: Configuration,
+}
+
+/// A target with the settings that are in force.
+#[derive(Clone, Debug)]
+pub(crate) struct ServedTarget {
+    pub(crate) name: IscsiName,
+    pub(crate) alias: Option<String>,
+    /// Targets that export the same unit hold the same `Arc`.
+    pub(crate) luns: BTreeMap<u16, Arc<PreparedLun>>,
+    pub(crate) access: AccessRules,
+    pub(crate) login: LoginKeys,
+    pub(crate) portal_groups: PortalGroups,
+    pub(crate) redirect: Option<Redirect>,
+}
+
+impl ServedTarget {
+    /// Without LUNs.
+    pub(super) fn new(name: IscsiName, spec: TargetSpec) -> Self {
+        let TargetSpec { alias, access, login, portal_groups, redirect, .. } = spec;
+        Self { name, alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
+    }
+
+    /// Without LUNs.
+    pub(super) fn spec(&self) -> TargetSpec {
+        let Self { name, alias, access, login, portal_groups, redirect, .. } = self.clone();
+        TargetSpec { name: Some(name), alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
+    }
 }
 
 /// An existing LUN, resolved from its name in a request.
@@ -103,7 +134,16 @@ impl Manager {
         let state = spec.state.clone();
         let kept = prepared.targets.first().map(|target| target.name.clone());
         let configuration = Configuration::new(spec, read, kept);
-        let targets = prepared.targets.into_iter().map(|target| (target.name.clone(), target));
+        let spec = configuration.current();
+        let targets = prepared.targets.into_iter().map(|target| {
+            let PreparedTarget { name, alias, luns, authentication, access, portal_groups, redirect } =
+                target;
+            let (access, login) = match spec.target(&name) {
+                Some(own) => (own.access.clone(), own.login.clone()),
+                None => (AccessRules::of_list(authentication, access), LoginKeys::default()),
+            };
+            (name.clone(), ServedTarget { name, alias, luns, access, login, portal_groups, redirect })
+        });
         let claims = Arc::new(Claims::new(server.clone()));
         Self {
             server,
@@ -112,6 +152,7 @@ impl Manager {
             state,
             changes: Changes::default(),
             inventory: Mutex::new(targets.collect()),
+            discovery: Mutex::new(spec.discovery_access()),
             failed: Mutex::default(),
             additions: tokio::sync::Mutex::default(),
             users: tokio::sync::Mutex::default(),
@@ -124,8 +165,12 @@ impl Manager {
         }
     }
 
-    pub(crate) fn inventory(&self) -> MutexGuard<'_, BTreeMap<IscsiName, PreparedTarget>> {
+    pub(crate) fn inventory(&self) -> MutexGuard<'_, BTreeMap<IscsiName, ServedTarget>> {
         self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn discovery(&self) -> MutexGuard<'_, AccessRules> {
+        self.discovery.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The configured LUNs that could not be opened. They keep their numbers.

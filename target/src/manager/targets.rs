@@ -3,22 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 
 use super::changes::{Change, Scope};
 use super::model;
 use super::refusal::Refusal;
 use super::requests::{authentication, free_number, iscsi_name, lun_settings, parsed, redirect};
-use super::state::{DiskId, Manager};
+use super::state::{DiskId, Manager, ServedTarget};
 use crate::iscsi::sources::Sources;
-use crate::server::config::PortalGroups;
+use crate::server::config::{AccessList, LunConfig, PortalGroups, TargetConfig};
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
+use crate::settings::access::AccessRules;
 use crate::settings::name;
-use crate::settings::spec::{Access, Authentication, Credential, LunView, alias};
-use crate::volume::lun::{PreparedLun, PreparedTarget};
+use crate::settings::spec::{Credential, alias};
+use crate::volume::lun::PreparedLun;
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{Logins, hand_over};
-use crate::volume::server_config::target_config;
 
 impl Manager {
     /// Asks initiators to log out.
@@ -42,22 +43,17 @@ impl Manager {
         if self.inventory().contains_key(&name) {
             return Err(Refusal::conflict(format!("target {name} exists already")));
         }
-        let access = match request.initiators.as_slice() {
-            [] => Access::Everyone,
-            names => {
-                let names = names.iter().map(|name| Ok((iscsi_name(name)?, LunView::All)));
-                Access::Only(names.collect::<Result<_, Refusal>>()?)
-            }
-        };
-        let allowed = Sources(request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
+        let names = request.initiators.iter().map(|name| iscsi_name(name)).collect::<Result<_, _>>()?;
         let authentication = authentication(&request, self.configuration.active().allow_short_secrets)?;
-        let notes = authentication.credentials().filter_map(Credential::note).chain(name::note(&name));
-        let notes: Vec<_> = notes.collect();
-        let check = |target: &IscsiName, own: &Authentication| {
-            let in_force = self.configuration.active();
-            self.check_own_secrets([(target, own)], &[], &in_force.discovery)
-        };
-        check(&name, &authentication)?;
+        let mut access = AccessRules::of_names(authentication, names);
+        access.sources =
+            Sources(request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
+        access.others = request.others.as_deref().map_or(Ok(access.others), parsed)?;
+        let login = request.login.clone().unwrap_or_default();
+        login.check().map_err(Refusal::malformed)?;
+        let notes: Vec<_> =
+            access.credentials().filter_map(Credential::note).chain(name::note(&name)).collect();
+        self.check_own_secrets([(Some(&name), &access)], &[])?;
         let portal_groups = match request.portal_groups.as_slice() {
             [] => PortalGroups::All,
             groups => PortalGroups::Only(groups.iter().copied().map(PortalGroupTag).collect()),
@@ -70,7 +66,7 @@ impl Manager {
             .iter()
             .map(|new| Ok(lun_settings(new)?.map(|lun| lun.io()).unwrap_or_default()))
             .collect::<Result<Vec<_>, Refusal>>()?;
-        let (mut numbers, logins) = (Vec::new(), Logins::new(&authentication, &access));
+        let (mut numbers, logins) = (Vec::new(), Logins::new(&access));
         for new in &request.luns {
             let number = free_number(new.number, |number| opened.contains_key(&number))?;
             if opened.contains_key(&number) {
@@ -93,12 +89,12 @@ impl Manager {
                 "{reason}. Choose another number, or add the target without this LUN and use `lun add --force`"
             )));
         }
-        let target = PreparedTarget {
+        let target = ServedTarget {
             name: name.clone(),
             alias,
             luns: BTreeMap::new(),
-            authentication,
             access,
+            login,
             portal_groups,
             redirect,
         };
@@ -107,13 +103,15 @@ impl Manager {
         let ports = self.keep_ports(&target.name, &target.portal_groups, luns);
         let _users = self.users.lock().await;
         // Check again: other users may have been added meanwhile.
-        if let Err(refusal) = ports.and_then(|()| check(&target.name, &target.authentication)) {
+        if let Err(refusal) =
+            ports.and_then(|()| self.check_own_secrets([(Some(&name), &target.access)], &[]))
+        {
             opened.into_values().for_each(OpenLun::give_up);
             return Err(refusal);
         }
-        self.serve_target(target, allowed, opened, Some(&change)).await?;
+        self.serve_target(target, opened, Some(&change)).await?;
         notes.iter().for_each(|note| tracing::warn!("{note}"));
-        self.configuration.additions().targets.insert(name.clone(), request.chap_secret_file);
+        self.configuration.additions().targets.insert(name.clone());
         numbers.into_iter().zip(options).try_for_each(|(number, io)| self.limit_new(&name, number, io))?;
         Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })
     }
@@ -180,8 +178,7 @@ impl Manager {
     /// been called. On failure the LUNs are closed.
     pub(crate) async fn serve_target(
         &self,
-        mut target: PreparedTarget,
-        sources: Sources,
+        mut target: ServedTarget,
         opened: BTreeMap<u16, OpenLun>,
         change: Option<&Change<'_>>,
     ) -> Result<(), Refusal> {
@@ -194,7 +191,22 @@ impl Manager {
             for (number, lun) in &opened {
                 self.refuse_twin(&name, *number, lun)?;
             }
-            self.server.add_restricted_target(target_config(&target), sources).await?;
+            let ServedTarget { alias, luns, portal_groups, redirect, .. } = target.clone();
+            let config = TargetConfig {
+                name: name.clone(),
+                alias,
+                luns: luns
+                    .into_iter()
+                    .map(|(number, lun)| LunConfig { number, unit: lun.unit.clone() })
+                    .collect(),
+                authentication: Authentication::NotRequired,
+                access: AccessList::Only(BTreeMap::new()),
+                portal_groups,
+                redirect,
+            };
+            self.server
+                .add_restricted_target(config, Some(self.login_policy(&target.access, &target.login)?))
+                .await?;
             self.inventory().insert(name, target);
             self.monitor.wake();
             Ok::<_, Refusal>(())
@@ -206,22 +218,22 @@ impl Manager {
         added
     }
 
-    /// Checks that no mutual CHAP secret would equal a user's secret once the `new` targets are added or
-    /// updated and those in `gone` are removed. `discovery` is the authentication of discovery sessions.
+    /// Checks that no mutual CHAP secret would equal a user's secret once the `new` rules are in force and the
+    /// targets in `gone` are removed. Rules without a target are those of discovery.
     pub(crate) fn check_own_secrets<'a>(
         &self,
-        new: impl IntoIterator<Item = (&'a IscsiName, &'a Authentication)>,
+        new: impl IntoIterator<Item = (Option<&'a IscsiName>, &'a AccessRules)>,
         gone: &[IscsiName],
-        discovery: &Authentication,
     ) -> Result<(), Refusal> {
+        let discovery = self.discovery().clone();
         let inventory = self.inventory();
-        let mut targets: BTreeMap<_, _> =
-            inventory.iter().map(|(name, target)| (name, &target.authentication)).collect();
-        targets.retain(|name, _| !gone.contains(name));
-        for (name, authentication) in new {
-            targets.insert(name, authentication);
+        let stay = inventory.iter().filter(|(name, _)| !gone.contains(name));
+        let mut rules: BTreeMap<_, _> = stay.map(|(name, target)| (Some(name), &target.access)).collect();
+        rules.insert(None, &discovery);
+        for (name, access) in new {
+            rules.insert(name, access);
         }
-        let all = || targets.values().copied().chain([discovery]);
+        let all = || rules.values().flat_map(|access| access.authentications());
         all().try_for_each(|one| one.check_own_secret(all())).map_err(Refusal::conflict)
     }
 }

@@ -17,6 +17,9 @@ pub(crate) enum Temporary {
     TargetAdded(IscsiName),
     TargetRemoved(IscsiName),
     Redirect(IscsiName),
+    /// The access rules of a target, or with `None` of discovery.
+    Access(Option<IscsiName>),
+    Login(IscsiName),
     LunAdded(LunAddress),
     LunRemoved(LunAddress),
     Limits(LunAddress),
@@ -28,7 +31,8 @@ impl Temporary {
     pub(crate) fn scope(&self) -> Scope {
         match self.clone() {
             Self::TargetAdded(name) | Self::TargetRemoved(name) => Scope::Target(name),
-            Self::Redirect(name) => Scope::Settings(name),
+            Self::Redirect(name) | Self::Access(Some(name)) | Self::Login(name) => Scope::Settings(name),
+            Self::Access(None) => Scope::Configuration,
             Self::LunAdded(lun) | Self::LunRemoved(lun) | Self::Limits(lun) | Self::Medium(lun) => {
                 Scope::Lun(lun)
             }
@@ -42,6 +46,9 @@ impl fmt::Display for Temporary {
             Self::TargetAdded(_) | Self::LunAdded(_) => "added",
             Self::TargetRemoved(_) | Self::LunRemoved(_) => "removed",
             Self::Redirect(_) => "redirect changed",
+            Self::Access(None) => return f.write_str("discovery: access changed"),
+            Self::Access(_) => "access changed",
+            Self::Login(_) => "login keys changed",
             Self::Limits(_) => "limits changed",
             Self::Medium(_) => "medium changed",
         };
@@ -53,25 +60,26 @@ impl Manager {
     /// The changes that a restart would undo.
     pub(crate) fn temporary(&self) -> Vec<Temporary> {
         let (config, added) = (self.configuration.current(), self.configuration.additions().clone());
-        let redirects: BTreeMap<_, _> =
-            self.inventory().iter().map(|(name, target)| (name.clone(), target.redirect.clone())).collect();
+        let settings: BTreeMap<_, _> =
+            self.inventory().iter().map(|(name, target)| (name.clone(), target.spec())).collect();
         let (served, failed) = (self.inventoried(), self.failed_luns());
         let mut changes = Vec::new();
+        changes.extend((*self.discovery() != config.discovery_access()).then_some(Temporary::Access(None)));
         for target in &config.targets {
             let Some(name) = target
                 .name
                 .clone()
-                .filter(|name| !added.targets.contains_key(name) || !redirects.contains_key(name))
+                .filter(|name| !added.targets.contains(name) || !settings.contains_key(name))
             else {
                 continue;
             };
-            let Some(redirect) = redirects.get(&name) else {
+            let Some(own) = settings.get(&name) else {
                 changes.push(Temporary::TargetRemoved(name));
                 continue;
             };
-            if *redirect != target.redirect {
-                changes.push(Temporary::Redirect(name.clone()));
-            }
+            changes.extend((own.redirect != target.redirect).then(|| Temporary::Redirect(name.clone())));
+            changes.extend((own.access != target.access).then(|| Temporary::Access(Some(name.clone()))));
+            changes.extend((own.login != target.login).then(|| Temporary::Login(name.clone())));
             let inventory = self.inventory();
             let is_gone =
                 |number: &&u16| inventory.get(&name).is_none_or(|own| !own.luns.contains_key(number));
@@ -79,10 +87,10 @@ impl Manager {
             let gone = gone.map(|&number| LunAddress { target: name.clone(), number });
             changes.extend(gone.filter(|lun| !failed.contains_key(lun)).map(Temporary::LunRemoved));
         }
-        let targets = added.targets.keys().filter(|name| redirects.contains_key(*name));
+        let targets = added.targets.iter().filter(|name| settings.contains_key(*name));
         changes.extend(targets.cloned().map(Temporary::TargetAdded));
         for (address, lun) in served {
-            if added.targets.contains_key(&address.target) {
+            if added.targets.contains(&address.target) {
                 // Covered by `TargetAdded`.
             } else if added.lun(&address, &lun).is_some() {
                 changes.push(Temporary::LunAdded(address.clone()));

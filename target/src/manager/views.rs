@@ -111,7 +111,11 @@ impl Manager {
                 PortalGroups::All => None,
                 PortalGroups::Only(groups) => Some(groups.iter().map(|group| group.0).collect()),
             },
-            allow_from: Some(self.server.sources(&target.name).to_strings()).filter(|all| !all.is_empty()),
+            allow_from: self
+                .inventory()
+                .get(&target.name)
+                .map(|own| own.access.sources.to_strings())
+                .filter(|all| !all.is_empty()),
             redirect: target.redirect.as_ref().map(|redirect| model::Redirect {
                 to: redirect.to.to_string(),
                 permanent: redirect.permanent,

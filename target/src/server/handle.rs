@@ -7,6 +7,7 @@
 //! The caller opens and closes the images.
 
 mod claims;
+mod connections;
 mod faults;
 mod health;
 mod io;
@@ -29,9 +30,8 @@ use crate::iscsi::config::{LunConfig, PortalGroups, Redirect, TargetConfig};
 use crate::iscsi::error::StartError;
 use crate::iscsi::session::SessionHandle;
 use crate::iscsi::shared::Shared;
-use crate::iscsi::sources::Sources;
 use crate::iscsi::stored::{LoadPlan, Stored};
-use crate::iscsi::target::Target;
+use crate::iscsi::target::{LoginPolicy, Target};
 use crate::iscsi::topology::Topology;
 use crate::lun::claims::renew_content;
 use crate::lun::unit::{Finishing, Transport as _, Unit, Waits};
@@ -42,6 +42,7 @@ use crate::telemetry::events::EventKind;
 pub use faults::FaultError;
 pub use io::{IoStatus, MemoryStatus};
 pub use sessions::{LoggedOut, RemovedTarget, Which};
+pub(crate) use settings::Excluded;
 pub use settings::TargetSettings;
 pub use status::{LunStatus, ServerTotals, SessionStatus, TargetStatus};
 
@@ -239,21 +240,21 @@ impl ServerHandle {
     /// Returns [`ChangeError::Refused`] if the name is taken, the configuration is invalid, or a LUN's state
     /// cannot be loaded.
     pub async fn add_target(&self, config: TargetConfig) -> Result<(), ChangeError> {
-        self.add_restricted_target(config, Sources::default()).await
+        self.add_restricted_target(config, None).await
     }
 
-    /// As [`Self::add_target`], for logins from `sources` only.
+    /// As [`Self::add_target`], with `logins` in place of those that `config` can express.
     pub(crate) async fn add_restricted_target(
         &self,
         config: TargetConfig,
-        sources: Sources,
+        logins: Option<LoginPolicy>,
     ) -> Result<(), ChangeError> {
         let (name, configs) = (config.name.clone(), vec![config]);
         let (_change_lock, stored) = self.load(|topology| Ok(topology.plan_targets(&configs)?)).await?;
         let mut topology = self.shared.topology_mut();
         topology.add_targets(configs, &self.shared.settings, stored)?;
         // Set under the same lock, before any login.
-        topology.set_sources(&name, sources);
+        logins.into_iter().for_each(|logins| topology.set_logins(&name, logins));
         topology.units().for_each(gateway::join);
         drop(topology);
         tracing::info!(target = %name, "target added");
@@ -280,7 +281,7 @@ impl ServerHandle {
             let Some(port) = &session.target else { continue };
             let nexus = topology.nexus(&session.initiator, port);
             if let Ok(target) = topology.target(target) {
-                session.view.change(session.nexus, &nexus, target.view(&session.initiator.name));
+                session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
             }
         }
         tracing::info!(%target, lun = lun.number, "LUN added");
@@ -311,7 +312,7 @@ impl ServerHandle {
                 let Some(port) = &session.target else { continue };
                 let nexus = topology.nexus(&session.initiator, port);
                 if let Ok(target) = topology.target(target) {
-                    session.view.change(session.nexus, &nexus, target.view(&session.initiator.name));
+                    session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
                 }
             }
             // Sessions of a target that removed this unit earlier may still have I/O on it.

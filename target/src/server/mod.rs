@@ -5,6 +5,7 @@ mod handle;
 mod listener;
 mod run;
 
+pub(crate) use handle::Excluded;
 pub use handle::{
     ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, Remaining, RemovedLun,
     RemovedTarget, ServerHandle, ServerTotals, SessionStatus, TargetSettings, TargetStatus, Which, shape_of,

@@ -19,6 +19,7 @@ use crate::iscsi::sessions::Sessions;
 use crate::iscsi::shared::{BoundPortal, Shared};
 use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
+use crate::iscsi::target::LoginPolicy;
 use crate::iscsi::topology::Topology;
 use crate::limits::MEMORY_BUDGET_MIN;
 use crate::limits::TASKS_NEEDED;
@@ -72,12 +73,12 @@ impl Server {
         .await
     }
 
-    /// As [`Server::start_with`], with source address restrictions for targets and discovery, and a choice of
+    /// As [`Server::start_with`], with the login policies of targets, the sources of discovery, and a choice of
     /// CHAP algorithms. They apply from the first login.
     pub(crate) async fn start_restricted(
         config: ServerConfig,
         io: IoConfig,
-        targets: Vec<(IscsiName, Sources)>,
+        targets: Vec<(IscsiName, LoginPolicy)>,
         discovery: Sources,
         single_path: Vec<NamePattern>,
         chap_algorithms: BTreeSet<ChapAlgorithm>,
@@ -92,7 +93,7 @@ impl Server {
             Topology::new(groups.into_iter().collect(), config.port_numbers, context.clone(), transport);
         let stored = topology.plan_targets(&config.targets)?.load().await?;
         topology.add_targets(config.targets, &config.settings, stored)?;
-        targets.into_iter().for_each(|(name, sources)| topology.set_sources(&name, sources));
+        targets.into_iter().for_each(|(name, logins)| topology.set_logins(&name, logins));
         let offer = config.settings.offer.clone().validate()?;
         descriptors::reserve();
         let listeners = bind_all(&config.portals)?;

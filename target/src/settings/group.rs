@@ -8,16 +8,16 @@ use std::path::Path;
 
 use data_encoding::{BASE64, HEXLOWER};
 use sha2::{Digest as _, Sha256};
-use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, Table, Value, value};
+use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, Value, value};
 use zeroize::Zeroizing;
 
-use super::config;
+use super::access::AccessRules;
+use super::config::{self, write};
 use super::lun::Kind;
 use super::model::{LunSource, ServeSpec, TargetSpec};
 use super::name;
 use super::paths::is_rbd;
-use super::spec::{Access, Authentication, Credential, LunView, Secret};
-use crate::iscsi::sources::Sources;
+use super::spec::{Authentication, Credential, Secret};
 use crate::server::config::PortalGroups;
 
 /// The beginning of the first line of a group's text as it is shown. The version follows.
@@ -40,7 +40,7 @@ impl Stored {
         }
         insert_list(&mut document, "single_path", spec.single_path.iter().map(ToString::to_string));
         let mut discovery = Table::new();
-        stored.insert_logins(&mut discovery, "", &spec.discovery, &spec.discovery_sources);
+        stored.insert_access(&mut discovery, "", &spec.discovery_access());
         if !discovery.is_empty() {
             document.insert("discovery", Item::Table(discovery));
         }
@@ -62,32 +62,29 @@ impl Stored {
                 [("to", Value::from(redirect.to.to_string())), ("permanent", redirect.permanent.into())];
             table.insert("redirect", value(InlineTable::from_iter(keys)));
         }
-        self.insert_logins(&mut table, name, &target.authentication, &target.sources);
+        table.extend(write::login(&target.login).map(|keys| ("login", keys)));
+        self.insert_access(&mut table, name, &target.access);
         let luns = target.luns.iter().map(|(number, source)| {
             lun(*number, source)
                 .ok_or_else(|| format!("LUN {name}/{number} is not an RBD image, so a group cannot share it"))
         });
         table.insert("lun", Item::ArrayOfTables(luns.collect::<Result<_, _>>()?));
-        if let Access::Only(allowed) = &target.access {
-            let initiators = allowed.iter().map(|(name, view)| initiator(name.as_str(), view));
-            table.insert("initiator", Item::ArrayOfTables(initiators.collect()));
-        }
         Ok(table)
     }
 
-    fn insert_logins(&mut self, table: &mut Table, owner: &str, logins: &Authentication, sources: &Sources) {
-        insert_list(table, "allow_from", sources.to_strings());
-        let Authentication::Chap { users, mutual } = logins else { return };
-        let mut entry = |key: &str, Credential { name, secret }: &Credential| {
-            let digest = HEXLOWER.encode(&Sha256::digest(format!("{owner}\0{key}\0{name}")));
+    fn insert_access(&mut self, table: &mut Table, owner: &str, rules: &AccessRules) {
+        let keys = write::access(rules, &mut |place, Credential { name, secret }| {
+            let digest = HEXLOWER.encode(&Sha256::digest(format!("{owner}\0{place}\0{name}")));
             let reference = format!("{SECRET_PREFIX}{digest:.24}");
             self.secrets.insert(reference.clone(), secret.clone());
-            Table::from_iter([("user", name.clone()), ("secret_env", reference)])
-        };
-        let users: ArrayOfTables = users.iter().map(|user| entry("chap", user)).collect();
-        table.insert("chap", Item::ArrayOfTables(users));
-        if let Some(mutual) = mutual {
-            table.insert("mutual_chap", Item::Table(entry("mutual_chap", mutual)));
+            ("secret_env", reference.into())
+        });
+        for (key, own) in write::table(keys) {
+            let item = value(own).into_array_of_tables().map(Item::ArrayOfTables);
+            table.insert(
+                &key,
+                item.or_else(|item| item.into_table().map(Item::Table)).unwrap_or_else(|item| item),
+            );
         }
     }
 
@@ -146,10 +143,9 @@ impl Stored {
     }
 
     fn fill_secrets(&self, mut spec: ServeSpec) -> ServeSpec {
-        for logins in
-            spec.targets.iter_mut().map(|target| &mut target.authentication).chain([&mut spec.discovery])
-        {
-            let Authentication::Chap { users, mutual } = logins else { continue };
+        let fill = |logins: &Authentication| {
+            let mut logins = logins.clone();
+            let Authentication::Chap { users, mutual } = &mut logins else { return logins };
             for Credential { secret, .. } in users.iter_mut().chain(mutual) {
                 if let Some(stored) =
                     str::from_utf8(secret.bytes()).ok().and_then(|name| self.secrets.get(name))
@@ -157,7 +153,10 @@ impl Stored {
                     *secret = stored.clone();
                 }
             }
-        }
+            logins
+        };
+        spec.targets.iter_mut().for_each(|target| target.access = target.access.map(fill));
+        spec.discovery = fill(&spec.discovery);
         spec
     }
 }
@@ -179,21 +178,6 @@ fn lun(number: u16, source: &LunSource) -> Option<Table> {
         _ => (option.key, text.into()),
     });
     Some([("number", i64::from(number).into()), ("path", path.into())].into_iter().chain(options).collect())
-}
-
-fn initiator(name: &str, view: &LunView) -> Table {
-    let mut table = Table::from_iter([("name", name)]);
-    match view {
-        LunView::All => None,
-        LunView::Map(map) if map.iter().all(|(seen, own)| seen == own) => {
-            table.insert("luns", value(map.keys().copied().map(i64::from).collect::<Array>()))
-        }
-        LunView::Map(map) => {
-            let pairs = map.iter().map(|(seen, own)| (seen.to_string(), i64::from(*own)));
-            table.insert("luns", value(pairs.collect::<InlineTable>()))
-        }
-    };
-    table
 }
 
 impl ServeSpec {
@@ -238,7 +222,13 @@ mod tests {
         allow_from = ["2001:db8::/64"]
         chap = [{ user = "u", secret_file = "binary" }]
         mutual_chap = { user = "u", secret_env = "M" }
-        initiator = [{ name = "Odd Name", luns = { 0 = 3 } }, { name = "iqn.2026-11.org.example:i", luns = [0] }]
+        others = "read-only"
+        login = { preset = "tgt", initial_r2t = false, max_burst_length = 512 }
+        initiator = [
+            { name = "Odd Name", luns = { 0 = 3 }, read_only = [0], chap = [{ user = "u", secret_env = "O" }] },
+            { name = "iqn.2026-11.org.example:i", luns = [0], chap = [{ user = "u", secret_env = "I" }] },
+            { from = ["::1", "192.0.2.0/24"], luns = [], read_only = true },
+        ]
         lun = [
             { path = "rbd:pool/a", size = "1G", block_size = 4096, iops = 5, bandwidth = "1M", serial = "7" },
             { number = 3, path = "rbd:pool/b", read_only = true, optional = true },

@@ -3,6 +3,7 @@
 //! Flags ([`disk_flag`]) and the configuration file ([`config`]) both become one [`model::ServeSpec`]. The
 //! options of a LUN are defined once, in [`lun`]. [`plan`] finds the differences between two configurations.
 
+pub(crate) mod access;
 pub(crate) mod address;
 pub(crate) mod addresses;
 pub(crate) mod ceph;
@@ -11,6 +12,7 @@ pub(crate) mod disk_flag;
 pub(crate) mod group;
 pub(crate) mod identity;
 pub(crate) mod io;
+pub(crate) mod login;
 pub(crate) mod lun;
 pub(crate) mod model;
 pub(crate) mod name;

@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::name::IscsiName;
 
+use super::access::AccessRules;
 use super::address;
 use super::ceph::{self, CephSpec};
 use super::io::Engine;
+use super::login::LoginKeys;
 use super::lun::LunSettings;
 use super::paths::{absolute, is_rbd};
 use super::spec::{
-    Access, Authentication, Control, Credential, LunAddress, PortalSpec, default_portals, exclude_each_other,
+    Authentication, Control, Credential, LunAddress, PortalSpec, default_portals, exclude_each_other,
 };
 use super::token::Token;
 use crate::gateway;
@@ -101,8 +103,28 @@ impl ServeSpec {
 
     /// The CHAP credentials of all targets and of discovery.
     pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
-        let all = self.targets.iter().map(|target| &target.authentication).chain([&self.discovery]);
-        all.flat_map(Authentication::credentials)
+        self.targets.iter().flat_map(|target| target.access.credentials()).chain(self.discovery.credentials())
+    }
+
+    /// The access rules of discovery sessions, which have no entries.
+    pub(crate) fn discovery_access(&self) -> AccessRules {
+        AccessRules { sources: self.discovery_sources.clone(), ..AccessRules::open(self.discovery.clone()) }
+    }
+
+    /// The access rules of a target, or with `None` of discovery.
+    pub(crate) fn access(&self, target: Option<&IscsiName>) -> Option<AccessRules> {
+        target.map_or_else(|| Some(self.discovery_access()), |name| Some(self.target(name)?.access.clone()))
+    }
+
+    pub(crate) fn set_access(&mut self, target: Option<&IscsiName>, access: AccessRules) {
+        match target {
+            None => (self.discovery, self.discovery_sources) = (access.authentication, access.sources),
+            Some(name) => self.target_mut(name).into_iter().for_each(|own| own.access = access.clone()),
+        }
+    }
+
+    pub(crate) fn target_mut(&mut self, name: &IscsiName) -> Option<&mut TargetSpec> {
+        self.targets.iter_mut().find(|target| target.name.as_ref() == Some(name))
     }
 
     /// The engine's I/O settings. Fails if io_uring is required and unavailable.
@@ -184,7 +206,7 @@ pub(crate) struct WebSpec {
 }
 
 /// A target node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TargetSpec {
     /// Its name; by default one is generated at the first start and stored.
     pub(crate) name: Option<IscsiName>,
@@ -192,31 +214,13 @@ pub(crate) struct TargetSpec {
     pub(crate) alias: Option<String>,
     /// Its logical units by number.
     pub(crate) luns: BTreeMap<u16, LunSource>,
-    /// How initiators authenticate.
-    pub(crate) authentication: Authentication,
     /// Which initiators may log in, and what they see.
-    pub(crate) access: Access,
+    pub(crate) access: AccessRules,
+    pub(crate) login: LoginKeys,
     /// Portal groups that expose it.
     pub(crate) portal_groups: PortalGroups,
     /// Where logins are redirected.
     pub(crate) redirect: Option<Redirect>,
-    /// The networks from which initiators may log in.
-    pub(crate) sources: Sources,
-}
-
-impl Default for TargetSpec {
-    fn default() -> Self {
-        Self {
-            name: None,
-            alias: None,
-            luns: BTreeMap::new(),
-            authentication: Authentication::None,
-            access: Access::Everyone,
-            portal_groups: PortalGroups::All,
-            redirect: None,
-            sources: Sources::default(),
-        }
-    }
 }
 
 impl TargetSpec {

@@ -19,7 +19,7 @@ pub(crate) struct Plan {
     pub(crate) removed_targets: Vec<IscsiName>,
     /// New targets, with only their image LUNs; `same_as` LUNs are in `added_luns`.
     pub(crate) added_targets: Vec<(IscsiName, TargetSpec)>,
-    /// Targets whose users, initiators, source addresses, alias or redirection are different.
+    /// Targets whose access rules, login keys, alias or redirection are different.
     pub(crate) changed_targets: Vec<(IscsiName, TargetSpec)>,
     /// Removed or replaced LUNs of the remaining targets.
     pub(crate) removed_luns: Vec<LunAddress>,
@@ -171,10 +171,9 @@ fn same_lun(one: &LunSource, other: &LunSource) -> bool {
 
 fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
     one.alias == other.alias
-        && one.authentication == other.authentication
         && one.access == other.access
         && one.redirect == other.redirect
-        && one.sources == other.sources
+        && one.login == other.login
 }
 
 /// The tables whose credentials or address lists differ. The new ones apply to subsequent clients.

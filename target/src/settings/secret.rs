@@ -10,7 +10,8 @@ use lunkeep_common::login::ChapSecret;
 use rustix::process::{getegid, geteuid};
 use zeroize::Zeroizing;
 
-use super::spec::{Credential, Secret};
+use super::paths::absolute;
+use super::spec::{Credential, Origin, Secret};
 use crate::limits::CHAP_SECRET_LEN_MAX;
 
 /// Room for the longest secret in UTF-16, and for blank lines.
@@ -26,7 +27,17 @@ pub fn from_file(path: &Path) -> Result<Secret, String> {
 
 pub(crate) fn file(path: &Path, allow_short: bool) -> Result<Secret, String> {
     let content = content(path)?;
-    from_content(&content, secret::verbatim(&content), &path.display().to_string(), allow_short)
+    let secret =
+        from_content(&content, secret::verbatim(&content), &path.display().to_string(), allow_short)?;
+    Ok(secret.read_from(Origin::File(absolute(path))))
+}
+
+/// A secret from a request. It must read the same from a file, so that it can be saved.
+pub(crate) fn text(text: &str, allow_short: bool) -> Result<Secret, String> {
+    if text.chars().any(|c| c.is_control() || c == '\u{feff}') {
+        return Err("the secret has a control character; give such a secret in a file".into());
+    }
+    Secret::checked(Zeroizing::new(text.into()), allow_short)
 }
 
 /// `verbatim` stays valid beside the typed text, since initiators may have a copy of the same file.
@@ -103,7 +114,8 @@ pub(crate) fn environment(
 ) -> Result<Secret, String> {
     let value = variable(name).ok_or_else(|| format!("the environment variable {name} is not set"))?;
     let value = Zeroizing::new(value.into_bytes());
-    from_content(&value, &value, &format!("environment variable {name}"), allow_short)
+    let secret = from_content(&value, &value, &format!("environment variable {name}"), allow_short)?;
+    Ok(secret.read_from(Origin::Variable(name.into())))
 }
 
 /// Whether the file's permissions let other users read it.

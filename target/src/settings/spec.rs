@@ -198,6 +198,15 @@ pub struct Credential {
 }
 
 impl Credential {
+    pub(crate) fn check_name(name: &str) -> Result<(), String> {
+        if name.is_empty() || name.len() > KEY_VALUE_LEN_MAX || name.chars().any(char::is_control) {
+            return Err(format!(
+                "a CHAP user name has 1 to {KEY_VALUE_LEN_MAX} bytes and no control characters"
+            ));
+        }
+        Ok(())
+    }
+
     /// A warning if the secret is short.
     pub(crate) fn note(&self) -> Option<String> {
         (self.secret.bytes.len() < CHAP_SECRET_LEN_MIN).then(|| {
@@ -211,12 +220,29 @@ impl Credential {
 }
 
 /// A CHAP secret. It is wiped from memory when dropped, and never shown.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct Secret {
     bytes: Zeroizing<Vec<u8>>,
     /// The undecoded form, which initiators may use too.
     verbatim: Zeroizing<Vec<u8>>,
+    pub(crate) origin: Origin,
 }
+
+/// Where a secret was read, so that a saved configuration can name it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    File(PathBuf),
+    Variable(String),
+    Unknown,
+}
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.forms() == other.forms()
+    }
+}
+
+impl Eq for Secret {}
 
 impl Secret {
     /// A secret of 12 to 255 bytes.
@@ -238,7 +264,7 @@ impl Secret {
             n if n > CHAP_SECRET_LEN_MAX => {
                 Err(format!("the secret has {n} bytes; at most {CHAP_SECRET_LEN_MAX} are supported"))
             }
-            _ => Ok(Self { verbatim: bytes.clone(), bytes }),
+            _ => Ok(Self { verbatim: bytes.clone(), bytes, origin: Origin::Unknown }),
         }
     }
 
@@ -251,6 +277,10 @@ impl Secret {
     /// See [`ChapSecret::or_verbatim`].
     pub(crate) fn or_verbatim(self, other: Self) -> Self {
         Self { verbatim: other.bytes, ..self }
+    }
+
+    pub(crate) fn read_from(self, origin: Origin) -> Self {
+        Self { origin, ..self }
     }
 
     /// The bytes, and their undecoded form.
@@ -276,21 +306,6 @@ pub enum Access {
     Everyone,
     /// Only these.
     Only(BTreeMap<IscsiName, LunView>),
-}
-
-impl Access {
-    /// A note for each allowed name that has no standard form, since it may be a mistake that locks the
-    /// initiator out.
-    pub(crate) fn notes(&self) -> Vec<String> {
-        let Self::Only(allowed) = self else { return Vec::new() };
-        let note = |name: &IscsiName| {
-            format!(
-                "the allowed initiator {:?} is not a standard iSCSI name; it must be the whole name that the initiator sends",
-                name.as_given()
-            )
-        };
-        allowed.keys().filter(|name| !name.is_standard()).map(note).collect()
-    }
 }
 
 /// What one initiator sees of a target's LUNs.

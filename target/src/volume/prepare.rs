@@ -89,7 +89,7 @@ impl Opening {
                     failed.push((at, number, tolerate(target, number, error.into())?));
                 } else if is_rbd(&lun.path) {
                     check_lun(lun, (&spec.state, &self.parents), &place, &mut self.seen)?;
-                    let logins = rbd::Logins::new(&target.authentication, &target.access);
+                    let logins = rbd::Logins::new(&target.access);
                     remote.push((
                         at,
                         lun,
@@ -377,8 +377,8 @@ fn prepared(
         name: name_of(spec, &luns)?,
         alias: spec.alias.clone(),
         luns,
-        authentication: spec.authentication.clone(),
-        access: spec.access.clone(),
+        authentication: spec.access.authentication.clone(),
+        access: spec.access.list(),
         portal_groups: spec.portal_groups.clone(),
         redirect: spec.redirect.clone(),
     })

@@ -21,12 +21,14 @@ use crate::ceph::{Client, ImageName};
 use crate::device::ChosenIdentity;
 use crate::gateway::{GatewayError, GatewayLun, LunConfig};
 use crate::image::{Disk as _, Format};
+use crate::iscsi::access::{Grant, Others, Selector};
 use crate::server::config::{ReservationConfig, UnitConfig};
+use crate::settings::access::AccessRules;
 use crate::settings::ceph::{CephSpec, image_of, refused, snapshot_of};
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::paths::is_rbd;
-use crate::settings::spec::{Access, Authentication, LunSpec, LunView};
+use crate::settings::spec::{Authentication, LunSpec};
 use crate::store::parameters::Identified;
 use crate::store::{LunFolder, Naa, StateLocation};
 
@@ -50,35 +52,35 @@ pub(crate) struct Export {
 #[derive(Clone)]
 pub(crate) struct Logins {
     settings: BTreeMap<String, String>,
-    access: Access,
+    grants: Vec<(Selector, Grant)>,
 }
 
 impl Logins {
-    pub(crate) fn new(authentication: &Authentication, access: &Access) -> Self {
-        let (users, mutual) = match authentication {
-            Authentication::None => (Vec::new(), None),
-            Authentication::Chap { users, mutual } => {
-                (users.iter().map(|user| user.name.as_str()).collect(), mutual.as_ref())
-            }
-        };
-        let list = |mut names: Vec<&str>| {
+    /// Gateways compare the texts, so each must stay the same for the rules that it could already express.
+    pub(crate) fn new(access: &AccessRules) -> Self {
+        let list = |mut names: Vec<String>| {
             names.sort_unstable();
             format!("[{}]", names.join(", "))
         };
-        let allowed = match access {
-            Access::Everyone => "everyone".into(),
-            Access::Only(allowed) => {
-                // A foreign name may contain the separator.
-                let quoted = |name: &IscsiName| {
-                    if name.is_standard() { name.to_string() } else { format!("{name:?}") }
-                };
-                list(allowed.keys().map(quoted).collect::<Vec<_>>().iter().map(String::as_str).collect())
-            }
+        let users = |own: &Authentication| list(own.users().iter().map(|user| user.name.clone()).collect());
+        let mutual = |own: &Authentication| list(own.mutual().iter().map(|own| own.name.clone()).collect());
+        let entries = access.entries.iter().map(|(selector, entry)| match &entry.authentication {
+            None => selector.to_string(),
+            Some(own) => format!("{selector} as {} with {}", users(own), mutual(own)),
+        });
+        let allowed = match access.others {
+            Others::Allow if access.entries.is_empty() => "everyone".into(),
+            Others::Deny => list(entries.collect()),
+            others => format!("{}, others {}", list(entries.collect()), others.name()),
         };
-        let mutual = list(mutual.iter().map(|own| own.name.as_str()).collect());
+        let own = &access.authentication;
         let settings =
-            [("CHAP users", list(users)), ("mutual CHAP user", mutual), ("allowed initiators", allowed)];
-        Self { settings: settings.map(|(key, value)| (key.to_owned(), value)).into(), access: access.clone() }
+            [("CHAP users", users(own)), ("mutual CHAP user", mutual(own)), ("allowed initiators", allowed)];
+        let grants = access.entries.iter().map(|(selector, entry)| (selector.clone(), entry.grant.clone()));
+        Self {
+            settings: settings.map(|(key, value)| (key.to_owned(), value)).into(),
+            grants: grants.collect(),
+        }
     }
 
     pub(crate) fn admits_the_same(&self, other: &Self) -> bool {
@@ -89,14 +91,17 @@ impl Logins {
     /// must never change.
     pub(crate) fn masks(&self, lun: u16) -> String {
         let mut digest = Sha256::new();
-        if let Access::Only(allowed) = &self.access {
-            for (name, view) in allowed {
-                let LunView::Map(map) = view else { continue };
-                let seen = map.iter().filter(|(_, own)| **own == lun).map(|(seen, _)| seen.to_string());
-                let seen = seen.collect::<Vec<_>>().join(",");
-                if seen != lun.to_string() {
-                    digest.update(format!("{name}\0{seen}\0"));
-                }
+        for (selector, grant) in &self.grants {
+            let number =
+                |seen: u16| format!("{seen}{}", if grant.protects(seen) { " read-only" } else { "" });
+            let seen = grant.view(&BTreeMap::from([(lun, ())])).into_keys().map(number);
+            let seen = seen.collect::<Vec<_>>().join(",");
+            let name = match &selector.name {
+                Some(name) if selector.from.is_empty() => name.to_string(),
+                _ => selector.to_string(),
+            };
+            if seen != lun.to_string() {
+                digest.update(format!("{name}\0{seen}\0"));
             }
         }
         data_encoding::HEXLOWER.encode(&digest.finalize())

@@ -11,11 +11,15 @@ use crate::backend::SwappableDisk;
 use crate::device::identity::{PRODUCT, VENDOR};
 use crate::device::{ChosenIdentity, CommandLimits, Identity, LogicalUnitConfig, TaskLimits};
 use crate::image::{Disk, Geometry};
+use crate::iscsi::target::LoginPolicy;
 use crate::server::config::{
-    AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, TargetConfig, UnitConfig,
+    AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, Settings, TargetConfig,
+    UnitConfig,
 };
-use crate::server::{TargetSettings, shape_of};
-use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::server::shape_of;
+use crate::settings::access::AccessRules;
+use crate::settings::login::LoginKeys;
+use crate::settings::model::ServeSpec;
 use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
 use crate::store::parameters::Identified;
 use crate::store::{AlwaysOwner, LunFolder, Naa};
@@ -40,7 +44,7 @@ fn portal(spec: &PortalSpec) -> PortalConfig {
 }
 
 /// The engine's configuration of one target.
-pub(crate) fn target_config(target: &PreparedTarget) -> TargetConfig {
+fn target_config(target: &PreparedTarget) -> TargetConfig {
     TargetConfig {
         name: target.name.clone(),
         alias: target.alias.clone(),
@@ -56,14 +60,13 @@ pub(crate) fn target_config(target: &PreparedTarget) -> TargetConfig {
     }
 }
 
-/// The settings of a target that can change while it is served.
-pub(crate) fn target_settings(spec: &TargetSpec) -> TargetSettings {
-    TargetSettings {
-        alias: spec.alias.clone(),
-        authentication: authentication(&spec.authentication),
-        access: access(&spec.access),
-        redirect: spec.redirect.clone(),
-    }
+/// The engine's form of a target's access rules and login keys.
+pub(crate) fn login_policy(
+    access: &AccessRules,
+    keys: &LoginKeys,
+    settings: &Settings,
+) -> Result<LoginPolicy, String> {
+    Ok(LoginPolicy { access: access.map(authentication), offer: Some(keys.offer(&settings.offer)?) })
 }
 
 fn access(access: &Access) -> AccessList {

@@ -235,3 +235,34 @@ fn read_only_disk_refuses_writes() {
     target.stop();
     assert_eq!(lunkeep_tests::content::sha256(image.as_ref()), before, "a read-only image was changed");
 }
+
+#[test]
+fn data_survives_every_login_key() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let target = Target::serve(programs!(), ["--disk", &format!("{},size=24M", folder.name("disk.raw"))]);
+    let settings = [
+        "preset=tgt",
+        "preset=lio",
+        "preset=lunkeep,header_digest=require",
+        "preset=lunkeep,immediate_data=false",
+        "preset=lio,immediate_data=false,max_outstanding_r2t=4,max_burst_length=4K",
+        "preset=lunkeep,max_recv_data_segment_length=512,first_burst_length=8K",
+        "preset=lunkeep,max_burst_length=512",
+        "preset=lunkeep,max_recv_data_segment_length=16777215,max_burst_length=16777215,first_burst_length=16777215",
+    ];
+    for (pattern, keys) in (1..).zip(settings) {
+        programs!().ctl(&target, &["target", "login", &target.iqn(), keys]);
+        let commands = ["aio_write -P # 0 512", "aio_write -P # 512 300k", "aio_flush", "read -P # 0 307712"];
+        let commands = commands.map(|text| text.replace('#', &format!("{pattern}")));
+        qemu_io(&target.url(0), &commands.each_ref().map(String::as_str));
+        assert!(
+            std::fs::read(folder.file("disk.raw")).unwrap()[..307_712].iter().all(|byte| *byte == pattern),
+            "{keys}"
+        );
+    }
+    assert!(!target.log().contains("WARN"), "{}", target.log());
+    target.stop();
+}

@@ -1,5 +1,6 @@
 //! `lunkeep-target ctl`: inspects and reconfigures a running `serve` over its control socket.
 
+mod access;
 mod client;
 mod fault;
 mod gateway;
@@ -44,7 +45,7 @@ pub struct CtlArgs {
     #[arg(long, global = true)]
     json: bool,
 
-    /// Also write the change to the server's configuration file (lun add, clone, remove and limit; target add, redirect and remove)
+    /// Also write the change to the server's configuration file (access; lun add, clone, remove and limit; target add, login, redirect and remove)
     #[arg(long, global = true)]
     save: bool,
 
@@ -97,10 +98,12 @@ enum Command {
     Lun(lun::Command),
     /// Snapshots of all LUNs of a target: create, list, revert, delete, cancel
     Snapshot(snapshot::SnapshotArgs),
-    /// Targets: list, add, redirect, remove
+    /// Targets: list, add, login, redirect, remove
     #[command(subcommand)]
     Target(target::Command),
-    /// Sessions: list, logout, kick, trace
+    /// Initiators, addresses and CHAP accounts: show, allow, revoke, others, from, set-chap, remove-chap
+    Access(access::AccessArgs),
+    /// Sessions: list, connections, logout, kick, trace
     #[command(subcommand)]
     Session(session::Command),
     /// Gateways of RBD LUNs: list, move, drain
@@ -353,6 +356,7 @@ pub fn run(args: &CtlArgs) -> Exit {
             Command::Lun(command) => lun::run(&context, command),
             Command::Snapshot(args) => snapshot::run(&context, args),
             Command::Target(command) => target::run(&context, command),
+            Command::Access(args) => access::run(&context, args),
             Command::Session(command) => session::run(&context, command),
             Command::Gateway(command) => gateway::run(&context, command),
             Command::Group(command) => group::run(&context, command),

@@ -5,8 +5,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::CtlContext;
 use super::client::Failure;
+use super::{CtlContext, access};
 use crate::cli::output;
 use crate::manager::group::STORED;
 use crate::manager::save::{Save, Saved};
@@ -34,11 +34,15 @@ impl CtlContext {
             save(Save { check: true, ..Save::default() }, "nothing was changed")?;
         }
         let answer: Value = self.send(Method::POST, path, Some(request))?;
-        let [lun, target] = ["lun", "name"].map(|field| answer[field].as_str().map(String::from));
+        let [lun, name, target] =
+            ["lun", "name", "target"].map(|field| answer[field].as_str().map(String::from));
+        let (discovery, target) = (path == access::ROUTE && target.is_none(), name.or(target));
         self.print(answer, show)?;
         if self.save {
-            let saved =
-                save(Save { lun, target, check: false }, "the change was applied, but it is temporary")?;
+            let saved = save(
+                Save { lun, target, discovery, check: false },
+                "the change was applied, but it is temporary",
+            )?;
             output::note(format_args!("saved in {}", saved.file.display()));
         } else {
             output::note(
@@ -51,8 +55,7 @@ impl CtlContext {
 
     /// Rejects `--save`, for the commands that have nothing to save.
     pub(super) fn refuse_save(&self) -> Result<(), Failure> {
-        const USAGE: &str =
-            "--save works only with lun add, clone, remove and limit, and target add, redirect and remove";
+        const USAGE: &str = "--save works only with lun add, clone, remove and limit, target add, login, redirect and remove, and changes of access";
         if self.save { Err(Failure::Usage(USAGE.into())) } else { Ok(()) }
     }
 }

@@ -12,6 +12,7 @@ use lunkeep_common::name::IscsiName;
 use super::client::Failure;
 use super::{CtlContext, EVENTS_WAIT, show};
 use crate::cli::output;
+use crate::manager::connections::{CloseConnection, Connection, Connections, ConnectionsClosed};
 use crate::manager::model;
 use crate::manager::trace::pcap::{self, Capture};
 
@@ -19,11 +20,16 @@ use crate::manager::trace::pcap::{self, Capture};
 pub(super) enum Command {
     /// List sessions
     List,
+    /// List the connections of all sessions
+    Connections,
     Logout(LogoutArgs),
     /// Drop a session immediately. The initiator may log in again
     Kick {
         /// Session number from `session list`
         session: u16,
+        /// Close only this connection, from `session connections`
+        #[arg(long, value_name = "CID")]
+        connection: Option<u16>,
     },
     Trace(TraceArgs),
 }
@@ -58,7 +64,14 @@ pub(super) struct LogoutArgs {
 pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
         Command::List => context.get::<model::Sessions>("/v1/sessions", show::sessions),
-        Command::Kick { session } => {
+        Command::Connections => context.get("/v1/connections", connections),
+        &Command::Kick { session, connection: Some(cid) } => {
+            let request = CloseConnection { session, connection: Some(cid) };
+            context.post("/v1/connections/close", &request, |_: &ConnectionsClosed| {
+                format!("connection {cid} of session {session}: closed")
+            })
+        }
+        Command::Kick { session, connection: None } => {
             let request = model::Logout { session: Some(*session), target: None, within: Some(0) };
             context.post("/v1/sessions/logout", &request, show::ended)
         }
@@ -71,6 +84,17 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
             };
             context.post("/v1/sessions/logout", &request, show::ended)
         }
+    }
+}
+
+fn connections(all: &Connections) -> String {
+    let line = |Connection { session, connection, initiator, isid, target, peer, .. }: &Connection| {
+        let target = target.as_deref().unwrap_or("discovery");
+        format!("Session {session}, connection {connection}: {initiator},i,{isid} from {peer} to {target}")
+    };
+    match all.connections.as_slice() {
+        [] => "no connections".into(),
+        all => all.iter().map(line).collect::<Vec<_>>().join("\n"),
     }
 }
 

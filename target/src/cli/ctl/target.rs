@@ -7,10 +7,13 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::address::TargetAddress;
 
 use super::client::Failure;
-use super::{CtlContext, absolute, list, lun, show};
+use super::{CtlContext, absolute, list, lun, of_target, show};
 use crate::cli::output;
+use crate::iscsi::access::Others;
 use crate::iscsi::sources::Network;
+use crate::manager::access::model::TargetLogin;
 use crate::manager::model;
+use crate::settings::login::LoginKeys;
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::spec::redirect_to;
@@ -20,6 +23,14 @@ pub(super) enum Command {
     /// List targets with the space that they use
     List,
     Add(AddArgs),
+    /// Show or change the login keys that a target offers. Sessions keep those that they have
+    Login {
+        /// iSCSI name of the target
+        name: String,
+        /// Such as preset=tgt,header_digest=require; a preset resets the other keys. See docs/serve.md
+        #[arg(value_name = "KEY=VALUE,...")]
+        keys: Option<LoginKeys>,
+    },
     Redirect(RedirectArgs),
     Remove(RemoveArgs),
 }
@@ -66,6 +77,12 @@ pub(super) struct AddArgs {
     /// Address or network from which initiators may log in; may be repeated [default: any]
     #[arg(long, value_name = "ADDR[/BITS]")]
     allow_from: Vec<Network>,
+    /// What initiators get that --allow-initiator does not name: allow, read-only or deny [default: deny if it names any]
+    #[arg(long, value_name = "ACCESS")]
+    others: Option<Others>,
+    /// Login keys to offer, as for `target login`
+    #[arg(long, value_name = "KEY=VALUE,...")]
+    login: Option<LoginKeys>,
     /// Portal group that exposes the target; may be repeated [default: all]
     #[arg(long, value_name = "TAG")]
     portal_group: Vec<u16>,
@@ -82,6 +99,12 @@ pub(super) struct RemoveArgs {
     within: Option<u16>,
 }
 
+const LOGIN: &str = "/v1/targets/login";
+
+fn login(answer: &TargetLogin) -> String {
+    answer.login.values().iter().map(|(key, value)| format!("{key} = {value}")).collect::<Vec<_>>().join("\n")
+}
+
 pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
         Command::List => context.get("/v1/targets", list::targets),
@@ -96,12 +119,18 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 chap_secret_file: args.chap_secret_file.as_deref().map(absolute).transpose()?,
                 initiators: args.allow_initiator.iter().map(ToString::to_string).collect(),
                 allow_from: args.allow_from.iter().map(ToString::to_string).collect(),
+                others: args.others.map(|others| others.name().into()),
+                login: args.login.clone(),
                 portal_groups: args.portal_group.clone(),
                 redirect: None,
             };
             context.change("/v1/targets", &request, |added: &model::TargetChanged| {
                 format!("{}: served", added.name)
             })
+        }
+        Command::Login { name, keys: None } => context.get(&of_target(LOGIN, Some(name)), login),
+        Command::Login { name, keys: Some(keys) } => {
+            context.change(LOGIN, &TargetLogin { target: Some(name.clone()), login: keys.clone() }, login)
         }
         Command::Redirect(args) => {
             let to = args.to.as_ref().map(ToString::to_string);

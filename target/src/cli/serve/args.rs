@@ -8,12 +8,13 @@ use clap::{ArgGroup, Args};
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun;
 
+use crate::iscsi::access::Selector;
 use crate::server::config::Settings;
+use crate::settings::access::AccessRules;
 use crate::settings::disk_flag::DiskFlag;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
 use crate::settings::spec::{
-    Access, Announce, Authentication, Control, Credential, LunView, PortalSpec, default_portals,
-    parse_listen, parse_web,
+    Announce, Authentication, Control, Credential, PortalSpec, default_portals, parse_listen, parse_web,
 };
 use crate::settings::token::Token;
 use crate::settings::{config, name, secret};
@@ -177,19 +178,9 @@ impl ServeArgs {
         if !has_target && (!users.is_empty() || !self.allow_initiator.is_empty()) {
             return Err("--chap-user and --allow-initiator need a target: add --disk or --iqn".into());
         }
-        let access = if self.allow_initiator.is_empty() {
-            Access::Everyone
-        } else {
-            Access::Only(self.allow_initiator.iter().map(|name| (name.clone(), LunView::All)).collect())
-        };
-        notes.extend(access.notes());
-        let target = TargetSpec {
-            name: self.iqn.clone(),
-            luns,
-            authentication: Authentication::chap(users, None)?,
-            access,
-            ..TargetSpec::default()
-        };
+        let access = AccessRules::of_names(Authentication::chap(users, None)?, self.allow_initiator.clone());
+        notes.extend(access.entries.keys().filter_map(Selector::note));
+        let target = TargetSpec { name: self.iqn.clone(), luns, access, ..TargetSpec::default() };
         Ok(ServeSpec {
             portals: default_portals().into_iter().map(|portal| self.portal(portal.listen)).collect(),
             targets: has_target.then_some(target).into_iter().collect(),
@@ -233,7 +224,7 @@ mod tests {
             .map(|(n, lun)| (*n, image(lun).path.to_str().unwrap(), image(lun).read_only))
             .collect();
         assert_eq!(luns, [(0, "a.vhdx", false), (1, "b.img", true)]);
-        assert_eq!((target.name.clone(), target.access.clone()), (None, Access::Everyone));
+        assert_eq!((target.name.clone(), target.access.clone()), (None, AccessRules::default()));
         assert!(spec.default_portals);
         let listen: Vec<_> = spec.portals.iter().map(|portal| portal.listen.to_string()).collect();
         assert_eq!(listen, ["0.0.0.0:3260", "[::]:3260"]);
@@ -271,9 +262,9 @@ mod tests {
         let target = &spec.targets[0];
         assert_eq!(target.name.as_ref().unwrap().as_str(), "iqn.2026-11.org.example:a");
         assert!(
-            matches!(&target.authentication, Authentication::Chap { users, mutual: None } if users[0].secret.bytes() == b"correct horse battery")
+            matches!(&target.access.authentication, Authentication::Chap { users, mutual: None } if users[0].secret.bytes() == b"correct horse battery")
         );
-        assert!(matches!(&target.access, Access::Only(allowed) if allowed.len() == 1));
+        assert_eq!((target.access.entries.len(), target.access.others.name()), (1, "deny"));
         assert!(
             spec.portals.iter().all(|portal| portal.announce.as_ref().unwrap().host == "storage.example")
         );

@@ -280,7 +280,8 @@ impl fmt::Display for TargetFacts {
             )?,
         }
         if let Some(initiators) = &self.initiators {
-            writeln!(f, "  Allowed initiators: {}", initiators.join(", "))?;
+            let names = if initiators.is_empty() { "none".into() } else { initiators.join(", ") };
+            writeln!(f, "  Allowed initiators: {names}")?;
         }
         let groups = [
             ("Linux, open-iscsi:", &self.connect.open_iscsi),

@@ -9,6 +9,7 @@ use lunkeep_common::login::chap::ChapAlgorithm;
 
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
+use crate::iscsi::access::Others;
 use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::{Network, Sources};
 use crate::server::Server;
@@ -16,6 +17,7 @@ use crate::server::config::IoEngine;
 use crate::settings::ceph::group_name;
 use crate::settings::disk_flag::DiskFlag;
 use crate::settings::io::{self, Engine};
+use crate::settings::login::LoginKeys;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::LunSource;
 use crate::settings::model::ServeSpec;
@@ -23,7 +25,7 @@ use crate::settings::secret;
 use crate::settings::token::Token;
 use crate::store::known_disks::KnownDisks;
 use crate::volume::lun::Prepared;
-use crate::volume::server_config::server_config;
+use crate::volume::server_config::{login_policy, server_config};
 
 // No doc comment: clap would take it for the description of `serve`.
 #[derive(Clone, Debug, Default, Args)]
@@ -31,6 +33,14 @@ pub(crate) struct IoArgs {
     /// Address or network from which initiators may log in and discover; may be repeated [default: any]
     #[arg(long, value_name = "ADDR[/BITS]", conflicts_with = "config")]
     allow_from: Vec<Network>,
+
+    /// What initiators get that --allow-initiator does not name: allow, read-only or deny [default: deny if it names any]
+    #[arg(long, value_name = "ACCESS", conflicts_with = "config")]
+    others: Option<Others>,
+
+    /// Login keys to offer, such as preset=tgt,header_digest=require; see docs/serve.md
+    #[arg(long, value_name = "KEY=VALUE,...", conflicts_with = "config")]
+    login: Option<LoginKeys>,
 
     /// CHAP algorithms that initiators may choose from: md5, sha1, sha256, sha3-256 [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = io::chap_algorithm)]
@@ -108,15 +118,17 @@ impl IoArgs {
         spec.ceph.group = self.group.clone().or(spec.ceph.group.take());
         spec.single_path.extend(self.single_path.iter().cloned());
         let Some(target) = spec.targets.first_mut() else {
-            return match self.allow_from.is_empty() {
+            return match self.allow_from.is_empty() && self.others.is_none() && self.login.is_none() {
                 true => Ok(()),
-                false => Err("--allow-from needs a target: add --disk or --iqn".into()),
+                false => Err("--allow-from, --others and --login need a target: add --disk or --iqn".into()),
             };
         };
         if !self.allow_from.is_empty() {
-            target.sources = Sources(self.allow_from.clone());
-            spec.discovery_sources = target.sources.clone();
+            target.access.sources = Sources(self.allow_from.clone());
+            spec.discovery_sources = target.access.sources.clone();
         }
+        target.access.others = self.others.unwrap_or(target.access.others);
+        self.login.iter().for_each(|keys| target.login = keys.clone());
         target.luns.extend((0..=u16::MAX).zip(self.disks.iter().cloned().map(LunSource::Image)));
         Ok(())
     }
@@ -132,12 +144,15 @@ pub(super) async fn start(
         tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
     }
     let targets = || spec.targets.iter().zip(&prepared.targets);
-    let sources = targets().map(|(wanted, target)| (target.name.clone(), wanted.sources.clone())).collect();
+    let policies = targets().map(|(wanted, target)| {
+        Ok((target.name.clone(), login_policy(&wanted.access, &wanted.login, &spec.settings)?))
+    });
+    let policies = policies.collect::<Result<_, String>>()?;
     let (config, discovery) = (server_config(spec, prepared), spec.discovery_sources.clone());
     let server = Server::start_restricted(
         config,
         spec.io_config()?,
-        sources,
+        policies,
         discovery,
         spec.single_path.clone(),
         spec.chap_algorithms.clone(),

@@ -69,6 +69,8 @@ pub(super) struct Context<'a> {
     pub(super) config: &'a LogicalUnitConfig,
     pub(super) designators: &'a [Designation],
     pub(super) nexus: &'a Nexus,
+    /// The LUN is write-protected for this nexus.
+    pub(super) is_read_only: bool,
     pub(super) command: &'a Command<'a>,
     pub(super) state: &'a State,
     /// The LUN's target ports.
@@ -213,7 +215,7 @@ pub(super) fn dispatch(context: &Context<'_>, cdb: Cdb) -> Outcome {
         Cdb::Inquiry { vital_product_data, page_code, allocation_length } => {
             inquiry::inquiry(context, vital_product_data, page_code, allocation_length)
         }
-        Cdb::ModeSense(cdb) => mode_sense::mode_sense(config, state, cdb),
+        Cdb::ModeSense(cdb) => mode_sense::mode_sense(config, state, context.is_read_only, cdb),
         // IMMED is ignored: the command completes after the work is done.
         Cdb::StartStopUnit { immediate: _, load_eject, no_flush, start } => {
             start_stop::start_stop(config, state, start, load_eject, no_flush)

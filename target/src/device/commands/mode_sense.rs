@@ -13,7 +13,12 @@ use super::{Next, Outcome, data_in};
 /// PS: the page can be saved.
 const SAVEABLE: u8 = 0x80;
 
-pub(super) fn mode_sense(config: &LogicalUnitConfig, state: &State, cdb: ModeSense) -> Outcome {
+pub(super) fn mode_sense(
+    config: &LogicalUnitConfig,
+    state: &State,
+    is_read_only: bool,
+    cdb: ModeSense,
+) -> Outcome {
     let values = match cdb.page_control {
         0b10 => state.default_mode,
         0b11 => state.saved.mode,
@@ -36,7 +41,7 @@ pub(super) fn mode_sense(config: &LogicalUnitConfig, state: &State, cdb: ModeSen
     let long = cdb.form == Form::Ten && cdb.long_lba_accepted;
     let descriptor = BlockDescriptor { blocks: medium.blocks(), block_len: medium.logical_block, long };
     let header = ModeHeader {
-        write_protected: medium.read_only || state.mode.software_write_protect,
+        write_protected: is_read_only || medium.read_only || state.mode.software_write_protect,
         dpo_fua: true,
         block_descriptor: (!cdb.disable_block_descriptors).then_some(descriptor),
     };

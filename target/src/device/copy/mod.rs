@@ -165,7 +165,11 @@ impl LogicalUnit {
                 (Operation::Write16.info(), MediaOp::WriteSame { offset, len, pattern, unmap: medium.thin })
             }
         };
-        if let Some(sense) = self.state.refusal(&self.config, info) {
+        let is_protected = info.operation == Operation::Write16
+            && self.nexuses.get(&pass.nexus).is_some_and(|attached| attached.is_read_only);
+        if let Some(sense) =
+            self.state.refusal(&self.config, info).or_else(|| is_protected.then(super::protection::sense))
+        {
             return Step::Done(Completion::check_condition(sense));
         }
         self.advance(task, pass.nexus, info.reservation, Ok(Next::Media { op, then: Then::Complete }))

@@ -7,8 +7,9 @@
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value};
 
+use crate::manager::access::model as access;
 use crate::manager::snapshots::model as snapshots;
-use crate::manager::{detach, gateways, group, health, io, listing, model, refusal, save};
+use crate::manager::{connections, detach, gateways, group, health, io, listing, model, refusal, save};
 
 const HEADER: &str = "\
 //! The schema of each request and response. Generated from their types by `schemas/generate.rs`; do not edit.
@@ -27,6 +28,8 @@ fn definitions() -> Map<String, Value> {
         ($($module:ident::{$($name:ident),*})*) => { $($(generator.subschema_for::<$module::$name>();)*)* };
     }
     add! {
+        access::{AccessAsked, AccessChanged, AccessRules, ChangeAccess, LoginAsked, TargetLogin}
+        connections::{CloseConnection, Connections, ConnectionsClosed}
         detach::{DetachLun}
         gateways::{DrainGateway, Gateways, MoveLun}
         group::{ApplyGroup, GroupConfiguration}

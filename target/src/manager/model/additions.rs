@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use super::requests::Redirect;
+use crate::settings::login::LoginKeys;
 use crate::settings::lun::{Kind, LunOption, LunSettings};
 
 /// A LUN to be served: exactly one of `path` and `same_as`.
@@ -57,6 +58,12 @@ pub(crate) struct AddTarget {
     /// Addresses or networks (CIDR) from which initiators may log in; empty: any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) allow_from: Vec<String>,
+    /// What initiators get that are not named: `allow`, `read-only` or `deny`; absent: `deny` if any is named.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) others: Option<String>,
+    /// The login keys to offer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) login: Option<LoginKeys>,
     /// Portal groups that expose the target; empty: all.
     pub(crate) portal_groups: Vec<u16>,
     /// Redirect logins to this portal.

@@ -1,16 +1,18 @@
 //! Changes the authentication, access lists and redirection of a running target.
 
+use std::net::IpAddr;
 use std::sync::{Arc, PoisonError};
 
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
 
 use super::{ChangeError, LoggedOut, ServerHandle};
+use crate::iscsi::access::Grant;
 use crate::iscsi::config::{AccessList, Redirect};
+use crate::iscsi::session::SessionHandle;
 use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
-use crate::iscsi::target::Target;
-use crate::lun::unit::LunView;
+use crate::iscsi::target::{LoginPolicy, Target};
 use crate::telemetry::events::EventKind;
 
 /// The settings of a target that can change at run time, apart from its LUNs.
@@ -43,11 +45,6 @@ impl ServerHandle {
         *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
     }
 
-    /// The source addresses that may log in to a target.
-    pub(crate) fn sources(&self, name: &IscsiName) -> Sources {
-        self.shared.topology().targets.get(name).map(|target| target.sources.clone()).unwrap_or_default()
-    }
-
     /// Replaces a target's settings. A session is asked to log out, and is otherwise dropped, if its
     /// initiator or credentials are no longer accepted or its LUN mask has changed. Other sessions are not
     /// affected. With `again`, this also waits for sessions that an earlier call dropped.
@@ -60,52 +57,71 @@ impl ServerHandle {
         settings: TargetSettings,
         again: bool,
     ) -> Result<LoggedOut, ChangeError> {
-        self.update_restricted_target(name, settings, None, again).await
+        let TargetSettings { alias, authentication, access, redirect } = settings;
+        let logins = LoginPolicy::new(authentication, access);
+        let excluded = self.set_target(name, (alias, redirect), logins, again).await?;
+        Ok(self.end_excluded(excluded, None).await)
     }
 
-    /// As [`Self::update_target`]. New `sources` also end the sessions that have a connection from elsewhere.
-    pub(crate) async fn update_restricted_target(
+    /// Replaces a target's settings, and returns the sessions that they would not admit on the same terms. These
+    /// keep the LUNs that they have, and get no others.
+    pub(crate) async fn set_target(
         &self,
         name: &IscsiName,
-        settings: TargetSettings,
-        sources: Option<Sources>,
+        (alias, redirect): (Option<String>, Option<Redirect>),
+        logins: LoginPolicy,
         again: bool,
-    ) -> Result<LoggedOut, ChangeError> {
+    ) -> Result<Excluded, ChangeError> {
         let change_lock = self.shared.changes.lock().await;
-        let sessions: Vec<_> = {
+        let mut sessions;
+        {
             let mut topology = self.shared.topology_mut();
             let target = topology.targets.get_mut(name).ok_or_else(|| ChangeError::NoTarget(name.clone()))?;
-            let before = target.clone();
-            let TargetSettings { alias, authentication, access, redirect } = settings;
-            let sources = sources.unwrap_or_else(|| before.sources.clone());
-            *target = Arc::new(Target {
-                alias,
-                authentication,
-                access,
-                sources,
-                redirect,
-                ..Target::clone(&before)
-            });
-            let now = target.clone();
-            let sessions = self.sessions_of(name).into_iter();
-            sessions
-                .filter(|session| {
-                    let initiator = &session.initiator.name;
-                    again && session.cancel.is_cancelled()
-                        || !now.admits(initiator)
-                        || !session.is_from(&now.sources)
-                        || !session.satisfies(&now.authentication)
-                        || !same(&before.view(initiator), &now.view(initiator))
-                })
-                .collect()
-        };
+            *target = Arc::new(Target { alias, logins, redirect, ..Target::clone(target) });
+            sessions = self.sessions_of(name);
+            sessions.retain(|session| !readmit(session, target) || again && session.cancel.is_cancelled());
+        }
         drop(change_lock);
         tracing::info!(target = %name, sessions = sessions.len(), "target changed");
         self.shared.events.tell(EventKind::Configuration, name, "", "target changed");
-        Ok(self.end_sessions(sessions, None).await)
+        Ok(Excluded(sessions))
+    }
+
+    pub(crate) async fn end_excluded(&self, excluded: Excluded, within: Option<u16>) -> LoggedOut {
+        self.end_sessions(excluded.0, within).await
+    }
+
+    /// The initiator, address and grant of each session of a target.
+    pub(crate) fn grants(&self, name: &IscsiName) -> Vec<(IscsiName, IpAddr, Grant)> {
+        let sessions = self.sessions_of(name).into_iter();
+        sessions.map(|own| (own.initiator.name.clone(), own.origin.peer.ip(), own.grant().clone())).collect()
     }
 }
 
-fn same(one: &LunView, other: &LunView) -> bool {
-    one.len() == other.len() && one.iter().zip(other).all(|((n, a), (m, b))| n == m && Arc::ptr_eq(a, b))
+/// Sessions that a target no longer admits on their terms.
+pub(crate) struct Excluded(Vec<Arc<SessionHandle>>);
+
+impl Excluded {
+    pub(crate) const fn count(&self) -> usize {
+        self.0.len()
+    }
+}
+
+/// Updates the grant of a session. Returns whether each of its connections would be admitted on the same terms.
+fn readmit(session: &SessionHandle, target: &Target) -> bool {
+    let mut peers = session.peers();
+    if peers.is_empty() {
+        peers.push(session.origin.peer.ip());
+    }
+    let mut own = session.grant();
+    let admit = |peer| {
+        let (grant, authentication) = target.logins.access.admit(&session.initiator.name, peer)?;
+        (session.satisfies(authentication) && target.grants_agree(&own, grant)).then_some(grant)
+    };
+    let grants: Option<Vec<_>> = peers.into_iter().map(admit).collect();
+    *own = match grants.as_deref() {
+        Some([first, rest @ ..]) if rest.iter().all(|grant| grant == first) => Grant::clone(first),
+        _ => own.limited_to(&target.units),
+    };
+    grants.is_some()
 }

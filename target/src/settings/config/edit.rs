@@ -8,10 +8,13 @@ use lunkeep_common::name::IscsiName;
 use rustix::fs::{Access, access};
 use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, RawString, Table, TableLike, Value};
 
+use super::write::{self, NameSecret};
 use crate::backend::file::HostFileError;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::image::BlockFile as _;
+use crate::iscsi::access::Selector;
 use crate::limits::CONFIG_LEN_MAX;
+use crate::settings::access::AccessRules;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
 
@@ -97,11 +100,7 @@ impl Editor {
 
     /// An absolute `path` as the file should name it: relative if it is below the file's directory.
     pub(crate) fn path_value(&self, path: &Path) -> Value {
-        let relative =
-            folder_of(&self.path).canonicalize().ok().and_then(|folder| path.strip_prefix(folder).ok());
-        // A name such as `rbd:a` would mean something else.
-        let relative = relative.filter(|relative| !relative.to_string_lossy().contains([':', '~', '=']));
-        relative.unwrap_or(path).to_string_lossy().as_ref().into()
+        path_value(&self.path, path)
     }
 
     pub(crate) fn add_target(&mut self, keys: InlineTable) {
@@ -134,6 +133,47 @@ impl Editor {
     pub(crate) fn set_target_key(&mut self, name: &IscsiName, key: &str, value: Option<Value>) {
         let removed = self.target(name).and_then(|target| set(target, key, value));
         self.keep_comments(removed);
+    }
+
+    /// Changes the access rules of a target, or with `None` of discovery. What stays the same is not touched.
+    pub(crate) fn set_access(
+        &mut self,
+        target: Option<&IscsiName>,
+        (old, new): (&AccessRules, &AccessRules),
+        secret: &mut NameSecret<'_>,
+    ) {
+        let table = match target {
+            Some(name) => self.target(name),
+            None => self.document.entry("discovery").or_insert_with(toml_edit::table).as_table_like_mut(),
+        };
+        let Some(table) = table else { return };
+        let (before, after) = (&old.authentication, &new.authentication);
+        // The order of users is part of the settings, so only those that need not move stay.
+        let mut wanted = after.users().iter().peekable();
+        let stay: Vec<_> = before.users().iter().map(|user| wanted.next_if_eq(&user).is_some()).collect();
+        let mut removed = retain(table, "chap", &stay);
+        wanted.for_each(|user| push(table, "chap", write::account("", user, secret), None));
+        if before.mutual() != after.mutual() {
+            removed.extend(set(
+                table,
+                "mutual_chap",
+                after.mutual().map(|own| write::account("", own, secret).into()),
+            ));
+        }
+        let is_same = |selector: &Selector| old.entries.get(selector) == new.entries.get(selector);
+        let stay: Vec<_> =
+            entries(table, "initiator").into_iter().map(|own| is_same(&selector_of(own))).collect();
+        removed.extend(retain(table, "initiator", &stay));
+        for (selector, entry) in new.entries.iter().filter(|(selector, _)| !is_same(selector)) {
+            push(table, "initiator", write::entry(selector, entry, secret), None);
+        }
+        if old.others != new.others || new.others != new.implied_others() {
+            set(table, "others", Some(new.others.name().into()));
+        }
+        if old.sources != new.sources {
+            set(table, "allow_from", write::list(new.sources.to_strings()));
+        }
+        removed.into_iter().for_each(|table| self.keep_comments(Some(table)));
     }
 
     pub(crate) fn add_lun(&mut self, target: &IscsiName, keys: InlineTable) {
@@ -202,6 +242,13 @@ impl Editor {
     }
 }
 
+pub(super) fn path_value(config: &Path, path: &Path) -> Value {
+    let relative = folder_of(config).canonicalize().ok().and_then(|folder| path.strip_prefix(folder).ok());
+    // A name such as `rbd:a` would mean something else.
+    let relative = relative.filter(|relative| !relative.to_string_lossy().contains([':', '~', '=']));
+    relative.unwrap_or(path).to_string_lossy().as_ref().into()
+}
+
 fn parse(path: &Path, text: &str, allow_short_secrets: bool) -> Result<ServeSpec, EditError> {
     if text.len() as u64 > CONFIG_LEN_MAX {
         return Err(EditError::TooLong(path.into()));
@@ -248,6 +295,19 @@ fn lun_index(target: &mut dyn TableLike, number: u16) -> Option<usize> {
     (0..).zip(entries(target, "lun")).position(|(position, lun)| {
         lun.get("number").and_then(Item::as_integer).unwrap_or(position) == i64::from(number)
     })
+}
+
+/// Of a valid `[[target.initiator]]`.
+fn selector_of(table: &dyn TableLike) -> Selector {
+    let name = table.get("name").and_then(Item::as_str).and_then(|name| IscsiName::foreign(name).ok());
+    let from = table.get("from").and_then(Item::as_array).into_iter().flatten();
+    Selector { name, from: from.filter_map(|network| network.as_str()?.parse().ok()).collect() }
+}
+
+/// Removes the tables of the array `key` that do not `stay`. Returns those that had a header.
+fn retain(parent: &mut dyn TableLike, key: &str, stay: &[bool]) -> Vec<Table> {
+    let gone = stay.iter().enumerate().rev().filter(|(_, stays)| !**stays);
+    gone.filter_map(|(index, _)| remove(parent, key, index)).collect()
 }
 
 /// Sets or removes `key`. Returns the old value if it was a table with a header.

@@ -8,7 +8,9 @@
 
 pub(crate) mod edit;
 pub(crate) mod resolve;
+pub(crate) mod secret_files;
 pub(crate) mod tables;
+pub(crate) mod write;
 
 use std::path::Path;
 

@@ -1,5 +1,7 @@
 //! Validates the parsed tables (names, addresses, cross-references, secrets) and builds a [`ServeSpec`].
 
+mod access;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::{Range, RangeInclusive};
@@ -8,16 +10,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use lunkeep_common::config::Problem;
-use lunkeep_common::limits::KEY_VALUE_LEN_MAX;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun as WireLun;
 
 use super::tables::List;
-use super::tables::{At, Chap, File, Initiator, Limits, Lun, LunMap, Portal, Reservations, Target, Web};
+use super::tables::{At, File, Limits, Lun, Portal, Reservations, Target, Web};
 use crate::ceph::ClientConfig;
 use crate::gateway;
 use crate::iscsi::sources::Sources;
-use crate::limits::SESSION_MEMORY_MIN;
+use crate::limits::{CONNECTIONS_PER_SESSION_MAX, SESSION_MEMORY_MIN};
 use crate::server::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
 use crate::settings::ceph::{CephSpec, group_name};
 use crate::settings::io;
@@ -28,8 +29,8 @@ use crate::settings::name;
 use crate::settings::paths::is_rbd;
 use crate::settings::secret;
 use crate::settings::spec::{
-    Access, Authentication, Control, Credential, LunAddress, LunView, PortalSpec, alias, default_portals,
-    exclude_each_other, parse_listen, parse_web, redirect_to,
+    Authentication, Control, LunAddress, PortalSpec, alias, default_portals, exclude_each_other,
+    parse_listen, parse_web, redirect_to,
 };
 use crate::settings::token::Token;
 use crate::store::StateLocation;
@@ -45,9 +46,9 @@ pub(crate) fn resolve(
     folder: &Path,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ServeSpec, Vec<Problem>> {
-    let (problems, notes, groups) = Default::default();
+    let (problems, notes, groups, mutual) = Default::default();
     let mut resolver =
-        Resolver { folder, variable, allow_short: file.allow_short_secrets, problems, notes, groups };
+        Resolver { folder, variable, allow_short: file.allow_short_secrets, problems, notes, groups, mutual };
     let spec = resolver.file(file);
     if resolver.problems.is_empty() { Ok(spec) } else { Err(resolver.problems) }
 }
@@ -60,6 +61,8 @@ struct Resolver<'a> {
     notes: Vec<String>,
     /// Portal groups of the portals.
     groups: BTreeSet<PortalGroupTag>,
+    /// Each authentication that has mutual CHAP, with its position.
+    mutual: Vec<(Range<usize>, Authentication)>,
 }
 
 impl Resolver<'_> {
@@ -97,7 +100,7 @@ impl Resolver<'_> {
             targets.push(spec);
         }
         self.references(&file.target, &targets);
-        self.own_secrets(&file, &discovery, &targets);
+        self.own_secrets(&discovery, &targets);
         if let Some(state) = file.state.as_ref().filter(|state| state.get_ref().is_empty()) {
             self.problem(
                 state.span(),
@@ -164,7 +167,9 @@ impl Resolver<'_> {
                 None => {}
             }
         }
-        if let Some(connections) = self.within(table.max_connections.as_ref(), 1..=64) {
+        if let Some(connections) =
+            self.within(table.max_connections.as_ref(), 1..=CONNECTIONS_PER_SESSION_MAX.into())
+        {
             settings.offer.max_connections = u16::try_from(connections).unwrap_or(1);
         }
         if let Some(level) = self.within(table.error_recovery_level.as_ref(), 0..=2) {
@@ -339,16 +344,17 @@ impl Resolver<'_> {
                 );
             }
         }
-        let authentication = self.authentication(&table.chap, table.mutual_chap.as_ref());
-        let access = self.access(&table.initiator, &luns);
-        self.notes.extend(access.notes());
+        let access = self.access(table, &luns);
+        let login = table.login.as_ref().map_or_else(Default::default, |keys| {
+            self.keep(keys.span(), keys.get_ref().check());
+            keys.get_ref().clone()
+        });
         let portal_groups = self.portal_groups(table.portal_groups.as_ref());
         let redirect = table.redirect.as_ref().and_then(|redirect| {
             let to = self.keep(redirect.to.span(), redirect_to(redirect.to.get_ref()))?;
             Some(Redirect { to, permanent: redirect.permanent.unwrap_or(false) })
         });
-        let sources = self.sources(table.allow_from.as_ref());
-        TargetSpec { name, alias, luns, authentication, access, portal_groups, redirect, sources }
+        TargetSpec { name, alias, luns, access, login, portal_groups, redirect }
     }
 
     /// Each group must have a portal, or the target would be unreachable through it.
@@ -438,18 +444,6 @@ impl Resolver<'_> {
         }
     }
 
-    /// Checks that no mutual CHAP secret equals a user's secret on any target.
-    fn own_secrets(&mut self, file: &File, discovery: &Authentication, targets: &[TargetSpec]) {
-        let all = || targets.iter().map(|target| &target.authentication).chain([discovery]);
-        let of_discovery = file.discovery.as_ref().and_then(|discovery| discovery.mutual_chap.as_ref());
-        let tables = file.target.iter().map(|target| target.mutual_chap.as_ref()).chain([of_discovery]);
-        for (table, authentication) in tables.zip(all()) {
-            if let Some(table) = table {
-                self.keep(table.get_ref().user.span(), authentication.check_own_secret(all()));
-            }
-        }
-    }
-
     fn image(&mut self, table: &Lun, path: &At<String>) -> LunSettings {
         if path.get_ref().is_empty() {
             self.problem(path.span(), "the path is empty", "write the path of the image");
@@ -475,113 +469,6 @@ impl Resolver<'_> {
         }
         problems.into_iter().for_each(|(at, reason)| self.problem(at, reason, ""));
         lun
-    }
-
-    fn access(&mut self, tables: &[Initiator], luns: &BTreeMap<u16, LunSource>) -> Access {
-        if tables.is_empty() {
-            return Access::Everyone;
-        }
-        let mut allowed = BTreeMap::new();
-        for table in tables {
-            let view = table.luns.as_ref().map_or(LunView::All, |map| self.view(map, luns));
-            let name = IscsiName::foreign(table.name.get_ref());
-            let Some(name) = self.keep(table.name.span(), name) else { continue };
-            if allowed.insert(name, view).is_some() {
-                self.problem(
-                    table.name.span(),
-                    "this initiator appears twice",
-                    "put all its LUNs into one [[target.initiator]]",
-                );
-            }
-        }
-        Access::Only(allowed)
-    }
-
-    fn view(&mut self, map: &At<LunMap>, luns: &BTreeMap<u16, LunSource>) -> LunView {
-        let numbers = &map.get_ref().0;
-        let help = "name LUNs of this target; leave `luns` out to show all";
-        if numbers.is_empty() {
-            self.problem(map.span(), "this initiator would see no LUN", help);
-        }
-        let mut shown = BTreeSet::new();
-        for (seen, lun) in numbers {
-            if !shown.insert(lun) {
-                self.problem(
-                    map.span(),
-                    format!("LUN {lun} is shown under two numbers"),
-                    "an initiator would see it as two disks: remove one",
-                );
-            }
-            if !luns.contains_key(lun) {
-                self.problem(map.span(), format!("this target has no LUN {lun}"), help);
-            }
-            if *seen > WireLun::NUMBER_MAX {
-                self.problem(
-                    map.span(),
-                    format!("LUN {seen} is too high"),
-                    format!("LUN numbers go from 0 to {}", WireLun::NUMBER_MAX),
-                );
-            }
-        }
-        LunView::Map(numbers.clone())
-    }
-
-    fn authentication(&mut self, users: &[At<Chap>], mutual: Option<&At<Chap>>) -> Authentication {
-        let before = self.problems.len();
-        let credentials: Vec<_> = users.iter().filter_map(|user| self.credential(user)).collect();
-        let own = mutual.and_then(|mutual| self.credential(mutual)).inspect(secret::warn_of_two_forms);
-        let at = mutual.or(users.last()).map(|chap| chap.get_ref().user.span());
-        match at {
-            Some(at) if self.problems.len() == before => {
-                self.keep(at, Authentication::chap(credentials, own)).unwrap_or(Authentication::None)
-            }
-            // CHAP is not configured, or a problem already prevents the start.
-            _ => Authentication::None,
-        }
-    }
-
-    fn credential(&mut self, table: &At<Chap>) -> Option<Credential> {
-        let chap = table.get_ref();
-        let name = chap.user.get_ref();
-        if name.is_empty() || name.len() > KEY_VALUE_LEN_MAX || name.chars().any(char::is_control) {
-            self.problem(
-                chap.user.span(),
-                format!("a CHAP user name has 1 to {KEY_VALUE_LEN_MAX} bytes and no control characters"),
-                "",
-            );
-            return None;
-        }
-        let secret = match (&chap.secret_file, &chap.secret_env) {
-            (Some(file), None) => {
-                let path = self.folder.join(file.get_ref());
-                if secret::is_exposed(&path) {
-                    self.notes.push(secret::exposed_note(&path));
-                }
-                self.keep(file.span(), secret::file(&path, self.allow_short))
-            }
-            (None, Some(name)) => {
-                self.keep(name.span(), secret::environment(name.get_ref(), self.variable, self.allow_short))
-            }
-            (None, None) => {
-                self.problem(
-                    chap.user.span(),
-                    "this user has no secret",
-                    "add `secret_file` or `secret_env`",
-                );
-                None
-            }
-            (Some(_), Some(name)) => {
-                self.problem(
-                    name.span(),
-                    "`secret_file` and `secret_env` are both set",
-                    "remove one of the two",
-                );
-                None
-            }
-        };
-        let credential = Credential { name: name.clone(), secret: secret? };
-        self.notes.extend(credential.note());
-        Some(credential)
     }
 }
 

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use toml::Spanned;
 
+use crate::settings::login::LoginKeys;
 use crate::settings::lun::{Kind, LunOption, OPTIONS};
 
 /// A value with its position in the file.
@@ -27,7 +28,7 @@ const LUN_KEYS: [&str; 3 + OPTIONS.len()] = {
 };
 
 /// Every table with its keys, in the order of the documentation.
-pub const KEYS: [(&str, &[&str]); 12] = [
+pub(crate) const KEYS: [(&str, &[&str]); 15] = [
     (
         "",
         &[
@@ -80,16 +81,38 @@ pub const KEYS: [(&str, &[&str]); 12] = [
             "chap",
             "mutual_chap",
             "initiator",
+            "others",
+            "login",
             "allow_from",
             "portal_groups",
             "redirect",
         ],
     ),
     ("target.lun", &LUN_KEYS),
-    ("target.initiator", &["name", "luns"]),
+    ("target.initiator", &["name", "from", "luns", "read_only", "chap", "mutual_chap"]),
+    ("target.initiator.chap", &["user", "secret_file", "secret_env"]),
+    ("target.initiator.mutual_chap", &["user", "secret_file", "secret_env"]),
     ("target.chap", &["user", "secret_file", "secret_env"]),
     ("target.mutual_chap", &["user", "secret_file", "secret_env"]),
     ("target.redirect", &["to", "permanent"]),
+    (
+        "target.login",
+        &[
+            "preset",
+            "header_digest",
+            "data_digest",
+            "initial_r2t",
+            "immediate_data",
+            "max_recv_data_segment_length",
+            "max_burst_length",
+            "first_burst_length",
+            "max_outstanding_r2t",
+            "max_connections",
+            "error_recovery_level",
+            "default_time2wait",
+            "default_time2retain",
+        ],
+    ),
 ];
 
 /// The valid keys, and hints for common mistakes, for error messages.
@@ -244,7 +267,9 @@ pub(crate) struct Target {
     pub(crate) mutual_chap: Option<At<Chap>>,
     /// Allowed initiators; without any, all are.
     #[serde(default)]
-    pub(crate) initiator: Vec<Initiator>,
+    pub(crate) initiator: Vec<At<Initiator>>,
+    pub(crate) others: Option<At<String>>,
+    pub(crate) login: Option<At<LoginKeys>>,
     pub(crate) allow_from: Option<List>,
     /// Portal groups that expose the target; by default all.
     pub(crate) portal_groups: Option<At<Vec<At<u16>>>>,
@@ -327,13 +352,25 @@ impl<'de> Visitor<'de> for LunVisitor {
 }
 
 /// `[[target.initiator]]`
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Initiator {
-    /// iSCSI name.
-    pub name: At<String>,
+pub(crate) struct Initiator {
+    pub(crate) name: Option<At<String>>,
+    pub(crate) from: Option<List>,
     /// The LUNs visible to it; by default all.
-    pub luns: Option<At<LunMap>>,
+    pub(crate) luns: Option<At<LunMap>>,
+    pub(crate) read_only: Option<At<Protection>>,
+    #[serde(default)]
+    pub(crate) chap: Vec<At<Chap>>,
+    pub(crate) mutual_chap: Option<At<Chap>>,
+}
+
+/// `read_only` of an initiator.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "expected true, false or LUN numbers such as [0, 2]")]
+pub(crate) enum Protection {
+    All(bool),
+    Luns(Vec<u16>),
 }
 
 /// `[[target.chap]]`, `[target.mutual_chap]`, `[[discovery.chap]]`, `[discovery.mutual_chap]`

@@ -113,26 +113,26 @@ fn full_file_sets_every_key() {
     assert_eq!(data.path, Path::new("/srv/images/data.img"));
     assert_eq!((data.format, data.read_only, data.create), (Some(Format::Raw), true, None));
     assert_eq!(data.serial.as_ref().unwrap().as_str(), "DATA-0005");
-    let Authentication::Chap { users, mutual: Some(mutual) } = &cluster.authentication else {
+    let Authentication::Chap { users, mutual: Some(mutual) } = &cluster.access.authentication else {
         panic!("mutual CHAP")
     };
     assert_eq!(users[0].secret.bytes(), b"correct horse battery");
     assert_eq!(users[1].secret.bytes(), b"a secret of bob's");
     assert_eq!((mutual.name.as_str(), mutual.secret.bytes()), ("lunkeep", &b"staple of the target"[..]));
-    let Access::Only(allowed) = &cluster.access else { panic!("only some") };
+    let Access::Only(allowed) = &cluster.access.list() else { panic!("only some") };
     let views: Vec<_> = allowed.values().cloned().collect();
     assert_eq!(views, [LunView::All, LunView::Map([(0, 0)].into()), LunView::Map([(0, 5), (1, 0)].into())]);
 
     let LunSource::SameAs(quorum) = &open.luns[&7] else { panic!("the quorum disk") };
     assert_eq!(quorum.to_string(), "iqn.2026-11.org.example:cluster/0");
-    assert_eq!(open.access, Access::Everyone);
+    assert_eq!(open.access.list(), Access::Everyone);
     assert!(
         open.portal_groups.contains(PortalGroupTag(2)) && !open.portal_groups.contains(PortalGroupTag(1))
     );
     let redirect = open.redirect.as_ref().unwrap();
     assert_eq!((redirect.to.to_string().as_str(), redirect.permanent), ("[::1]:3270", true));
     assert_eq!((&cluster.portal_groups, &cluster.redirect), (&PortalGroups::All, &None));
-    assert_eq!(open.authentication, Authentication::None);
+    assert_eq!(open.access.authentication, Authentication::None);
     assert_eq!(image(&open.luns[&0]).create.unwrap().allocation, Allocation::Dynamic);
 }
 
@@ -143,7 +143,9 @@ fn key_table_matches_parser() {
         let header = match table {
             "" => String::new(),
             "discovery" | "limits" | "web" | "reservations" => format!("[{table}]\n"),
-            "target.mutual_chap" | "target.redirect" => format!("[[target]]\n[{table}]\n"),
+            "target.mutual_chap" | "target.redirect" | "target.login" => format!("[[target]]\n[{table}]\n"),
+            "target.initiator.chap" => format!("[[target]]\n[[target.initiator]]\n[[{table}]]\n"),
+            "target.initiator.mutual_chap" => format!("[[target]]\n[[target.initiator]]\n[{table}]\n"),
             nested if nested.contains('.') => format!("[[target]]\n[[{nested}]]\n"),
             table => format!("[[{table}]]\n"),
         };

@@ -354,3 +354,29 @@ fn unreadable_secrets_do_not_delay_revocation() {
     revoked.until_closed();
     assert!(site.login(&b, ONE, None).is_none());
 }
+
+#[test]
+fn saved_access_reaches_every_gateway() {
+    let Some(site) = Site::new().map(Site::with_key_store) else { return };
+    let (a, b) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("b", ""));
+    let mut revoked = site.login(&b, TWO, None).unwrap();
+    let file = site.folder.write("own", SECRETS[0]);
+    let own = ["--read-only", "--chap-user", "user", "--chap-secret-file", file.to_str().unwrap()];
+    site.ctl("a", &[&["access", "allow", ONE], &own[..]].concat()).expect_success();
+    site.ctl("a", &["target", "login", &iqn_of(&site.pool), "preset=tgt"]).expect_success();
+    site.ctl("a", &["access", "revoke", TWO, "--save"]).expect_success();
+    revoked.until_closed();
+    b.stop();
+    let b = site.start("b", "");
+    for gateway in [&a, &b] {
+        assert!(site.login(gateway, TWO, None).is_none() && site.login(gateway, ONE, None).is_none());
+        site.login(gateway, ONE, Some(SECRETS[0])).unwrap().logout();
+        assert_eq!(PROGRAMS.ctl(gateway, &["access", "show"])["initiators"][0]["read_only"], true);
+        assert_eq!(
+            PROGRAMS.ctl(gateway, &["target", "login", &iqn_of(&site.pool)])["login"]["preset"],
+            "tgt"
+        );
+        assert_eq!(PROGRAMS.ctl(gateway, &["status"])["temporary"].to_string(), "[]");
+    }
+    assert!(!site.ctl("b", &["group", "show"]).expect_success().contains(SECRETS[0]));
+}

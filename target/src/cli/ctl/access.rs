@@ -1,0 +1,229 @@
+//! `ctl access`.
+
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args, Subcommand};
+
+use super::client::Failure;
+use super::{CtlContext, absolute, of_target, show};
+use crate::cli::output;
+use crate::iscsi::access::Others;
+use crate::iscsi::sources::Network;
+use crate::manager::access::model::{
+    AccessChanged, AccessRules, Account, ChangeAccess, Initiator, InitiatorSelector, MappedLun,
+};
+
+pub(super) const ROUTE: &str = "/v1/access";
+
+#[derive(Debug, Args)]
+pub(super) struct AccessArgs {
+    /// The target [default: the only one]
+    #[arg(long, value_name = "NAME", global = true)]
+    target: Option<String>,
+    /// Discovery sessions instead of a target
+    #[arg(long, global = true, conflicts_with = "target")]
+    discovery: bool,
+    /// End the sessions whose access has changed [default: they keep it until they log in again]
+    #[arg(long, global = true)]
+    end_sessions: bool,
+    /// Seconds to wait for their initiators to log out [default: 2]
+    #[arg(long, value_name = "SECONDS", global = true)]
+    within: Option<u16>,
+    /// Remove the last CHAP user, or show another disk under a number that a logged-in initiator has seen
+    #[arg(long, global = true)]
+    force: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show who may log in
+    Show,
+    Allow(AllowArgs),
+    /// Remove the entry with this name and these networks
+    Revoke(Whom),
+    /// Set what initiators get that match no entry
+    Others {
+        /// allow, read-only or deny
+        access: Others,
+    },
+    /// Set the networks from which all logins must come
+    From {
+        /// Addresses or networks
+        #[arg(value_name = "ADDR[/BITS]", required_unless_present = "any")]
+        networks: Vec<Network>,
+        /// Any address
+        #[arg(long, conflicts_with = "networks")]
+        any: bool,
+    },
+    /// Add a CHAP user, or change its secret
+    SetChap {
+        /// CHAP name
+        user: String,
+        /// File containing the secret, which the server reads; `-` sends a line of standard input
+        #[arg(long, value_name = "FILE")]
+        secret_file: PathBuf,
+        /// Set the target's own credential, for mutual CHAP
+        #[arg(long)]
+        mutual: bool,
+    },
+    /// Remove a CHAP user
+    RemoveChap {
+        /// CHAP name
+        #[arg(required_unless_present = "mutual")]
+        user: Option<String>,
+        /// Remove the target's own credential
+        #[arg(long)]
+        mutual: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+struct Whom {
+    /// Name of the initiator [default: any]
+    name: Option<String>,
+    /// Address or network that it logs in from; may be repeated [default: any]
+    #[arg(long, value_name = "ADDR[/BITS]")]
+    from: Vec<Network>,
+}
+
+/// Add an entry, or replace the one with this name and these networks
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("protection").args(["read_only", "read_only_lun"]))]
+struct AllowArgs {
+    #[command(flatten)]
+    whom: Whom,
+    /// Show this LUN, as NUMBER or as SEEN=NUMBER; may be repeated [default: all]
+    #[arg(long, value_name = "[SEEN=]NUMBER", value_parser = mapped_lun)]
+    lun: Vec<(u16, u16)>,
+    /// Write-protect all LUNs
+    #[arg(long)]
+    read_only: bool,
+    /// Write-protect the LUN that it sees under this number; may be repeated
+    #[arg(long, value_name = "SEEN")]
+    read_only_lun: Vec<u16>,
+    /// CHAP user name that it logs in with, instead of the target's users
+    #[arg(long, value_name = "NAME", requires = "chap_secret_file")]
+    chap_user: Option<String>,
+    /// File containing that secret, which the server reads; `-` sends a line of standard input
+    #[arg(long, value_name = "FILE", requires = "chap_user")]
+    chap_secret_file: Option<PathBuf>,
+    /// The target's own name towards it, for mutual CHAP
+    #[arg(long, value_name = "NAME", requires_all = ["chap_user", "mutual_secret_file"])]
+    mutual_user: Option<String>,
+    /// File containing the target's secret; `-` sends the next line of standard input
+    #[arg(long, value_name = "FILE", requires = "mutual_user")]
+    mutual_secret_file: Option<PathBuf>,
+}
+
+fn mapped_lun(text: &str) -> Result<(u16, u16), std::num::ParseIntError> {
+    let (seen, own) = text.split_once('=').unwrap_or((text, text));
+    Ok((seen.parse()?, own.parse()?))
+}
+
+fn texts(networks: &[Network]) -> Vec<String> {
+    networks.iter().map(ToString::to_string).collect()
+}
+
+fn account(user: &str, file: &Path) -> Result<Account, Failure> {
+    let mut account = Account { user: user.into(), ..Account::default() };
+    if file == Path::new("-") {
+        let line = std::io::stdin().lines().next().transpose();
+        let line = line.map_err(|error| Failure::Usage(format!("cannot read the secret: {error}")))?;
+        account.secret = Some(line.unwrap_or_default());
+    } else {
+        account.secret_file = Some(absolute(file)?);
+    }
+    Ok(account)
+}
+
+impl AllowArgs {
+    fn entry(&self) -> Result<Initiator, Failure> {
+        let given = |user: &Option<String>, file: &Option<PathBuf>| {
+            user.as_ref().zip(file.as_ref()).map(|(user, file)| account(user, file)).transpose()
+        };
+        let luns = self.lun.iter().map(|&(number, lun)| MappedLun { number, lun });
+        Ok(Initiator {
+            name: self.whom.name.clone(),
+            from: texts(&self.whom.from),
+            luns: (!self.lun.is_empty()).then(|| luns.collect()),
+            read_only: self.read_only,
+            read_only_luns: self.read_only_lun.clone(),
+            chap: given(&self.chap_user, &self.chap_secret_file)?.into_iter().collect(),
+            mutual_chap: given(&self.mutual_user, &self.mutual_secret_file)?,
+        })
+    }
+}
+
+pub(super) fn run(context: &CtlContext, args: &AccessArgs) -> Result<(), Failure> {
+    let &AccessArgs { discovery, end_sessions, within, force, .. } = args;
+    let target = args.target.clone();
+    let mut request =
+        ChangeAccess { target, discovery, force, end_sessions, within, ..ChangeAccess::default() };
+    match &args.command {
+        Command::Show if discovery => return context.get(&format!("{ROUTE}?discovery=true"), rules),
+        Command::Show => return context.get(&of_target(ROUTE, args.target.as_deref()), rules),
+        Command::Allow(allow) => request.set_initiators.push(allow.entry()?),
+        Command::Revoke(Whom { name, from }) => {
+            request.remove_initiators.push(InitiatorSelector { name: name.clone(), from: texts(from) });
+        }
+        Command::Others { access } => request.others = Some(access.name().into()),
+        Command::From { networks, .. } => request.allow_from = Some(texts(networks)),
+        Command::SetChap { user, secret_file, mutual: false } => {
+            request.set_chap.push(account(user, secret_file)?)
+        }
+        Command::SetChap { user, secret_file, mutual: true } => {
+            request.mutual_chap = Some(account(user, secret_file)?)
+        }
+        Command::RemoveChap { user, mutual } => {
+            (request.remove_chap, request.remove_mutual_chap) = (user.iter().cloned().collect(), *mutual);
+        }
+    }
+    context.change(ROUTE, &request, |changed: &AccessChanged| {
+        changed.notes.iter().for_each(output::note);
+        let done = format!("{}: access changed", changed.target.as_deref().unwrap_or("discovery"));
+        match changed.kept {
+            0 if end_sessions => format!("{done}; {}", show::ended(&changed.sessions)),
+            0 => done,
+            kept => format!("{done}. Sessions that keep their earlier access: {kept}; see --end-sessions and `session kick`"),
+        }
+    })
+}
+
+fn accounts(users: &[Account], mutual: Option<&Account>) -> Option<String> {
+    let names: Vec<_> = users.iter().map(|account| format!("{:?}", account.user)).collect();
+    let mutual = mutual.map(|own| format!(", mutual as {:?}", own.user)).unwrap_or_default();
+    (!users.is_empty()).then(|| format!("CHAP as {}{mutual}", names.join(" or ")))
+}
+
+fn entry(entry: &Initiator) -> String {
+    let lun =
+        |&MappedLun { number, lun }| if number == lun { lun.to_string() } else { format!("{number}={lun}") };
+    let protected: Vec<_> = entry.read_only_luns.iter().map(ToString::to_string).collect();
+    let terms = [
+        Some(match entry.luns.as_deref() {
+            None => "all LUNs".into(),
+            Some([]) => "no LUN".into(),
+            Some(luns) => format!("LUNs {}", luns.iter().map(lun).collect::<Vec<_>>().join(" ")),
+        }),
+        entry.read_only.then(|| "read-only".into()),
+        (!protected.is_empty()).then(|| format!("read-only: {}", protected.join(" "))),
+        accounts(&entry.chap, entry.mutual_chap.as_ref()),
+    ];
+    let from = if entry.from.is_empty() { String::new() } else { format!(" from {}", entry.from.join(" ")) };
+    let terms: Vec<_> = terms.into_iter().flatten().collect();
+    format!("  {}{from}: {}", entry.name.as_deref().unwrap_or("Any initiator"), terms.join("; "))
+}
+
+fn rules(rules: &AccessRules) -> String {
+    let from = if rules.allow_from.is_empty() { "any address".into() } else { rules.allow_from.join(" ") };
+    let chap =
+        accounts(&rules.chap, rules.mutual_chap.as_ref()).unwrap_or_else(|| "no authentication".into());
+    let mut lines =
+        vec![format!("{}: logins from {from}; {chap}", rules.target.as_deref().unwrap_or("Discovery"))];
+    lines.extend(rules.initiators.iter().map(entry));
+    lines.extend(rules.target.as_ref().map(|_| format!("  Others: {}", rules.others)));
+    lines.join("\n")
+}

@@ -1,0 +1,37 @@
+//! Write protection for one nexus. It can change nothing that other initiators depend on: neither the medium, nor
+//! the reservations, nor the shared parameters.
+
+use lunkeep_common::scsi::opcode_table::{MediumAccess, Operation, OperationInfo};
+use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey};
+
+use super::config::LogicalUnitConfig;
+
+const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
+
+pub(super) fn sense() -> Sense {
+    Sense::new(SenseKey::DataProtect, Asc::WRITE_PROTECTED)
+}
+
+/// EXTENDED COPY does not count: each of its writes is checked at the destination.
+pub(super) fn changes_unit(config: &LogicalUnitConfig, info: &OperationInfo, cdb: &Cdb) -> bool {
+    use Operation::{
+        ModeSelect6, ModeSelect10, Reserve6, Reserve10, SanitizeExitFailureMode, SetIdentifyingInformation,
+        SetTimestamp,
+    };
+    if let Cdb::StartStopUnit { start, load_eject, .. } = *cdb {
+        // A fixed medium always stays ready.
+        return config.removable && (load_eject || !start);
+    }
+    matches!(info.access, MediumAccess::Write | MediumAccess::Erase)
+        || info.opcode == PERSISTENT_RESERVE_OUT
+        || matches!(
+            info.operation,
+            ModeSelect6
+                | ModeSelect10
+                | Reserve6
+                | Reserve10
+                | SanitizeExitFailureMode
+                | SetIdentifyingInformation
+                | SetTimestamp
+        )
+}

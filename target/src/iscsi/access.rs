@@ -1,0 +1,250 @@
+//! Who may log in to a target, how they authenticate, and what they get.
+//!
+//! A login must come from the target's networks. The most specific entry that matches its name and address then
+//! applies, or else the rule for all others. The order of the entries has no meaning.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use lunkeep_common::name::IscsiName;
+
+use super::config::LunMap;
+use super::sources::{Network, Sources};
+
+/// The access rules of a target. `A` is the authentication, which the settings and the login each have a type for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rules<A> {
+    pub(crate) sources: Sources,
+    pub(crate) authentication: A,
+    pub(crate) entries: BTreeMap<Selector, Entry<A>>,
+    pub(crate) others: Others,
+}
+
+/// The logins that an entry applies to. Both parts must match.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Selector {
+    /// `None`: any name.
+    pub(crate) name: Option<IscsiName>,
+    /// Empty: any address.
+    pub(crate) from: BTreeSet<Network>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Entry<A> {
+    pub(crate) grant: Grant,
+    /// Replaces the target's.
+    pub(crate) authentication: Option<A>,
+}
+
+/// The LUNs that a session sees and may write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Grant {
+    /// `None`: all, under their own numbers.
+    pub(crate) luns: Option<LunMap>,
+    pub(crate) read_only: ReadOnly,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReadOnly {
+    All,
+    /// By the numbers that the initiator sees.
+    Luns(BTreeSet<u16>),
+}
+
+/// What a login gets that matches no entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Others {
+    Allow,
+    ReadOnly,
+    Deny,
+}
+
+static FULL: Grant = Grant::FULL;
+static READING: Grant = Grant { luns: None, read_only: ReadOnly::All };
+
+impl Grant {
+    pub(crate) const FULL: Self = Self { luns: None, read_only: ReadOnly::NONE };
+
+    pub(crate) fn protects(&self, seen: u16) -> bool {
+        match &self.read_only {
+            ReadOnly::All => true,
+            ReadOnly::Luns(numbers) => numbers.contains(&seen),
+        }
+    }
+
+    /// The granted part of a target's `luns`, under the initiator's numbers.
+    pub(crate) fn view<T: Clone>(&self, luns: &BTreeMap<u16, T>) -> BTreeMap<u16, T> {
+        let Some(map) = &self.luns else { return luns.clone() };
+        map.iter().filter_map(|(seen, own)| Some((*seen, luns.get(own)?.clone()))).collect()
+    }
+
+    /// The same, without any LUN that is added to `luns` later.
+    pub(crate) fn limited_to<T>(&self, luns: &BTreeMap<u16, T>) -> Self {
+        let present = luns.keys().map(|own| (*own, *own)).collect();
+        Self { luns: Some(self.view(&present)), read_only: self.read_only.clone() }
+    }
+}
+
+impl ReadOnly {
+    pub(crate) const NONE: Self = Self::Luns(BTreeSet::new());
+}
+
+impl Selector {
+    /// How one without a name is shown.
+    pub(crate) const ANY_NAME: &str = "any initiator";
+
+    pub(crate) const fn named(name: IscsiName) -> Self {
+        Self { name: Some(name), from: BTreeSet::new() }
+    }
+
+    /// How well a login matches, if it does: a name counts for more than any address.
+    fn rank(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(bool, Option<u8>)> {
+        let prefix = self.from.iter().filter_map(|network| network.prefix_matching(peer)).max();
+        let has_name = self.name.as_ref().is_none_or(|name| name == initiator);
+        (has_name && (prefix.is_some() || self.from.is_empty())).then_some((self.name.is_some(), prefix))
+    }
+
+    /// Whether some login matches both equally well.
+    pub(crate) fn ties_with(&self, other: &Self) -> bool {
+        self.name == other.name && (self.from == other.from || !self.from.is_disjoint(&other.from))
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.name {
+            Some(name) if name.is_standard() => write!(f, "{name}")?,
+            // It may contain any separator.
+            Some(name) => write!(f, "{name:?}")?,
+            None => f.write_str(Self::ANY_NAME)?,
+        }
+        f.write_str(if self.from.is_empty() { "" } else { " from" })?;
+        self.from.iter().try_for_each(|network| write!(f, " {network}"))
+    }
+}
+
+impl Others {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Allow => "allow",
+            Self::ReadOnly => "read-only",
+            Self::Deny => "deny",
+        }
+    }
+}
+
+impl FromStr for Others {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = [Self::Allow, Self::ReadOnly, Self::Deny].into_iter().find(|own| own.name() == text);
+        known.ok_or_else(|| format!("`others` is \"allow\", \"read-only\" or \"deny\", not {text:?}"))
+    }
+}
+
+impl<A> Rules<A> {
+    /// Admits everyone who passes `authentication`.
+    pub(crate) fn open(authentication: A) -> Self {
+        Self { sources: Sources::default(), authentication, entries: BTreeMap::new(), others: Others::Allow }
+    }
+
+    /// Admits only these initiators, each to the LUNs of its map or to all.
+    pub(crate) fn only(
+        authentication: A,
+        list: impl IntoIterator<Item = (IscsiName, Option<LunMap>)>,
+    ) -> Self {
+        let entry = |(name, luns)| {
+            let grant = Grant { luns, read_only: ReadOnly::NONE };
+            (Selector::named(name), Entry { grant, authentication: None })
+        };
+        Self {
+            entries: list.into_iter().map(entry).collect(),
+            others: Others::Deny,
+            ..Self::open(authentication)
+        }
+    }
+
+    /// The value of `others` in a configuration that does not state it.
+    pub(crate) fn implied_others(&self) -> Others {
+        if self.entries.is_empty() { Others::Allow } else { Others::Deny }
+    }
+
+    /// What a login gets and how it must authenticate, if it is admitted.
+    pub(crate) fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
+        if !self.sources.admits(peer) {
+            return None;
+        }
+        let matches =
+            self.entries.iter().filter_map(|(own, entry)| Some((own.rank(initiator, peer)?, entry)));
+        match (matches.max_by_key(|(rank, _)| *rank), self.others) {
+            (Some((_, entry)), _) => {
+                Some((&entry.grant, entry.authentication.as_ref().unwrap_or(&self.authentication)))
+            }
+            (None, Others::Allow) => Some((&FULL, &self.authentication)),
+            (None, Others::ReadOnly) => Some((&READING, &self.authentication)),
+            (None, Others::Deny) => None,
+        }
+    }
+
+    /// The target's own, and those of the entries.
+    pub(crate) fn authentications(&self) -> impl Iterator<Item = &A> {
+        let of_entries = self.entries.values().filter_map(|entry| entry.authentication.as_ref());
+        [&self.authentication].into_iter().chain(of_entries)
+    }
+
+    pub(crate) fn map<B>(&self, convert: impl Fn(&A) -> B) -> Rules<B> {
+        let entries = self.entries.iter().map(|(selector, Entry { grant, authentication })| {
+            (
+                selector.clone(),
+                Entry { grant: grant.clone(), authentication: authentication.as_ref().map(&convert) },
+            )
+        });
+        Rules {
+            sources: self.sources.clone(),
+            authentication: convert(&self.authentication),
+            entries: entries.collect(),
+            others: self.others,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn most_specific_entry_applies() {
+        let name = |text: &str| IscsiName::foreign(text).unwrap();
+        let mut rules = Rules::only("target", []);
+        for (own, from, label) in [
+            (None, "10.0.0.0/8", "wide"),
+            (None, "10.1.0.0/16 ::1", "narrow"),
+            (Some("a"), "", "name"),
+            (Some("a"), "10.0.0.0/7", "both"),
+            (Some("b"), "192.0.2.1", "b"),
+        ] {
+            let from = from.split_whitespace().map(|text| text.parse().unwrap()).collect();
+            let entry = Entry { grant: Grant::FULL, authentication: Some(label) };
+            rules.entries.insert(Selector { name: own.map(name), from }, entry);
+        }
+        let admit = |rules: &Rules<&'static str>, own, peer: &str| {
+            rules.admit(&name(own), peer.parse().unwrap()).map(|(grant, label)| (*label, grant.protects(0)))
+        };
+        for (own, peer, label) in [
+            ("x", "10.2.0.1", Some("wide")),
+            ("x", "::ffff:10.1.0.1", Some("narrow")),
+            ("A", "192.0.2.9", Some("name")),
+            ("a", "10.1.0.1", Some("both")),
+            ("b", "192.0.2.1", Some("b")),
+            ("b", "192.0.2.2", None),
+        ] {
+            assert_eq!(admit(&rules, own, peer), label.map(|label| (label, false)), "{own} {peer}");
+        }
+        rules.others = Others::ReadOnly;
+        assert_eq!(admit(&rules, "b", "192.0.2.2"), Some(("target", true)));
+        rules.sources = Sources(vec!["10.0.0.0/8".parse().unwrap()]);
+        assert_eq!(admit(&rules, "a", "192.0.2.9"), None);
+    }
+}

@@ -1,0 +1,300 @@
+//! Shows and changes the access rules and login keys of a served target, and the access rules of discovery.
+
+pub(crate) mod model;
+
+use std::sync::Arc;
+
+use lunkeep_common::name::IscsiName;
+
+use self::model::{
+    AccessAsked, AccessChanged, Account, ChangeAccess, Initiator, LoginAsked, MappedLun, TargetLogin,
+};
+use super::changes::Scope;
+use super::refusal::Refusal;
+use super::requests::{iscsi_name, parsed, secret_file};
+use super::state::{Manager, ServedTarget};
+use super::targets::all_ended;
+use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
+use crate::iscsi::config::LunMap;
+use crate::iscsi::sources::Sources;
+use crate::iscsi::target::LoginPolicy;
+use crate::server::Excluded;
+use crate::settings::access::AccessRules;
+use crate::settings::login::LoginKeys;
+use crate::settings::model::TargetSpec;
+use crate::settings::plan::Plan;
+use crate::settings::secret;
+use crate::settings::spec::{Authentication, Credential};
+use crate::volume::server_config::{authentication, login_policy};
+
+impl Manager {
+    /// The settings of a target that are in force, without its LUNs.
+    pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, Refusal> {
+        let spec = self.inventory().get(name).map(ServedTarget::spec);
+        spec.ok_or_else(|| Refusal::absent(format!("there is no target {name}")))
+    }
+
+    /// The access rules of a target, or with `None` of discovery.
+    pub(super) fn access(&self, target: Option<&IscsiName>) -> Result<AccessRules, Refusal> {
+        target.map_or_else(|| Ok(self.discovery().clone()), |name| Ok(self.target_spec(name)?.access))
+    }
+
+    pub(super) fn login_policy(
+        &self,
+        access: &AccessRules,
+        keys: &LoginKeys,
+    ) -> Result<LoginPolicy, Refusal> {
+        login_policy(access, keys, &self.configuration.active().settings).map_err(Refusal::malformed)
+    }
+
+    /// Puts the settings of `spec` in force, apart from its LUNs and portal groups.
+    pub(super) async fn set_target(
+        &self,
+        name: &IscsiName,
+        spec: TargetSpec,
+        again: bool,
+    ) -> Result<Excluded, Refusal> {
+        let TargetSpec { alias, access, login, redirect, .. } = spec;
+        let policy = self.login_policy(&access, &login)?;
+        let excluded = self.server.set_target(name, (alias.clone(), redirect.clone()), policy, again).await?;
+        if let Some(own) = self.inventory().get_mut(name) {
+            (own.alias, own.access, own.login, own.redirect) = (alias, access, login, redirect);
+        }
+        Ok(excluded)
+    }
+
+    pub(super) fn set_discovery(&self, access: AccessRules) {
+        let mut own = self.discovery();
+        self.server.set_discovery_sources(access.sources.clone());
+        self.server.set_discovery_authentication(authentication(&access.authentication));
+        *own = access;
+    }
+
+    fn subject(&self, target: Option<&str>, discovery: bool) -> Result<Option<IscsiName>, Refusal> {
+        match (target, discovery) {
+            (Some(_), true) => Err(Refusal::malformed("specify at most one of `target` and `discovery`")),
+            (None, true) => Ok(None),
+            (target, false) => self.target(target).map(Some),
+        }
+    }
+
+    pub(crate) async fn show_access(
+        self: Arc<Self>,
+        request: AccessAsked,
+    ) -> Result<model::AccessRules, Refusal> {
+        let target = self.subject(request.target.as_deref(), request.discovery)?;
+        let rules = self.access(target.as_ref())?;
+        let (chap, mutual_chap) = accounts(&rules.authentication);
+        Ok(model::AccessRules {
+            target: target.map(|name| name.to_string()),
+            allow_from: rules.sources.to_strings(),
+            initiators: rules.entries.iter().map(|(selector, entry)| shown(selector, entry)).collect(),
+            others: rules.others.name().into(),
+            chap,
+            mutual_chap,
+        })
+    }
+
+    pub(crate) async fn change_access(
+        self: Arc<Self>,
+        request: ChangeAccess,
+    ) -> Result<AccessChanged, Refusal> {
+        let target = self.subject(request.target.as_deref(), request.discovery)?;
+        let _under_way =
+            self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
+        let old = self.access(target.as_ref())?;
+        let (new, notes) = self.changed(&old, target.as_ref(), &request)?;
+        // A revocation must not wait for this lock, which others hold across disk I/O.
+        let adds_secrets = !request.set_chap.is_empty()
+            || request.mutual_chap.is_some()
+            || request.set_initiators.iter().any(|entry| !entry.chap.is_empty());
+        let users = if adds_secrets { Some(self.users.lock().await) } else { None };
+        self.check_own_secrets([(target.as_ref(), &new)], &[])?;
+        let mut changed =
+            AccessChanged { target: target.as_ref().map(ToString::to_string), notes, ..Default::default() };
+        let Some(name) = target else {
+            self.set_discovery(new);
+            return Ok(changed);
+        };
+        self.check_group_logins(&Plan::default(), &name, &new)?;
+        self.remember_numbers(&name);
+        if !request.force {
+            let luns = self.served_disks(&name);
+            let allowed = self.refuse_swap(&name, Some(&new), &luns);
+            allowed.and_then(|()| self.refuse_group_swap(&name, &new, &luns)).map_err(|reason| {
+                Refusal::conflict(format!("{reason}. Remove the old disk on the initiator and use --force"))
+            })?;
+        }
+        let excluded =
+            self.set_target(&name, TargetSpec { access: new, ..self.target_spec(&name)? }, false).await?;
+        drop(users);
+        match request.end_sessions {
+            true => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
+            false => changed.kept = excluded.count(),
+        }
+        Ok(changed)
+    }
+
+    /// The rules after `request`, and warnings.
+    fn changed(
+        &self,
+        old: &AccessRules,
+        target: Option<&IscsiName>,
+        request: &ChangeAccess,
+    ) -> Result<(AccessRules, Vec<String>), Refusal> {
+        let (mut new, mut notes) = (old.clone(), Vec::new());
+        let allow_short = self.configuration.active().allow_short_secrets;
+        let names_entries = !request.set_initiators.is_empty() || !request.remove_initiators.is_empty();
+        if target.is_none() && (names_entries || request.others.is_some()) {
+            return Err(Refusal::malformed(
+                "discovery has no list of initiators: each finds the targets that it may log in to",
+            ));
+        }
+        new.others = request.others.as_deref().map_or(Ok(old.others), parsed)?;
+        if let Some(networks) = &request.allow_from {
+            new.sources = Sources(networks.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
+        }
+        for entry in &request.remove_initiators {
+            let selector = selector(entry.name.as_deref(), &entry.from)?;
+            new.entries
+                .remove(&selector)
+                .ok_or_else(|| Refusal::absent(format!("there is no entry for {selector}")))?;
+        }
+        let failed = self.failed_luns().into_keys().filter(|lun| Some(&lun.target) == target);
+        let mut numbers: Vec<u16> = failed.map(|lun| lun.number).collect();
+        numbers.extend(target.into_iter().flat_map(|name| self.served_disks(name).into_keys()));
+        for entry in &request.set_initiators {
+            let selector = selector(entry.name.as_deref(), &entry.from)?;
+            let users =
+                entry.chap.iter().map(|user| credential(user, allow_short)).collect::<Result<_, _>>()?;
+            let mutual = entry.mutual_chap.as_ref().map(|own| credential(own, allow_short)).transpose()?;
+            let authentication = Some(Authentication::chap(users, mutual).map_err(Refusal::malformed)?);
+            let authentication = authentication.filter(|own| *own != Authentication::None);
+            notes.extend(selector.note());
+            let replaced = new.entries.remove(&selector).and_then(|entry| entry.authentication);
+            if replaced.is_some() && authentication.is_none() && !request.force {
+                return Err(Refusal::conflict(format!(
+                    "the entry for {selector} would lose its CHAP users; give them again, or use --force"
+                )));
+            }
+            new.insert(selector, Entry { grant: grant(entry, &numbers)?, authentication })
+                .map_err(Refusal::conflict)?;
+        }
+        if names_entries && new.others != Others::Deny {
+            notes.push(format!(
+                "initiators without an entry may log in, since `others` is {:?}",
+                new.others.name()
+            ));
+        }
+        new.authentication = changed_accounts(&old.authentication, request, allow_short)?;
+        let added =
+            new.credentials().filter(|credential| old.credentials().all(|other| other != *credential));
+        notes.extend(added.filter_map(Credential::note));
+        Ok((new, notes))
+    }
+
+    pub(crate) async fn show_login(self: Arc<Self>, request: LoginAsked) -> Result<TargetLogin, Refusal> {
+        let name = self.target(request.target.as_deref())?;
+        let login = self.target_spec(&name)?.login.in_force(&self.configuration.active().settings.offer);
+        Ok(TargetLogin { target: Some(name.to_string()), login: login.map_err(Refusal::failed)? })
+    }
+
+    /// Sessions keep what they have negotiated.
+    pub(crate) async fn change_login(self: Arc<Self>, request: TargetLogin) -> Result<TargetLogin, Refusal> {
+        let name = self.target(request.target.as_deref())?;
+        let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
+        let mut spec = self.target_spec(&name)?;
+        spec.login = spec.login.changed_by(&request.login).map_err(Refusal::malformed)?;
+        self.set_target(&name, spec, false).await?;
+        self.clone().show_login(LoginAsked { target: Some(name.to_string()) }).await
+    }
+}
+
+fn selector(name: Option<&str>, from: &[String]) -> Result<Selector, Refusal> {
+    if name.is_none() && from.is_empty() {
+        return Err(Refusal::malformed("an entry needs `name` or `from`; `others` applies to everyone else"));
+    }
+    let from = from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?;
+    Ok(Selector { name: name.map(iscsi_name).transpose()?, from })
+}
+
+/// `numbers` are the target's LUNs.
+fn grant(entry: &Initiator, numbers: &[u16]) -> Result<Grant, Refusal> {
+    let luns: Option<LunMap> =
+        entry.luns.as_ref().map(|all| all.iter().map(|own| (own.number, own.lun)).collect());
+    if luns.as_ref().map(LunMap::len) != entry.luns.as_ref().map(Vec::len) {
+        return Err(Refusal::malformed("a number appears twice in `luns`"));
+    }
+    let read_only = match entry.read_only {
+        true => ReadOnly::All,
+        false => ReadOnly::Luns(entry.read_only_luns.iter().copied().collect()),
+    };
+    let (grant, exists) = (Grant { luns, read_only }, |number| numbers.contains(&number));
+    grant.check_read_only(exists).map_err(Refusal::conflict)?;
+    match grant.map_problems(exists).first() {
+        Some((what, help)) => Err(Refusal::conflict(format!("{what}; {help}"))),
+        None => Ok(grant),
+    }
+}
+
+fn credential(account: &Account, allow_short: bool) -> Result<Credential, Refusal> {
+    Credential::check_name(&account.user).map_err(Refusal::malformed)?;
+    let secret = match (&account.secret, &account.secret_file) {
+        (Some(text), None) => secret::text(text, allow_short).map_err(Refusal::malformed)?,
+        (None, Some(path)) => secret_file(path, allow_short)?,
+        _ => return Err(Refusal::malformed("specify exactly one of `secret` and `secret_file`")),
+    };
+    Ok(Credential { name: account.user.clone(), secret })
+}
+
+fn changed_accounts(
+    old: &Authentication,
+    request: &ChangeAccess,
+    allow_short: bool,
+) -> Result<Authentication, Refusal> {
+    let mut users = old.users().to_vec();
+    for name in &request.remove_chap {
+        let at = users.iter().position(|user| user.name == *name);
+        users.remove(at.ok_or_else(|| Refusal::absent(format!("there is no CHAP user {name:?}")))?);
+    }
+    for account in &request.set_chap {
+        let new = credential(account, allow_short)?;
+        if !users.contains(&new) {
+            users.retain(|user| user.name != new.name);
+            users.push(new);
+        }
+    }
+    if users.is_empty() && !old.users().is_empty() && !request.force {
+        return Err(Refusal::conflict(
+            "without its last CHAP user, logins need no authentication; use --force for that",
+        ));
+    }
+    let mutual = match &request.mutual_chap {
+        Some(account) => Some(credential(account, allow_short)?),
+        None => old.mutual().filter(|_| !request.remove_mutual_chap).cloned(),
+    };
+    Authentication::chap(users, mutual).map_err(Refusal::conflict)
+}
+
+/// The users and the mutual credential, without secrets.
+fn accounts(own: &Authentication) -> (Vec<Account>, Option<Account>) {
+    let account = |credential: &Credential| Account { user: credential.name.clone(), ..Account::default() };
+    (own.users().iter().map(account).collect(), own.mutual().map(account))
+}
+
+fn shown(selector: &Selector, Entry { grant, authentication }: &Entry<Authentication>) -> Initiator {
+    let (chap, mutual_chap) = authentication.as_ref().map(accounts).unwrap_or_default();
+    let mapped = |map: &LunMap| map.iter().map(|(&number, &lun)| MappedLun { number, lun }).collect();
+    Initiator {
+        name: selector.name.as_ref().map(|name| name.as_given().into()),
+        from: selector.from.iter().map(ToString::to_string).collect(),
+        luns: grant.luns.as_ref().map(mapped),
+        read_only: grant.read_only == ReadOnly::All,
+        read_only_luns: match &grant.read_only {
+            ReadOnly::All => Vec::new(),
+            ReadOnly::Luns(numbers) => numbers.iter().copied().collect(),
+        },
+        chap,
+        mutual_chap,
+    }
+}

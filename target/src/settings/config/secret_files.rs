@@ -1,0 +1,110 @@
+//! Names the secrets of a configuration that is being saved. One that is in no file or variable yet gets a file in
+//! the directory `CONFIG.secrets`.
+//!
+//! A file is never rewritten, so the old configuration stays valid until the new one replaces it.
+
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use toml_edit::Value;
+
+use super::edit::{EditError, path_value};
+use crate::backend::file::new_file::folder_of;
+use crate::settings::model::ServeSpec;
+use crate::settings::paths::{absolute, real_name};
+use crate::settings::secret;
+use crate::settings::spec::{Credential, Origin};
+
+/// The beginning of the name of each file that is made here.
+const PREFIX: &str = "saved-";
+
+/// Removes its new files when it is dropped, unless they are kept.
+pub(crate) struct SecretFiles<'a> {
+    config: &'a Path,
+    /// What the file says so far.
+    before: &'a ServeSpec,
+    folder: PathBuf,
+    new: Vec<(PathBuf, Credential)>,
+}
+
+impl<'a> SecretFiles<'a> {
+    pub(crate) fn new(config: &'a Path, before: &'a ServeSpec) -> Self {
+        let mut name = config.file_name().unwrap_or_default().to_owned();
+        name.push(".secrets");
+        Self { config, before, folder: real_name(folder_of(&absolute(config))).join(name), new: Vec::new() }
+    }
+
+    /// The key and value for a secret. [`Self::write`] creates its file.
+    pub(crate) fn name(&mut self, credential: &Credential) -> (&'static str, Value) {
+        let configured = self.before.credentials().find(|own| *own == credential);
+        let is_intact = |path: &Path| secret::file(path, true).is_ok_and(|now| now == credential.secret);
+        let path = match &configured.unwrap_or(credential).secret.origin {
+            Origin::Variable(name) => return ("secret_env", name.into()),
+            Origin::File(path) if configured.is_some() || is_intact(path) => path.clone(),
+            Origin::File(_) | Origin::Unknown => {
+                let is_free = |path: &PathBuf| {
+                    path.symlink_metadata().is_err() && self.new.iter().all(|(other, _)| other != path)
+                };
+                let mut paths = (1..=u32::MAX).map(|number| self.folder.join(format!("{PREFIX}{number}")));
+                let path = paths.find(is_free).unwrap_or_default();
+                self.new.push((path.clone(), credential.clone()));
+                path
+            }
+        };
+        ("secret_file", path_value(self.config, &path))
+    }
+
+    /// Makes the new files durable.
+    pub(crate) fn write(&self) -> Result<(), EditError> {
+        if self.new.is_empty() {
+            return Ok(());
+        }
+        let write = || -> io::Result<()> {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+            for (path, credential) in &self.new {
+                let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+                let [_, verbatim] = credential.secret.forms();
+                // Reading drops one line end.
+                file.write_all(verbatim)?;
+                file.write_all(b"\n")?;
+                file.sync_all()?;
+            }
+            [&self.folder, folder_of(&self.folder)]
+                .into_iter()
+                .try_for_each(|folder| File::open(folder)?.sync_all())
+        };
+        write().map_err(|error| EditError::At { path: self.folder.clone(), source: error.into() })
+    }
+
+    /// Keeps the new files.
+    pub(crate) fn keep(&mut self) {
+        self.new.clear();
+    }
+
+    /// Removes the files that were made here and that `after`, which is now in place, no longer names.
+    pub(crate) fn remove_unused(&self, after: &ServeSpec) {
+        let files = |spec: &ServeSpec| -> Vec<PathBuf> {
+            let file = |credential: &Credential| match &credential.secret.origin {
+                Origin::File(path) => Some(real_name(path)),
+                _ => None,
+            };
+            spec.credentials().filter_map(file).collect()
+        };
+        let is_ours = |path: &PathBuf| {
+            path.parent() == Some(&self.folder)
+                && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
+        };
+        let used = files(after);
+        for path in files(self.before).into_iter().filter(|path| is_ours(path) && !used.contains(path)) {
+            drop(std::fs::remove_file(path));
+        }
+    }
+}
+
+impl Drop for SecretFiles<'_> {
+    fn drop(&mut self) {
+        self.new.iter().for_each(|(path, _)| drop(std::fs::remove_file(path)));
+    }
+}

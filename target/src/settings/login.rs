@@ -1,0 +1,215 @@
+//! The login keys that a target offers (RFC 7143 §13), for the file, the flags and the control API alike.
+
+use std::str::FromStr;
+
+use lunkeep_common::config::size;
+use lunkeep_common::login::offer::{DigestPolicy, Offer, ValidOffer};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::limits::CONNECTIONS_PER_SESSION_MAX;
+
+const DIGESTS: [(&str, DigestPolicy); 3] =
+    [("refuse", DigestPolicy::Refuse), ("accept", DigestPolicy::Accept), ("require", DigestPolicy::Require)];
+
+/// The login keys that a target offers. An absent key has the value of the preset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct LoginKeys {
+    /// `lunkeep` (the default), `lio` or `tgt`.
+    pub(crate) preset: Option<String>,
+    /// HeaderDigest: `refuse`, `accept` or `require`.
+    pub(crate) header_digest: Option<String>,
+    /// DataDigest: `refuse`, `accept` or `require`.
+    pub(crate) data_digest: Option<String>,
+    /// InitialR2T.
+    pub(crate) initial_r2t: Option<bool>,
+    /// ImmediateData.
+    pub(crate) immediate_data: Option<bool>,
+    /// MaxRecvDataSegmentLength, in bytes.
+    pub(crate) max_recv_data_segment_length: Option<u32>,
+    /// MaxBurstLength, in bytes.
+    pub(crate) max_burst_length: Option<u32>,
+    /// FirstBurstLength, in bytes; MaxBurstLength limits it.
+    pub(crate) first_burst_length: Option<u32>,
+    /// MaxOutstandingR2T.
+    pub(crate) max_outstanding_r2t: Option<u16>,
+    /// MaxConnections.
+    pub(crate) max_connections: Option<u16>,
+    /// ErrorRecoveryLevel.
+    pub(crate) error_recovery_level: Option<u8>,
+    /// DefaultTime2Wait, in seconds.
+    pub(crate) default_time2wait: Option<u16>,
+    /// DefaultTime2Retain, in seconds.
+    pub(crate) default_time2retain: Option<u16>,
+}
+
+fn preset(name: Option<&str>, server: &Offer) -> Result<Offer, String> {
+    // Both start from the defaults of RFC 7143.
+    let tgt = Offer {
+        header_digest: DigestPolicy::Refuse,
+        data_digest: DigestPolicy::Refuse,
+        max_connections: 1,
+        initial_r2t: true,
+        immediate_data: true,
+        max_recv_data_segment_length: 8 << 10,
+        max_burst_length: 256 << 10,
+        first_burst_length: 64 << 10,
+        default_time2wait: 2,
+        default_time2retain: 20,
+        max_outstanding_r2t: 1,
+        error_recovery_level: 0,
+        ..server.clone()
+    };
+    match name {
+        None | Some("lunkeep") => Ok(server.clone()),
+        Some("tgt") => Ok(tgt),
+        // LIO declares its parameter MaxXmitDataSegmentLength, and not the 8192 of its MaxRecvDataSegmentLength.
+        Some("lio") => Ok(Offer {
+            header_digest: DigestPolicy::Accept,
+            data_digest: DigestPolicy::Accept,
+            max_recv_data_segment_length: 256 << 10,
+            ..tgt
+        }),
+        Some(other) => Err(format!("the preset is \"lunkeep\", \"lio\" or \"tgt\", not {other:?}")),
+    }
+}
+
+fn digest(text: Option<&str>, default: DigestPolicy) -> Result<DigestPolicy, String> {
+    let Some(text) = text else { return Ok(default) };
+    let known = DIGESTS.into_iter().find(|(name, _)| *name == text).map(|(_, policy)| policy);
+    known.ok_or_else(|| format!("a digest is \"refuse\", \"accept\" or \"require\", not {text:?}"))
+}
+
+impl LoginKeys {
+    /// The offer of a target with these keys, on a server that offers `server`.
+    pub(crate) fn offer(&self, server: &Offer) -> Result<ValidOffer, String> {
+        let base = preset(self.preset.as_deref(), server)?;
+        if self.max_connections.is_some_and(|count| count > CONNECTIONS_PER_SESSION_MAX) {
+            return Err(format!("`max_connections` is at most {CONNECTIONS_PER_SESSION_MAX}"));
+        }
+        let max_burst_length = self.max_burst_length.unwrap_or(base.max_burst_length);
+        let offer = Offer {
+            header_digest: digest(self.header_digest.as_deref(), base.header_digest)?,
+            data_digest: digest(self.data_digest.as_deref(), base.data_digest)?,
+            initial_r2t: self.initial_r2t.unwrap_or(base.initial_r2t),
+            immediate_data: self.immediate_data.unwrap_or(base.immediate_data),
+            max_recv_data_segment_length: self
+                .max_recv_data_segment_length
+                .unwrap_or(base.max_recv_data_segment_length),
+            max_burst_length,
+            first_burst_length: self
+                .first_burst_length
+                .unwrap_or(base.first_burst_length)
+                .min(max_burst_length),
+            max_outstanding_r2t: self.max_outstanding_r2t.unwrap_or(base.max_outstanding_r2t),
+            max_connections: self.max_connections.unwrap_or(base.max_connections),
+            error_recovery_level: self.error_recovery_level.unwrap_or(base.error_recovery_level),
+            default_time2wait: self.default_time2wait.unwrap_or(base.default_time2wait),
+            default_time2retain: self.default_time2retain.unwrap_or(base.default_time2retain),
+            ..base
+        };
+        offer.validate().map_err(|error| error.to_string())
+    }
+
+    /// Checks the values. Those that are valid on one server are valid on all.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        self.offer(&Offer::target()).map(drop)
+    }
+
+    /// Every key with the value that is offered.
+    pub(crate) fn in_force(&self, server: &Offer) -> Result<Self, String> {
+        let offer = self.offer(server)?;
+        let digest =
+            |own| DIGESTS.into_iter().find(|(_, policy)| *policy == own).map(|(name, _)| name.into());
+        Ok(Self {
+            preset: Some(self.preset.clone().unwrap_or_else(|| "lunkeep".into())),
+            header_digest: digest(offer.header_digest),
+            data_digest: digest(offer.data_digest),
+            initial_r2t: Some(offer.initial_r2t),
+            immediate_data: Some(offer.immediate_data),
+            max_recv_data_segment_length: Some(offer.max_recv_data_segment_length),
+            max_burst_length: Some(offer.max_burst_length),
+            first_burst_length: Some(offer.first_burst_length),
+            max_outstanding_r2t: Some(offer.max_outstanding_r2t),
+            max_connections: Some(offer.max_connections),
+            error_recovery_level: Some(offer.error_recovery_level),
+            default_time2wait: Some(offer.default_time2wait),
+            default_time2retain: Some(offer.default_time2retain),
+        })
+    }
+
+    /// The keys that are set.
+    pub(crate) fn values(&self) -> Map<String, Value> {
+        let Ok(Value::Object(mut values)) = serde_json::to_value(self) else { return Map::new() };
+        values.retain(|_, value| !value.is_null());
+        values
+    }
+
+    fn of_values(values: Map<String, Value>) -> Result<Self, String> {
+        let keys: Self = serde_json::from_value(values.into()).map_err(|error| error.to_string())?;
+        keys.check().map(|()| keys)
+    }
+
+    /// These keys after `change`. A preset in it replaces them all.
+    pub(crate) fn changed_by(&self, change: &Self) -> Result<Self, String> {
+        let mut values = if change.preset.is_some() { Map::new() } else { self.values() };
+        values.extend(change.values());
+        Self::of_values(values)
+    }
+}
+
+/// `KEY=VALUE,...`. A length may have a unit.
+impl FromStr for LoginKeys {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let pair = |pair: &str| {
+            let (key, text) = pair.split_once('=').ok_or_else(|| format!("{pair:?} is not KEY=VALUE"))?;
+            let value = match key.ends_with("_length") {
+                true => size::parse(text).map_err(|error| format!("{key}: {error}"))?.into(),
+                false => text.parse().unwrap_or_else(|_| Value::from(text)),
+            };
+            Ok((key.to_owned(), value))
+        };
+        Self::of_values(text.split(',').map(pair).collect::<Result<_, String>>()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_override_preset_until_next_preset() {
+        let keys = |text: &str| text.parse::<LoginKeys>().unwrap();
+        let first = keys("preset=tgt,max_burst_length=16K").changed_by(&keys("data_digest=require")).unwrap();
+        let offer = first.offer(&Offer::target()).unwrap();
+        assert_eq!(
+            (offer.max_burst_length, offer.first_burst_length, offer.initial_r2t),
+            (16384, 16384, true)
+        );
+        assert_eq!((offer.header_digest, offer.data_digest), (DigestPolicy::Refuse, DigestPolicy::Require));
+        assert_eq!(first.in_force(&Offer::target()).unwrap().offer(&Offer::target()), Ok(offer));
+        let reset = first.changed_by(&keys("preset=lunkeep")).unwrap();
+        assert_eq!(*reset.offer(&Offer::target()).unwrap(), Offer::target());
+    }
+
+    #[test]
+    fn invalid_keys_are_refused() {
+        for text in [
+            "tgt",
+            "preset=iet",
+            "burst=1",
+            "initial_r2t=maybe",
+            "header_digest=crc",
+            "max_burst_length=511",
+            "max_recv_data_segment_length=16M",
+            "max_outstanding_r2t=0",
+            "max_connections=65",
+        ] {
+            assert!(text.parse::<LoginKeys>().is_err(), "{text}");
+        }
+    }
+}
