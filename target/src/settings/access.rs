@@ -44,6 +44,12 @@ impl AccessRules {
             .map_or(Access::Everyone, Access::Only)
     }
 
+    /// How the first initiator of [`Self::list`] authenticates.
+    pub(crate) fn listed_authentication(&self) -> &Authentication {
+        let first = self.entries.values().next().filter(|_| self.list() != Access::Everyone);
+        first.and_then(|entry| entry.authentication.as_ref()).unwrap_or(&self.authentication)
+    }
+
     pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.authentications().flat_map(Authentication::credentials)
     }

@@ -377,7 +377,7 @@ fn prepared(
         name: name_of(spec, &luns)?,
         alias: spec.alias.clone(),
         luns,
-        authentication: spec.access.authentication.clone(),
+        authentication: spec.access.listed_authentication().clone(),
         access: spec.access.list(),
         portal_groups: spec.portal_groups.clone(),
         redirect: spec.redirect.clone(),

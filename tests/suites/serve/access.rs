@@ -109,6 +109,10 @@ fn name_or_address_admits() {
     lab.ctl("access from 127.0.0.3 --save");
     let lab = lab.assert_saved();
     assert_eq!(admitted(&lab), [false, true, false]);
+    assert_eq!(
+        lab.target.document()["targets"][0]["initiators"],
+        json!(["any initiator from 127.0.0.3/32", A])
+    );
     lab.ctl("access from --any");
     lab.ctl(&format!("access revoke {A}"));
     assert!(lab.refused(&format!("access revoke {A}")).contains("no entry"));

@@ -30,13 +30,14 @@ use super::{Exit, output};
 use crate::http::listen::ControlSocket;
 use crate::http::registry;
 use crate::http::web::WebListener;
+use crate::iscsi::access::Others;
 use crate::limits::LOGOUT_SECONDS;
 use crate::manager::membership::Group;
 use crate::manager::state::Manager;
 use crate::server::{ShutdownReport, StartError};
 use crate::settings::address::ControlError;
 use crate::settings::addresses;
-use crate::settings::model::ServeSpec;
+use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::spec::{Control, PortalSpec};
 use crate::store::StateLocation;
 use crate::store::files::descriptors;
@@ -329,7 +330,13 @@ async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -
 fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: Doors<'_>, json: bool) {
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
-    let facts = Facts::new(prepared, &spec.discovery, &portals, &addresses::of_host(), doors);
+    let mut facts = Facts::new(prepared, &spec.discovery, &portals, &addresses::of_host(), doors);
+    // `prepared` knows only names.
+    for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {
+        if access.others == Others::Deny && access.entries.keys().any(|selector| !selector.from.is_empty()) {
+            shown.initiators = Some(access.entries.keys().map(ToString::to_string).collect());
+        }
+    }
     let reachable: Vec<String> = facts.portals.iter().flat_map(|portal| portal.addresses.clone()).collect();
     let luns = prepared.targets.iter().flat_map(|target| target.luns.values());
     luns.filter_map(|lun| gateway_of(lun)).for_each(|gateway| gateway.set_portals(reachable.clone()));
