@@ -6,22 +6,17 @@ use super::schema::{Schema, may, must};
 #[cfg(test)]
 mod generate;
 
-#[rustfmt::skip]
-pub(super) static ACCESS_ASKED: Schema = Schema { name: "AccessAsked", about: "Selects a target, or discovery.", fields: &[
+#[rustfmt::skip] pub(super) static ACCESS_ASKED: Schema = Schema { name: "AccessAsked", about: "Selects a target, or discovery.", fields: &[
     may("discovery", Flag, "Discovery sessions instead of a target"),
     may("target", Text, "The target; optional if there is only one"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static ACCESS_CHANGED: Schema = Schema { name: "AccessChanged", about: "The result of a change to access rules.", fields: &[
+#[rustfmt::skip] pub(super) static ACCESS_CHANGED: Schema = Schema { name: "AccessChanged", about: "The result of a change to access rules.", fields: &[
     must("kept", Number(u64::MAX), "Sessions that go on with their earlier access, because `end_sessions` was not set"),
     must("notes", List(&Text), "Warnings"),
     must("sessions", Object(&SESSIONS_ENDED), "How sessions ended"),
     may("target", Text, "The target; null for discovery"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static ACCESS_RULES: Schema = Schema { name: "AccessRules", about: "The access rules of a target or of discovery, without secrets.", fields: &[
+#[rustfmt::skip] pub(super) static ACCESS_RULES: Schema = Schema { name: "AccessRules", about: "The access rules of a target or of discovery, without secrets.", fields: &[
     must("allow_from", List(&Text), "The networks from which all logins must come; empty: any"),
     must("chap", List(&Object(&ACCOUNT)), "CHAP users; empty: no authentication"),
     must("initiators", List(&Object(&INITIATOR)), "The entries. A name takes precedence over an address, and a longer prefix over a shorter one"),
@@ -29,16 +24,12 @@ pub(super) static ACCESS_RULES: Schema = Schema { name: "AccessRules", about: "T
     must("others", Text, "What a login gets that matches no entry: `allow`, `read-only` or `deny`"),
     may("target", Text, "The target; null for discovery"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static ACCOUNT: Schema = Schema { name: "Account", about: "A CHAP account. A request has one of `secret` and `secret_file`, and a response has neither.", fields: &[
+#[rustfmt::skip] pub(super) static ACCOUNT: Schema = Schema { name: "Account", about: "A CHAP account. A request has one of `secret` and `secret_file`, and a response has neither.", fields: &[
     may("secret", Text, "The secret"),
     may("secret_file", Text, "Absolute path of a file on the server that contains the secret"),
     must("user", Text, "CHAP name"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static ADD_FAULT: Schema = Schema { name: "AddFault", about: "A fault to inject.", fields: &[
+#[rustfmt::skip] pub(super) static ADD_FAULT: Schema = Schema { name: "AddFault", about: "A fault to inject.", fields: &[
     may("after", Number(u32::MAX as u64), "Matching commands to skip first"),
     may("answer", Text, "With `error`: `KEY/ASC/ASCQ`, `busy`, `task-set-full` or `reservation-conflict`"),
     must("effect", Text, "`delay`, `error` or `drop`"),
@@ -49,9 +40,7 @@ pub(super) static ADD_FAULT: Schema = Schema { name: "AddFault", about: "A fault
     may("seconds", Number(86400), "How long it lasts; absent: until it is removed"),
     may("times", Number(u32::MAX as u64), "Maximum number of commands to affect; absent: no limit"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static ADD_LUN: Schema = Schema { name: "AddLun", about: "A LUN to add: exactly one of `path` and `same_as`.", fields: &[
+#[rustfmt::skip] pub(super) static ADD_LUN: Schema = Schema { name: "AddLun", about: "A LUN to add: exactly one of `path` and `same_as`.", fields: &[
     may("bandwidth", Number(u64::MAX), "Limit in bytes per second; absent or 0: none"),
     may("block_size", Number(u32::MAX as u64), "Logical block size, 512 or 4096"),
     may("break_children", Flag, "Serve the image writable although others are based on it, which makes them unusable"),
@@ -79,9 +68,7 @@ pub(super) static ADD_LUN: Schema = Schema { name: "AddLun", about: "A LUN to ad
     may("target", Text, "The target; optional if there is only one"),
     may("vendor", Text, "Vendor identification, at most 8 characters"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static ADD_TARGET: Schema = Schema { name: "AddTarget", about: "A target to add.", fields: &[
+#[rustfmt::skip] pub(super) static ADD_TARGET: Schema = Schema { name: "AddTarget", about: "A target to add.", fields: &[
     may("alias", Text, "Human-readable alias"),
     may("allow_from", List(&Text), "Addresses or networks (CIDR) from which initiators may log in; empty: any"),
     may("chap_secret_file", Text, "Absolute path of the file containing the CHAP secret"),
@@ -94,16 +81,12 @@ pub(super) static ADD_TARGET: Schema = Schema { name: "AddTarget", about: "A tar
     may("portal_groups", List(&Number(65535)), "Portal groups that expose the target; empty: all"),
     may("redirect", Object(&REDIRECT), "Redirect logins to this portal"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static APPLY_GROUP: Schema = Schema { name: "ApplyGroup", about: "A new configuration for the group.", fields: &[
+#[rustfmt::skip] pub(super) static APPLY_GROUP: Schema = Schema { name: "ApplyGroup", about: "A new configuration for the group.", fields: &[
     may("check", Flag, "Only show what would change"),
     must("file", Text, "Absolute path of a configuration file on the server. Its targets, `[discovery]` and `single_path` are used"),
     may("force", Flag, "Reuse LUN numbers although logged-in initiators have seen other disks under them"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static CHANGE_ACCESS: Schema = Schema { name: "ChangeAccess", about: "A change to access rules, which is applied as a whole or not at all. Removals come before additions.", fields: &[
+#[rustfmt::skip] pub(super) static CHANGE_ACCESS: Schema = Schema { name: "ChangeAccess", about: "A change to access rules, which is applied as a whole or not at all. Removals come before additions.", fields: &[
     may("allow_from", List(&Text), "The networks from which all logins must come; empty: any; absent: unchanged"),
     may("discovery", Flag, "Change discovery instead of a target. It has only `allow_from` and CHAP"),
     may("end_sessions", Flag, "End the sessions that the new rules would refuse, or give other LUNs or write protection"),
@@ -118,22 +101,16 @@ pub(super) static CHANGE_ACCESS: Schema = Schema { name: "ChangeAccess", about: 
     may("target", Text, "The target; optional if there is only one"),
     may("within", Number(65535), "Seconds to wait for their initiators to log out; absent: 2"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static CLAIM: Schema = Schema { name: "Claim", about: "A claim, according to the LUN's claim record.", fields: &[
+#[rustfmt::skip] pub(super) static CLAIM: Schema = Schema { name: "Claim", about: "A claim, according to the LUN's claim record.", fields: &[
     must("epoch", Number(u32::MAX as u64), "Its epoch: later claims have higher ones"),
     must("in_force", Flag, "Whether the claim's key is registered now"),
     must("node", Number(65535), "The node"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static CLOSE_CONNECTION: Schema = Schema { name: "CloseConnection", about: "Closes connections at once. The initiator may log in again.", fields: &[
+#[rustfmt::skip] pub(super) static CLOSE_CONNECTION: Schema = Schema { name: "CloseConnection", about: "Closes connections at once. The initiator may log in again.", fields: &[
     may("connection", Number(65535), "The CID; absent: the whole session"),
     must("session", Number(65535), "The session's handle (TSIH)"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static CONNECTION: Schema = Schema { name: "Connection", about: "A connection.", fields: &[
+#[rustfmt::skip] pub(super) static CONNECTION: Schema = Schema { name: "Connection", about: "A connection.", fields: &[
     must("connection", Number(65535), "Its CID"),
     must("initiator", Text, "Name of the initiator"),
     may("initiator_alias", Text, "InitiatorAlias, if it was sent"),
@@ -142,19 +119,13 @@ pub(super) static CONNECTION: Schema = Schema { name: "Connection", about: "A co
     must("session", Number(65535), "Its session's handle (TSIH)"),
     may("target", Text, "The target; null for discovery"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static CONNECTIONS: Schema = Schema { name: "Connections", about: "The connections that are logged in.", fields: &[
+#[rustfmt::skip] pub(super) static CONNECTIONS: Schema = Schema { name: "Connections", about: "The connections that are logged in.", fields: &[
     must("connections", List(&Object(&CONNECTION)), "In the order of their sessions"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static CONNECTIONS_CLOSED: Schema = Schema { name: "ConnectionsClosed", about: "Connections that were closed.", fields: &[
+#[rustfmt::skip] pub(super) static CONNECTIONS_CLOSED: Schema = Schema { name: "ConnectionsClosed", about: "Connections that were closed.", fields: &[
     must("connections", Number(u64::MAX), "Their number"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static COUNTED: Schema = Schema { name: "Counted", about: "I/O counters.", fields: &[
+#[rustfmt::skip] pub(super) static COUNTED: Schema = Schema { name: "Counted", about: "I/O counters.", fields: &[
     must("errors", Number(u64::MAX), "Operations that failed"),
     must("flushes", Number(u64::MAX), "Flushes"),
     must("read_bytes", Number(u64::MAX), "Bytes read"),
@@ -165,50 +136,34 @@ pub(super) static COUNTED: Schema = Schema { name: "Counted", about: "I/O counte
     must("write_seconds", Fraction, "Total duration of writes"),
     must("writes", Number(u64::MAX), "Writes"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static CREATE_SNAPSHOT: Schema = Schema { name: "CreateSnapshot", about: "A snapshot to take of all writable LUNs of a target.", fields: &[
+#[rustfmt::skip] pub(super) static CREATE_SNAPSHOT: Schema = Schema { name: "CreateSnapshot", about: "A snapshot to take of all writable LUNs of a target.", fields: &[
     may("name", Text, "Default: the first free number"),
     may("target", Text, "The target; optional if only one is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static DELETE_SNAPSHOT: Schema = Schema { name: "DeleteSnapshot", about: "A snapshot to delete.", fields: &[
+#[rustfmt::skip] pub(super) static DELETE_SNAPSHOT: Schema = Schema { name: "DeleteSnapshot", about: "A snapshot to delete.", fields: &[
     must("name", Text, "Its name"),
     may("target", Text, "The target; optional if only one is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static DETACH_LUN: Schema = Schema { name: "DetachLun", about: "A clone to make independent.", fields: &[
+#[rustfmt::skip] pub(super) static DETACH_LUN: Schema = Schema { name: "DetachLun", about: "A clone to make independent.", fields: &[
     may("cancel", Flag, "Stop a detach that is running"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static DRAIN: Schema = Schema { name: "Drain", about: "Refuses logins and ends sessions.", fields: &[
+#[rustfmt::skip] pub(super) static DRAIN: Schema = Schema { name: "Drain", about: "Refuses logins and ends sessions.", fields: &[
     may("off", Flag, "Accept logins again"),
     may("within", Number(65535), "Seconds to wait for initiators to log out; absent: 2"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static DRAIN_GATEWAY: Schema = Schema { name: "DrainGateway", about: "Which gateway to move all LUNs off.", fields: &[
+#[rustfmt::skip] pub(super) static DRAIN_GATEWAY: Schema = Schema { name: "DrainGateway", about: "Which gateway to move all LUNs off.", fields: &[
     must("gateway", Text, "Its name"),
     may("off", Flag, "Allow LUNs on it again"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static DRAINED: Schema = Schema { name: "Drained", about: "The result of a drain.", fields: &[
+#[rustfmt::skip] pub(super) static DRAINED: Schema = Schema { name: "Drained", about: "The result of a drain.", fields: &[
     must("draining", Flag, "Whether logins are refused"),
     must("sessions", Object(&SESSIONS_ENDED), "How sessions ended"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static ERROR: Schema = Schema { name: "Error", about: "An error response.", fields: &[
+#[rustfmt::skip] pub(super) static ERROR: Schema = Schema { name: "Error", about: "An error response.", fields: &[
     must("error", Text, "Error message"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static EVENT: Schema = Schema { name: "Event", about: "An event.", fields: &[
+#[rustfmt::skip] pub(super) static EVENT: Schema = Schema { name: "Event", about: "An event.", fields: &[
     may("holder", Text, "The reservation holder; null: none"),
     must("initiator", Text, "The initiator port, or empty"),
     must("kind", Text, "`session`, `reservation`, `configuration`, `fault` or `health`"),
@@ -218,29 +173,21 @@ pub(super) static EVENT: Schema = Schema { name: "Event", about: "An event.", fi
     must("text", Text, "What happened"),
     must("time", Text, "When, in UTC"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static EVENTS: Schema = Schema { name: "Events", about: "Recent events, oldest first.", fields: &[
+#[rustfmt::skip] pub(super) static EVENTS: Schema = Schema { name: "Events", about: "Recent events, oldest first.", fields: &[
     must("events", List(&Object(&EVENT)), "Events"),
     must("last", Number(u64::MAX), "Value of `after` for the next request"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static EVENTS_ASKED: Schema = Schema { name: "EventsAsked", about: "Selects events.", fields: &[
+#[rustfmt::skip] pub(super) static EVENTS_ASKED: Schema = Schema { name: "EventsAsked", about: "Selects events.", fields: &[
     may("after", Number(u64::MAX), "Only those with a higher number"),
     may("limit", Number(2048), "Number of most recent events; absent: all retained"),
     may("wait", Number(60), "Seconds to wait until there is one"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static FAILED_LUN: Schema = Schema { name: "FailedLun", about: "An optional LUN that could not be opened. Initiators do not see it.", fields: &[
+#[rustfmt::skip] pub(super) static FAILED_LUN: Schema = Schema { name: "FailedLun", about: "An optional LUN that could not be opened. Initiators do not see it.", fields: &[
     must("number", Number(65535), "Its number"),
     must("path", Text, "The image"),
     must("reason", Text, "Why"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static FAULT: Schema = Schema { name: "Fault", about: "An injected fault.", fields: &[
+#[rustfmt::skip] pub(super) static FAULT: Schema = Schema { name: "Fault", about: "An injected fault.", fields: &[
     must("after", Number(u32::MAX as u64), "Matching commands to skip first"),
     must("effect", Text, "What it does, in words"),
     must("fault", Number(u64::MAX), "Its number"),
@@ -252,40 +199,28 @@ pub(super) static FAULT: Schema = Schema { name: "Fault", about: "An injected fa
     may("seconds", Number(u64::MAX), "How long it lasts; null: until it is removed"),
     may("times", Number(u32::MAX as u64), "Maximum number of commands to affect; null: no limit"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static FAULTS: Schema = Schema { name: "Faults", about: "Injected faults.", fields: &[
+#[rustfmt::skip] pub(super) static FAULTS: Schema = Schema { name: "Faults", about: "Injected faults.", fields: &[
     must("allowed", Flag, "Whether faults may be injected"),
     must("faults", List(&Object(&FAULT)), "In the order of their numbers"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static FAULTS_REMOVED: Schema = Schema { name: "FaultsRemoved", about: "Removed faults.", fields: &[
+#[rustfmt::skip] pub(super) static FAULTS_REMOVED: Schema = Schema { name: "FaultsRemoved", about: "Removed faults.", fields: &[
     must("removed", Number(u64::MAX), "How many"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static FORCE_ATTENTION: Schema = Schema { name: "ForceAttention", about: "A unit attention condition.", fields: &[
+#[rustfmt::skip] pub(super) static FORCE_ATTENTION: Schema = Schema { name: "ForceAttention", about: "A unit attention condition.", fields: &[
     must("code", Text, "`ASC/ASCQ` in hexadecimal digits"),
     may("initiator", Text, "Name of the initiator; absent: any"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static FORCE_LUN: Schema = Schema { name: "ForceLun", about: "Names a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static FORCE_LUN: Schema = Schema { name: "ForceLun", about: "Names a LUN.", fields: &[
     may("force", Flag, "Reset or eject despite a reservation or prevented medium removal; reopen even if the LUN has not failed, or its image was replaced or overwritten"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static FREEZE_SESSIONS: Schema = Schema { name: "FreezeSessions", about: "Exactly one of `session` and `target`.", fields: &[
+#[rustfmt::skip] pub(super) static FREEZE_SESSIONS: Schema = Schema { name: "FreezeSessions", about: "Exactly one of `session` and `target`.", fields: &[
     must("seconds", Number(86400), "Duration in seconds"),
     may("session", Number(65535), "The session's handle (TSIH)"),
     may("target", Text, "Every session of this target"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static GATEWAY: Schema = Schema { name: "Gateway", about: "A gateway.", fields: &[
+#[rustfmt::skip] pub(super) static GATEWAY: Schema = Schema { name: "Gateway", about: "A gateway.", fields: &[
     must("drained", Flag, "Whether LUNs are kept off it"),
     must("luns", List(&Text), "The LUNs that it owns"),
     must("name", Text, "The name given with `--gateway`"),
@@ -293,65 +228,45 @@ pub(super) static GATEWAY: Schema = Schema { name: "Gateway", about: "A gateway.
     must("portals", List(&Text), "Its addresses"),
     must("up", Flag, "Whether it is a member of the group of every LUN that knows it"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static GATEWAYS: Schema = Schema { name: "Gateways", about: "The gateways that share a LUN with this server, including itself.", fields: &[
+#[rustfmt::skip] pub(super) static GATEWAYS: Schema = Schema { name: "Gateways", about: "The gateways that share a LUN with this server, including itself.", fields: &[
     must("gateways", List(&Object(&GATEWAY)), "In the order of their names"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static GOLDEN_IMAGE: Schema = Schema { name: "GoldenImage", about: "An image that served LUNs are clones of.", fields: &[
+#[rustfmt::skip] pub(super) static GOLDEN_IMAGE: Schema = Schema { name: "GoldenImage", about: "An image that served LUNs are clones of.", fields: &[
     must("clones", List(&Text), "Each as `TARGET/NUMBER`"),
     must("path", Text, "The file"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static GROUP_CONFIGURATION: Schema = Schema { name: "GroupConfiguration", about: "The configuration that a group of gateways shares.", fields: &[
+#[rustfmt::skip] pub(super) static GROUP_CONFIGURATION: Schema = Schema { name: "GroupConfiguration", about: "The configuration that a group of gateways shares.", fields: &[
     must("gateways", List(&Object(&GROUP_MEMBER)), "The gateways that have followed it, in the order of their names"),
     must("text", Text, "In the syntax of the configuration file, without secrets"),
     must("version", Number(u64::MAX), "Grows with each change; 0 if none is stored yet"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static GROUP_MEMBER: Schema = Schema { name: "GroupMember", about: "The last report of a gateway.", fields: &[
+#[rustfmt::skip] pub(super) static GROUP_MEMBER: Schema = Schema { name: "GroupMember", about: "The last report of a gateway.", fields: &[
     may("error", Text, "Why a later version is not"),
     must("name", Text, "Its name"),
     must("version", Number(u64::MAX), "The version that is fully in force there"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static GROW_LUN: Schema = Schema { name: "GrowLun", about: "A LUN and its new size.", fields: &[
+#[rustfmt::skip] pub(super) static GROW_LUN: Schema = Schema { name: "GrowLun", about: "A LUN and its new size.", fields: &[
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     must("size", Number(u64::MAX), "Its new size"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static HEALTH: Schema = Schema { name: "Health", about: "Whether the server is up and its LUNs are healthy.", fields: &[
+#[rustfmt::skip] pub(super) static HEALTH: Schema = Schema { name: "Health", about: "Whether the server is up and its LUNs are healthy.", fields: &[
     may("commit", Text, "The commit that the program was built from, if it is known"),
     must("status", Text, "`draining` while logins are refused, else `degraded` if a LUN is stalled or failed, else `ok`"),
     must("storage", Text, "The worst state of any LUN: `ok`, `low_space`, `stalled` or `failed`"),
     must("version", Text, "Program version"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static HEALTH_ASKED: Schema = Schema { name: "HealthAsked", about: "How to report a problem.", fields: &[
+#[rustfmt::skip] pub(super) static HEALTH_ASKED: Schema = Schema { name: "HealthAsked", about: "How to report a problem.", fields: &[
     may("strict", Flag, "Answer 503 if a LUN is stalled or failed"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static HISTORY: Schema = Schema { name: "History", about: "Changes of the reservations of a LUN, the oldest first.", fields: &[
+#[rustfmt::skip] pub(super) static HISTORY: Schema = Schema { name: "History", about: "Changes of the reservations of a LUN, the oldest first.", fields: &[
     must("entries", List(&Object(&HISTORY_ENTRY)), "Entries of the persistent audit trail"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static HISTORY_ASKED: Schema = Schema { name: "HistoryAsked", about: "Selects reservation history entries.", fields: &[
+#[rustfmt::skip] pub(super) static HISTORY_ASKED: Schema = Schema { name: "HistoryAsked", about: "Selects reservation history entries.", fields: &[
     may("limit", Number(10000), "Number of most recent entries; absent: 100"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static HISTORY_ENTRY: Schema = Schema { name: "HistoryEntry", about: "A change of reservations.", fields: &[
+#[rustfmt::skip] pub(super) static HISTORY_ENTRY: Schema = Schema { name: "HistoryEntry", about: "A change of reservations.", fields: &[
     must("aborted_commands", Number(u64::MAX), "Commands that it aborted"),
     must("action", Text, "The service action"),
     must("generation", Number(u32::MAX as u64), "PRGENERATION after it"),
@@ -366,9 +281,7 @@ pub(super) static HISTORY_ENTRY: Schema = Schema { name: "HistoryEntry", about: 
     must("service_action_key", Text, "SERVICE ACTION RESERVATION KEY"),
     must("time", Text, "When, in UTC"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static INITIATOR: Schema = Schema { name: "Initiator", about: "An entry of the access list. It has `name`, `from` or both, and applies to the logins that match all of them.", fields: &[
+#[rustfmt::skip] pub(super) static INITIATOR: Schema = Schema { name: "Initiator", about: "An entry of the access list. It has `name`, `from` or both, and applies to the logins that match all of them.", fields: &[
     may("chap", List(&Object(&ACCOUNT)), "CHAP users that replace the target's `chap` and `mutual_chap`"),
     may("from", List(&Text), "Addresses or networks (CIDR); empty: any"),
     may("luns", List(&Object(&MAPPED_LUN)), "The LUNs that it sees; absent: all"),
@@ -377,31 +290,23 @@ pub(super) static INITIATOR: Schema = Schema { name: "Initiator", about: "An ent
     may("read_only", Flag, "All LUNs are write-protected for it"),
     may("read_only_luns", List(&Number(65535)), "The LUNs that are write-protected for it, by the numbers that it sees"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static INITIATOR_SELECTOR: Schema = Schema { name: "InitiatorSelector", about: "Names an entry of the access list.", fields: &[
+#[rustfmt::skip] pub(super) static INITIATOR_SELECTOR: Schema = Schema { name: "InitiatorSelector", about: "Names an entry of the access list.", fields: &[
     may("from", List(&Text), "All of its `from`"),
     may("name", Text, "Its `name`, if it has one"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static INSERT_MEDIUM: Schema = Schema { name: "InsertMedium", about: "A medium for a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static INSERT_MEDIUM: Schema = Schema { name: "InsertMedium", about: "A medium for a LUN.", fields: &[
     may("block_size", Number(u32::MAX as u64), "Logical block size, 512 or 4096"),
     may("format", Text, "Image format, as for a new LUN"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     may("path", Text, "Absolute path of the image; absent: the ejected one"),
     may("read_only", Flag, "Reject writes"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LIMIT_LUN: Schema = Schema { name: "LimitLun", about: "The I/O limits of a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static LIMIT_LUN: Schema = Schema { name: "LimitLun", about: "The I/O limits of a LUN.", fields: &[
     may("bandwidth", Number(u64::MAX), "Bytes per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit"),
     may("iops", Number(u64::MAX), "Requests per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LISTED_LUN: Schema = Schema { name: "ListedLun", about: "A LUN and its files.", fields: &[
+#[rustfmt::skip] pub(super) static LISTED_LUN: Schema = Schema { name: "ListedLun", about: "A LUN and its files.", fields: &[
     may("disk_usage", Number(u64::MAX), "Bytes that the image takes on the host; null for a block device, an RBD image, or storage that does not respond"),
     may("golden", Text, "The image that it is a clone of"),
     must("number", Number(65535), "Its number"),
@@ -413,9 +318,7 @@ pub(super) static LISTED_LUN: Schema = Schema { name: "ListedLun", about: "A LUN
     must("state", Text, "`ok`, `low_space`, `stalled` or `failed`"),
     must("target", Text, "The target"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LISTED_TARGET: Schema = Schema { name: "ListedTarget", about: "A target, with the totals of its LUNs.", fields: &[
+#[rustfmt::skip] pub(super) static LISTED_TARGET: Schema = Schema { name: "ListedTarget", about: "A target, with the totals of its LUNs.", fields: &[
     may("alias", Text, "Human-readable alias"),
     must("disk_usage", Number(u64::MAX), "Bytes that their images and snapshots take on the host, as far as that is known"),
     must("luns", Number(u64::MAX), "Number of LUNs"),
@@ -423,14 +326,10 @@ pub(super) static LISTED_TARGET: Schema = Schema { name: "ListedTarget", about: 
     must("sessions", Number(u64::MAX), "Number of sessions"),
     must("size", Number(u64::MAX), "Their size"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LOGIN_ASKED: Schema = Schema { name: "LoginAsked", about: "Selects a target.", fields: &[
+#[rustfmt::skip] pub(super) static LOGIN_ASKED: Schema = Schema { name: "LoginAsked", about: "Selects a target.", fields: &[
     may("target", Text, "The target; optional if there is only one"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LOGIN_KEYS: Schema = Schema { name: "LoginKeys", about: "The login keys that a target offers. An absent key has the value of the preset.", fields: &[
+#[rustfmt::skip] pub(super) static LOGIN_KEYS: Schema = Schema { name: "LoginKeys", about: "The login keys that a target offers. An absent key has the value of the preset.", fields: &[
     may("data_digest", Text, "DataDigest: `refuse`, `accept` or `require`"),
     may("default_time2retain", Number(65535), "DefaultTime2Retain, in seconds"),
     may("default_time2wait", Number(65535), "DefaultTime2Wait, in seconds"),
@@ -445,16 +344,12 @@ pub(super) static LOGIN_KEYS: Schema = Schema { name: "LoginKeys", about: "The l
     may("max_recv_data_segment_length", Number(u32::MAX as u64), "MaxRecvDataSegmentLength, in bytes"),
     may("preset", Text, "`lunkeep` (the default), `lio` or `tgt`"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LOGOUT: Schema = Schema { name: "Logout", about: "Exactly one of `session` and `target`.", fields: &[
+#[rustfmt::skip] pub(super) static LOGOUT: Schema = Schema { name: "Logout", about: "Exactly one of `session` and `target`.", fields: &[
     may("session", Number(65535), "The session's handle (TSIH)"),
     may("target", Text, "Every session of this target"),
     may("within", Number(65535), "Seconds to wait for initiators to log out; absent: 2"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN: Schema = Schema { name: "Lun", about: "A LUN.", fields: &[
+#[rustfmt::skip] pub(super) static LUN: Schema = Schema { name: "Lun", about: "A LUN.", fields: &[
     must("block_size", Number(u32::MAX as u64), "Logical block size"),
     must("chain", Number(u64::MAX), "Files in the image chain, including parents"),
     may("claim", Object(&CLAIM), "The claim on the LUN, if it has a claim record"),
@@ -478,87 +373,61 @@ pub(super) static LUN: Schema = Schema { name: "Lun", about: "A LUN.", fields: &
     must("tasks", Number(u64::MAX), "Commands in flight"),
     must("thin", Flag, "Whether blocks can be deallocated"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_CHANGED: Schema = Schema { name: "LunChanged", about: "A LUN after a change.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_CHANGED: Schema = Schema { name: "LunChanged", about: "A LUN after a change.", fields: &[
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     must("path", Text, "The image that is served now"),
     must("size", Number(u64::MAX), "Its size"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_GATEWAY: Schema = Schema { name: "LunGateway", about: "The place of a LUN in its gateway group.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_GATEWAY: Schema = Schema { name: "LunGateway", about: "The place of a LUN in its gateway group.", fields: &[
     must("access", Text, "The state of the path through this server: `active`, `standby` or `unavailable`"),
     may("owner", Text, "The gateway that serves it; null during a move, or without contact to Ceph"),
     must("takeovers", Number(u64::MAX), "How often this server has fenced another gateway to serve the LUN"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_HEALTH: Schema = Schema { name: "LunHealth", about: "The health of a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_HEALTH: Schema = Schema { name: "LunHealth", about: "The health of a LUN.", fields: &[
     must("reads_refused", Flag, "Whether reads are refused because the image or a parent was overwritten"),
     may("reason", Text, "Why; with `ok`, a warning or null"),
     may("since", Text, "When the LUN entered this state, in UTC; null with `ok`"),
     must("state", Text, "`ok`, `low_space`, `stalled` or `failed`"),
     must("writes_refused", Flag, "Whether writes are refused because the image or a parent was deleted, replaced or overwritten"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_IO: Schema = Schema { name: "LunIo", about: "How a LUN performs I/O.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_IO: Schema = Schema { name: "LunIo", about: "How a LUN performs I/O.", fields: &[
     may("bandwidth", Number(u64::MAX), "Limit in bytes per second; null: none"),
     must("cache", Text, "`writeback` or `none`"),
     must("engine", Text, "`io_uring` or `threads`"),
     may("iops", Number(u64::MAX), "Limit in requests per second; null: none"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_LIMITS: Schema = Schema { name: "LunLimits", about: "The I/O limits of a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_LIMITS: Schema = Schema { name: "LunLimits", about: "The I/O limits of a LUN.", fields: &[
     may("bandwidth", Number(u64::MAX), "Bytes per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit"),
     may("iops", Number(u64::MAX), "Requests per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_LIST: Schema = Schema { name: "LunList", about: "LUNs and their golden images.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_LIST: Schema = Schema { name: "LunList", about: "LUNs and their golden images.", fields: &[
     must("golden_images", List(&Object(&GOLDEN_IMAGE)), "The images that those LUNs are clones of"),
     must("luns", List(&Object(&LISTED_LUN)), "By target and number"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_NAME: Schema = Schema { name: "LunName", about: "Names a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_NAME: Schema = Schema { name: "LunName", about: "Names a LUN.", fields: &[
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUN_REMOVED: Schema = Schema { name: "LunRemoved", about: "A removed LUN.", fields: &[
+#[rustfmt::skip] pub(super) static LUN_REMOVED: Schema = Schema { name: "LunRemoved", about: "A removed LUN.", fields: &[
     must("closed", Flag, "Whether its image was closed; not when another target exports the same unit"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static LUNS_ASKED: Schema = Schema { name: "LunsAsked", about: "Which LUNs to list.", fields: &[
+#[rustfmt::skip] pub(super) static LUNS_ASKED: Schema = Schema { name: "LunsAsked", about: "Which LUNs to list.", fields: &[
     may("target", Text, "Only those of this target"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static MAPPED_LUN: Schema = Schema { name: "MappedLun", about: "A LUN as an initiator sees it.", fields: &[
+#[rustfmt::skip] pub(super) static MAPPED_LUN: Schema = Schema { name: "MappedLun", about: "A LUN as an initiator sees it.", fields: &[
     must("lun", Number(65535), "The target's LUN"),
     must("number", Number(65535), "The number that the initiator sees"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static MEMORY: Schema = Schema { name: "Memory", about: "Memory for data in flight.", fields: &[
+#[rustfmt::skip] pub(super) static MEMORY: Schema = Schema { name: "Memory", about: "Memory for data in flight.", fields: &[
     must("budget", Number(u64::MAX), "The budget"),
     must("used", Number(u64::MAX), "The part in use"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static MOVE_LUN: Schema = Schema { name: "MoveLun", about: "Which LUN to move where.", fields: &[
+#[rustfmt::skip] pub(super) static MOVE_LUN: Schema = Schema { name: "MoveLun", about: "Which LUN to move where.", fields: &[
     must("gateway", Text, "The new owner"),
     must("lun", Text, "TARGET/NUMBER, or NUMBER if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static NEW_LUN: Schema = Schema { name: "NewLun", about: "A LUN to be served: exactly one of `path` and `same_as`.", fields: &[
+#[rustfmt::skip] pub(super) static NEW_LUN: Schema = Schema { name: "NewLun", about: "A LUN to be served: exactly one of `path` and `same_as`.", fields: &[
     may("bandwidth", Number(u64::MAX), "Limit in bytes per second; absent or 0: none"),
     may("block_size", Number(u32::MAX as u64), "Logical block size, 512 or 4096"),
     may("break_children", Flag, "Serve the image writable although others are based on it, which makes them unusable"),
@@ -584,31 +453,21 @@ pub(super) static NEW_LUN: Schema = Schema { name: "NewLun", about: "A LUN to be
     may("t10_id", Text, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
     may("vendor", Text, "Vendor identification, at most 8 characters"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static NOTHING: Schema = Schema { name: "Nothing", about: "No parameters.", fields: &[
+#[rustfmt::skip] pub(super) static NOTHING: Schema = Schema { name: "Nothing", about: "No parameters.", fields: &[
 ]};
-
-#[rustfmt::skip]
-pub(super) static POWER_CYCLE: Schema = Schema { name: "PowerCycle", about: "A simulated power loss.", fields: &[
+#[rustfmt::skip] pub(super) static POWER_CYCLE: Schema = Schema { name: "PowerCycle", about: "A simulated power loss.", fields: &[
     may("only_aptpl", Flag, "Keep only registrations made with APTPL"),
     may("seconds", Number(3600), "Seconds until power returns; absent: 0"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static REDIRECT: Schema = Schema { name: "Redirect", about: "Where logins to a target are redirected.", fields: &[
+#[rustfmt::skip] pub(super) static REDIRECT: Schema = Schema { name: "Redirect", about: "Where logins to a target are redirected.", fields: &[
     may("permanent", Flag, "Permanent (0102h) instead of temporary (0101h)"),
     must("to", Text, "`HOST:PORT`"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static REDIRECT_TARGET: Schema = Schema { name: "RedirectTarget", about: "Redirects logins to a target.", fields: &[
+#[rustfmt::skip] pub(super) static REDIRECT_TARGET: Schema = Schema { name: "RedirectTarget", about: "Redirects logins to a target.", fields: &[
     must("name", Text, "iSCSI name"),
     may("redirect", Object(&REDIRECT), "The redirection; absent: remove it"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static REGISTRATION: Schema = Schema { name: "Registration", about: "A registration.", fields: &[
+#[rustfmt::skip] pub(super) static REGISTRATION: Schema = Schema { name: "Registration", about: "A registration.", fields: &[
     must("holds", Flag, "Whether it holds the reservation"),
     must("initiator", Text, "Name of the initiator"),
     must("isid", Text, "ISID of the initiator port"),
@@ -616,51 +475,35 @@ pub(super) static REGISTRATION: Schema = Schema { name: "Registration", about: "
     must("logged_in", Flag, "Whether it has a session now"),
     must("target_port", Text, "The target port"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static RELOAD: Schema = Schema { name: "Reload", about: "Reloads the configuration.", fields: &[
+#[rustfmt::skip] pub(super) static RELOAD: Schema = Schema { name: "Reload", about: "Reloads the configuration.", fields: &[
     may("check", Flag, "Show changes without applying them"),
     may("force", Flag, "Give a LUN number to another disk although a logged-in initiator has seen it"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static RELOADED: Schema = Schema { name: "Reloaded", about: "The changes of a reload.", fields: &[
+#[rustfmt::skip] pub(super) static RELOADED: Schema = Schema { name: "Reloaded", about: "The changes of a reload.", fields: &[
     must("added", List(&Text), "Targets and LUNs that were added or replaced"),
     must("changed", List(&Text), "Targets whose users, initiators, alias or redirection changed; LUNs whose cache mode or limits did; `[discovery]` and `[web]`, where users or secrets did"),
     must("done", Flag, "Whether the changes were applied; false with `check`"),
     must("notes", List(&Text), "Warnings for the operator"),
     must("removed", List(&Text), "Targets and LUNs that were removed or replaced"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static REMOVE_FAULTS: Schema = Schema { name: "RemoveFaults", about: "Faults to remove.", fields: &[
+#[rustfmt::skip] pub(super) static REMOVE_FAULTS: Schema = Schema { name: "RemoveFaults", about: "Faults to remove.", fields: &[
     may("fault", Number(u64::MAX), "Its number; absent: all"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static REMOVE_TARGET: Schema = Schema { name: "RemoveTarget", about: "A target to remove.", fields: &[
+#[rustfmt::skip] pub(super) static REMOVE_TARGET: Schema = Schema { name: "RemoveTarget", about: "A target to remove.", fields: &[
     must("name", Text, "iSCSI name"),
     may("within", Number(65535), "Seconds to wait for initiators to log out; absent: 2"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static REOPEN_LUN: Schema = Schema { name: "ReopenLun", about: "Names a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static REOPEN_LUN: Schema = Schema { name: "ReopenLun", about: "Names a LUN.", fields: &[
     may("force", Flag, "Reset or eject despite a reservation or prevented medium removal; reopen even if the LUN has not failed, or its image was replaced or overwritten"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static RESERVATIONS: Schema = Schema { name: "Reservations", about: "Persistent reservations.", fields: &[
+#[rustfmt::skip] pub(super) static RESERVATIONS: Schema = Schema { name: "Reservations", about: "Persistent reservations.", fields: &[
     must("luns", List(&Object(&RESERVED_LUN)), "LUNs"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static RESERVATIONS_ASKED: Schema = Schema { name: "ReservationsAsked", about: "Selects LUNs.", fields: &[
+#[rustfmt::skip] pub(super) static RESERVATIONS_ASKED: Schema = Schema { name: "ReservationsAsked", about: "Selects LUNs.", fields: &[
     may("lun", Text, "One LUN; absent: every one that has registrations"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static RESERVED_LUN: Schema = Schema { name: "ReservedLun", about: "Persistent reservations of a LUN.", fields: &[
+#[rustfmt::skip] pub(super) static RESERVED_LUN: Schema = Schema { name: "ReservedLun", about: "Persistent reservations of a LUN.", fields: &[
     may("claim", Object(&CLAIM), "The claim on the LUN, if it has a claim record"),
     must("generation", Number(u32::MAX as u64), "PRGENERATION"),
     may("holder", Text, "Who holds it: an initiator port, or `all registrants`"),
@@ -671,31 +514,23 @@ pub(super) static RESERVED_LUN: Schema = Schema { name: "ReservedLun", about: "P
     may("type", Number(15), "Type of the reservation; null: none"),
     may("type_name", Text, "Name of the reservation type"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static REVERT_SNAPSHOT: Schema = Schema { name: "RevertSnapshot", about: "A snapshot to return to.", fields: &[
+#[rustfmt::skip] pub(super) static REVERT_SNAPSHOT: Schema = Schema { name: "RevertSnapshot", about: "A snapshot to return to.", fields: &[
     may("force", Flag, "Revert even if a LUN is reserved"),
     may("name", Text, "Default: the current snapshot"),
     may("partial", Flag, "Accept a partial snapshot, and revert the LUNs that have it"),
     may("target", Text, "The target; optional if only one is served"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SAVE: Schema = Schema { name: "Save", about: "Which temporary changes to write to the configuration file: all, or those of one LUN or target.", fields: &[
+#[rustfmt::skip] pub(super) static SAVE: Schema = Schema { name: "Save", about: "Which temporary changes to write to the configuration file: all, or those of one LUN or target.", fields: &[
     may("check", Flag, "Only check that the file is valid and writable"),
     may("discovery", Flag, "The access rules of discovery"),
     may("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     may("target", Text, "The addition, removal or settings of this target"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SAVED: Schema = Schema { name: "Saved", about: "What was written to the configuration file.", fields: &[
+#[rustfmt::skip] pub(super) static SAVED: Schema = Schema { name: "Saved", about: "What was written to the configuration file.", fields: &[
     must("file", Text, "The file"),
     must("saved", List(&Text), "The changes"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SESSION: Schema = Schema { name: "Session", about: "A session.", fields: &[
+#[rustfmt::skip] pub(super) static SESSION: Schema = Schema { name: "Session", about: "A session.", fields: &[
     must("bytes_read", Number(u64::MAX), "Bytes sent to the initiator"),
     must("bytes_written", Number(u64::MAX), "Bytes received from the initiator"),
     must("commands", Number(u64::MAX), "Completed commands"),
@@ -712,59 +547,41 @@ pub(super) static SESSION: Schema = Schema { name: "Session", about: "A session.
     may("target", Text, "The target; null for discovery"),
     must("tasks", Number(u64::MAX), "Commands in flight"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SESSIONS: Schema = Schema { name: "Sessions", about: "All sessions.", fields: &[
+#[rustfmt::skip] pub(super) static SESSIONS: Schema = Schema { name: "Sessions", about: "All sessions.", fields: &[
     must("sessions", List(&Object(&SESSION)), "In the order of the handles"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SESSIONS_ENDED: Schema = Schema { name: "SessionsEnded", about: "How sessions ended.", fields: &[
+#[rustfmt::skip] pub(super) static SESSIONS_ENDED: Schema = Schema { name: "SessionsEnded", about: "How sessions ended.", fields: &[
     must("dropped", Number(u64::MAX), "Dropped, because their initiators did not log out"),
     must("obeyed", Number(u64::MAX), "Logged out by their initiators"),
     must("remaining", Number(u64::MAX), "Still waiting for I/O"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SESSIONS_HIT: Schema = Schema { name: "SessionsHit", about: "The result of a session fault.", fields: &[
+#[rustfmt::skip] pub(super) static SESSIONS_HIT: Schema = Schema { name: "SessionsHit", about: "The result of a session fault.", fields: &[
     must("sessions", Number(u64::MAX), "Number of sessions affected"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SNAPSHOT: Schema = Schema { name: "Snapshot", about: "A snapshot that was made.", fields: &[
+#[rustfmt::skip] pub(super) static SNAPSHOT: Schema = Schema { name: "Snapshot", about: "A snapshot that was made.", fields: &[
     must("children", List(&Text), "Always empty: an image that has children is not served writable"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     must("parent", Text, "Its parent, which has the state of the snapshot and must not change"),
     must("path", Text, "The image that is served: now a differencing disk"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SNAPSHOT_CHANGED: Schema = Schema { name: "SnapshotChanged", about: "The result of a create, revert, delete or cancel.", fields: &[
+#[rustfmt::skip] pub(super) static SNAPSHOT_CHANGED: Schema = Schema { name: "SnapshotChanged", about: "The result of a create, revert, delete or cancel.", fields: &[
     must("luns", List(&Number(65535)), "The numbers of the LUNs that took part"),
     must("name", Text, "The snapshot"),
     must("target", Text, "The target"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SNAPSHOT_FILE: Schema = Schema { name: "SnapshotFile", about: "The snapshot of one LUN.", fields: &[
+#[rustfmt::skip] pub(super) static SNAPSHOT_FILE: Schema = Schema { name: "SnapshotFile", about: "The snapshot of one LUN.", fields: &[
     must("disk_usage", Number(u64::MAX), "Bytes that it takes on the host"),
     must("number", Number(65535), "The LUN's number"),
     must("path", Text, "The file"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SNAPSHOT_LUN: Schema = Schema { name: "SnapshotLun", about: "A LUN to snapshot.", fields: &[
+#[rustfmt::skip] pub(super) static SNAPSHOT_LUN: Schema = Schema { name: "SnapshotLun", about: "A LUN to snapshot.", fields: &[
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     may("name", Text, "Name of the snapshot; absent: the first free number"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static SNAPSHOTS_ASKED: Schema = Schema { name: "SnapshotsAsked", about: "Which snapshots to list.", fields: &[
+#[rustfmt::skip] pub(super) static SNAPSHOTS_ASKED: Schema = Schema { name: "SnapshotsAsked", about: "Which snapshots to list.", fields: &[
     may("target", Text, "Only those of this target"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static STATUS: Schema = Schema { name: "Status", about: "The state of the server.", fields: &[
+#[rustfmt::skip] pub(super) static STATUS: Schema = Schema { name: "Status", about: "The state of the server.", fields: &[
     must("draining", Flag, "Whether logins are refused"),
     may("memory", Object(&MEMORY), "The memory budget"),
     must("pid", Number(u32::MAX as u64), "Process id"),
@@ -774,9 +591,7 @@ pub(super) static STATUS: Schema = Schema { name: "Status", about: "The state of
     must("version", Text, "Program version"),
     may("warnings", List(&Text), "Initiator ports whose session was replaced from another address in the last hour"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TARGET: Schema = Schema { name: "Target", about: "A target.", fields: &[
+#[rustfmt::skip] pub(super) static TARGET: Schema = Schema { name: "Target", about: "A target.", fields: &[
     may("alias", Text, "Human-readable alias"),
     may("allow_from", List(&Text), "The networks from which initiators may log in; null: any"),
     may("failed_luns", List(&Object(&FAILED_LUN)), "Its optional LUNs that could not be opened"),
@@ -786,32 +601,22 @@ pub(super) static TARGET: Schema = Schema { name: "Target", about: "A target.", 
     may("redirect", Object(&REDIRECT), "The redirection; null: none"),
     must("sessions", Number(u64::MAX), "Number of sessions"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TARGET_CHANGED: Schema = Schema { name: "TargetChanged", about: "A target that was added or removed.", fields: &[
+#[rustfmt::skip] pub(super) static TARGET_CHANGED: Schema = Schema { name: "TargetChanged", about: "A target that was added or removed.", fields: &[
     must("name", Text, "iSCSI name"),
     must("sessions", Object(&SESSIONS_ENDED), "How its sessions ended"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TARGET_LIST: Schema = Schema { name: "TargetList", about: "The targets.", fields: &[
+#[rustfmt::skip] pub(super) static TARGET_LIST: Schema = Schema { name: "TargetList", about: "The targets.", fields: &[
     must("targets", List(&Object(&LISTED_TARGET)), "In the order of their names"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TARGET_LOGIN: Schema = Schema { name: "TargetLogin", about: "The login keys of a target.", fields: &[
+#[rustfmt::skip] pub(super) static TARGET_LOGIN: Schema = Schema { name: "TargetLogin", about: "The login keys of a target.", fields: &[
     must("login", Object(&LOGIN_KEYS), "In a request the keys to change, where a preset first resets all. In a response every key"),
     may("target", Text, "The target; optional in a request if there is only one"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TARGET_REDIRECTED: Schema = Schema { name: "TargetRedirected", about: "The current redirection of a target.", fields: &[
+#[rustfmt::skip] pub(super) static TARGET_REDIRECTED: Schema = Schema { name: "TargetRedirected", about: "The current redirection of a target.", fields: &[
     must("name", Text, "iSCSI name"),
     may("redirect", Object(&REDIRECT), "The redirection; null: none"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TARGET_SNAPSHOT: Schema = Schema { name: "TargetSnapshot", about: "A snapshot of a target.", fields: &[
+#[rustfmt::skip] pub(super) static TARGET_SNAPSHOT: Schema = Schema { name: "TargetSnapshot", about: "A snapshot of a target.", fields: &[
     must("created", Number(u64::MAX), "When it was taken, in seconds since 1970"),
     must("current", Flag, "Whether it is the parent of the served images"),
     must("files", List(&Object(&SNAPSHOT_FILE)), "One file per LUN"),
@@ -821,29 +626,21 @@ pub(super) static TARGET_SNAPSHOT: Schema = Schema { name: "TargetSnapshot", abo
     must("state", Text, "`complete`; `deleting`; `partial` if it was not taken of exactly the target's writable LUNs at one instant; or `foreign` if it was taken of another disk that had an image's name"),
     must("target", Text, "The target"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TARGET_SNAPSHOTS: Schema = Schema { name: "TargetSnapshots", about: "The snapshots of targets.", fields: &[
+#[rustfmt::skip] pub(super) static TARGET_SNAPSHOTS: Schema = Schema { name: "TargetSnapshots", about: "The snapshots of targets.", fields: &[
     must("snapshots", List(&Object(&TARGET_SNAPSHOT)), "By target, oldest first"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TRACE: Schema = Schema { name: "Trace", about: "The PDUs of a session, oldest first.", fields: &[
+#[rustfmt::skip] pub(super) static TRACE: Schema = Schema { name: "Trace", about: "The PDUs of a session, oldest first.", fields: &[
     must("ended", Flag, "Whether the session has ended"),
     must("last", Number(u64::MAX), "Value of `after` for the next request"),
     must("pdus", List(&Object(&TRACED_PDU)), "PDUs"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TRACE_ASKED: Schema = Schema { name: "TraceAsked", about: "Selects the PDUs of a trace.", fields: &[
+#[rustfmt::skip] pub(super) static TRACE_ASKED: Schema = Schema { name: "TraceAsked", about: "Selects the PDUs of a trace.", fields: &[
     may("after", Number(u64::MAX), "Only PDUs with a higher number"),
     may("data", Flag, "Include the bytes of each PDU"),
     must("session", Number(65535), "The session's handle (TSIH)"),
     may("wait", Number(60), "Seconds to wait until there is one"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static TRACED_PDU: Schema = Schema { name: "TracedPdu", about: "A traced PDU.", fields: &[
+#[rustfmt::skip] pub(super) static TRACED_PDU: Schema = Schema { name: "TracedPdu", about: "A traced PDU.", fields: &[
     may("bytes", Text, "Its bytes without digests in hexadecimal, if `data` was set"),
     must("connection", Number(65535), "Its connection (CID)"),
     must("from_initiator", Flag, "Whether the initiator sent it"),
@@ -856,9 +653,7 @@ pub(super) static TRACED_PDU: Schema = Schema { name: "TracedPdu", about: "A tra
     must("text", Text, "Summary of the PDU"),
     must("time", Text, "When, in UTC"),
 ]};
-
-#[rustfmt::skip]
-pub(super) static WHICH_SESSIONS: Schema = Schema { name: "WhichSessions", about: "Exactly one of `session` and `target`.", fields: &[
+#[rustfmt::skip] pub(super) static WHICH_SESSIONS: Schema = Schema { name: "WhichSessions", about: "Exactly one of `session` and `target`.", fields: &[
     may("session", Number(65535), "The session's handle (TSIH)"),
     may("target", Text, "Every session of this target"),
 ]};

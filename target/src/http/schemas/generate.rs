@@ -19,6 +19,7 @@ use super::schema::{Schema, may, must};
 
 #[cfg(test)]
 mod generate;
+
 ";
 
 /// The schemas by name, including those of nested types.
@@ -91,7 +92,7 @@ fn source() -> String {
     let mut text = String::from(HEADER);
     for (name, schema) in definitions() {
         text += &format!(
-            "\n#[rustfmt::skip]\npub(super) static {}: Schema = Schema {{ name: {name:?}, about: {:?}, fields: &[\n",
+            "#[rustfmt::skip] pub(super) static {}: Schema = Schema {{ name: {name:?}, about: {:?}, fields: &[\n",
             identifier(&name),
             about(&schema),
         );
