@@ -53,6 +53,7 @@ pub mod engine;
 mod gateway;
 mod http;
 pub mod image;
+mod import;
 mod iscsi;
 #[doc(hidden)]
 pub mod limits;

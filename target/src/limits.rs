@@ -21,6 +21,12 @@ pub const MAX_CHAIN_DEPTH: usize = 64;
 /// Longest configuration file in bytes. Thousands of LUNs fit.
 pub const CONFIG_LEN_MAX: u64 = 4 * 1024 * 1024;
 
+/// Most bytes of a file to import, and of those that it includes. LIO saves about 3 KiB for each LUN.
+pub(crate) const IMPORT_LEN_MAX: u64 = 32 * 1024 * 1024;
+
+/// Deepest nesting of includes or blocks in a `targets.conf`. tgt uses two levels of blocks.
+pub(crate) const IMPORT_DEPTH_MAX: usize = 16;
+
 /// Longest CHAP secret in bytes. Initiators allow 16 to 255, and the hash imposes no limit.
 pub const CHAP_SECRET_LEN_MAX: usize = 255;
 

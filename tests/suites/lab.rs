@@ -13,6 +13,7 @@ mod lab {
     mod firmware;
     mod first_light;
     mod gateways;
+    mod imports;
     mod leases;
     mod logins;
     mod paths;

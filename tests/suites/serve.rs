@@ -26,6 +26,8 @@ mod formats;
 mod hung;
 #[path = "serve/identity.rs"]
 mod identity;
+#[path = "serve/import.rs"]
+mod import;
 #[path = "serve/inputs.rs"]
 mod inputs;
 #[path = "serve/io.rs"]

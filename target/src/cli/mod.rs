@@ -8,6 +8,7 @@ pub mod ctl;
 pub mod exit;
 pub mod generate;
 pub mod image;
+mod import;
 pub mod output;
 pub mod serve;
 
@@ -42,13 +43,22 @@ pub enum Command {
 
 /// The whole command line: [`Cli`], and the flags that its public types have no fields for.
 fn command() -> clap::Command {
-    Cli::command().mut_subcommand("serve", serve::IoArgs::add_to)
+    Cli::command().mut_subcommand("serve", serve::IoArgs::add_to).subcommand(import::ImportArgs::command())
 }
 
-fn parse() -> Result<(Cli, serve::IoArgs), clap::Error> {
+/// A command line. [`Command`] is released, and so cannot gain a variant.
+enum Parsed {
+    Released(Box<(Cli, serve::IoArgs)>),
+    Import(import::ImportArgs),
+}
+
+fn parse() -> Result<Parsed, clap::Error> {
     let matches = command().try_get_matches()?;
+    if let Some(matches) = matches.subcommand_matches("import") {
+        return import::ImportArgs::from_arg_matches(matches).map(Parsed::Import);
+    }
     let io = matches.subcommand_matches("serve").map(serve::IoArgs::of).transpose()?;
-    Ok((Cli::from_arg_matches(&matches)?, io.unwrap_or_default()))
+    Ok(Parsed::Released(Box::new((Cli::from_arg_matches(&matches)?, io.unwrap_or_default()))))
 }
 
 /// Runs `lunkeep-target` with the process's arguments. A wrong command line ends with [`Exit::Usage`].
@@ -61,7 +71,8 @@ pub fn main() -> ExitCode {
 
 fn run() -> ExitCode {
     let (cli, io) = match parse() {
-        Ok(parsed) => parsed,
+        Ok(Parsed::Released(parsed)) => *parsed,
+        Ok(Parsed::Import(args)) => return import::run(args).into(),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
             lunkeep_console::usage(error);

@@ -67,6 +67,7 @@ mod generate;
     may("t10_id", Text, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
     may("target", Text, "The target; optional if there is only one"),
     may("vendor", Text, "Vendor identification, at most 8 characters"),
+    may("write_through", Flag, "Report no write cache, and make each write durable before it is acknowledged"),
 ]};
 #[rustfmt::skip] pub(super) static ADD_TARGET: Schema = Schema { name: "AddTarget", about: "A target to add.", fields: &[
     may("alias", Text, "Human-readable alias"),
@@ -452,6 +453,7 @@ mod generate;
     may("size", Number(u64::MAX), "Create the image with this size when it is missing"),
     may("t10_id", Text, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
     may("vendor", Text, "Vendor identification, at most 8 characters"),
+    may("write_through", Flag, "Report no write cache, and make each write durable before it is acknowledged"),
 ]};
 #[rustfmt::skip] pub(super) static NOTHING: Schema = Schema { name: "Nothing", about: "No parameters.", fields: &[
 ]};

@@ -643,6 +643,7 @@ fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let serial = wanted.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
     let block = lun.disk.geometry().logical_block;
     (&now.path, &lun.path) == (&path, &path)
+        && wanted.write_through == lun.unit.device.saved.is_some()
         && wanted.identity == *lun.identity()
         && wanted.format.is_none_or(|format| format == lun.format)
         && wanted.block_size.is_none_or(|wanted| wanted == block)

@@ -67,6 +67,22 @@ impl TgtIdentity {
     }
 }
 
+/// Gives `lun` the identity of a storage object of LIO. Fails if a text is too long or not printable ASCII.
+pub(crate) fn apply_lio(wwn: &str, model: &str, lun: &mut LunSettings) -> Result<(), String> {
+    let digits: String = wwn.chars().filter(char::is_ascii_hexdigit).take(25).collect();
+    let product: String = model.chars().take(15).collect();
+    lun.serial = field("wwn", wwn)?;
+    lun.identity = ChosenIdentity {
+        naa: field("wwn", &format!("6001405{digits:0<25}"))?,
+        vendor: field("vendor", "LIO-ORG")?,
+        product: field("name", &product)?,
+        revision: field("revision", "4.0")?,
+        t10_id: field("wwn", &format!("LIO-ORG {product}:{}", wwn.trim()))?,
+        ..ChosenIdentity::default()
+    };
+    Ok(())
+}
+
 fn field<T: FromStr<Err = String>>(name: &str, text: &str) -> Result<Option<T>, String> {
     text.trim().parse().map(Some).map_err(|reason| format!("{name}: {reason}"))
 }

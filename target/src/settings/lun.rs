@@ -32,6 +32,7 @@ pub(crate) struct LunSettings {
     pub(crate) optional: bool,
     pub(crate) serial: Option<Serial>,
     pub(crate) identity: ChosenIdentity,
+    pub(crate) write_through: bool,
     pub(crate) cache: Cache,
     pub(crate) iops: Option<NonZeroU64>,
     pub(crate) bandwidth: Option<NonZeroU64>,
@@ -74,6 +75,7 @@ pub(crate) const OPTIONS: &[LunOption] = &[
     option!(vendor in identity, "vendor=TEXT", Text, Reopen, parsed, "Vendor identification, at most 8 characters"),
     option!(product in identity, "product=TEXT", Text, Reopen, parsed, "Product identification, at most 16 characters"),
     option!(revision in identity, "revision=TEXT", Text, Reopen, parsed, "Product revision level, at most 4 characters"),
+    option!(write_through, "write_through", Flag, Reopen, flag, "Report no write cache, and make each write durable before it is acknowledged"),
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent or 0: none"),
     option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent or 0: none"),
@@ -215,6 +217,9 @@ impl LunSettings {
             }
             _ if self.fixed && self.size.is_none() => {
                 Err(("fixed", "`fixed` applies only when an image is created: add a size"))
+            }
+            _ if self.write_through && is_rbd(&self.path) => {
+                Err(("write_through", "an RBD LUN has no write cache; remove `write_through`"))
             }
             None if self.from_format.is_some() => Err(("from_format", "`from_format` requires `from`")),
             Some(from) if is_rbd(from) != is_rbd(&self.path) => Err((

@@ -19,7 +19,7 @@ use super::made::Made;
 use super::parallel::parallel_map;
 use super::recovery::recover;
 use super::seen::Seen;
-use super::server_config::unit_config;
+use super::server_config::{WRITE_THROUGH, unit_config};
 use super::snapshots::space;
 use super::{displaced, probe, rbd, sector_size, swapped};
 use crate::backend::SwappableDisk;
@@ -242,6 +242,7 @@ impl Opening {
             identity: settings.identity.clone(),
             state,
             cache: settings.cache,
+            write_through: settings.write_through,
         })
     }
 }
@@ -268,6 +269,7 @@ struct OpenedLun<'a> {
     identity: ChosenIdentity,
     state: Settled<'a>,
     cache: Cache,
+    write_through: bool,
 }
 
 impl OpenedLun<'_> {
@@ -278,7 +280,19 @@ impl OpenedLun<'_> {
     }
 
     fn commit(self) -> Result<PreparedLun, PrepareError> {
-        let Self { spec, path, format, file, created, disk, serial, identity, mut state, cache } = self;
+        let Self {
+            spec,
+            path,
+            format,
+            file,
+            created,
+            disk,
+            serial,
+            identity,
+            mut state,
+            cache,
+            write_through,
+        } = self;
         state.image_changed = file.was_changed_elsewhere();
         if state.image_changed {
             tracing::info!(image = %path.display(), "the image has changed since it was last served; claims that are held will end");
@@ -292,7 +306,8 @@ impl OpenedLun<'_> {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
         let naa = folder.identity().naa;
-        let unit = unit_config(&disk, &folder, (naa, &serial), identity, spec.removable);
+        let mut unit = unit_config(&disk, &folder, (naa, &serial), identity, spec.removable);
+        unit.device.saved = write_through.then_some(WRITE_THROUGH);
         let spec = LunSpec { path: path.clone(), format: Some(format), ..spec };
         let lun = PreparedLun {
             path,

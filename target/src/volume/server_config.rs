@@ -9,7 +9,9 @@ use lunkeep_common::login::target_side::Authentication as LoginAuthentication;
 use super::lun::{Prepared, PreparedTarget};
 use crate::backend::SwappableDisk;
 use crate::device::identity::{PRODUCT, VENDOR};
-use crate::device::{ChosenIdentity, CommandLimits, Identity, LogicalUnitConfig, TaskLimits};
+use crate::device::{
+    ChosenIdentity, CommandLimits, Identity, LogicalUnitConfig, ModeParameters, SavedParameters, TaskLimits,
+};
 use crate::image::{Disk, Geometry};
 use crate::iscsi::target::LoginPolicy;
 use crate::server::config::{
@@ -23,6 +25,14 @@ use crate::settings::model::ServeSpec;
 use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
 use crate::store::parameters::Identified;
 use crate::store::{AlwaysOwner, LunFolder, Naa};
+
+/// The parameters that a LUN with `write_through` has until an initiator saves others.
+pub(super) const WRITE_THROUGH: SavedParameters = SavedParameters::new(ModeParameters {
+    write_cache: false,
+    descriptor_sense: false,
+    software_write_protect: false,
+    task_aborted_status: false,
+});
 
 /// The engine's configuration for serving `prepared` with the settings of `spec`.
 pub(crate) fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {

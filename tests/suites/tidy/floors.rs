@@ -20,7 +20,7 @@ const FLOORS: [&[&str]; 13] = [
     &["iscsi"],
     &["server", "engine"],
     &["settings"],
-    &["volume"],
+    &["volume", "import"],
     &["manager"],
     &["http"],
     &["cli", "daemon", "node"],

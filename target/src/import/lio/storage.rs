@@ -1,0 +1,95 @@
+//! Converts a storage object to a LUN.
+
+use std::path::Path;
+
+use super::file::StorageObject;
+use super::refuse_unknown;
+use crate::image::Format;
+use crate::import::Report;
+use crate::import::setup::{Found, look_at};
+use crate::settings::identity;
+use crate::settings::lun::{LunSettings, block_size};
+use crate::settings::paths::folder_of;
+
+pub(super) fn lun(object: &StorageObject, report: &mut Report) -> Option<LunSettings> {
+    let place = format!("/backstores/{}/{}", object.plugin, object.name);
+    let converted = convert(object, &place, report);
+    report.keep(place, converted)
+}
+
+fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<LunSettings, String> {
+    let model = match &*object.plugin {
+        "fileio" => "FILEIO",
+        "block" => "IBLOCK",
+        "ramdisk" => {
+            return Err("its data is in the kernel's memory; copy it to a fileio object first".into());
+        }
+        _ => return Err("only fileio and block objects can be imported".into()),
+    };
+    refuse_unknown(&object.rest, &["aio", "exclusive", "exists", "buffered_mode"], place, report);
+    let attribute = |name, default| object.attributes.number(name, default);
+    if attribute("pi_prot_type", 0)? != 0 {
+        return Err("protection information (pi_prot_type) is not supported".into());
+    }
+    if attribute("emulate_pr", 1)? == 0 {
+        report.note(place, "emulate_pr is 0, but Lunkeep always supports reservations");
+    }
+    let path = object.dev.as_deref().ok_or("it has no `dev`")?;
+    let mut lun =
+        LunSettings { format: Some(Format::Raw), read_only: object.readonly.0, ..LunSettings::of(path) };
+    let is_block = object.plugin == "block";
+    // 0: that of the device.
+    let block = attribute("block_size", if is_block { 0 } else { 512 })?;
+    if block != 0 {
+        lun.block_size = block_size(&block.to_string()).map_err(|reason| format!("{reason}, not {block}"))?;
+    }
+    let name = path.display();
+    match (look_at(path)?, object.size) {
+        (Found::Device, _) => {}
+        (Found::File { .. }, _) if is_block => return Err(format!("{name} is not a block device")),
+        (Found::Nothing, _) if is_block || path.starts_with("/dev") || !folder_of(path).is_dir() => {
+            return Err(format!("{name} does not exist; run the import on the target's host"));
+        }
+        (_, None) => return Err("it has no `size`".into()),
+        (Found::Nothing, Some(size)) => {
+            report.note(place, format_args!("{name} does not exist, and will be created empty as LIO would"));
+            lun.size = Some(size - size % u64::from(lun.block_size.unwrap_or(512)));
+        }
+        (Found::File { len }, Some(size)) => {
+            same_size(path, len, size, lun.block_size.unwrap_or(512).into())?
+        }
+    }
+    // Hosts that were told of no write cache send no flushes.
+    lun.write_through = if is_block {
+        !has_write_cache(path)
+    } else {
+        !object.write_back.0 || attribute("emulate_write_cache", 1)? == 0
+    };
+    let product = if attribute("emulate_model_alias", 0)? == 0 { model } else { &object.name };
+    match object.wwn.as_deref().filter(|wwn| !wwn.is_empty()) {
+        Some(wwn) => identity::apply_lio(wwn, product, &mut lun)?,
+        None => report.note(place, "it has no `wwn`, and gets a new identity as it would in LIO"),
+    }
+    Ok(lun)
+}
+
+/// LIO serves `size` bytes whatever the file's length is.
+fn same_size(path: &Path, len: u64, size: u64, block: u64) -> Result<(), String> {
+    let (name, found) = (path.display(), format!("LIO serves {size} bytes, but the file has {len}"));
+    match (len / block).cmp(&(size / block)) {
+        std::cmp::Ordering::Equal => Ok(()),
+        std::cmp::Ordering::Less => Err(format!("{found}; extend it with `truncate -s {size} {name}`")),
+        std::cmp::Ordering::Greater => Err(format!("{found}; set `size` to {len} to serve all of {name}")),
+    }
+}
+
+/// LIO reports the write cache of a block device's queue. A partition has that of its disk.
+fn has_write_cache(device: &Path) -> bool {
+    let Some(name) = device.canonicalize().ok().and_then(|real| Some(real.file_name()?.to_owned())) else {
+        return false;
+    };
+    let read = |queue| std::fs::read_to_string(Path::new("/sys/class/block").join(&name).join(queue));
+    read("queue/write_cache")
+        .or_else(|_| read("../queue/write_cache"))
+        .is_ok_and(|mode| mode.trim() == "write back")
+}

@@ -1,0 +1,130 @@
+//! Converts the configuration of LIO (`saveconfig.json`) or tgt (`targets.conf`) into a configuration file.
+//!
+//! [`lio`] and [`tgt`] read a file into a [`Setup`], which [`write`] stores. Whatever would give hosts other disks
+//! or more access than before is a problem; all problems are reported together, and then nothing is written.
+//! Images are never opened, since the old target may still be serving them.
+
+mod lio;
+mod login;
+mod setup;
+mod tgt;
+mod write;
+
+use std::fmt::Display;
+use std::io::Read as _;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use lunkeep_common::config::encoding;
+
+use self::setup::Setup;
+use crate::limits::IMPORT_LEN_MAX;
+
+/// What to import, apart from the file.
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    /// The names of the targets; empty: all.
+    pub(crate) targets: Vec<String>,
+    /// Replaces the portals.
+    pub(crate) listen: Vec<SocketAddr>,
+}
+
+impl Selection {
+    fn has(&self, target: &str) -> bool {
+        self.targets.is_empty() || self.targets.iter().any(|name| name.eq_ignore_ascii_case(target))
+    }
+}
+
+/// The findings of an import. No text contains a secret.
+#[derive(Debug, Default)]
+pub(crate) struct Report {
+    /// Why nothing was written.
+    pub(crate) problems: Vec<String>,
+    /// Differences that the operator should know of.
+    pub(crate) notes: Vec<String>,
+    pub(crate) targets: usize,
+    pub(crate) luns: usize,
+}
+
+impl Report {
+    fn problem(&mut self, place: impl Display, text: impl Display) {
+        add(&mut self.problems, format!("{place}: {text}"));
+    }
+
+    fn note(&mut self, place: impl Display, text: impl Display) {
+        add(&mut self.notes, format!("{place}: {text}"));
+    }
+
+    /// Returns the value, or records the error as a problem.
+    fn keep<T>(&mut self, place: impl Display, result: Result<T, String>) -> Option<T> {
+        result.map_err(|reason| self.problem(place, reason)).ok()
+    }
+}
+
+/// An option of a target is read once for each of its LUNs. The search is bounded, as a file may have many errors.
+fn add(list: &mut Vec<String>, text: String) {
+    if !list.iter().rev().take(64).any(|other| *other == text) {
+        list.push(text);
+    }
+}
+
+/// Converts `input`, and writes `output` and its secret files unless the report has problems.
+pub(crate) fn import(input: &Path, selection: &Selection, output: &Path) -> Report {
+    let mut report = Report::default();
+    if let Some(setup) = read(input, selection, &mut report).filter(|_| report.problems.is_empty()) {
+        report.targets = setup.targets.len();
+        report.luns = setup.targets.iter().map(|target| target.luns.len()).sum();
+        report.keep(output.display(), write::store(&setup, output));
+    }
+    report
+}
+
+fn read(input: &Path, selection: &Selection, report: &mut Report) -> Option<Setup> {
+    let text = report.keep(input.display(), text_of(input))?;
+    let setup = if text.trim_start().starts_with('{') || text.contains("\"storage_objects\"") {
+        lio::read(input, &text, selection, report)?
+    } else {
+        tgt::read(input, &text, selection, report)?
+    };
+    if report.problems.is_empty() {
+        let is_there = |name: &&String| setup.targets.iter().any(|it| it.name.eq_ignore_ascii_case(name));
+        for name in selection.targets.iter().filter(|name| !is_there(name)) {
+            report.problem(input.display(), format_args!("it serves no target {name}"));
+        }
+        if setup.targets.is_empty() && selection.targets.is_empty() {
+            report.problem(input.display(), "it serves no iSCSI target");
+        }
+    }
+    setup.check(report);
+    Some(setup)
+}
+
+/// The file's text. Bytes that are not UTF-8 become U+FFFD, which matters only outside comments.
+fn text_of(path: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(IMPORT_LEN_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| error.to_string())? as u64 > IMPORT_LEN_MAX {
+        return Err(format!("it has more than {IMPORT_LEN_MAX} bytes"));
+    }
+    if bytes.starts_with(&[0x1f, 0x8b]) {
+        return Err("it is compressed; unpack it with gunzip first".into());
+    }
+    match encoding::decode(&bytes) {
+        Err(_) if !bytes.contains(&0) => Ok(String::from_utf8_lossy(&bytes).into()),
+        Ok(text) if text.contains('\0') => Err("it is not a text file".into()),
+        decoded => decoded,
+    }
+}
+
+/// Rejects text in which [`text_of`] has replaced bytes.
+fn require_utf8(text: &str) -> Result<(), String> {
+    if text.contains(char::REPLACEMENT_CHARACTER) {
+        Err("it is not UTF-8; save the file as UTF-8".into())
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

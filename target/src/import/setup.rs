@@ -1,0 +1,157 @@
+//! What both importers produce, and the checks that they share.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use lunkeep_common::scsi::Lun as WireLun;
+
+use super::Report;
+use super::login::LoginKeys;
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::is_rbd;
+use crate::settings::spec::Serial;
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Setup {
+    /// With their portal group tags. Empty: the default portals.
+    pub(super) portals: BTreeMap<SocketAddr, u16>,
+    pub(super) discovery: Chap,
+    /// `ceph_conf` and `ceph_id`.
+    pub(super) ceph: BTreeMap<&'static str, String>,
+    pub(super) targets: Vec<Target>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Target {
+    pub(super) name: String,
+    pub(super) alias: Option<String>,
+    /// Empty: all.
+    pub(super) groups: BTreeSet<u16>,
+    pub(super) luns: BTreeMap<u16, LunSettings>,
+    pub(super) chap: Chap,
+    pub(super) others: Others,
+    pub(super) initiators: Vec<Initiator>,
+    pub(super) login: LoginKeys,
+}
+
+/// The access of initiators without an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Others {
+    #[default]
+    Deny,
+    ReadOnly,
+    Allow,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Initiator {
+    pub(super) name: Option<String>,
+    pub(super) from: Vec<String>,
+    /// The target's LUNs by the number under which it sees them; `None`: all.
+    pub(super) luns: Option<BTreeMap<u16, u16>>,
+    /// Numbers as it sees them.
+    pub(super) read_only: BTreeSet<u16>,
+    pub(super) chap: Chap,
+}
+
+/// Without users, no authentication is required.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Chap {
+    pub(super) users: Vec<Account>,
+    pub(super) mutual: Option<Account>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Account {
+    pub(super) user: String,
+    pub(super) secret: String,
+}
+
+impl Account {
+    pub(super) fn new(user: &str, secret: &str) -> Result<Self, String> {
+        // A secret file would not give these back unchanged.
+        if secret.trim().is_empty() || secret.contains(char::is_control) || secret.starts_with('\u{feff}') {
+            return Err(format!("the secret of {user:?} is blank or has a control character"));
+        }
+        Ok(Self { user: user.into(), secret: secret.into() })
+    }
+}
+
+pub(super) fn lun_number(number: u64) -> Result<u16, String> {
+    let valid = u16::try_from(number).ok().filter(|number| *number <= WireLun::NUMBER_MAX);
+    valid.ok_or_else(|| format!("LUN {number} is above the highest number, {}", WireLun::NUMBER_MAX))
+}
+
+/// What is at the path of an image.
+pub(super) enum Found {
+    Nothing,
+    File { len: u64 },
+    Device,
+}
+
+pub(super) fn look_at(path: &Path) -> Result<Found, String> {
+    let name = path.display();
+    if !path.is_absolute() {
+        return Err(format!("{name} is relative to a directory that is not known; write the absolute path"));
+    }
+    match path.metadata() {
+        Ok(found) if found.is_file() => Ok(Found::File { len: found.len() }),
+        Ok(found) if found.file_type().is_block_device() => Ok(Found::Device),
+        Ok(_) => Err(format!("{name} is neither a file nor a block device")),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Found::Nothing),
+        Err(error) => Err(format!("{name}: {error}")),
+    }
+}
+
+/// Identifies an image under all its names.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ImageKey {
+    File(u64, u64),
+    Device(u64),
+    Name(PathBuf),
+}
+
+impl ImageKey {
+    pub(super) fn of(path: &Path) -> Self {
+        match path.metadata().ok().filter(|_| !is_rbd(path)) {
+            Some(found) if found.is_file() => Self::File(found.dev(), found.ino()),
+            Some(found) => Self::Device(found.rdev()),
+            None => Self::Name(path.into()),
+        }
+    }
+}
+
+impl Setup {
+    /// Refuses one image with two identities, and two images with one.
+    pub(super) fn check(&self, report: &mut Report) {
+        let (mut images, mut identifiers) = (BTreeMap::new(), BTreeMap::new());
+        for target in &self.targets {
+            for (number, lun) in &target.luns {
+                let (place, path) = (format!("LUN {}/{number}", target.name), lun.path.display());
+                match images.insert(ImageKey::of(&lun.path), (place.clone(), &target.name, lun)) {
+                    Some((first, name, _)) if *name == target.name => {
+                        report.problem(place, format_args!("{first} of the same target serves {path} too; remove one"));
+                    }
+                    Some((first, _, other)) if other != lun => report.problem(
+                        place,
+                        format_args!(
+                            "{first} serves {path} with another identity or other options. Remove one, and add it \
+                             with `same_as` after the import"
+                        ),
+                    ),
+                    Some(_) => {}
+                    None => {
+                        let own = lun.identity.unique(lun.serial.as_ref().map(Serial::as_str)).into_iter();
+                        let mut taken = own.filter_map(|what| Some((identifiers.insert(what.clone(), place.clone())?, what)));
+                        if let Some((first, what)) = taken.next() {
+                            let text = format!("{first} has other data but the same {what}; give one of them its own");
+                            report.problem(&place, text);
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

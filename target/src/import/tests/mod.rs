@@ -1,0 +1,126 @@
+//! Tests that apply to both formats.
+
+mod lio;
+mod tgt;
+
+use proptest::prelude::*;
+use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
+
+use super::*;
+
+const TARGETS_CONF: &str = include_str!("../../../testdata/import/targets.conf");
+const SAVECONFIG: &str = include_str!("../../../testdata/import/saveconfig.json");
+
+/// The seed is `LUNKEEP_SEED`, or 1.
+fn seeded(cases: u32) -> ProptestConfig {
+    let seed = std::env::var("LUNKEEP_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    let cases = if std::env::var_os("LUNKEEP_FULL").is_some() { cases * 20 } else { cases };
+    ProptestConfig {
+        cases,
+        rng_seed: RngSeed::Fixed(seed),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
+}
+
+/// A directory with the images of the fixtures.
+struct Host(tempfile::TempDir);
+
+impl Host {
+    fn new() -> Self {
+        let host = Self(tempfile::tempdir().unwrap());
+        for name in ["a.img", "b.vhdx", "c.img", "d.img"] {
+            std::fs::File::create(host.0.path().join(name)).unwrap().set_len(1 << 20).unwrap();
+        }
+        host
+    }
+
+    fn expand(&self, text: &str) -> String {
+        text.replace("@DIR@", self.0.path().to_str().unwrap())
+    }
+
+    fn read_bytes(&self, bytes: &[u8], selection: &Selection) -> Result<Setup, String> {
+        let (input, mut report) = (self.0.path().join("input"), Report::default());
+        std::fs::write(&input, bytes).unwrap();
+        let setup = read(&input, selection, &mut report);
+        if report.problems.is_empty() { Ok(setup.unwrap()) } else { Err(report.problems.join("\n")) }
+    }
+
+    fn read(&self, text: &str) -> Result<Setup, String> {
+        self.read_bytes(self.expand(text).as_bytes(), &Selection::default())
+    }
+
+    /// Each row replaces a text of `good`, and names a part of the error.
+    #[track_caller]
+    fn assert_refuses(&self, good: &str, rows: &[(&str, &str, &str)]) {
+        for (old, new, cause) in rows {
+            assert!(good.contains(old), "{old}");
+            let error = self.read(&good.replacen(old, new, 1)).err().unwrap_or_default();
+            assert!(error.contains(cause) && !error.contains("wonder"), "{new}: {error}");
+        }
+    }
+
+    fn store(&self, setup: &Setup) -> Result<(), String> {
+        write::store(setup, &tempfile::tempdir_in(self.0.path()).unwrap().path().join("lab.toml"))
+    }
+}
+
+#[test]
+fn encoding_and_line_ends_do_not_matter() {
+    let host = Host::new();
+    for text in [TARGETS_CONF, SAVECONFIG].map(|text| host.expand(text)) {
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let variants = [
+            windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            windows.into_bytes(),
+            text.replace('\n', "\r").into_bytes(),
+            text.replace('\n', " \t\n\n").into_bytes(),
+            format!("\n\n{}", text.trim_end()).into_bytes(),
+        ];
+        let expected = Ok(host.read(&text).unwrap());
+        for (at, bytes) in variants.iter().enumerate() {
+            assert_eq!(host.read_bytes(bytes, &Selection::default()), expected, "variant {at}");
+        }
+    }
+}
+
+#[test]
+fn unreadable_input_names_the_cause() {
+    let host = Host::new();
+    for (bytes, cause) in [
+        (&b""[..], "no iSCSI target"),
+        (b"{}", "no iSCSI target"),
+        (b"// mine\n{\"storage_objects\": []}", "not a valid saveconfig.json"),
+        (b"\x1f\x8b\x08\0", "gunzip"),
+        (b"vhdxfile\0\0\0", "not a text file"),
+        (b"{\"targets\": [\n{\"wwn\"", "line 2"),
+        (b"<target iqn.\xe9>\n</target>", "input:1: it is not UTF-8"),
+    ] {
+        let error = host.read_bytes(bytes, &Selection::default()).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+    assert!(host.read_bytes(b"# caf\xe9\n<target iqn.a>\n</target>", &Selection::default()).is_ok());
+}
+
+proptest! {
+    #![proptest_config(seeded(100))]
+
+    #[test]
+    fn damaged_input_never_panics(
+        good in proptest::sample::select(&[TARGETS_CONF, SAVECONFIG][..]),
+        edits in proptest::collection::vec((any::<Index>(), 0..20usize, "[<>/*#\\\\\"=,:{}0-9é \n-]{0,3}"), 1..4),
+    ) {
+        let host = Host::new();
+        let mut bytes = host.expand(good).into_bytes();
+        for (at, len, new) in edits {
+            let at = at.index(bytes.len());
+            bytes.splice(at..bytes.len().min(at + len), new.into_bytes());
+        }
+        match host.read_bytes(&bytes, &Selection::default()) {
+            Ok(setup) => prop_assert!(write::render(&setup, "lab").0.parse::<toml::Table>().is_ok()),
+            Err(error) => prop_assert!(!error.contains("wonder"), "{}", error),
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Reads tgt's `targets.conf` as `tgt-admin --execute` applies it to an empty `tgtd`.
+
+mod stores;
+mod syntax;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+
+use ipnet::IpNet;
+
+use self::stores::Stores;
+use self::syntax::{Block, Setting};
+use super::setup::{Account, Chap, Initiator, Others, Setup, Target};
+use super::{Report, Selection, login};
+
+/// Such a line is refused: whoever wrote it may rely on it.
+const IGNORED: &str = "is not known here, and tgt-admin ignores it; correct or remove it";
+
+/// `tgt-admin` passes names and secrets to a shell without quotes.
+const SHELL_CHARACTERS: [char; 11] = ['$', '`', '\\', '"', '\'', '&', ';', '|', '<', '>', '('];
+
+pub(super) fn read(path: &Path, text: &str, selection: &Selection, report: &mut Report) -> Option<Setup> {
+    let root = syntax::parse(path, text).map_err(|(place, reason)| report.problem(place, reason)).ok()?;
+    let mut reader = Reader { accounts: BTreeMap::new(), report };
+    let mut setup =
+        Setup { portals: selection.listen.iter().map(|address| (*address, 1)).collect(), ..Setup::default() };
+    reader.globals(&root);
+    setup.discovery = reader.chap(&root, "incomingdiscoveryuser", "outgoingdiscoveryuser");
+    let default_driver = single(&root, "default-driver", reader.report);
+    let (mut tid, mut tids, mut ceph) = (0u32, BTreeSet::new(), None);
+    for ((kind, name), block) in &root.blocks {
+        if kind != "target" {
+            reader.report.problem(&block.place, format_args!("<{kind}> {IGNORED}"));
+            continue;
+        }
+        // Targets that are left out still take a number and define accounts.
+        let before = (reader.report.problems.len(), reader.report.notes.len());
+        tid = reader.controller_tid(block).unwrap_or(tid.saturating_add(1));
+        if !tids.insert(tid) {
+            reader.report.problem(&block.place, format_args!("another target has the id {tid} too"));
+        }
+        let mut target = reader.target(name, block, default_driver);
+        if selection.has(name) {
+            target.luns = Stores { tid, target: block, ceph: &mut ceph, report: reader.report }.luns();
+            setup.targets.push(target);
+        } else {
+            reader.report.problems.truncate(before.0);
+            reader.report.notes.truncate(before.1);
+        }
+    }
+    setup.ceph = ceph.unwrap_or_default();
+    report.note(
+        path.display(),
+        "identifiers depend on the target ids, which are those of a newly started tgt. If `tgtadm --op show --mode target` \
+         lists others, set `controller_tid` and import again",
+    );
+    if selection.listen.is_empty() {
+        report.note(path.display(), "it names no portals, so port 3260 of all addresses is used. If tgtd has `portal=`, give --listen");
+    }
+    Some(setup)
+}
+
+/// An option that may appear only once.
+fn single<'a>(block: &'a Block, key: &str, report: &mut Report) -> Option<&'a Setting> {
+    let mut lines = block.options.iter().filter(|line| line.key == key);
+    let first = lines.next()?;
+    lines.for_each(|line| {
+        report.problem(&line.place, format_args!("`{key}` is already set at {}", first.place))
+    });
+    if first.value.is_empty() {
+        report.problem(&first.place, format_args!("`{key}` has no value"));
+        return None;
+    }
+    Some(first)
+}
+
+struct Reader<'a> {
+    /// tgt has one secret for each user name.
+    accounts: BTreeMap<String, Account>,
+    report: &'a mut Report,
+}
+
+impl Reader<'_> {
+    fn globals(&mut self, root: &Block) {
+        for Setting { place, key, value } in &root.options {
+            match key.as_str() {
+                "iSNS" if value == "On" => self.report.problem(place, "iSNS is not supported"),
+                "incomingdiscoveryuser" | "outgoingdiscoveryuser" => drop(single(root, key, self.report)),
+                "default-driver" | "ignore-errors" | "control-port" | "iSNS" | "iSNSAccessControl"
+                | "iSNSServerIP" | "iSNSServerPort" => {}
+                _ => self.report.problem(place, format_args!("`{key}` {IGNORED}")),
+            }
+        }
+    }
+
+    fn controller_tid(&mut self, block: &Block) -> Option<u32> {
+        let line = single(block, "controller_tid", self.report)?;
+        let tid = line.value.parse().ok().filter(|tid| *tid != 0);
+        self.report.keep(&line.place, tid.ok_or("`controller_tid` must be a number from 1".into()))
+    }
+
+    /// The target without its LUNs.
+    fn target(&mut self, name: &str, block: &Block, default_driver: Option<&Setting>) -> Target {
+        let mut target = Target { name: name.into(), ..Target::default() };
+        if name.is_empty() || name.contains(SHELL_CHARACTERS) || name.contains(char::is_whitespace) {
+            self.report
+                .problem(&block.place, format_args!("tgt-admin cannot create a target named {name:?}"));
+        }
+        let driver = single(block, "driver", self.report).or(default_driver);
+        if let Some(driver) = driver.filter(|driver| driver.value != "iscsi") {
+            self.report.problem(
+                &driver.place,
+                format_args!("the driver {} is not supported, only iscsi", driver.value),
+            );
+        }
+        // In reverse, because the first value of a login key wins.
+        for Setting { place, key, value } in block.options.iter().rev() {
+            match key.as_str() {
+                "state" if value == "ready" => {}
+                "state" => self.report.problem(place, "a target that is not ready cannot be imported"),
+                // tgt falls back to no digest.
+                "HeaderDigest" | "DataDigest" if value.eq_ignore_ascii_case("CRC32C") => {
+                    self.report.keep(place, login::set(&mut target.login, key, "CRC32C,None"));
+                }
+                _ if login::is_key(key) => {
+                    self.report.keep(place, login::set(&mut target.login, key, value));
+                }
+                "backing-store" | "direct-store" | "controller_tid" | "driver" | "incominguser"
+                | "outgoinguser" | "initiator-address" | "initiator-name" => {}
+                _ if stores::is_option(key) => {}
+                _ => self.report.problem(place, format_args!("`{key}` {IGNORED}")),
+            }
+        }
+        target.chap = self.chap(block, "incominguser", "outgoinguser");
+        self.access(block, &mut target);
+        target
+    }
+
+    /// A login needs a listed address or a listed name.
+    fn access(&mut self, block: &Block, target: &mut Target) {
+        let addresses = || block.all("initiator-address");
+        let networks = addresses().filter(|line| line.value != "ALL");
+        let from: BTreeSet<_> =
+            networks.filter_map(|line| self.report.keep(&line.place, network(&line.value))).collect();
+        if addresses().next().is_none() || addresses().any(|line| line.value == "ALL") {
+            target.others = Others::Allow;
+            if let Some(line) = block.all("initiator-name").next() {
+                let text = "`initiator-name` restricts nothing while all addresses are allowed, as in tgt; everyone is admitted";
+                self.report.note(&line.place, text);
+            }
+            return;
+        }
+        let mut names = BTreeSet::new();
+        for line in block.all("initiator-name") {
+            if line.value.is_empty()
+                || line.value.contains(char::is_whitespace)
+                || line.value.contains(SHELL_CHARACTERS)
+            {
+                self.report.problem(&line.place, "`initiator-name` takes one name, without quotes");
+            }
+            if names.insert(line.value.to_lowercase()) {
+                target.initiators.push(Initiator { name: Some(line.value.clone()), ..Initiator::default() });
+            }
+        }
+        target.initiators.push(Initiator { from: from.into_iter().collect(), ..Initiator::default() });
+    }
+
+    fn chap(&mut self, block: &Block, incoming: &str, outgoing: &str) -> Chap {
+        let users: BTreeSet<_> = block.all(incoming).filter_map(|line| self.account(line)).collect();
+        let line = block.all(outgoing).next();
+        let mutual = line.and_then(|line| self.account(line));
+        if let Some(line) = line.filter(|_| block.all(incoming).next().is_none()) {
+            self.report.note(
+                &line.place,
+                format_args!("`{outgoing}` has no effect without `{incoming}`, and is left out"),
+            );
+        }
+        Chap { mutual: mutual.filter(|_| !users.is_empty()), users: users.into_iter().collect() }
+    }
+
+    fn account(&mut self, line: &Setting) -> Option<Account> {
+        let words: Vec<_> = line.value.split(' ').map(shell_word).collect();
+        let account = match words[..] {
+            [Some(user), Some(secret)] => Account::new(user, secret),
+            [_, _] => Err(
+                "the shell of tgt-admin changes this name or secret; write the plain text in single quotes"
+                    .into(),
+            ),
+            _ => {
+                Err(format!("`{}` takes a name and a secret, with exactly one space between them", line.key))
+            }
+        };
+        let account = self.report.keep(&line.place, account)?;
+        let first = self.accounts.entry(account.user.clone()).or_insert_with(|| account.clone());
+        if *first != account {
+            let text = format!(
+                "{:?} already has another secret, which tgt keeps and so does the import",
+                account.user
+            );
+            self.report.note(&line.place, text);
+        }
+        Some(first.clone())
+    }
+}
+
+/// What a shell makes of `word`, if that is certain.
+fn shell_word(word: &str) -> Option<&str> {
+    let within = |quote| word.strip_prefix(quote)?.strip_suffix(quote);
+    let text = match (within('\''), within('"')) {
+        (Some(text), _) => Some(text).filter(|text| !text.contains('\'')),
+        (_, Some(text)) => Some(text).filter(|text| !text.contains(['$', '`', '\\', '"'])),
+        _ => Some(word).filter(|word| !word.contains(SHELL_CHARACTERS) && !word.contains(')')),
+    };
+    text.filter(|text| !text.is_empty())
+}
+
+/// The network that an `initiator-address` admits. tgt accepts any text, and some admit nobody.
+fn network(text: &str) -> Result<String, String> {
+    let plain = text.replace(['[', ']'], "");
+    if let Ok(address) = plain.parse::<IpAddr>() {
+        return Ok(address.to_string());
+    }
+    let nobody = |advice: &dyn std::fmt::Display| {
+        Err(format!("{text:?} admits nobody in tgt; remove it, or write {advice}"))
+    };
+    match plain.parse::<IpNet>() {
+        Err(_) => nobody(&"one numeric address or network on each line"),
+        Ok(net) if net.prefix_len() == net.max_prefix_len() => nobody(&net.addr()),
+        Ok(IpNet::V4(net)) if net.prefix_len() == 0 => nobody(&"ALL"),
+        Ok(IpNet::V4(net)) if net != net.trunc() => nobody(&net.trunc()),
+        Ok(net) => Ok(net.trunc().to_string()),
+    }
+}
