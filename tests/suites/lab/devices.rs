@@ -5,7 +5,7 @@ use std::fs;
 
 use lunkeep_tests::lab::{Guest, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
-use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::report::{full, full_only, skip};
 use lunkeep_tests::target::Programs;
 use lunkeep_tests::{foreign, programs};
 
@@ -33,6 +33,9 @@ fn boot(lab: &Lab, number: u32) -> Guest {
 
 #[test]
 fn kernel_nbd_passes_device_checks() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(PROGRAMS, 2) else { return };
     let mut guest = boot(&lab, 1);
     let more: &[&str] = if full() { &["failback", "signals", "paths", "takeover", "group"] } else { &[] };

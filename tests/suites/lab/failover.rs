@@ -3,6 +3,7 @@
 use lunkeep_tests::foreign;
 use lunkeep_tests::lab::Lab;
 use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::report::full_only;
 use rustix::process::Signal;
 
 const IQN: &str = "iqn.2003-01.org.linux-iscsi:lio";
@@ -21,6 +22,9 @@ const TWO_GROUPS: &str = "
 
 #[test]
 fn claim_follows_lio_alua_states() {
+    if !full_only() {
+        return;
+    }
     if !foreign::available(&["qemu-io"]) {
         return;
     }

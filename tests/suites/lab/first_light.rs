@@ -1,6 +1,7 @@
 //! Smoke test: discovery, login, and a file system that keeps its data.
 
 use lunkeep_tests::lab::Lab;
+use lunkeep_tests::report::full_only;
 
 /// Creates file system `$FS` on LUN 0, writes, drops the caches, reads back and runs fsck.
 const FILE_SYSTEM: &str = "
@@ -45,5 +46,8 @@ fn ext4_on_vhdx_keeps_data() {
 
 #[test]
 fn xfs_on_vhd_keeps_data() {
+    if !full_only() {
+        return;
+    }
     file_system("disk.vhd,size=512M", &[("FS", "xfs"), ("MKFS", "-q"), ("FSCK", "xfs_repair -n")]);
 }

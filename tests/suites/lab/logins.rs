@@ -2,7 +2,7 @@
 
 use lunkeep_tests::lab::{A, Guest, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
-use lunkeep_tests::report::full;
+use lunkeep_tests::report::{full, full_only};
 
 /// A target with CHAP and optional mutual CHAP, for normal sessions and discovery.
 fn guarded(lab: &Lab) -> lunkeep_tests::target::Target {
@@ -109,6 +109,9 @@ fn all_digest_combinations_work() {
 
 #[test]
 fn extreme_node_settings_work() {
+    if !full_only() {
+        return;
+    }
     with_a_disk(
         r#"
         iscsiadm -m discovery -t sendtargets -p $A

@@ -2,7 +2,7 @@
 
 use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
-use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::report::{full, full_only, skip};
 
 use crate::lab::restarts::progress;
 
@@ -93,6 +93,9 @@ fn ride_out(lab: &Lab, variables: &[(&str, &str)], look: impl FnOnce(&mut Guest,
 
 #[test]
 fn multipath_survives_path_loss() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     ride_out(&lab, &VARIABLES, |guest, _| {
         let wwids = guest.run(

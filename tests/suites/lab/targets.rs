@@ -5,7 +5,7 @@ use std::process::Command;
 use lunkeep_tests::lab::Lab;
 use lunkeep_tests::peers;
 use lunkeep_tests::process::{Daemon, PATIENCE, run};
-use lunkeep_tests::report::{full, table};
+use lunkeep_tests::report::{full, full_only, table};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -73,6 +73,9 @@ fn lio_matches_interop_table() {
 
 #[test]
 fn lio_standby_replaces_only_dead_owner() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     // LIO hides the capacity of a claimed LUN from a standby, which must not assume blocks of 512 bytes.

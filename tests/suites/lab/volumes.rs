@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use lunkeep_tests::lab::{A, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
-use lunkeep_tests::report::full;
+use lunkeep_tests::report::{full, full_only};
 
 /// The file's disk usage in bytes.
 fn allocated(path: &std::path::Path) -> u64 {
@@ -14,6 +14,9 @@ fn allocated(path: &std::path::Path) -> u64 {
 
 #[test]
 fn trim_and_discard_shrink_image() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let images = ["thin.vhdx", "thin.img"].map(|name| lab.folder.file(name));
     let disks = images.each_ref().map(|image| format!("{},size=256M", image.display()));
@@ -54,6 +57,9 @@ fn trim_and_discard_shrink_image() {
 
 #[test]
 fn mounted_file_system_grows() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let image = lab.folder.name("disk.vhdx");
     let target = lab.serve(["--disk", &format!("{image},size=64M")]);
@@ -88,6 +94,9 @@ fn mounted_file_system_grows() {
 
 #[test]
 fn file_systems_on_4k_blocks() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let disks = ["a.img", "b.vhdx"].map(|name| lab.folder.name(&format!("{name},size=512M,block=4096")));
     let target = lab.serve(["--disk", &disks[0], "--disk", &disks[1]]);
@@ -120,6 +129,9 @@ fn file_systems_on_4k_blocks() {
 
 #[test]
 fn many_luns_keep_their_identity() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut config = format!("[[portal]]\nlisten = \"{A}\"\n[[target]]\nname = \"{IQN}\"\nlun = [\n");
     // Numbers beyond 255 need the flat address format (SAM-5 §4.7.7.4).
@@ -161,6 +173,9 @@ fn many_luns_keep_their_identity() {
 
 #[test]
 fn many_sessions_share_one_lun() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let sessions = if full() { 64 } else { 16 };
@@ -196,6 +211,9 @@ fn many_sessions_share_one_lun() {
 
 #[test]
 fn fio_verifies_all_block_sizes() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=512M")]);
     let (size, loops) = if full() { ("64M", 4) } else { ("8M", 1) };
