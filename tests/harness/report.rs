@@ -28,6 +28,15 @@ pub fn full() -> bool {
     std::env::var_os("LUNKEEP_FULL").is_some()
 }
 
+/// As [`full`], and otherwise reports the running test as skipped.
+#[must_use]
+pub fn full_only() -> bool {
+    if !full() {
+        skip("", "a long test: tests/run --full");
+    }
+    full()
+}
+
 fn append(variable: &str, file: &str, text: &str) {
     let Some(path) = std::env::var_os(variable) else { return };
     let mut path = PathBuf::from(path);

@@ -178,7 +178,10 @@ fn judge(rows: &[Row]) -> (String, Vec<String>) {
 
 #[test]
 fn protocol_variants_are_safe() {
-    let (table, wrong) = judge(&what_holds());
+    let mut rows = what_holds();
+    // The first rows are the protocol as it is implemented.
+    rows.truncate(if full() { rows.len() } else { 4 });
+    let (table, wrong) = judge(&rows);
     report("claim-model-holds", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

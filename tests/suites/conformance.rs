@@ -64,7 +64,9 @@ fn results_match_documentation() {
         return;
     }
     let with_tgt = report::full() && foreign::available(&["tgtd", "tgtadm"]);
-    let kinds: Vec<_> = KINDS.iter().filter(|kind| with_tgt || kind.is_ours()).collect();
+    let mut kinds: Vec<_> = KINDS.iter().filter(|kind| with_tgt || kind.is_ours()).collect();
+    // These two cover both formats, both block sizes, CHAP and removable media.
+    kinds.retain(|kind| report::full() || ["4096", "removable"].contains(&kind.name));
     let runs: Vec<(&str, Vec<SuiteResult>)> = std::thread::scope(|scope| {
         let threads: Vec<_> = kinds
             .iter()

@@ -107,6 +107,9 @@ fn many_children_share_one_parent() {
 
 #[test]
 fn chain_of_largest_disks_works() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let folder = lunkeep_tests::scratch::folder();
     let path = |n: usize| folder.path().join(format!("disk{n}.vhdx"));
     let size = 64 << 40;

@@ -291,6 +291,9 @@ fn moves_and_restarts_fail_no_request() {
 
 #[test]
 fn takeover_needs_monitor_quorum() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let Some(cluster) = Cluster::start(&[]) else { return };
     let mut group = Group::on(cluster.pool(), 2);
     let claim = Arc::new(group.claim(1));
