@@ -178,7 +178,7 @@ fn many_sessions_share_one_lun() {
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
-    let sessions = if full() { 64 } else { 16 };
+    let sessions = 64;
     lab.boot(1).run_within(
         &format!(
             "iscsiadm -m discovery -t sendtargets -p $A
@@ -216,7 +216,7 @@ fn fio_verifies_all_block_sizes() {
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=512M")]);
-    let (size, loops) = if full() { ("64M", 4) } else { ("8M", 1) };
+    let (size, loops) = ("64M", 4);
     lab.boot(1).run_within(
         &format!(
             "login
