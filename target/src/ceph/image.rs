@@ -215,6 +215,14 @@ impl Image {
         })
     }
 
+    /// Gives the image the content and size of a snapshot, one object at a time.
+    pub(crate) fn roll_back(&self, name: &str) -> Result<()> {
+        self.rbd
+            .roll_back(name)
+            .map_err(|errno| errno.during(format_args!("roll back to {}@{name}", self.name)))?;
+        self.size().map(drop)
+    }
+
     /// Oldest first.
     pub(crate) fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let mut found = self.rbd.snapshots().map_err(self.failed("list the snapshots of"))?;

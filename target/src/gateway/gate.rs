@@ -6,7 +6,7 @@
 
 use std::io;
 use std::num::NonZeroU128;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -79,6 +79,8 @@ pub(super) struct Gate {
     hold: Mutex<Option<CancellationToken>>,
     /// The last known geometry, reported while the image is closed here.
     geometry: Mutex<Geometry>,
+    /// Set while the image is a mix of a snapshot and later data.
+    pub(super) is_reverting: AtomicBool,
     unmap_zeroes: bool,
     /// For callers outside a runtime.
     runtime: Handle,
@@ -93,6 +95,7 @@ impl Gate {
             open: RwLock::default(),
             hold: Mutex::default(),
             geometry: Mutex::new(geometry),
+            is_reverting: AtomicBool::new(false),
             unmap_zeroes,
             runtime,
         }
@@ -153,6 +156,14 @@ impl Gate {
         submit: impl FnOnce(&Image) -> Request<T>,
         is_proven: impl FnOnce(&Probe, &T) -> bool + Send + 'static,
     ) -> Request<T> {
+        if self.is_reverting.load(Ordering::SeqCst) && self.with(|_| ()).is_some() {
+            let error = io::Error::other("a revert to a snapshot was interrupted");
+            return Request::ready(Err(if is_read {
+                DiskError::Read(error)
+            } else {
+                DiskError::Write(error)
+            }));
+        }
         let submitted = self
             .with(|open| (open.requests.token(), submit(&open.image), open.link.clone(), open.probe.clone()));
         let ((completer, result), access) = (Request::pending(), self.access.clone());

@@ -40,6 +40,7 @@ pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<(
     }
     let image = Arc::new(image);
     let probe = Probe::new(client.clone(), image.clone(), locked);
+    shared.gate.is_reverting.store(state.reverting.is_some(), Ordering::SeqCst);
     shared.gate.open(image, probe, link.clone());
     Ok(())
 }

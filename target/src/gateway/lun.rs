@@ -179,10 +179,15 @@ impl GatewayLun {
             up: gateway.instance.is_some(),
             drained: gateway.drained,
         });
+        let unfinished = |name| {
+            format!(
+                "the revert to snapshot {name} has not ended; if it was interrupted, repeat `ctl snapshot revert {name}`"
+            )
+        };
         LunStatus {
             owner: state.active().filter(|_| in_group && self.shared.link().is_ok()).map(str::to_owned),
             access: self.access(),
-            trouble: lock(&self.shared.trouble).clone(),
+            trouble: lock(&self.shared.trouble).clone().or_else(|| state.reverting.as_ref().map(unfinished)),
             takeovers: self.shared.local.takeovers.load(Ordering::Relaxed),
             gateways: gateways.collect(),
         }

@@ -44,6 +44,18 @@ fn refused(reason: impl ToString) -> GatewayError {
     GatewayError::Refused(reason.to_string())
 }
 
+/// Refuses an image that is a mix of a snapshot and later data. One whose state cannot be read is accepted, so
+/// that its data can be rescued.
+pub(crate) fn refuse_reverting(client: &Client, image_id: &str) -> Result<()> {
+    let state = StateObject::of(client.clone(), image_id).read().ok().flatten();
+    match state.and_then(|state| state.lun.reverting) {
+        Some(name) => {
+            Err(refused(format!("its revert has not ended; serve it, and run `ctl snapshot revert {name}`")))
+        }
+        None => Ok(()),
+    }
+}
+
 /// The objects of one image, which need not exist any more.
 struct Objects {
     /// With the identifier in place of the name.
@@ -162,6 +174,7 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
     evict_all(&mut state);
     if let Some(mut current) = current {
         evict_all(&mut current);
+        state.reverting = current.reverting.take();
         state.to_blocklist.extend(current.to_blocklist.iter().cloned());
         state.lock_holders.extend(current.lock_holders.iter().cloned());
     }

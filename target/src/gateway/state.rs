@@ -35,6 +35,10 @@ pub(super) struct Lun {
     pub(super) aborts: u64,
     #[serde(default)]
     pub(super) last_reset: u64,
+    /// The snapshot of a rollback that has begun and not ended. Release 0.1.1 refuses a state with this field,
+    /// and so does not serve the image either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) reverting: Option<String>,
     #[serde(flatten)]
     unknown: UnknownFields,
 }
@@ -83,6 +87,7 @@ impl State {
                 content_id,
                 aborts,
                 last_reset,
+                reverting: None,
                 unknown,
             },
         )

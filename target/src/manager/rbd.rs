@@ -9,15 +9,17 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::{Manager, Named};
 use crate::backend::Backend;
+use crate::backend::file::ParentFolders;
 use crate::ceph::{CephError, Image};
-use crate::gateway::GatewayError;
+use crate::device::MediumChange;
+use crate::gateway::{GatewayError, GatewayLun};
 use crate::image::Disk as _;
 use crate::settings::access::AccessRules;
 use crate::settings::addresses;
 use crate::settings::ceph;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunSpec;
-use crate::volume::error::PrepareError;
+use crate::volume::error::{PrepareError, VolumeError};
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Export, Logins};
@@ -72,6 +74,54 @@ impl Manager {
         opening.await.map_err(|error| Refusal::failed(error.to_string()))?
     }
 
+    /// Reverts those of `luns` that are RBD images and have the snapshot `name`, and returns their numbers.
+    pub(super) async fn revert_rbd(
+        &self,
+        luns: Vec<Named>,
+        name: &str,
+        may_be_partial: bool,
+        force: bool,
+    ) -> Result<Vec<u16>, Refusal> {
+        let mut having = Vec::new();
+        for named in luns.into_iter().filter(|named| gateway_of(&named.lun).is_some()) {
+            if maintain(named.lun.clone(), Image::snapshots).await?.iter().any(|it| it.name == name) {
+                self.server.may_replace_content(&named.target, named.number, force)?;
+                having.push(named);
+            }
+        }
+        if !having.is_empty() && !may_be_partial {
+            return Err(Refusal::conflict(format!(
+                "snapshot {name} is partial: it was not taken of all LUNs at one instant. Use --partial to revert only the LUNs that have it"
+            )));
+        }
+        let mut numbers = Vec::new();
+        for named in having {
+            if let Err(mut refusal) = self.roll_back(&named, name, force).await {
+                if !numbers.is_empty() {
+                    refusal.reason = format!("{}; LUNs {numbers:?} were reverted", refusal.reason);
+                }
+                return Err(refusal);
+            }
+            numbers.push(named.number);
+        }
+        Ok(numbers)
+    }
+
+    async fn roll_back(&self, named: &Named, name: &str, force: bool) -> Result<(), Refusal> {
+        let (lun, snapshot) = (named.lun.clone(), name.to_owned());
+        let taken =
+            tokio::task::spawn_blocking(move || gateway_of(&lun).map_or(Ok(()), GatewayLun::take_over));
+        let taken = taken.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        taken.map_err(|reason| {
+            Refusal::conflict(format!("{} must move to this gateway for a revert: {reason}", named.name()))
+        })?;
+        let work = move |lun: &PreparedLun, _: &Arc<ParentFolders>| {
+            gateway_of(lun).map_or(Ok(()), |lun| lun.revert(&snapshot)).map_err(VolumeError::Reported)
+        };
+        self.change(named, MediumChange::Replaced { force }, &format!("reverted to snapshot {name}"), work)
+            .await
+    }
+
     /// Rejects changes to the CHAP users, initiators or LUN masks of a target shared with other gateways. The
     /// group would still record the old ones, and refuse this gateway at its next start.
     pub(crate) fn check_group_logins(
@@ -115,6 +165,17 @@ async fn maintain<T: Send + 'static>(
     done.map_err(|error| Refusal::failed(error.to_string()))?
 }
 
+/// Refuses a LUN with an unfinished revert, to `snapshot` or to any.
+fn refuse_reverting(named: &Named, snapshot: Option<&str>) -> Result<(), Refusal> {
+    let unfinished = gateway_of(&named.lun).and_then(GatewayLun::reverting);
+    match unfinished.filter(|name| snapshot.is_none_or(|snapshot| snapshot == name)) {
+        Some(name) => {
+            Err(Refusal::conflict(format!("the revert of {} to snapshot {name} has not ended", named.name())))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Grows a LUN that another gateway owns.
 pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::LunChanged, Refusal> {
     let resized = maintain(named.lun.clone(), move |image| Ok(Backend::resize(image, size).wait())).await?;
@@ -131,6 +192,7 @@ pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::Lu
 pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<u16>, Refusal> {
     let mut numbers = Vec::new();
     for named in luns.into_iter().filter(|named| gateway_of(&named.lun).is_some()) {
+        refuse_reverting(&named, Some(name))?;
         let name = name.to_owned();
         let remove = move |image: &Image| match image.remove_snapshot(&name) {
             Err(error) if error.is_not_found() => Ok(false),
@@ -161,6 +223,7 @@ pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<mode
     if lun.disk.geometry().read_only {
         return Err(Refusal::conflict(format!("{} is served read-only", path.display())));
     }
+    refuse_reverting(named, None)?;
     let create = move |image: &Image| {
         let taken = image.snapshots()?;
         let is_free = |name: &String| taken.iter().all(|snapshot| snapshot.name != *name);

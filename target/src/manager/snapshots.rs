@@ -36,9 +36,6 @@ use crate::volume::snapshots::{Volume, delete, replace, space};
 /// Each LUN needs one of the runtime's 512 blocking threads at the same time.
 const LUNS_MAX: usize = 256;
 
-/// An RBD rollback is not atomic, so a gateway that took over during one would serve a mix of both states.
-const ROLLBACK: &str = "stop serving it, then use `rbd snap rollback`";
-
 /// A LUN that can have snapshots.
 struct Member {
     named: Named,
@@ -348,7 +345,7 @@ impl Manager {
     /// Discards a LUN's changes since its parent image.
     pub(crate) async fn reset_lun(self: Arc<Self>, request: ForceLun) -> Result<LunChanged, Refusal> {
         let (named, _under_way) = self.begin(&request.lun)?;
-        named.refuse_rbd(ROLLBACK)?;
+        named.refuse_rbd("use `lun snapshot` and `snapshot revert`, or make a new clone")?;
         let changed = named.changed();
         if !media::is_child(&named.lun) {
             let path = changed.path.display();
@@ -439,8 +436,14 @@ impl Manager {
         request: model::RevertSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
-        if group.members.is_empty() {
-            self.writable_luns(&group.target).iter().try_for_each(|named| named.refuse_rbd(ROLLBACK))?;
+        // A snapshot of files never includes an RBD LUN.
+        if let Some(name) = request.name.as_ref().filter(|name| group.entries(name).next().is_none()) {
+            let all = self.writable_luns(&group.target);
+            let is_alone = all.len() + self.unopened(&group.target).count() == 1;
+            let luns = self.revert_rbd(all, name, is_alone || request.partial, request.force).await?;
+            if !luns.is_empty() {
+                return Ok(SnapshotChanged { target: group.target.to_string(), name: name.clone(), luns });
+            }
         }
         if !request.partial || request.name.is_none() {
             group.refuse_hung()?;

@@ -143,7 +143,7 @@ fn file_only_commands_are_refused() {
     site.write(&url(&target, 0), 1);
     site.json(&["lun", "eject", "1"]);
     let refusals: [(&[&str], &str); 10] = [
-        (&["reset", "0", "--force"], "rbd snap rollback"),
+        (&["reset", "0", "--force"], "snapshot revert"),
         (&["reopen", "0", "--force"], "is an RBD LUN"),
         (&["eject", "0"], "removable"),
         (&["insert", "0"], "removable"),

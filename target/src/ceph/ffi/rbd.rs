@@ -359,6 +359,12 @@ impl Handle {
         check(unsafe { (self.api.rbd_snap_remove)(self.raw.0, name.as_ptr()) }).map(drop)
     }
 
+    pub(in super::super) fn roll_back(&self, name: &str) -> Result<()> {
+        let name = c_string(name)?;
+        // SAFETY: the handle is live and the string is valid for the call.
+        check(unsafe { (self.api.rbd_snap_rollback)(self.raw.0, name.as_ptr()) }).map(drop)
+    }
+
     /// Identifier, name and image size of each snapshot.
     pub(in super::super) fn snapshots(&self) -> Result<Vec<(u64, String, u64)>> {
         let empty = rbd_snap_info_t { id: 0, size: 0, name: null() };

@@ -13,6 +13,7 @@ use crate::backend::{Backend, BackendError, Request, into_disk};
 use crate::ceph::{CephError, Client, Image, ImageName};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
+use crate::gateway::offline::refuse_reverting;
 use crate::image::{Disk, DiskError};
 
 /// RBD records no sector size.
@@ -94,6 +95,7 @@ impl Source {
             ));
         }
         source.must_be_unused()?;
+        refuse_reverting(&source.client, &source.image.id()).map_err(|error| format!("{name}: {error}"))?;
         Ok(source)
     }
 

@@ -13,6 +13,7 @@ use lunkeep_tests::process::{Outcome, PATIENCE};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 use tokio::runtime::Runtime;
 
 pub(super) const PROGRAMS: Programs = programs!();
@@ -166,6 +167,15 @@ impl Group {
     pub(super) fn state(&self) -> Value {
         let text = self.rados(&["get", &self.object(), "-"]).expect_success();
         serde_json::from_str(text.split_once('\n').unwrap().1).unwrap()
+    }
+
+    /// Replaces the shared state while no gateway runs.
+    pub(super) fn put_state(&self, state: &Value) {
+        let body = state.to_string();
+        let digest: String = Sha256::digest(&body).iter().map(|byte| format!("{byte:02x}")).collect();
+        let header = serde_json::json!({ "kind": "gateway lun", "version": 1, "sha256": digest });
+        let file = self.folder.write("newer", format!("{header}\n{body}"));
+        self.rados(&["put", &self.object(), file.to_str().unwrap()]).expect_success();
     }
 
     /// Waits until every running gateway is a member and one is active. Returns the active one's index.

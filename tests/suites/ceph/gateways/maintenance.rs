@@ -1,10 +1,12 @@
-//! Growing, snapshots and clones through a gateway that does not own the LUN.
+//! Growing, snapshots, reverts and clones through a gateway that does not own the LUN.
 
 use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::wire::Peer;
+use serde_json::json;
 
-use super::group::{Group, IMAGE, PROGRAMS, wait_for};
+use super::group::{Group, IMAGE, NAMES, PROGRAMS, wait_for};
+use super::questions::session;
 
 #[test]
 fn standby_grows_snapshots_and_clones() {
@@ -30,11 +32,72 @@ fn standby_grows_snapshots_and_clones() {
         PROGRAMS.target([&["ctl", "--state", &group.folder.name("b")], words].concat()).expect_failure()
     };
     assert!(refused(&["lun", "grow", "0", "1M"]).contains("can only grow"));
-    assert!(refused(&["snapshot", "revert", "for-clone"]).contains("rbd snap rollback"));
+    assert!(refused(&["snapshot", "revert", "for-clone"]).contains("--partial"));
     group.ctl(1, &["lun", "remove", "1"]);
     assert!(refused(&["lun", "clone", "0", &clone, "--snapshot", "for-clone"]).contains("exists already"));
-    assert_eq!(group.ctl(1, &["snapshot", "delete", "for-clone"])["luns"], serde_json::json!([0]));
+    assert_eq!(group.ctl(1, &["snapshot", "delete", "for-clone"])["luns"], json!([0]));
     assert!(refused(&["snapshot", "delete", "for-clone"]).contains("has no snapshot"));
     assert_eq!(["clone", IMAGE].map(|image| group.pool.export(image)[(6 << 20) - 1]), [1, 2]);
     assert_eq!(group.ctl(0, &["status"])["targets"][0]["luns"][0]["gateway"]["owner"], "a");
+}
+
+/// The first byte of a block, if a read succeeds once the unit attentions are over.
+fn read(peer: &mut Peer, lba: u64) -> Option<u8> {
+    peer.is_ready(0);
+    let answer = peer.read16(0, lba, 1, 512);
+    (answer.status == 0).then(|| answer.data[0])
+}
+
+#[test]
+fn standby_reverts() {
+    let Some(pool) = Pool::shared() else { return };
+    let group = Group::on(pool, 2);
+    let owner = group.pin();
+    let mut peer = session(&group, owner);
+    assert_eq!(peer.write16(0, 0, &[1; 512], 512).status, 0);
+    group.ctl(owner, &["lun", "snapshot", "0", "--name", "before"]);
+    group.ctl(owner, &["lun", "grow", "0", "+1M"]);
+    peer.is_ready(0);
+    for lba in [0, 1] {
+        assert_eq!(peer.write16(0, lba, &[2; 512], 512).status, 0);
+    }
+
+    assert_eq!(group.ctl(1 - owner, &["snapshot", "revert", "before"])["luns"], json!([0]));
+    group.ctl(owner, &["gateway", "move", "0", NAMES[owner]]);
+    assert_eq!([0, 1].map(|lba| read(&mut peer, lba)), [Some(1), Some(0)]);
+    assert_eq!(group.ctl(owner, &["status"])["targets"][0]["luns"][0]["size"], 4 << 20);
+    assert_eq!(group.state().get("reverting"), None);
+}
+
+#[test]
+fn interrupted_revert_is_not_served() {
+    if !full() {
+        return skip("", "restarts a gateway: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 1);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    assert_eq!(session(&group, 0).write16(0, 0, &[2; 512], 512).status, 0);
+    group.take(0).stop();
+    let mut state = group.state();
+    state["reverting"] = json!("before");
+    group.put_state(&state);
+    let convert =
+        ["image", "convert", &group.pool.image(IMAGE), &group.folder.name("copy.img")].map(String::from);
+    assert!(
+        PROGRAMS
+            .target(convert.into_iter().chain(group.pool.flags()))
+            .expect_failure()
+            .contains("has not ended")
+    );
+
+    group.start(0);
+    let mut peer = session(&group, 0);
+    assert_eq!(read(&mut peer, 0), None);
+    assert_ne!(peer.write16(0, 0, &[3; 512], 512).status, 0);
+    let ctl = ["ctl", "--state", &group.folder.name("a"), "snapshot", "delete", "before"];
+    assert!(PROGRAMS.target(ctl).expect_failure().contains("has not ended"));
+    group.ctl(0, &["snapshot", "revert", "before"]);
+    assert_eq!(read(&mut peer, 0), Some(0));
+    assert_eq!(peer.write16(0, 0, &[3; 512], 512).status, 0);
 }

@@ -7,7 +7,6 @@ use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::{full, skip};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use super::group::{Group, IMAGE, NAMES, PROGRAMS, wait_for};
 use super::questions::{receive, session};
@@ -55,11 +54,7 @@ fn unknown_fields_are_kept() {
     let mut state = group.state();
     state["later"] = json!({ "number": u64::MAX });
     state["gateways"]["a"]["later"] = json!([1]);
-    let body = state.to_string();
-    let digest: String = Sha256::digest(&body).iter().map(|byte| format!("{byte:02x}")).collect();
-    let header = json!({ "kind": "gateway lun", "version": 1, "sha256": digest });
-    let file = group.folder.write("newer", format!("{header}\n{body}"));
-    group.rados(&["put", &group.object(), file.to_str().unwrap()]).expect_success();
+    group.put_state(&state);
     group.start(0);
     group.operator(0, &["pr", "register"], &["--key", "7"]).expect_success();
     let added = |state: &Value| [state["later"].clone(), state["gateways"]["a"]["later"].clone()];
