@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::error::{GatewayError, Result};
+use super::last_owner;
 use super::link::Link;
 use super::origin;
 use super::shared::Shared;
@@ -23,6 +24,9 @@ pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<(
     let (config, client) = (&shared.config, &link.object.client);
     link.has_owned.store(true, Ordering::SeqCst);
     let image = client.attach_image(&shared.image_id, state.block_len, config.read_only)?;
+    if !config.read_only {
+        last_owner::record(client, &shared.image_id)?;
+    }
     let locked = image.has_exclusive_lock() && !config.read_only;
     let lock_is_free = match break_own_locks(shared, state, &image) {
         Ok(()) if locked => Ok(image.acquire_lock()?),

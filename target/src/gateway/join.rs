@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::config::{LunConfig, portal_group, relative_port};
 use super::error::{GatewayError, Result};
+use super::last_owner;
 use super::link::{Link, StateObject};
 use super::protocol::{self, Applicant};
 use super::state::{Lun, State};
@@ -12,11 +13,13 @@ use crate::ceph::DataPool;
 use crate::store::Naa;
 
 /// Creates the state of a LUN that has none.
-pub(super) fn create_state(object: &StateObject, size: u64, block_len: u32) -> Result<()> {
+pub(super) fn create_state(object: &StateObject, image_id: &str, size: u64, block_len: u32) -> Result<()> {
     if object.read()?.is_none() {
         let random = getrandom::u64()
             .map_err(|error| GatewayError::Refused(format!("cannot get random bytes: {error}")))?;
-        object.swap(None, &State::new(Naa::generate(random.to_be_bytes()), size, block_len))?;
+        let mut state = State::new(Naa::generate(random.to_be_bytes()), size, block_len);
+        last_owner::evict(&object.client, image_id, &mut state)?;
+        object.swap(None, &state)?;
     }
     Ok(())
 }

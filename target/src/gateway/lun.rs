@@ -78,7 +78,7 @@ impl GatewayLun {
         let (image, created) = origin::open(&client, &config, block_len)?;
         let image_id = image.id();
         let object = StateObject::of(client, &image_id);
-        join::create_state(&object, image.geometry().size, block_len)?;
+        join::create_state(&object, &image_id, image.geometry().size, block_len)?;
         let stored = object.read()?.ok_or_else(|| object.missing())?;
         let logical_block = config.block_len.unwrap_or(stored.block_len);
         let size = image.exact_size() - image.exact_size().checked_rem(logical_block.into()).unwrap_or(0);

@@ -7,6 +7,7 @@ use lunkeep_common::claim_format::Layout;
 
 use super::error::{GatewayError, Result};
 use super::gate::not_owner;
+use super::last_owner::claims_object;
 use super::link::Link;
 use super::reservations::store_error;
 use super::shared::Shared;
@@ -38,7 +39,7 @@ impl Metadata {
     }
 
     fn area(&self) -> String {
-        format!("lunkeep.claims.{}", self.0.image_id)
+        claims_object(&self.0.image_id)
     }
 }
 

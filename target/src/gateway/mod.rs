@@ -23,6 +23,7 @@ mod gate;
 pub(crate) mod group;
 mod image;
 mod join;
+mod last_owner;
 mod link;
 mod lun;
 mod maintenance;

@@ -10,6 +10,7 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, Targe
 use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
+use super::last_owner;
 use super::link::StateObject;
 use super::protocol::{CephCause, PERIOD, SILENCE_MAX};
 use super::state::State;
@@ -77,7 +78,7 @@ impl Objects {
     }
 
     fn claims_name(&self) -> String {
-        format!("{CLAIMS_PREFIX}{}", self.location.image)
+        last_owner::claims_object(&self.location.image)
     }
 
     fn claims(&self) -> Result<Vec<u8>> {
@@ -172,6 +173,7 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
     objects.refuse_served()?;
 
     evict_all(&mut state);
+    last_owner::evict(objects.client(), &objects.location.image, &mut state)?;
     if let Some(mut current) = current {
         evict_all(&mut current);
         state.reverting = current.reverting.take();

@@ -5,6 +5,7 @@ use lunkeep_tests::foreign;
 use lunkeep_tests::process::Outcome;
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::wire::Peer;
+use rustix::process::Signal;
 use serde_json::Value;
 
 use super::group::{Group, IMAGE, PROGRAMS, wait_for};
@@ -60,6 +61,28 @@ fn restore_keeps_identity_and_unfences_nobody() {
     let twin = group.pool.image("twin");
     group.pool.rbd(&["create", "--size", "4M", &group.pool.spec("twin")]);
     assert!(state(&group, &["restore", &twin, &file, "--force"]).expect_failure().contains("still exists"));
+}
+
+#[test]
+fn restore_blocklists_a_paused_owner() {
+    if !full() {
+        return skip("", "runs several Ceph tools: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 1);
+    let (image, file) = (group.pool.image(IMAGE), group.folder.name("exported"));
+    state(&group, &["export", &image, &file]).expect_success();
+    // The file does not name the next client.
+    group.take(0).stop();
+    group.start(0);
+    let address = group.state()["gateways"]["a"]["instance"]["address"].as_str().unwrap().to_owned();
+    let mut paused = group.take(0);
+    paused.daemon().signal(Signal::STOP);
+    group.rados(&["rm", &group.object()]).expect_success();
+    state(&group, &["restore", &image, &file]).expect_success();
+    group.add();
+    assert!(group.pool.ceph(&["osd", "blocklist", "ls"]).contains(&address));
+    paused.kill();
 }
 
 #[test]
