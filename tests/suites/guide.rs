@@ -108,6 +108,12 @@ fn howto_commands_work() {
 }
 
 #[test]
+fn tgt_commands_work() {
+    let Some(outcome) = follow("docs/from-tgt.md") else { return };
+    assert!(outcome.stdout.contains("Backing store path: disk.img"), "{outcome}");
+}
+
+#[test]
 fn cluster_commands_work() {
     let Some(outcome) = follow("docs/cluster.md") else { return };
     assert!(outcome.stdout.contains("b     member, drained"), "{outcome}");

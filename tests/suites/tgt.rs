@@ -1,12 +1,19 @@
 //! Our initiator against Debian's tgt and against our own target. The harness's scripted peer is tested on
-//! tgt too, to show that the robustness suite sends valid iSCSI with it.
+//! tgt too, to show that the robustness suite sends valid iSCSI with it. The modules test our `tgtd` and `tgtadm`.
+
+mod tgt {
+    mod callers;
+    mod equivalence;
+    mod front_end;
+    mod rig;
+}
 
 use lunkeep_tests::content::sparse_disk;
 use lunkeep_tests::foreign;
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
 use lunkeep_tests::target::{Folder, Target};
-use lunkeep_tests::tgt::{self, Tgt};
+use lunkeep_tests::tgt::{IQN, LUN, Tgt};
 use lunkeep_tests::wire::Peer;
 use lunkeep_tests::{peers, programs};
 
@@ -45,10 +52,10 @@ fn scripted_peer_works_with_tgt() {
     let folder = Folder::new();
     let Some(mut tgt) = serve(&folder) else { return };
     tgt.allow_digests();
-    let lun = u8::try_from(tgt::LUN).unwrap();
+    let lun = u8::try_from(LUN).unwrap();
     let crc = [("HeaderDigest", "CRC32C"), ("DataDigest", "CRC32C")];
     for keys in [&[][..], &crc[..1], &crc[..]] {
-        let mut peer = Peer::login_with(tgt.portal(), tgt::IQN, 1, keys).unwrap();
+        let mut peer = Peer::login_with(tgt.portal(), IQN, 1, keys).unwrap();
         assert!(peer.is_ready(lun));
         let written: Vec<u8> = (0..64 * 512_u32).map(|i| i.to_le_bytes()[0] ^ 0x5a).collect();
         assert_eq!(peer.write_blocks(lun, 128, &written, 512).status, 0);

@@ -11,6 +11,7 @@ pub mod image;
 mod import;
 pub mod output;
 pub mod serve;
+mod tgt;
 
 use std::process::ExitCode;
 
@@ -43,7 +44,10 @@ pub enum Command {
 
 /// The whole command line: [`Cli`], and the flags that its public types have no fields for.
 fn command() -> clap::Command {
-    Cli::command().mut_subcommand("serve", serve::IoArgs::add_to).subcommand(import::ImportArgs::command())
+    Cli::command()
+        .mut_subcommand("serve", serve::IoArgs::add_to)
+        .subcommand(import::ImportArgs::command())
+        .subcommands(tgt::commands())
 }
 
 /// A command line. [`Command`] is released, and so cannot gain a variant.
@@ -70,6 +74,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> ExitCode {
+    if let Some(exit) = tgt::run(&Vec::from_iter(std::env::args_os())) {
+        return exit;
+    }
     let (cli, io) = match parse() {
         Ok(Parsed::Released(parsed)) => *parsed,
         Ok(Parsed::Import(args)) => return import::run(args).into(),

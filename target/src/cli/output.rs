@@ -49,6 +49,11 @@ pub fn error_lines(text: impl Display) {
     lunkeep_console::stderr(&format!("error: {text}"));
 }
 
+/// Prints `program: text` as one line to standard error.
+pub(crate) fn named(program: &str, text: impl Display) {
+    lunkeep_console::stderr(&format!("{program}: {}", escape(text)));
+}
+
 /// Prints `note: text` as one line to standard error.
 pub fn note(text: impl Display) {
     lunkeep_console::stderr(&format!("note: {}", escape(text)));

@@ -116,10 +116,13 @@ impl Manager {
         let wanted = request.path.as_deref().map(|path| medium_spec(path, &request)).transpose()?;
         let written = wanted.iter().filter(|wanted| !wanted.read_only);
         let _opening = self.changes.begin(written.map(|wanted| Scope::image(&wanted.path)).collect())?;
-        let fences = media::Fences { state: self.state.clone(), server: self.server.clone() };
+        let mut fences = media::Fences { state: self.state.clone(), server: self.server.clone() };
+        let fallback = self.fallback_state.clone();
         let (lun, parents, leaving) = (named.lun.clone(), self.parents.clone(), self.leaving.clone());
         let finding = tokio::task::spawn_blocking(move || {
             wanted.iter().try_for_each(|wanted| leaving.refuse(&wanted.path))?;
+            let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
+            fences.state = fences.state.or_fallback(&path, fallback.as_deref());
             media::find(&lun, &parents, wanted, &fences).map_err(Refusal::conflict)
         });
         let found = finding.await.map_err(|error| Refusal::failed(error.to_string()))??;

@@ -115,9 +115,10 @@ impl Manager {
             return self.open_rbd(spec.image(), export, place, &served).await;
         }
         let (state, parents) = (self.state.clone(), self.parents.clone());
-        let leaving = self.leaving.clone();
+        let (leaving, fallback) = (self.leaving.clone(), self.fallback_state.clone());
         let opening = tokio::task::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
+            let state = state.or_fallback(&spec.path, fallback.as_deref());
             Ok(OpenLun::open_image(&spec, &state, &parents, &place, &served)?)
         });
         opening.await.map_err(|error| Refusal::failed(error.to_string()))?

@@ -40,6 +40,8 @@ pub struct Manager {
     pub(crate) portals: Vec<SocketAddr>,
     pub(crate) parents: Arc<ParentFolders>,
     pub(crate) state: StateLocation,
+    /// See [`ServeSpec::fallback_state`].
+    pub(super) fallback_state: Option<std::path::PathBuf>,
     pub(crate) changes: Changes,
     inventory: Mutex<BTreeMap<IscsiName, ServedTarget>>,
     /// The access rules of discovery that are in force.
@@ -131,7 +133,7 @@ impl Manager {
         spec: ServeSpec,
         read: Reader,
     ) -> Self {
-        let state = spec.state.clone();
+        let (state, fallback_state) = (spec.state.clone(), spec.fallback_state.clone());
         let kept = prepared.targets.first().map(|target| target.name.clone());
         let configuration = Configuration::new(spec, read, kept);
         let spec = configuration.current();
@@ -150,6 +152,7 @@ impl Manager {
             portals,
             parents: prepared.parents,
             state,
+            fallback_state,
             changes: Changes::default(),
             inventory: Mutex::new(targets.collect()),
             discovery: Mutex::new(spec.discovery_access()),

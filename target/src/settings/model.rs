@@ -34,6 +34,8 @@ pub(crate) struct ServeSpec {
     pub(crate) default_portals: bool,
     /// Where LUN identities and reservations are stored.
     pub(crate) state: StateLocation,
+    /// The state directory of images that are added online and cannot have their state beside them.
+    pub(crate) fallback_state: Option<PathBuf>,
     /// Directories, besides the image's own, that may contain parents of differencing disks.
     pub(crate) parent_dirs: Vec<PathBuf>,
     /// The targets, with different names.
@@ -69,6 +71,7 @@ impl Default for ServeSpec {
             portals: default_portals(),
             default_portals: true,
             state: StateLocation::BesideImage,
+            fallback_state: None,
             parent_dirs: Vec::new(),
             targets: Vec::new(),
             discovery: Authentication::None,

@@ -80,6 +80,16 @@ impl StateLocation {
         checked.map_err(StoreError::host("create the state directory", &folder))
     }
 
+    /// This location, or the directory `fallback` if `image` is a device, cannot have its state here, or
+    /// already has it there.
+    pub(crate) fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
+        let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
+        let Ok(real) = image.canonicalize() else { return self };
+        let is_here = || self.folder_of(&real).exists();
+        let falls_back = || fallback.folder_of(&real).exists() || self.check(&real).is_err();
+        if real.is_file() && (is_here() || !falls_back()) { self } else { fallback }
+    }
+
     /// The legacy location of the state, from when the hash always covered the absolute path.
     fn earlier(&self, image: &Path) -> Option<PathBuf> {
         match self {

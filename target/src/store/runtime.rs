@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::geteuid;
 
 /// Overrides the directory; an empty value disables it.
-const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
+pub(crate) const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
 
 /// Creates the directory, unless it is disabled.
 pub(crate) fn create() -> io::Result<Option<PathBuf>> {
@@ -40,7 +40,7 @@ fn directory() -> Option<PathBuf> {
 }
 
 /// Another user with write access could redirect this user's commands.
-fn checked(directory: PathBuf) -> io::Result<PathBuf> {
+pub(crate) fn checked(directory: PathBuf) -> io::Result<PathBuf> {
     let found = directory.symlink_metadata().map_err(|error| within(&directory, &error))?;
     if !found.is_dir() || !is_own(&found) || found.mode() & 0o022 != 0 {
         return Err(within(&directory, &io::Error::other("not a directory that only this user can write")));

@@ -18,7 +18,7 @@ use crate::settings::address::Reachable;
 
 /// Why a `ctl` command failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(in crate::cli) enum Failure {
     /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
@@ -83,12 +83,12 @@ impl Failure {
 
 /// An HTTP client for one control socket.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(in crate::cli) struct Client {
     socket: PathBuf,
 }
 
 impl Client {
-    pub(super) const fn new(socket: PathBuf) -> Self {
+    pub(in crate::cli) const fn new(socket: PathBuf) -> Self {
         Self { socket }
     }
 
@@ -96,7 +96,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server is unreachable, or its response is missing, malformed or an error.
-    pub(super) fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
+    pub(in crate::cli) fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|source| self.unreachable(source))?;
         runtime.block_on(self.converse(method, path, body))

@@ -1,7 +1,7 @@
 //! `lunkeep-target ctl`: inspects and reconfigures a running `serve` over its control socket.
 
 mod access;
-mod client;
+pub(super) mod client;
 mod fault;
 mod gateway;
 mod group;

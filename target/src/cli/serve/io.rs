@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgMatches, Args, FromArgMatches};
 use lunkeep_common::login::chap::ChapAlgorithm;
@@ -80,6 +81,14 @@ pub(crate) struct IoArgs {
     /// Each `--disk` with all its options.
     #[arg(skip)]
     disks: Vec<LunSettings>,
+
+    /// The ping interval and timeout of `tgtd`.
+    #[arg(skip)]
+    pub(crate) ping: Option<(Duration, Duration)>,
+
+    /// Set by `tgtd`: see [`ServeSpec::fallback_state`].
+    #[arg(skip)]
+    pub(crate) fallback_state: Option<PathBuf>,
 }
 
 impl IoArgs {
@@ -108,6 +117,10 @@ impl IoArgs {
         if !self.chap_algorithms.is_empty() {
             spec.chap_algorithms = self.chap_algorithms.iter().copied().collect();
         }
+        if let Some(ping) = self.ping {
+            (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = ping;
+        }
+        spec.fallback_state.clone_from(&self.fallback_state);
         spec.engine = self.io_engine.unwrap_or(spec.engine);
         spec.memory_budget = self.memory_budget.unwrap_or(spec.memory_budget);
         let (flags, client) = (self.ceph.config(), &mut spec.ceph.client);

@@ -133,6 +133,7 @@ impl Resolver<'_> {
             portals,
             default_portals: default_are_used,
             state,
+            fallback_state: None,
             parent_dirs,
             targets,
             discovery,

@@ -1,0 +1,378 @@
+//! Runs the requests of `tgtadm`.
+//!
+//! The server decides what exists: a target or LUN that `ctl` has removed is gone, whatever is recorded here.
+//! Requests for one target id run one at a time. The records are never locked while storage is accessed, so
+//! a hung disk blocks only its own target.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::access::{Account, Rules};
+use super::api::Api;
+use super::args::{Backing, Request, TargetOp};
+use super::error::{Error, Result};
+use super::luns::{self, Unit};
+use super::show::{self, ShownTarget};
+use super::wire::Reply;
+use super::{keys, replaced};
+use crate::manager::{health, model};
+use crate::store::StateLocation;
+
+/// The only address that may log in to an offline target. No TCP connection comes from it.
+const NO_ADDRESS: &str = "255.255.255.255";
+
+/// How long `delete` waits for sessions that are just ending, such as after a logout.
+const LOGOUT_WAIT: Duration = Duration::from_millis(300);
+
+/// How long a connection may take to close.
+const CLOSE_WAIT: Duration = Duration::from_secs(10);
+
+/// When idle initiators are pinged, and how many pings they may miss. 0 means never, and any number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Nop {
+    pub(super) interval: u16,
+    pub(super) count: u16,
+}
+
+impl Nop {
+    /// The server's ping interval and timeout.
+    pub(super) fn ping(self) -> (Duration, Duration) {
+        const YEAR: u64 = 365 * 24 * 3600;
+        let time = |seconds| Duration::from_secs(if seconds == 0 { YEAR } else { seconds });
+        (time(self.interval.into()), time(u64::from(self.interval) * u64::from(self.count)))
+    }
+}
+
+/// A target that `tgtadm` has made.
+#[derive(Default)]
+pub(super) struct Target {
+    pub(super) name: String,
+    pub(super) rules: Rules,
+    /// While it is offline, its address filter from before.
+    pub(super) offline: Option<Vec<String>>,
+    pub(super) units: BTreeMap<u16, Unit>,
+    /// A LUN that is being updated, which `show` must list although the server may not have it just now.
+    pub(super) reopening: Option<model::Lun>,
+}
+
+#[derive(Default)]
+struct Records {
+    targets: BTreeMap<u32, Target>,
+    accounts: Vec<Account>,
+    discovery: Rules,
+    /// The target ids with a running request.
+    busy: BTreeSet<u32>,
+    stopping: bool,
+}
+
+impl Records {
+    fn target(&mut self, tid: u32) -> Result<&mut Target> {
+        self.targets.get_mut(&tid).ok_or(Error::Missing("target"))
+    }
+
+    fn account(&self, user: &str) -> Result<Account> {
+        self.accounts.iter().find(|account| account.user == user).cloned().ok_or(Error::Missing("account"))
+    }
+}
+
+pub(super) struct Admin {
+    pub(super) api: Api,
+    fallback_state: Option<PathBuf>,
+    nop: Nop,
+    debug: bool,
+    records: Mutex<Records>,
+    /// Signalled when a target id is no longer busy.
+    idle: Condvar,
+}
+
+/// Keeps other requests for a target id waiting.
+struct Turn<'a>(&'a Admin, u32);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.records().busy.remove(&self.1);
+        self.0.idle.notify_all();
+    }
+}
+
+impl Admin {
+    pub(super) fn new(api: Api, fallback_state: Option<PathBuf>, nop: Nop, debug: bool) -> Self {
+        Self { api, fallback_state, nop, debug, records: Mutex::default(), idle: Condvar::new() }
+    }
+
+    fn records(&self) -> MutexGuard<'_, Records> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn turn(&self, tid: u32) -> Turn<'_> {
+        let waited = self.idle.wait_while(self.records(), |records| records.busy.contains(&tid));
+        waited.unwrap_or_else(PoisonError::into_inner).busy.insert(tid);
+        Turn(self, tid)
+    }
+
+    /// The records without the targets that are no longer served, and the server's status.
+    fn current(&self) -> Result<(MutexGuard<'_, Records>, health::Status)> {
+        let mut records = self.records();
+        if records.stopping {
+            return Err(Error::invalid("the daemon is stopping"));
+        }
+        let status = self.api.status()?;
+        let served: BTreeSet<_> = status.targets.iter().map(|own| own.name.to_ascii_lowercase()).collect();
+        records.targets.retain(|_, target| served.contains(&target.name.to_ascii_lowercase()));
+        Ok((records, status))
+    }
+
+    /// `directory` is the caller's working directory.
+    pub(super) fn run(&self, request: Request, directory: Option<&Path>, reply: &mut Reply) -> Result<()> {
+        let _turn = match request {
+            Request::Target(tid, _) | Request::BindAccount { tid: Some(tid), .. } => Some(self.turn(tid)),
+            _ => None,
+        };
+        let (mut records, status) = self.current()?;
+        match request {
+            Request::Target(tid, TargetOp::New { name }) => {
+                self.new_target(&mut records, &status, tid, name)?
+            }
+            Request::Target(tid, op) => {
+                let name = records.target(tid)?.name.clone();
+                drop(records);
+                let served = status.targets.into_iter().find(|own| own.name.eq_ignore_ascii_case(&name));
+                self.on_target(tid, &served.ok_or(Error::Missing("target"))?, op, directory, reply)?;
+            }
+            Request::ShowSystem => {
+                reply.stdout = show::system(status.draining, self.debug, &records.discovery)
+            }
+            Request::ShowDrivers => reply.stdout = show::drivers(&records.targets),
+            Request::ShowPortals => reply.stdout = show::portals(&status.portals),
+            Request::ShowAccounts => reply.stdout = show::accounts(&records.accounts),
+            Request::ShowTargets => {
+                let connections = self.api.connections()?;
+                for (tid, target) in &records.targets {
+                    let served =
+                        status.targets.iter().find(|own| own.name.eq_ignore_ascii_case(&target.name));
+                    let luns = served.map_or(&[][..], |served| &served.luns);
+                    let shown = ShownTarget { tid: *tid, target, luns, connections: &connections };
+                    reply.stdout.extend(shown.lines(self.nop));
+                }
+            }
+            Request::UpdateSystem { key, value } => {
+                drop(records);
+                self.update_system(&key, &value)?;
+            }
+            Request::Shutdown => match status.targets.first() {
+                Some(target) => {
+                    return Err(Error::invalid(format_args!("target {} still exists", target.name)));
+                }
+                None => records.stopping = true,
+            },
+            Request::NewAccount { user, .. } if records.account(&user).is_ok() => {
+                return Err(Error::Exists("account"));
+            }
+            Request::NewAccount { user, secret } => records.accounts.push(Account { user, secret }),
+            Request::DeleteAccount { user } => self.delete_account(&mut records, &user)?,
+            Request::BindAccount { tid, user, outgoing, bind } => {
+                let account = records.account(&user);
+                let (name, rules) = match tid {
+                    Some(tid) => records.target(tid).map(|own| (Some(&*own.name), &mut own.rules))?,
+                    None => (None, &mut records.discovery),
+                };
+                rules.change(&self.api, name, |rules| rules.bind_account(&account?, outgoing, bind))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn update_system(&self, key: &str, value: &str) -> Result<()> {
+        match (key, value) {
+            ("State", "offline") => self.api.post("/v1/drain", &json!({})),
+            ("State", "ready") => self.api.post("/v1/drain", &json!({ "off": true })),
+            ("debug", "on" | "off") if (value == "on") == self.debug => Ok(()),
+            ("iSNS" | "iSNSAccessControl", "Off") => Ok(()),
+            _ => Err(Error::unsupported(format_args!("the system parameter {key}={value}"))),
+        }
+    }
+
+    fn delete_account(&self, records: &mut Records, user: &str) -> Result<()> {
+        records.account(user)?;
+        let targets = records.targets.values_mut().map(|target| (Some(&*target.name), &mut target.rules));
+        for (name, rules) in targets.chain([(None, &mut records.discovery)]) {
+            rules.change(&self.api, name, |rules| {
+                rules.incoming.retain(|account| account.user != user);
+                rules.outgoing.take_if(|account| account.user == user);
+                Ok(())
+            })?;
+        }
+        records.accounts.retain(|account| account.user != user);
+        Ok(())
+    }
+
+    fn new_target(
+        &self,
+        records: &mut Records,
+        status: &health::Status,
+        tid: u32,
+        name: String,
+    ) -> Result<()> {
+        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":.-".contains(&byte)) {
+            return Err(Error::invalid("a target name consists of letters, digits, ':', '.' and '-'"));
+        }
+        if records.targets.contains_key(&tid)
+            || status.targets.iter().any(|it| it.name.eq_ignore_ascii_case(&name))
+        {
+            return Err(Error::Exists("target"));
+        }
+        self.api
+            .post("/v1/targets", &json!({ "name": name, "others": "deny", "login": { "preset": "tgt" } }))?;
+        records.targets.insert(tid, Target { name, ..Target::default() });
+        Ok(())
+    }
+
+    fn on_target(
+        &self,
+        tid: u32,
+        served: &health::Target,
+        op: TargetOp,
+        directory: Option<&Path>,
+        reply: &mut Reply,
+    ) -> Result<()> {
+        let (api, name) = (&self.api, &*served.name);
+        let lun = |number| served.luns.iter().find(|own| u64::from(own.lun.number) == number);
+        let existing = |number| lun(number).ok_or(Error::Missing("logical unit"));
+        match op {
+            TargetOp::New { .. } => return Err(Error::Exists("target")),
+            TargetOp::Delete { force } => {
+                if !force && !api.wait_for_close(LOGOUT_WAIT, |connection| connection.is_to(name))? {
+                    return Err(Error::TargetActive);
+                }
+                api.post("/v1/targets/remove", &json!({ "name": name, "within": 0 }))?;
+            }
+            TargetOp::Show => {
+                reply.stdout = vec![
+                    format!("nop_interval={}", self.nop.interval),
+                    format!("nop_count={}", self.nop.count),
+                ];
+                reply.stdout.extend(keys::show(api, name)?);
+            }
+            TargetOp::Update { key, value } => self.update_target(tid, served, &key, &value)?,
+            TargetOp::Bind { address, name: initiator, bind } => {
+                let edit = |rules: &mut Rules| rules.bind(address, initiator, bind);
+                self.records().target(tid)?.rules.change(api, Some(name), edit)?;
+            }
+            TargetOp::NewLun(number, _) if number == 0 || lun(number).is_some() => {
+                return Err(Error::Exists("logical unit number"));
+            }
+            TargetOp::NewLun(number, backing) => {
+                reply.stderr.extend(self.new_lun(tid, name, number, backing, directory)?);
+            }
+            TargetOp::UpdateLun(0, _) | TargetOp::DeleteLun(0) if lun(0).is_none() => {
+                return Err(Error::invalid("LUN 0 is reserved for the controller"));
+            }
+            TargetOp::UpdateLun(number, params) => self.update_lun(tid, name, existing(number)?, &params)?,
+            TargetOp::DeleteLun(number) => {
+                let number = existing(number)?.lun.number;
+                luns::remove(api, name, number)?;
+                self.records().target(tid)?.units.remove(&number);
+            }
+            TargetOp::ShowConnections => reply.stdout = show::connections(name, &api.connections()?),
+            TargetOp::CloseConnection { session, connection } => self.close(name, session, connection)?,
+        }
+        Ok(())
+    }
+
+    fn update_target(&self, tid: u32, served: &health::Target, key: &str, value: &str) -> Result<()> {
+        let nop = |own: u16| match value.parse::<u16>() {
+            Ok(value) if own == value => Ok(()),
+            _ => Err(Error::unsupported(format_args!(
+                "{key} is set for all targets, with tgtd --iscsi {key}=N"
+            ))),
+        };
+        match key {
+            "nop_interval" => nop(self.nop.interval),
+            "nop_count" => nop(self.nop.count),
+            "state" => {
+                let before = self.records().target(tid)?.offline.clone();
+                let (filter, offline) = match (value, before) {
+                    ("offline", None) => {
+                        (vec![NO_ADDRESS.into()], Some(served.allow_from.clone().unwrap_or_default()))
+                    }
+                    ("ready", Some(before)) => (before, None),
+                    ("offline" | "ready", _) => return Ok(()),
+                    _ => return Err(Error::invalid("the state is ready or offline")),
+                };
+                self.api.post("/v1/access", &json!({ "target": served.name, "allow_from": filter }))?;
+                self.records().target(tid)?.offline = offline;
+                if value == "offline" {
+                    // tgt holds back the commands of an offline target, so no I/O may go on.
+                    self.api.post("/v1/sessions/logout", &json!({ "target": served.name, "within": 0 }))?;
+                }
+                Ok(())
+            }
+            _ => keys::update(&self.api, &served.name, key, value),
+        }
+    }
+
+    /// Returns a note for the caller, if there is one.
+    fn new_lun(
+        &self,
+        tid: u32,
+        name: &str,
+        number: u64,
+        backing: Backing,
+        directory: Option<&Path>,
+    ) -> Result<Option<String>> {
+        let unit = Unit::new(tid, number, backing, directory)?;
+        let path = &unit.settings.path;
+        let state = StateLocation::BesideImage.or_fallback(path, self.fallback_state.as_deref());
+        let failed = |error| Error::invalid(format_args!("{}: {error}", path.display()));
+        let note = replaced::prepare(path, &state).map_err(failed)?;
+        unit.add(&self.api, name)?;
+        self.records().target(tid)?.units.insert(unit.number, unit);
+        Ok(note)
+    }
+
+    fn update_lun(&self, tid: u32, name: &str, served: &health::Lun, params: &str) -> Result<()> {
+        let old = self
+            .records()
+            .target(tid)?
+            .units
+            .get(&served.lun.number)
+            .filter(|unit| unit.is(&served.lun))
+            .cloned();
+        let old =
+            old.ok_or_else(|| Error::unsupported("this LUN was added or changed with `lunkeep-target ctl`"))?;
+        let new = old.with(params, served)?;
+        if new == old {
+            return Ok(());
+        }
+        self.records().target(tid)?.reopening = Some(served.lun.clone());
+        let replaced = old.replace(&self.api, name, &new, served);
+        let mut records = self.records();
+        let target = records.target(tid)?;
+        target.reopening = None;
+        replaced?;
+        target.units.insert(new.number, new);
+        Ok(())
+    }
+
+    fn close(&self, target: &str, session: u64, id: u64) -> Result<()> {
+        let mut own = self.api.connections()?;
+        own.retain(|connection| connection.is_to(target) && connection.session == session);
+        let Some(closing) = own.iter().find(|connection| connection.id == id) else {
+            return Err(Error::Missing(if own.is_empty() { "session" } else { "connection" }));
+        };
+        self.api.post("/v1/connections/close", &json!({ "session": session, "connection": id }))?;
+        // Callers delete the target next.
+        let is_gone = self
+            .api
+            .wait_for_close(CLOSE_WAIT, |open| open.session == session && open.peer == closing.peer)?;
+        if is_gone {
+            Ok(())
+        } else {
+            Err(Error::invalid("the connection is closed, but still waits for I/O"))
+        }
+    }
+}

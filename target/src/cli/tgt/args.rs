@@ -1,0 +1,322 @@
+//! The command line of `tgtadm`.
+
+use std::collections::BTreeMap;
+
+use clap::{Arg, ArgAction, ArgMatches};
+
+use super::error::{Error, Result};
+
+/// Letter, name, value and help of each option.
+#[rustfmt::skip]
+const OPTIONS: &[(char, &str, Option<&str>, &str)] = &[
+    ('C', "control-port", Some("N"), "The tgtd to talk to [default: 0]"),
+    ('L', "lld", Some("DRIVER"), "iscsi"),
+    ('m', "mode", Some("MODE"), "target, logicalunit, account, connection, portal, lld or system"),
+    ('o', "op", Some("OP"), "new, delete, bind, unbind, show or update"),
+    ('t', "tid", Some("N"), "Target id"),
+    ('T', "targetname", Some("NAME"), "Target name"),
+    ('F', "force", None, "Delete a target that has sessions"),
+    ('I', "initiator-address", Some("ADDR"), "Address or network that may log in, or ALL"),
+    ('Q', "initiator-name", Some("NAME"), "Initiator that may log in from any address"),
+    ('n', "name", Some("KEY"), "Parameter of a target or the system"),
+    ('v', "value", Some("VALUE"), "Its new value"),
+    ('l', "lun", Some("N"), "LUN number, from 1"),
+    ('b', "backing-store", Some("PATH"), "File or block device, served as raw"),
+    ('y', "blocksize", Some("BYTES"), "512 or 4096"),
+    ('E', "bstype", Some("TYPE"), "rdwr or aio"),
+    ('f', "bsoflags", Some("FLAGS"), "sync, direct or sync:direct"),
+    ('Y', "device-type", Some("TYPE"), "disk"),
+    ('P', "params", Some("KEY=VALUE,..."), "Parameters of a LUN"),
+    ('u', "user", Some("NAME"), "CHAP name"),
+    ('p', "password", Some("SECRET"), "CHAP secret"),
+    ('O', "outgoing", None, "The account is the target's own, for mutual CHAP"),
+    ('s', "sid", Some("N"), "Session id"),
+    ('c', "cid", Some("N"), "Connection id"),
+    ('d', "debug", None, "Print the daemon's socket"),
+    ('S', "bsopts", Some("OPTIONS"), "Not supported"),
+    ('B', "bus", Some("BUS"), "Not supported"),
+    ('H', "host", Some("N"), "Not supported"),
+];
+
+/// The options that every operation takes.
+const COMMON: &str = "CLmod";
+
+pub(super) fn command() -> clap::Command {
+    let argument =
+        |&(letter, name, value, help): &(char, &'static str, Option<&'static str>, &'static str)| {
+            let argument = Arg::new(name).short(letter).long(name).help(help);
+            match value {
+                Some(value) => argument.value_name(value).allow_hyphen_values(true),
+                None => argument.action(ArgAction::SetTrue),
+            }
+        };
+    // As with getopt_long(3), names may be shortened and the last of a repeated option counts.
+    clap::Command::new("tgtadm")
+        .about("Configure a running `lunkeep-target tgtd` with the commands of tgt's tgtadm")
+        .version(lunkeep_console::LONG_VERSION)
+        .infer_long_args(true)
+        .args_override_self(true)
+        .args(OPTIONS.iter().map(argument))
+        .after_help("See docs/from-tgt.md. Exit codes: 0 success, 22 refused, 107 no daemon.")
+}
+
+/// What `tgtadm` is asked to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    ShowSystem,
+    ShowDrivers,
+    ShowPortals,
+    ShowTargets,
+    ShowAccounts,
+    UpdateSystem {
+        key: String,
+        value: String,
+    },
+    Shutdown,
+    NewAccount {
+        user: String,
+        secret: String,
+    },
+    DeleteAccount {
+        user: String,
+    },
+    /// Without `tid`, for discovery.
+    BindAccount {
+        tid: Option<u32>,
+        user: String,
+        outgoing: bool,
+        bind: bool,
+    },
+    Target(u32, TargetOp),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum TargetOp {
+    New { name: String },
+    Delete { force: bool },
+    Show,
+    Update { key: String, value: String },
+    Bind { address: Option<String>, name: Option<String>, bind: bool },
+    NewLun(u64, Backing),
+    UpdateLun(u64, String),
+    DeleteLun(u64),
+    ShowConnections,
+    CloseConnection { session: u64, connection: u64 },
+}
+
+/// The options of a new LUN, as they were given.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Backing {
+    pub(super) path: String,
+    pub(super) block_size: Option<String>,
+    pub(super) kind: Option<String>,
+    pub(super) flags: Option<String>,
+}
+
+/// The options that were given, by letter.
+pub(super) struct Options(BTreeMap<char, String>);
+
+impl Options {
+    pub(super) fn parse<T: Clone + Into<std::ffi::OsString>>(arguments: &[T]) -> Result<Self, clap::Error> {
+        let mut matches: ArgMatches =
+            command().no_binary_name(true).try_get_matches_from(arguments.iter().cloned())?;
+        let given = OPTIONS.iter().filter_map(|(letter, name, value, _)| match value {
+            Some(_) => Some((*letter, matches.remove_one(name)?)),
+            None => matches.get_flag(name).then(|| (*letter, String::new())),
+        });
+        Ok(Self(given.collect()))
+    }
+
+    pub(super) fn control_port(&self) -> Result<u16> {
+        Ok(self.number('C')?.unwrap_or(0))
+    }
+
+    pub(super) fn has(&self, letter: char) -> bool {
+        self.0.contains_key(&letter)
+    }
+
+    fn text(&self, letter: char) -> Option<String> {
+        self.0.get(&letter).cloned()
+    }
+
+    fn needed(&self, letter: char, complaint: &str) -> Result<String> {
+        self.text(letter).ok_or_else(|| Error::Usage(complaint.into()))
+    }
+
+    fn number<T: TryFrom<u64>>(&self, letter: char) -> Result<Option<T>> {
+        let invalid = |text| Error::Usage(format!("-{letter} argument value '{text}' invalid"));
+        self.0.get(&letter).map(|text| number(text).ok_or_else(|| invalid(text))).transpose()
+    }
+
+    fn tid(&self) -> Result<u32> {
+        match self.number::<i32>('t')? {
+            Some(0) => Err(Error::Usage("'tid' cannot be 0".into())),
+            Some(tid) => Ok(tid.unsigned_abs()),
+            None => Err(Error::Usage("'tid' option is necessary".into())),
+        }
+    }
+
+    fn lun(&self) -> Result<u64> {
+        self.number('l')?.ok_or_else(|| Error::Usage("'lun' option is necessary".into()))
+    }
+
+    fn key_value(&self) -> Result<(String, String)> {
+        let complaint = "update operation requires 'name' and 'value' options";
+        Ok((self.needed('n', complaint)?, self.needed('v', complaint)?))
+    }
+
+    pub(super) fn request(&self) -> Result<Request> {
+        let op = self.needed('o', "specify the operation type")?;
+        if !["new", "delete", "bind", "unbind", "show", "update", "stat", "start", "stop"].contains(&&*op) {
+            return Err(Error::Unknown("operation", op));
+        }
+        let mode = match &*self.needed('m', "specify the mode")? {
+            "system" | "sys" => "system",
+            "target" | "tgt" => "target",
+            "logicalunit" | "lu" => "logicalunit",
+            "portal" | "pt" => "portal",
+            "session" | "sess" => "session",
+            "connection" | "conn" => "connection",
+            "account" => "account",
+            "lld" => "lld",
+            other => return Err(Error::Unknown("mode", other.into())),
+        };
+        if self.text('L').is_some_and(|driver| driver != "iscsi" && !driver.is_empty()) {
+            return Err(Error::Missing("driver"));
+        }
+        let (request, taken) = self.operation(mode, &op)?;
+        match self.0.keys().find(|letter| !taken.contains(**letter) && !COMMON.contains(**letter)) {
+            Some(letter) => {
+                Err(Error::Usage(format!("{mode} mode: option '-{letter}' is not allowed/supported")))
+            }
+            None => Ok(request),
+        }
+    }
+
+    /// The request, and the letters of the options that it takes.
+    fn operation(&self, mode: &str, op: &str) -> Result<(Request, &'static str)> {
+        let bind = op == "bind";
+        let user = || self.needed('u', "'user' option is necessary");
+        Ok(match (mode, op) {
+            ("system", "show") => (Request::ShowSystem, ""),
+            ("system", "delete") => (Request::Shutdown, "F"),
+            ("system", "update") => {
+                let (key, value) = self.key_value()?;
+                (Request::UpdateSystem { key, value }, "nv")
+            }
+            ("lld", "show") => (Request::ShowDrivers, ""),
+            ("portal", "show") => (Request::ShowPortals, ""),
+            ("portal", "new" | "delete") => {
+                return Err(Error::unsupported(
+                    "portals are set at the start, with tgtd --iscsi portal=ADDR:PORT",
+                ));
+            }
+            ("account", "show") => (Request::ShowAccounts, ""),
+            ("account", "new") => {
+                let complaint = "'user' and 'password' options are required";
+                let (user, secret) = (self.needed('u', complaint)?, self.needed('p', complaint)?);
+                (Request::NewAccount { user, secret }, "up")
+            }
+            ("account", "delete") => (Request::DeleteAccount { user: user()? }, "u"),
+            ("account", "bind" | "unbind") => {
+                let (tid, outgoing) = (self.number('t')?, self.has('O'));
+                (Request::BindAccount { tid, user: user()?, outgoing, bind }, "tuO")
+            }
+            ("target", "show") if !self.has('t') => (Request::ShowTargets, ""),
+            ("target", "new" | "delete" | "show" | "update" | "bind" | "unbind")
+            | ("logicalunit", "new" | "delete" | "update")
+            | ("connection", "show" | "delete") => {
+                let tid = self.tid()?;
+                let (operation, taken) = self.target_operation(mode, op)?;
+                (Request::Target(tid, operation), taken)
+            }
+            _ => return Err(Error::Usage(format!("operation {op} not supported in {mode} mode"))),
+        })
+    }
+
+    fn target_operation(&self, mode: &str, op: &str) -> Result<(TargetOp, &'static str)> {
+        Ok(match (mode, op) {
+            ("target", "new") => {
+                let name = self.needed('T', "creating new target requires a name, use --targetname")?;
+                (TargetOp::New { name }, "tT")
+            }
+            ("target", "delete") => (TargetOp::Delete { force: self.has('F') }, "tF"),
+            ("target", "show") => (TargetOp::Show, "t"),
+            ("target", "update") => {
+                let (key, value) = self.key_value()?;
+                (TargetOp::Update { key, value }, "tnv")
+            }
+            ("target", _) if !self.has('I') && !self.has('Q') => {
+                return Err(Error::Usage(format!(
+                    "{op} operation requires initiator-address, initiator-name"
+                )));
+            }
+            ("target", _) => {
+                (TargetOp::Bind { address: self.text('I'), name: self.text('Q'), bind: op == "bind" }, "tIQ")
+            }
+            ("logicalunit", "new") => (TargetOp::NewLun(self.lun()?, self.backing()?), "tlbyEfY"),
+            ("logicalunit", "update") => {
+                (TargetOp::UpdateLun(self.lun()?, self.text('P').unwrap_or_default()), "tlP")
+            }
+            ("logicalunit", _) => (TargetOp::DeleteLun(self.lun()?), "tl"),
+            (_, "show") => (TargetOp::ShowConnections, "tsc"),
+            _ => {
+                let (session, connection) = (self.number('s')?.unwrap_or(0), self.number('c')?.unwrap_or(0));
+                (TargetOp::CloseConnection { session, connection }, "tsc")
+            }
+        })
+    }
+
+    fn backing(&self) -> Result<Backing> {
+        if let Some(kind) = self.text('Y').filter(|kind| kind != "disk") {
+            return Err(Error::unsupported(format_args!("device type {kind}; only disks are served")));
+        }
+        let path = self.text('b').ok_or_else(|| Error::unsupported("a LUN without --backing-store"))?;
+        Ok(Backing { path, block_size: self.text('y'), kind: self.text('E'), flags: self.text('f') })
+    }
+}
+
+/// Reads a number as strtoul(3) does with base 0.
+pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Option<T> {
+    let (digits, radix) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
+        Some(digits) => (digits, 16),
+        None => (text, if text.starts_with('0') { 8 } else { 10 }),
+    };
+    u64::from_str_radix(digits, radix).ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(line: &str) -> Result<Request> {
+        Options::parse(&Vec::from_iter(line.split(' '))).unwrap().request()
+    }
+
+    #[test]
+    fn options_are_read_as_by_getopt() {
+        let update = TargetOp::Update { key: "state".into(), value: "ready".into() };
+        let line = "--op update --mo=tgt --tid=0x10 --name=iqn.a -n state -vready";
+        assert_eq!(request(line), Ok(Request::Target(16, update)));
+        let account = Request::NewAccount { user: "u".into(), secret: "--op".into() };
+        assert_eq!(request("-m account -o new -u u --password --op"), Ok(account));
+        let params = TargetOp::UpdateLun(8, "readonly=1".into());
+        assert_eq!(request("-m lu -o update -t 1 -l 010 --param readonly=1"), Ok(Request::Target(1, params)));
+    }
+
+    #[test]
+    fn unused_options_are_refused() {
+        for (line, reason) in [
+            ("-m lu -o new -t 1 -l 1 -b a --bsopts x", "option '-S'"),
+            ("-m lu -o new -t 1 -l 1 -b a --params readonly=1", "option '-P'"),
+            ("-m lu -o update -t 1 -l 1 --blocksize 4096", "option '-y'"),
+            ("-m lu -o new -t 1 -l 1 -b a -Y cd", "device type cd"),
+            ("-m target -o stat -t 1", "stat not supported"),
+            ("-m target -o show -t 2147483648", "-t argument"),
+            ("-m target -o show -L iser", "can't find the driver"),
+        ] {
+            let error = request(line).unwrap_err().to_string();
+            assert!(error.contains(reason), "{line}: {error}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The errors of `tgtadm`. Callers match tgt's words, so an explanation comes only after them.
+
+use std::fmt::Display;
+
+use crate::cli::ctl::client::Failure;
+
+/// EINVAL: tgt's exit code for a refused request.
+pub(super) const REFUSED: u8 = 22;
+
+/// ENOTCONN: its exit code without a daemon.
+pub(super) const NO_DAEMON: u8 = 107;
+
+pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Error {
+    /// A missing or surplus option.
+    #[error("{0}")]
+    Usage(String),
+    #[error("unknown {0}: {1}")]
+    Unknown(&'static str, String),
+    #[error("invalid request: {0}")]
+    Invalid(String),
+    #[error("this operation isn't supported: {0}")]
+    Unsupported(String),
+    #[error("can't find the {0}")]
+    Missing(&'static str),
+    #[error("this {0} already exists")]
+    Exists(&'static str),
+    #[error("this access control rule does not exist")]
+    NoRule,
+    #[error("this target already has an outgoing account")]
+    OutgoingExists,
+    #[error("this target is still active")]
+    TargetActive,
+    #[error("this logical unit is still active: {0}")]
+    LunActive(&'static str),
+}
+
+impl Error {
+    pub(super) fn invalid(reason: impl Display) -> Self {
+        Self::Invalid(reason.to_string())
+    }
+
+    pub(super) fn unsupported(what: impl Display) -> Self {
+        Self::Unsupported(what.to_string())
+    }
+
+    pub(super) const fn exit(&self) -> u8 {
+        if matches!(self, Self::Unknown(..)) { 1 } else { REFUSED }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::invalid(failure)
+    }
+}

@@ -1,0 +1,71 @@
+//! The iSCSI parameters of a target, which `update --name` sets and `show --tid` lists.
+
+use serde_json::{Value, json};
+
+use super::api::Api;
+use super::args::number;
+use super::error::{Error, Result};
+
+/// The member of the control API's `login` that a parameter is, or its only value.
+#[derive(Clone, Copy)]
+enum Key {
+    Number(&'static str),
+    Flag(&'static str),
+    Digest(&'static str),
+    Fixed(&'static str),
+}
+
+/// In the order of tgt's `show`.
+const KEYS: &[(&str, Key)] = &[
+    ("MaxRecvDataSegmentLength", Key::Number("max_recv_data_segment_length")),
+    ("HeaderDigest", Key::Digest("header_digest")),
+    ("DataDigest", Key::Digest("data_digest")),
+    ("InitialR2T", Key::Flag("initial_r2t")),
+    ("MaxOutstandingR2T", Key::Number("max_outstanding_r2t")),
+    ("ImmediateData", Key::Flag("immediate_data")),
+    ("FirstBurstLength", Key::Number("first_burst_length")),
+    ("MaxBurstLength", Key::Number("max_burst_length")),
+    ("DataPDUInOrder", Key::Fixed("Yes")),
+    ("DataSequenceInOrder", Key::Fixed("Yes")),
+    ("ErrorRecoveryLevel", Key::Number("error_recovery_level")),
+    ("IFMarker", Key::Fixed("No")),
+    ("OFMarker", Key::Fixed("No")),
+    ("DefaultTime2Wait", Key::Number("default_time2wait")),
+    ("DefaultTime2Retain", Key::Number("default_time2retain")),
+    ("OFMarkInt", Key::Fixed("Reject")),
+    ("IFMarkInt", Key::Fixed("Reject")),
+    ("MaxConnections", Key::Number("max_connections")),
+    ("MaxQueueCmd", Key::Fixed("128")),
+];
+
+/// Sets a parameter for the logins that follow.
+pub(super) fn update(api: &Api, target: &str, name: &str, text: &str) -> Result<()> {
+    let key = KEYS.iter().find(|(own, _)| own.eq_ignore_ascii_case(name));
+    let (_, key) = key.ok_or_else(|| Error::unsupported(format_args!("the target parameter {name}")))?;
+    let (member, value) = match *key {
+        Key::Fixed(only) if text == only => return Ok(()),
+        Key::Fixed(only) => return Err(Error::unsupported(format_args!("{name} is always {only}"))),
+        Key::Number(member) => (member, number::<u32>(text).map(Value::from)),
+        Key::Flag(member) => (member, ["Yes", "No"].contains(&text).then(|| json!(text == "Yes"))),
+        // tgt never requires a digest.
+        Key::Digest(member) => {
+            let is_valid = text.split(',').all(|digest| matches!(digest, "None" | "CRC32C"));
+            (member, is_valid.then(|| json!(if text.contains("CRC32C") { "accept" } else { "refuse" })))
+        }
+    };
+    let value = value.ok_or_else(|| Error::invalid(format_args!("{text:?} is not a value of {name}")))?;
+    api.post("/v1/targets/login", &json!({ "target": target, "login": { member: value } }))
+}
+
+pub(super) fn show(api: &Api, target: &str) -> Result<Vec<String>> {
+    let login = api.get_of::<Value>("/v1/targets/login", Some(target))?["login"].take();
+    let line = |(name, key): &(&str, Key)| match *key {
+        Key::Fixed(only) => format!("{name}={only}"),
+        Key::Number(member) => format!("{name}={}", login[member]),
+        Key::Flag(member) => format!("{name}={}", if login[member] == true { "Yes" } else { "No" }),
+        Key::Digest(member) => {
+            format!("{name}={}", if login[member] == "refuse" { "None" } else { "CRC32C" })
+        }
+    };
+    Ok(KEYS.iter().map(line).collect())
+}

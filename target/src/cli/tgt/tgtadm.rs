@@ -1,0 +1,65 @@
+//! `tgtadm`: checks its arguments, has the daemon run them, and prints the reply.
+
+use std::ffi::OsString;
+use std::io;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+
+use super::args::Options;
+use super::error::{NO_DAEMON, REFUSED};
+use super::paths::RunDirectory;
+use super::wire::{self, Call, Reply};
+use crate::cli::output;
+use crate::limits::CONTROL_ANSWER_LEN_MAX;
+use crate::settings::address::Reachable;
+use crate::store::runtime::within;
+
+pub(super) fn run(arguments: &[OsString]) -> ExitCode {
+    let options = match Options::parse(arguments) {
+        Ok(options) => options,
+        Err(error) => {
+            let exit = if error.use_stderr() { REFUSED } else { 0 };
+            lunkeep_console::usage(error);
+            return exit.into();
+        }
+    };
+    let port = match options.request().and_then(|_| options.control_port()) {
+        Ok(port) => port,
+        Err(error) => {
+            output::named("tgtadm", &error);
+            return error.exit().into();
+        }
+    };
+    match call(port, arguments, options.has('d')) {
+        Ok(Reply { stdout, stderr, exit }) => {
+            stdout.iter().for_each(output::row);
+            stderr.iter().for_each(|line| output::named("tgtadm", line));
+            if exit == 0 && output::is_lost() { ExitCode::FAILURE } else { exit.into() }
+        }
+        Err(error) => {
+            output::named("tgtadm", format_args!("failed to send request hdr to tgt daemon, {error}"));
+            NO_DAEMON.into()
+        }
+    }
+}
+
+fn call(port: u16, arguments: &[OsString], debug: bool) -> io::Result<Reply> {
+    let socket = RunDirectory::of(port)?.admin_socket();
+    if debug {
+        output::named("tgtadm", format_args!("connecting to {}", socket.display()));
+    }
+    // The parser has refused what is not UTF-8.
+    let arguments = arguments.iter().map(|word| word.to_string_lossy().into()).collect();
+    let directory = std::env::current_dir().ok().filter(|path| path.to_str().is_some());
+    let exchange = || {
+        let stream = UnixStream::connect(Reachable::to(&socket)?.path())?;
+        wire::send(&stream, &Call { arguments, directory })?;
+        stream.shutdown(Shutdown::Write)?;
+        wire::receive(&stream, CONTROL_ANSWER_LEN_MAX).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => io::Error::other("the daemon ended before it replied"),
+            _ => error,
+        })
+    };
+    exchange().map_err(|error| within(&socket, &error))
+}

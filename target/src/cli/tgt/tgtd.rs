@@ -1,0 +1,268 @@
+//! `tgtd`: `serve` without targets, with a socket for `tgtadm`.
+
+use std::ffi::OsString;
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use rustix::process::{Signal, getpid, kill_process, setsid};
+
+use super::admin::{Admin, Nop};
+use super::api::Api;
+use super::args::{Options, Request, number};
+use super::error::{Error, REFUSED};
+use super::paths::{RunDirectory, state_directory};
+use super::wire::{self, Call, Reply};
+use crate::cli::{self, output, serve};
+use crate::limits::CONTROL_BODY_LEN_MAX;
+use crate::settings::address::Reachable;
+use crate::settings::spec::parse_listen;
+use crate::store::runtime::within;
+
+const POLL: Duration = Duration::from_millis(5);
+
+/// Time allowed for `tgtadm` to send its request or to take its reply.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Start a server that is configured with tgtadm, as tgt's tgtd is
+#[derive(Debug, Parser)]
+#[command(name = "tgtd", version = lunkeep_console::LONG_VERSION, infer_long_args = true, args_override_self = true)]
+#[command(after_help = "See docs/from-tgt.md.")]
+struct Args {
+    /// Stay in the foreground, and log to standard error
+    #[arg(short, long, visible_alias = "nodaemonize", visible_short_alias = 'D')]
+    foreground: bool,
+
+    /// The number by which tgtadm selects this daemon
+    #[arg(short = 'C', long, value_name = "N", default_value = "0", value_parser = port)]
+    control_port: u16,
+
+    /// Any of portal=ADDR[:PORT], nop_interval=SECONDS and nop_count=N [default: port 3260, all addresses]
+    #[arg(long, value_name = "KEY=VALUE,...", value_parser = Iscsi::parse)]
+    iscsi: Option<Iscsi>,
+
+    /// Write the process id to this file
+    #[arg(short, long, value_name = "FILE")]
+    pid_file: Option<PathBuf>,
+
+    /// 1 logs at the debug level
+    #[arg(short, long, value_name = "0|1", default_value = "0", value_parser = clap::value_parser!(u8).range(0..=1))]
+    debug: u8,
+
+    /// This is the background process.
+    #[arg(long, hide = true)]
+    background: bool,
+}
+
+fn port(text: &str) -> Result<u16, String> {
+    number(text).ok_or_else(|| "not a number from 0 to 65535".into())
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Iscsi {
+    portals: Vec<SocketAddr>,
+    nop: Nop,
+}
+
+impl Iscsi {
+    fn parse(text: &str) -> Result<Self, String> {
+        let mut iscsi = Self::default();
+        for pair in text.split(',').filter(|pair| !pair.is_empty()) {
+            let count =
+                |value: &str| value.parse().map_err(|_| format!("{pair}: not a number from 0 to 65535"));
+            match pair.split_once('=') {
+                Some(("portal", value)) => iscsi.portals.extend(portals(value)?),
+                Some(("nop_interval", value)) => iscsi.nop.interval = count(value)?,
+                Some(("nop_count", value)) => iscsi.nop.count = count(value)?,
+                _ => return Err(format!("{pair} is not supported")),
+            }
+        }
+        Ok(iscsi)
+    }
+}
+
+/// The addresses of `HOST[:PORT]` or `:PORT`.
+fn portals(text: &str) -> Result<Vec<SocketAddr>, String> {
+    if let Some(port) = text.strip_prefix(':').and_then(|port| port.parse().ok()) {
+        return Ok(vec![(Ipv4Addr::UNSPECIFIED, port).into()]);
+    }
+    parse_listen(text).map(|address| vec![address]).or_else(|_| {
+        let found = if text.contains(':') { text.to_socket_addrs() } else { (text, 3260).to_socket_addrs() };
+        let mut found: Vec<_> = found.map_err(|error| format!("portal {text}: {error}"))?.collect();
+        found.sort();
+        found.dedup();
+        Ok(found)
+    })
+}
+
+pub(super) fn command() -> clap::Command {
+    Args::command()
+}
+
+pub(super) fn run(arguments: &[OsString]) -> ExitCode {
+    let args = match Args::try_parse_from(["tgtd".into()].iter().chain(arguments)) {
+        Ok(args) => args,
+        Err(error) => {
+            let exit = if error.use_stderr() { REFUSED } else { 0 };
+            lunkeep_console::usage(error);
+            return exit.into();
+        }
+    };
+    let started = RunDirectory::of(args.control_port).and_then(|directory| {
+        directory.create()?;
+        if args.foreground || args.background {
+            serve(&args, &directory)
+        } else {
+            spawn(arguments, &directory)
+        }
+    });
+    started.unwrap_or_else(|error| {
+        output::named("tgtd", error);
+        ExitCode::FAILURE
+    })
+}
+
+fn lock(directory: &RunDirectory) -> io::Result<File> {
+    let path = directory.lock();
+    let file = File::create(&path).map_err(|error| within(&path, &error))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            Err(io::Error::other(format!("another tgtd is using {}", path.display())))
+        }
+        Err(TryLockError::Error(error)) => Err(within(&path, &error)),
+    }
+}
+
+/// Starts the daemon in the background. Unlike tgt, returns only once it is ready or has failed.
+fn spawn(arguments: &[OsString], directory: &RunDirectory) -> io::Result<ExitCode> {
+    let path = directory.log();
+    // The lock protects the log of a running daemon.
+    let held = lock(directory)?;
+    let log = File::create(&path).map_err(|error| within(&path, &error))?;
+    drop(held);
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg0("tgtd").args(arguments).arg("--background");
+    let mut daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()?;
+    let api = Api::new(directory.control_socket());
+    while daemon.try_wait()?.is_none() {
+        if api.status().is_ok_and(|status| status.pid == daemon.id()) {
+            return Ok(ExitCode::SUCCESS);
+        }
+        thread::sleep(POLL);
+    }
+    for line in fs::read_to_string(&path)?.lines() {
+        output::named("tgtd", line.strip_prefix("tgtd: ").unwrap_or(line));
+    }
+    Ok(ExitCode::FAILURE)
+}
+
+fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
+    // Scripts look for the daemon by this name.
+    rustix::thread::set_name(c"tgtd")?;
+    let _lock = lock(directory)?;
+    let state = state_directory();
+    let pid_file = args.pid_file.as_ref().map(std::path::absolute).transpose()?;
+    let socket = directory.admin_socket();
+    let listener = listen(directory).map_err(|error| within(&socket, &error))?;
+    if args.background {
+        setsid()?;
+        std::env::set_current_dir("/")?;
+    }
+    let Iscsi { portals, nop } = args.iscsi.clone().unwrap_or_default();
+    let mut flags: Vec<OsString> =
+        ["lunkeep-target", "serve", "--allow-short-secrets"].map(Into::into).into();
+    flags.extend(["--control".into(), directory.control_socket().into()]);
+    flags.extend(portals.iter().map(|portal| format!("--listen={portal}").into()));
+    flags.extend((args.debug == 1).then(|| "--log=debug".into()));
+    let matches = cli::command().try_get_matches_from(flags).map_err(io::Error::other)?;
+    let matches = matches.subcommand_matches("serve").unwrap_or(&matches);
+    let serve_args = serve::ServeArgs::from_arg_matches(matches).map_err(io::Error::other)?;
+    let mut io_args = serve::IoArgs::of(matches).map_err(io::Error::other)?;
+    (io_args.ping, io_args.fallback_state) = (Some(nop.ping()), state.clone());
+    let admin = Arc::new(Admin::new(Api::new(directory.control_socket()), state, nop, args.debug == 1));
+    thread::Builder::new().name("tgtadm".into()).spawn(move || accept(&listener, &admin))?;
+    if let Some(path) = &pid_file {
+        fs::write(path, format!("{}\n", std::process::id())).map_err(|error| within(path, &error))?;
+    }
+    let _console = lunkeep_console::detach();
+    let exit = serve::run_with_io(&serve_args, &io_args);
+    pid_file.iter().chain([&socket]).for_each(|path| drop(fs::remove_file(path)));
+    Ok(exit.into())
+}
+
+/// Binds the socket for `tgtadm`, in place of a killed daemon's. Call with the lock held.
+fn listen(directory: &RunDirectory) -> io::Result<UnixListener> {
+    let path = directory.admin_socket();
+    drop(fs::remove_file(&path));
+    let listener = UnixListener::bind(Reachable::to(&path)?.path())?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+fn accept(listener: &UnixListener, admin: &Arc<Admin>) {
+    // Calls wait in the backlog until the server is ready. If it fails to start, the process ends.
+    while admin.api.status().is_err() {
+        thread::sleep(POLL);
+    }
+    for stream in listener.incoming() {
+        let admin = admin.clone();
+        let work = |stream| {
+            thread::Builder::new().name("tgtadm".into()).spawn(move || {
+                if let Err(error) = answer(stream, &admin) {
+                    tracing::warn!(%error, "a tgtadm call was cut short");
+                }
+            })
+        };
+        if let Err(error) = stream.and_then(work) {
+            tracing::warn!(%error, "cannot accept a tgtadm call");
+            thread::sleep(Duration::from_secs(1));
+        }
+    }
+}
+
+fn answer(stream: UnixStream, admin: &Admin) -> io::Result<()> {
+    stream.set_read_timeout(Some(CALL_TIMEOUT))?;
+    stream.set_write_timeout(Some(CALL_TIMEOUT))?;
+    let call: Call = wire::receive(&stream, CONTROL_BODY_LEN_MAX)?;
+    let mut reply = Reply::default();
+    let request =
+        Options::parse(&call.arguments).map_err(Error::invalid).and_then(|options| options.request());
+    let stops = request == Ok(Request::Shutdown);
+    if let Err(error) = request.and_then(|request| admin.run(request, call.directory.as_deref(), &mut reply))
+    {
+        reply.exit = error.exit();
+        reply.stderr.push(error.to_string());
+    }
+    let sent = wire::send(&stream, &reply);
+    if stops && reply.exit == 0 {
+        // `tgtadm` waits for the end of the connection, and so returns when the process has ended.
+        std::mem::forget(stream);
+        kill_process(getpid(), Signal::TERM)?;
+    }
+    sent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn iscsi_options_are_parsed() {
+        let iscsi =
+            Iscsi::parse("portal=127.0.0.1,nop_interval=1,nop_count=3,portal=[::1]:9,portal=:7,").unwrap();
+        let portals = Vec::from_iter(iscsi.portals.iter().map(ToString::to_string));
+        assert_eq!(portals, ["127.0.0.1:3260", "[::1]:9", "0.0.0.0:7"]);
+        assert_eq!(iscsi.nop.ping(), (Duration::from_secs(1), Duration::from_secs(3)));
+        assert_eq!(Iscsi::parse("nop_intervall=1"), Err("nop_intervall=1 is not supported".into()));
+    }
+}

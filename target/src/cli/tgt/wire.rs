@@ -1,0 +1,32 @@
+//! What `tgtadm` and `tgtd` exchange: one JSON document each way, ended by closing the connection.
+
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Call {
+    pub(super) arguments: Vec<String>,
+    /// Where relative paths start.
+    pub(super) directory: Option<PathBuf>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Reply {
+    pub(super) stdout: Vec<String>,
+    pub(super) stderr: Vec<String>,
+    pub(super) exit: u8,
+}
+
+pub(super) fn send(mut stream: &UnixStream, document: &impl Serialize) -> io::Result<()> {
+    stream.write_all(&serde_json::to_vec(document)?)
+}
+
+pub(super) fn receive<T: DeserializeOwned>(stream: &UnixStream, limit: usize) -> io::Result<T> {
+    let mut bytes = Vec::new();
+    stream.take(limit as u64).read_to_end(&mut bytes)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}

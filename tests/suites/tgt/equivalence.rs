@@ -1,0 +1,271 @@
+//! One list of `tgtadm` calls, run on tgt and on our front end.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::time::{Duration, Instant};
+
+use lunkeep_tests::foreign;
+use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::wire::Peer;
+
+use super::rig::{Rig, TARGET, has_write_cache};
+
+/// Arguments of `tgtadm`, and after `?` what a client does. `SID` is the session that `? hold` has opened.
+const CALLS: &str = "\
+-m target -o show
+--lld iscsi --op new --mode target --tid 1 -T iqn.lunkeep.no-date
+-m target -o new -t 1 -T iqn.other
+-m target -o new -t 2 -T iqn.lunkeep.no-date
+-m target -o new -t 2 -T under_score
+-m target -o new -t 0 -T iqn.other
+-m target -o new -t 2
+-m target -o new -T iqn.other
+-m target -o new -t 2 -T iqn.other -l 1
+-m target -o new --tid=17 --targetname=iqn.2026-11.org.example:Second
+-m target -o delete -t 3
+-m nothing -o show
+-m target -o nothing
+-m target
+--lld nothing -m target -o show
+? login a
+-m target -o bind -t 1 -Q iqn.2026-11.org.example:a
+-m target -o bind -t 1 -Q iqn.2026-11.org.example:a
+-m target -o bind -t 1 -I 192.0.2.0/24
+? login a
+? login b
+-m target -o bind -t 1 -I 127.0.0.0/8
+? login b
+? discover
+-m target -o unbind -t 1 -I 127.0.0.0/8
+-m target -o unbind -t 1 -I 127.0.0.0/8
+? login b
+? discover
+-m target -o bind -t 1 -I ALL
+-m target -o bind -t 3 -I ALL
+? login b
+-m lu -o new -t 1 -l 1 -b @one.vhdx
+-m lu -o new -t 1 -l 1 -b @two
+-m lu -o new -t 1 -l 0 -b @two
+-m lu -o new -t 3 -l 2 -b @two
+-m lu -o new -t 1 -l 2 -b @missing
+-m lu -o new -t 1 -l 2 -b @two --bsoflags nothing
+-m logicalunit -o new -t 1 -l 12 -b @two --blocksize=4096 --bstype rdwr --device-type disk
+-m lu -o update -t 1 -l 1 --params thin_provisioning=1
+-m lu -o update -t 1 -l 12 --params thin_provisioning=1
+-m lu -o update -t 1 -l 12
+-m lu -o update -t 1 -l 5 --params readonly=1
+-m lu -o update -t 1 -l 1 --params nothing=1
+? disk 1
+? disk 12
+-m lu -o update -t 1 -l 1 --params scsi_id=volume-a19767d8-31bc-4396-a62f-3b35fd57185f,scsi_sn=s1
+-m lu -o update -t 1 -l 1 --params vendor_id=Somebody,product_id=A_disk,product_rev=12345
+-m lu -o update -t 1 -l 1 --params mode_page=8:0:18:0x10:0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0
+-m lu -o update -t 1 -l 12 --params readonly=1,removable=1
+? disk 1
+? disk 12
+-m target -o show -t 1
+? digest
+-m target -o update -t 1 -n HeaderDigest -v CRC32C
+-m target -o update -t 1 -n InitialR2T -v No
+-m target -o update -t 1 -n MaxRecvDataSegmentLength -v 65536
+-m target -o update -t 1 -n MaxBurstLength -v 1
+-m target -o update -t 1 -n DataDigest -v MD5
+-m target -o show -t 1
+? digest
+? hold
+-m target -o show
+-m conn -o show -t 1
+-m target -o delete -t 1
+-m system -o delete
+-m conn -o delete -t 1 --sid 60000 --cid 0
+-m conn -o delete -t 1 --sid SID --cid 9
+-m conn -o delete -t 17 --sid SID --cid 0
+-m conn -o delete -t 1 --sid SID --cid 0
+? dropped
+-m target -o update -t 1 -n state -v offline
+? login a
+-m target -o update -t 1 -n state -v ready
+? login a
+-m system -o update -n State -v offline
+? chap any any any
+-m system -o update -n State -v ready
+? login a
+-m account -o show
+-m account -o new --user in --password six666
+-m account -o new --user in --password other
+-m account -o new --user out --password outgoing
+-m account -o new --user more --password x
+-m account -o bind -t 1 --user nobody
+-m account -o bind -t 3 --user in
+-m account -o bind -t 1 --user out --outgoing
+? login a
+-m account -o bind -t 1 --user in
+-m account -o bind -t 1 --user in
+-m account -o bind -t 1 --user more
+-m account -o bind -t 1 --user more --outgoing
+-m account -o show
+-m target -o show
+? login a
+? chap in six666 outgoing
+? chap in six666 wrong
+? chap in wrong outgoing
+? chap more x outgoing
+-m account -o unbind -t 1 --user more
+-m account -o unbind -t 1 --user more
+? chap more x outgoing
+-m account -o delete --user in
+-m account -o delete --user in
+? login a
+-m account -o bind --user more
+? discover
+-m account -o unbind --user more
+? discover
+-m lu -o delete -t 1 -l 12
+-m lu -o delete -t 1 -l 12
+-m lu -o delete -t 1 -l 0
+-m target -o show
+? hold
+-m target -o delete -t 1 --force
+? dropped
+? login a
+-m target -o delete -t 17
+-m target -o show
+-m system -o delete";
+
+/// What tgt lists for iSER, and its own limit on Data-In segments.
+const ONLY_IN_TGT: [&str; 5] = [
+    "RDMAExtensions=",
+    "TargetRecvDataSegmentLength=",
+    "InitiatorRecvDataSegmentLength=",
+    "MaxOutstandingUnexpectedPDUs=",
+    "MaxXmitDataSegmentLength=",
+];
+
+struct Run {
+    rig: Rig,
+    held: Option<Peer>,
+    /// The id of its session. tgt's differs from the TSIH in byte order.
+    sid: String,
+}
+
+impl Run {
+    fn new(rig: Rig) -> Self {
+        // Neither the name nor the content may make it anything but raw.
+        let mut image = b"vhdxfile".to_vec();
+        image.resize(3 << 20, 0);
+        fs::write(rig.folder.file("one.vhdx"), image).unwrap();
+        rig.disk("two");
+        Self { rig, held: None, sid: "0".into() }
+    }
+
+    /// The result of one line, and its error message.
+    fn step(&mut self, line: &str) -> (String, String) {
+        if let Some(action) = line.strip_prefix("? ") {
+            return (self.client(&Vec::from_iter(action.split(' '))), String::new());
+        }
+        let sid = &self.sid;
+        let outcome = self.rig.adm(&line.replace("SID", sid));
+        let mut result = format!("exit {:?}\n", outcome.code());
+        for line in outcome.stdout.lines().filter(|line| !ONLY_IN_TGT.iter().any(|key| line.starts_with(key)))
+        {
+            let line = line.replace(&self.rig.folder.name(""), "@");
+            let line = line.replace(&format!("nexus: {sid}"), "nexus: SID");
+            writeln!(result, "{}", line.replace(&format!("Session: {sid}"), "Session: SID")).unwrap();
+        }
+        (result, outcome.stderr.lines().next().unwrap_or_default().into())
+    }
+
+    fn client(&mut self, action: &[&str]) -> String {
+        let (rig, portal) = (&self.rig, self.rig.portal);
+        let login = |name: &str| rig.login(&format!("iqn.2026-11.org.example:{name}"));
+        match *action {
+            ["login", name] => format!("admitted: {}", login(name).map(Peer::logout).is_ok()),
+            ["digest"] => {
+                let peer = Peer::login_with(portal, TARGET, 1, &[("HeaderDigest", "CRC32C,None")]).unwrap();
+                let digests = peer.digests;
+                peer.logout();
+                format!("{digests:?}")
+            }
+            ["discover"] => {
+                let found = run(foreign::command("iscsi-ls").arg(format!("iscsi://{portal}")), PATIENCE);
+                format!("{}: {}", found.success(), found.stdout.replace(&portal.to_string(), "PORTAL"))
+            }
+            ["chap", user, secret, target_secret] => {
+                let mut command = foreign::command("iscsi-inq");
+                command.env("LIBISCSI_CHAP_TARGET_USERNAME", "out");
+                command.env("LIBISCSI_CHAP_TARGET_PASSWORD", target_secret);
+                let url = format!("iscsi://{user}%{secret}@{portal}/{TARGET}/1");
+                format!("admitted: {}", run(command.arg(url), PATIENCE).success())
+            }
+            ["disk", lun] => disk(login("a").unwrap(), lun.parse().unwrap()),
+            ["hold"] => {
+                // Sessions that have logged out may still be listed for a moment.
+                let end = Instant::now() + PATIENCE;
+                while !rig.ok("-m conn -o show -t 1").is_empty() && Instant::now() < end {
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+                let is_ready = self.held.insert(login("held").unwrap()).is_ready(1);
+                self.sid = rig.ok("-m conn -o show -t 1").split_whitespace().nth(1).unwrap().into();
+                format!("ready: {is_ready}")
+            }
+            ["dropped"] => {
+                self.held.take().unwrap().until_closed();
+                String::new()
+            }
+            _ => panic!("{action:?}"),
+        }
+    }
+}
+
+/// What a host learns about a LUN, and whether it can write.
+fn disk(mut peer: Peer, lun: u8) -> String {
+    assert!(peer.is_ready(lun));
+    let mut inquiry = |evpd, page| peer.command_in(lun, &[0x12, evpd, page, 4, 0, 0], 1024).data;
+    let (standard, serial, page) = (inquiry(0, 0), inquiry(1, 0x80), inquiry(1, 0x83));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace('\0', " ");
+    let (mut designators, mut rest) =
+        (Vec::new(), &page[4..4 + usize::from(page[3]) + 256 * usize::from(page[2])]);
+    while let [_, kind, _, len, tail @ ..] = rest {
+        let (value, next) = tail.split_at((*len).into());
+        // Only those of the logical unit; tgt has none for ports.
+        match kind & 0x3f {
+            1 => designators.push(text(value).trim_end().to_owned()),
+            3 => designators.push(format!("{value:02x?}")),
+            _ => {}
+        }
+        rest = next;
+    }
+    designators.sort();
+    let capacity = peer.command_in(lun, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).data;
+    let block = u32::from_be_bytes(capacity[4..].try_into().unwrap());
+    let first = peer.read_blocks(lun, 0, 1, block).data;
+    let written = peer.write_blocks(lun, 1, &first, first.len()).sense_code().map(|(key, ..)| key);
+    let (names, removable) = (text(&standard[8..36]), standard[1] & 0x80 != 0);
+    let (serial, cache) = (text(&serial[4..]), has_write_cache(&mut peer, lun));
+    peer.logout();
+    format!(
+        "{names:?} {serial:?} {designators:?} {capacity:?} {:?} {written:?} {removable} {cache}",
+        &first[..8]
+    )
+}
+
+#[test]
+fn calls_have_same_results_as_on_tgt() {
+    if !foreign::available(&["tgtd", "tgtadm", "iscsi-inq", "iscsi-ls"]) {
+        return;
+    }
+    let (mut real, mut ours) = (Run::new(Rig::real()), Run::new(Rig::ours()));
+    let mut differences = String::new();
+    for line in CALLS.lines() {
+        println!("{line}");
+        let ((expected, complaint), (found, message)) = (real.step(line), ours.step(line));
+        // Our messages may go on to give the reason.
+        let is_explained = !complaint.is_empty() && message.starts_with(&format!("{complaint}: "));
+        if expected != found || complaint != message && !is_explained {
+            writeln!(differences, "{line}\n--- tgt\n{expected}{complaint}\n--- ours\n{found}{message}\n")
+                .unwrap();
+        }
+    }
+    assert!(differences.is_empty(), "{differences}");
+    assert_eq!(ours.rig.adm("-m target -o show").code(), Some(107));
+}

@@ -1,0 +1,282 @@
+//! What our `tgtd` does beyond tgt, and where it meets Lunkeep's other features.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _, chown};
+use std::os::unix::net::UnixListener;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+
+use lunkeep_tests::process::{PATIENCE, run, wait_for_end_of};
+use lunkeep_tests::report::skip;
+use lunkeep_tests::wire::Peer;
+use lunkeep_tests::{foreign, programs};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+
+use super::rig::{Rig, TARGET, has_write_cache};
+
+const NOBODY: u32 = 65534;
+
+fn node(rig: &Rig, name: &str) -> Peer {
+    let mut peer = rig.login(&format!("iqn.2026-11.org.example:{name}")).unwrap();
+    peer.is_ready(1);
+    peer
+}
+
+/// Node a takes a Write Exclusive reservation on LUN 1, without APTPL.
+fn reserve(rig: &Rig) {
+    let mut peer = node(rig, "a");
+    for (action, kind, at) in [(0, 0, 15), (1, 1, 7)] {
+        let mut keys = [0; 24];
+        keys[at] = 0xa;
+        assert_eq!(peer.command_out(1, &[0x5f, action, kind, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+    }
+    peer.logout();
+}
+
+/// Whether node b is refused a write of zeros.
+fn is_fenced(rig: &Rig) -> bool {
+    let mut peer = node(rig, "b");
+    let status = peer.write_blocks(1, 9, &[0; 512], 512).status;
+    peer.logout();
+    assert!(matches!(status, 0 | 0x18), "status {status:#x}");
+    status == 0x18
+}
+
+#[test]
+fn fence_ends_only_with_a_new_blank_file() {
+    let mut rig = Rig::ours();
+    rig.disk("disk");
+    assert_eq!(rig.serve("disk"), "");
+    assert!(!is_fenced(&rig));
+    reserve(&rig);
+    for params in ["scsi_id=other", "readonly=1", "readonly=0"] {
+        rig.ok(&format!("-m lu -o update -t 1 -l 1 --params {params}"));
+    }
+    assert!(is_fenced(&rig));
+    rig.start();
+    assert!(rig.serve("disk").contains("keeps its persistent reservations"));
+    assert!(is_fenced(&rig));
+
+    let stays_fenced = |change: &dyn Fn()| {
+        rig.ok("-m target -o delete -t 1");
+        change();
+        rig.serve("disk");
+        is_fenced(&rig)
+    };
+    let restore =
+        || File::options().write(true).open(rig.disk("disk")).unwrap().write_all_at(b"x", 5 << 20).unwrap();
+    assert!(stays_fenced(&restore));
+    assert!(!stays_fenced(&|| drop(rig.disk("disk"))));
+    reserve(&rig);
+    // The old file may come back.
+    assert!(stays_fenced(&|| {
+        fs::rename(rig.folder.file("disk"), rig.folder.file("backup")).unwrap();
+        rig.disk("disk");
+    }));
+}
+
+/// A loop device that is detached when it is dropped.
+struct Loop(String);
+
+impl Drop for Loop {
+    fn drop(&mut self) {
+        run(foreign::command("losetup").args(["-d", &self.0]), PATIENCE);
+    }
+}
+
+#[test]
+fn block_device_keeps_fence_across_kill() {
+    if !foreign::available(&["losetup"]) {
+        return;
+    }
+    let mut rig = Rig::ours();
+    let attached =
+        run(foreign::command("losetup").args(["--find", "--show"]).arg(rig.disk("disk")), PATIENCE);
+    if !attached.success() {
+        return skip("", "cannot attach a loop device");
+    }
+    let device = Loop(attached.stdout.trim().into());
+    std::os::unix::fs::symlink(&device.0, rig.folder.file("volume")).unwrap();
+    rig.serve("@volume");
+    rig.ok("-m lu -o update -t 1 -l 1 --params scsi_sn=1");
+    assert!(rig.ok("-m target -o show").contains(&format!("path: {}\n", rig.folder.name("volume"))));
+    reserve(&rig);
+    rig.start();
+    rig.serve(&device.0);
+    assert!(is_fenced(&rig));
+}
+
+#[test]
+fn ordinary_user_keeps_fence_in_foreign_directory() {
+    if !geteuid().is_root() {
+        return skip("", "needs root, to change the user");
+    }
+    let mut rig = Rig::new();
+    // The build directory may be closed to other users.
+    let copy = rig.folder.file("lunkeep-target");
+    fs::hard_link(programs!().target, &copy)
+        .or_else(|_| fs::copy(programs!().target, &copy).map(drop))
+        .unwrap();
+    fs::create_dir(rig.folder.file("closed")).unwrap();
+    for path in [rig.folder.path(), &rig.disk("closed/disk")] {
+        chown(path, Some(NOBODY), None).unwrap();
+    }
+    let start = |rig: &mut Rig| {
+        let mut tgtd = rig.command(&copy);
+        tgtd.arg("tgtd")
+            .uid(NOBODY)
+            .gid(NOBODY)
+            .env_remove("LUNKEEP_TGTD_STATE")
+            .env_remove("XDG_STATE_HOME");
+        tgtd.env("HOME", rig.folder.path());
+        rig.start_with(tgtd);
+        rig.serve("closed/disk");
+    };
+    start(&mut rig);
+    reserve(&rig);
+    assert!(rig.folder.file(".local/state/lunkeep-tgtd/luns").is_dir());
+    // The state stays in force when there could be a new one beside the image.
+    fs::set_permissions(rig.folder.file("closed"), Permissions::from_mode(0o777)).unwrap();
+    start(&mut rig);
+    assert!(is_fenced(&rig));
+    rig.disk("closed/other");
+    rig.ok("-m lu -o new -t 1 -l 2 -b closed/other");
+    assert!(rig.ok("-m target -o show").contains("Readonly: Yes"));
+}
+
+#[test]
+fn failed_update_leaves_lun_served() {
+    let rig = Rig::ours();
+    let disk = rig.disk("disk");
+    rig.disk("other");
+    rig.serve("disk");
+    rig.ok("-m lu -o new -t 1 -l 2 -b other --bsoflags sync");
+    rig.ok("-m lu -o update -t 1 -l 2 --params scsi_id=abc");
+    let before = rig.ok("-m target -o show");
+    for (line, reason) in [
+        ("-m lu -o update -t 1 -l 1 --params scsi_id=abc", "invalid request"),
+        ("-m lu -o update -t 1 -l 1 --params readonly=1,lbppbe=0", "lbppbe=0 is not supported"),
+        ("-m lu -o update -t 1 -l 1 --params thin_provisioning=0", "isn't supported"),
+        ("-m lu -o new -t 1 -l 3 -b disk", "invalid request"),
+        ("-m lu -o new -t 1 -l 3 -b disk --bstype null", "bstype null"),
+        ("-m lu -o new -t 1 -l 3 -b disk --blocksize 2048", "512 or 4096"),
+        ("-m target -o bind -t 1 -I 192.0.2.7/24", "host bits"),
+        ("-m target -o update -t 1 -n RedirectCallback -v x", "RedirectCallback"),
+        ("-m system -o update -n iSNS -v On", "iSNS=On"),
+    ] {
+        rig.refused(line, reason);
+    }
+    assert_eq!(rig.ok("-m target -o show"), before);
+    let mut peer = node(&rig, "a");
+    assert!(peer.is_ready(2) && has_write_cache(&mut peer, 1) && !has_write_cache(&mut peer, 2));
+    assert_eq!(peer.command_in(1, &[0x16, 0, 0, 0, 0, 0], 0).status, 0);
+    rig.refused("-m lu -o update -t 1 -l 1 --params removable=1", "RESERVE(6)");
+    assert_eq!(peer.command_in(1, &[0x17, 0, 0, 0, 0, 0], 0).status, 0);
+    fs::rename(disk, rig.folder.file("moved")).unwrap();
+    rig.disk("disk");
+    rig.refused("-m lu -o update -t 1 -l 1 --params removable=1", "deleted or replaced");
+}
+
+#[test]
+fn offline_target_does_no_io() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    let mut peer = node(&rig, "a");
+    for _ in 0..2 {
+        rig.ok("-m target -o update -t 1 -n state -v offline");
+    }
+    assert_eq!(rig.ok("-m conn -o show -t 1"), "");
+    peer.until_closed();
+    rig.ok("-m target -o update -t 1 -n state -v ready");
+    assert!(node(&rig, "a").is_ready(1));
+}
+
+#[test]
+fn ctl_and_tgtadm_share_a_server() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    rig.ctl("lun grow 1 32M");
+    rig.ctl("lun limit 1 --iops 1234");
+    rig.ok("-m lu -o update -t 1 -l 1 --params scsi_sn=new");
+    assert!(rig.ctl("--json status").contains("\"iops\":1234"));
+    rig.ctl("lun add --number 2 added.vhdx,size=8M");
+    rig.ctl("target add iqn.2026-11.org.example:own");
+    let shown = rig.ok("-m target -o show");
+    assert!(
+        shown.contains("Size: 34 MB") && shown.contains("added.vhdx") && !shown.contains(":own"),
+        "{shown}"
+    );
+    rig.refused("-m lu -o update -t 1 -l 2 --params readonly=1", "ctl");
+    rig.refused("-m target -o new -t 2 -T iqn.2026-11.org.example:own", "already exists");
+    rig.ctl(&format!("target remove {TARGET}"));
+    assert_eq!(rig.ok("-m target -o show"), "");
+    rig.refused("-m system -o delete", ":own still exists");
+    rig.serve("disk");
+}
+
+#[test]
+fn concurrent_calls_lose_nothing() {
+    const CALLERS: usize = 6;
+    let rig = &Rig::ours();
+    (0..CALLERS).for_each(|at| drop(rig.disk(&format!("disk{at}"))));
+    let caller = |at: usize| {
+        let won = rig.adm(&format!("-m target -o new -t 1 -T iqn.name{at}")).success();
+        rig.ok(&format!("-m lu -o new -t 1 -l {} -b disk{at}", at + 1));
+        rig.ok(&format!("-m lu -o update -t 1 -l {} --params scsi_sn=serial{at}", at + 1));
+        rig.ok(&format!("-m target -o bind -t 1 -I 192.0.2.{at}"));
+        rig.ok(&format!("-m account -o new -u user{at} -p secret"));
+        rig.ok(&format!("-m account -o bind -t 1 -u user{at}"));
+        rig.ok(&format!("-m target -o new -t {} -T iqn.own{at}", at + 2));
+        won
+    };
+    let won = std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..CALLERS).map(|at| scope.spawn(move || caller(at))));
+        threads.into_iter().filter_map(|thread| thread.join().unwrap().then_some(())).count()
+    });
+    assert_eq!(won, 1);
+    let shown = rig.ok("-m target -o show");
+    for part in ["SN: serial", "  192.0.2.", "  user", ": iqn.own"] {
+        assert_eq!(shown.matches(part).count(), CALLERS, "{part}: {shown}");
+    }
+}
+
+/// Kills the daemon that wrote this file, if it has not removed it.
+struct PidFile(PathBuf);
+
+impl PidFile {
+    fn read(&self) -> Option<i32> {
+        fs::read_to_string(&self.0).ok()?.trim().parse().ok()
+    }
+}
+
+impl Drop for PidFile {
+    fn drop(&mut self) {
+        if let Some(pid) = self.read().and_then(Pid::from_raw) {
+            let _ = kill_process(pid, Signal::KILL);
+        }
+    }
+}
+
+#[test]
+fn daemon_starts_ready_and_avoids_tgt_socket() {
+    let rig = Rig::new();
+    let foreign = UnixListener::bind(rig.folder.file("tgt.0")).unwrap();
+    foreign.set_nonblocking(true).unwrap();
+    assert_eq!(rig.adm("-m system -o show").code(), Some(107));
+    let tgtd = |line: &str| run(rig.command("tgtd").args(line.split(' ')), PATIENCE);
+    let pid_file = PidFile(rig.folder.file("pid"));
+    tgtd("--iscsi portal=127.0.0.1:0,nop_interval=1,nop_count=3, -p pid").expect_success();
+    let pid = pid_file.read().unwrap();
+    assert_eq!(fs::read_to_string(format!("/proc/{pid}/comm")).unwrap(), "tgtd\n");
+    assert!(rig.ok("-m system -o show").contains(" rdwr"));
+    assert!(tgtd("--iscsi portal=127.0.0.1:0").expect_failure().contains("another tgtd is using"));
+    let portal = rig.ok("-m portal -o show").replace("Portal: ", "portal=").replace(",1\n", "");
+    assert!(tgtd(&format!("-C 1 --iscsi {portal}")).expect_failure().contains("in use"));
+    assert_eq!(tgtd("--iser port=1").code(), Some(22));
+    rig.ok("-m system -o delete");
+    assert_eq!(pid_file.read(), None);
+    wait_for_end_of(pid);
+    assert!(foreign.accept().is_err());
+}
