@@ -58,6 +58,7 @@ fn release_files_install_and_serve() {
         (cd out && sha256sum --check SHA256SUMS)
         mkdir tar && tar -xf out/lunkeep-$1-*.tar.gz --strip-components=1 -C tar
         dpkg-deb -x out/lunkeep_$1-1_*.deb deb
+        for link in {tar,deb/usr/lib/lunkeep}/tgt/{tgtd,tgtadm}; do $link --version | grep "^${link##*/} "; done
         python3 -m venv venv && venv/bin/pip install -q out/lunkeep-$1-*manylinux*.whl pytest"#;
     let mut shell = Command::new("bash");
     shell.args(["-euc", script]).arg(repository().join("packaging/build-release"));

@@ -7,7 +7,7 @@ use std::process::Command;
 use lunkeep_tests::agents::Agents;
 use lunkeep_tests::foreign;
 use lunkeep_tests::process::{PATIENCE, run};
-use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::report::{full_only, skip};
 use lunkeep_tests::target::TOOL_LIMIT;
 use lunkeep_tests::wire::Peer;
 use rustix::process::geteuid;
@@ -16,7 +16,7 @@ use super::rig::{Rig, TARGET, has_write_cache};
 
 #[test]
 fn tgt_admin_applies_updates_and_deletes() {
-    if !foreign::available(&["tgtadm", "perl"]) {
+    if !full_only() || !foreign::available(&["tgtadm", "perl"]) {
         return;
     }
     if !geteuid().is_root()
@@ -74,9 +74,9 @@ fn tgt_admin_applies_updates_and_deletes() {
 
 #[test]
 fn iscsi_agents_pass_ocf_tester() {
-    let Some(agents) = Agents::find() else { return };
-    if !full() || !geteuid().is_root() {
-        return skip("", "needs --full and root");
+    let Some(agents) = full_only().then(Agents::find).flatten() else { return };
+    if !geteuid().is_root() {
+        return skip("", "ocf-tester needs root");
     }
     let rig = Rig::ours();
     // ocf-tester hard-codes the DTD's directory, and also runs the agent as `nobody`.
