@@ -61,6 +61,10 @@ impl Host for Arc<Shared> {
     async fn rejoin(&self, previous: u64) -> Result<(Arc<Link>, State)> {
         let client = Client::connect(&self.config.client, &self.config.image)?;
         let object = StateObject::of(client, &self.image_id);
+        if object.read()?.is_some_and(|state| state.naa != self.state().naa) {
+            let reason = "the LUN's state was replaced by one with another identity; restart this gateway";
+            return Err(GatewayError::Refused(reason.into()));
+        }
         numbers::check(&object.client, &self.config, Some(&object))?;
         let (link, state) = join(object, &self.config, &self.portals(), Some(previous), self.data_pool)?;
         self.report(format!("gateway {} has joined again", link.name));

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::error::{GatewayError, Result};
-use super::last_owner;
 use super::link::Link;
 use super::origin;
+use super::recovery;
 use super::shared::Shared;
 use super::state::State;
 use crate::ceph::{Image, Probe};
@@ -25,7 +25,7 @@ pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<(
     link.has_owned.store(true, Ordering::SeqCst);
     let image = client.attach_image(&shared.image_id, state.block_len, config.read_only)?;
     if !config.read_only {
-        last_owner::record(client, &shared.image_id)?;
+        recovery::record_owner(client, &shared.image_id)?;
     }
     let locked = image.has_exclusive_lock() && !config.read_only;
     let lock_is_free = match break_own_locks(shared, state, &image) {

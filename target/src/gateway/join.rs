@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::config::{LunConfig, portal_group, relative_port};
 use super::error::{GatewayError, Result};
-use super::last_owner;
 use super::link::{Link, StateObject};
 use super::protocol::{self, Applicant};
+use super::recovery;
 use super::state::{Lun, State};
 use super::sync::run_blocking;
 use crate::ceph::DataPool;
@@ -18,7 +18,7 @@ pub(super) fn create_state(object: &StateObject, image_id: &str, size: u64, bloc
         let random = getrandom::u64()
             .map_err(|error| GatewayError::Refused(format!("cannot get random bytes: {error}")))?;
         let mut state = State::new(Naa::generate(random.to_be_bytes()), size, block_len);
-        last_owner::evict(&object.client, image_id, &mut state)?;
+        recovery::apply(&object.client, image_id, &mut state)?;
         object.swap(None, &state)?;
     }
     Ok(())

@@ -137,6 +137,17 @@ impl GatewayLun {
         })
     }
 
+    /// Records the new name of the LUN's image, so that the old one is free. Blocks.
+    pub(crate) fn record_name(&self, name: ImageName) -> Result<()> {
+        let shared = self.shared.clone();
+        bounded(CHANGE_TIMEOUT, move || match shared.config.gateway {
+            Some(_) => {
+                numbers::record_name(&shared.link()?.object.client, &shared.config, &shared.image_id, &name)
+            }
+            None => Ok(()),
+        })
+    }
+
     /// Whether an initiator is logged in to any gateway, or was when that went down.
     pub(crate) fn has_initiators(&self) -> bool {
         self.shared.local.has_initiators.load(Ordering::Relaxed)

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::state::State;
-use super::{GatewayError, GatewayLun};
+use super::{GatewayError, GatewayLun, recovery};
 use crate::ceph::{CephError, Client, Image};
 use crate::device::AccessState;
 
@@ -50,6 +50,7 @@ impl GatewayLun {
                 state.reverting = snapshot.map(str::to_owned);
                 Ok(())
             };
+            recovery::record_revert(&open.link.object.client, &self.shared.image_id, snapshot)?;
             open.link.update(change).map(drop)
         };
         // First, since a record that fails may have been written.

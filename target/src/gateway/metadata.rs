@@ -7,8 +7,8 @@ use lunkeep_common::claim_format::Layout;
 
 use super::error::{GatewayError, Result};
 use super::gate::not_owner;
-use super::last_owner::claims_object;
 use super::link::Link;
+use super::recovery::claims_object;
 use super::reservations::store_error;
 use super::shared::Shared;
 use super::state::State;

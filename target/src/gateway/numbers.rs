@@ -18,9 +18,8 @@ use crate::ceph::{Client, ImageName, Presence};
 /// For the search of the other pools. One that is unavailable must not stop LUNs that do not use it.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state objects, identifiers and names of images that were served under a number, by pool, namespace and
-/// object name.
-type Entries = BTreeMap<ImageName, (StateObject, String, String)>;
+/// The state objects of images that were served under a number, by pool, namespace and object name.
+type Entries = BTreeMap<ImageName, (StateObject, String)>;
 
 fn object_name(config: &LunConfig) -> String {
     format!("lunkeep.target.{}", config.target)
@@ -41,7 +40,7 @@ fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
     let entry = |(_, value): (_, &Vec<u8>)| {
         let (id, image) = str::from_utf8(value).ok()?.split_once(' ')?;
         let object = StateObject::of(client.clone(), id);
-        Some((key_of(&object), (object, id.to_owned(), image.to_owned())))
+        Some((key_of(&object), (object, image.to_owned())))
     };
     Ok(values.filter_map(entry).collect())
 }
@@ -90,20 +89,10 @@ pub(super) fn check(
     };
     // A reload opens a LUN's new image before it closes the old one.
     let is_other = |name: &str| name != config.member();
-    for (_, (other, id, image)) in
+    for (_, (other, image)) in
         search(client, config)?.into_iter().filter(|(key, _)| Some(key) != own.as_ref())
     {
         let Some(state) = other.read().ok().flatten().filter(same_place) else { continue };
-        // The name has gone to another image, or to none, while the configuration has stayed the same.
-        let is_in_use = own.is_none() || state.instances().next().is_some();
-        if image == config.image.to_string() && is_in_use && other.client.presence(&id)? == Presence::Listed {
-            return Err(GatewayError::Refused(format!(
-                "the image of LUN {} of {} (identifier {id}) is no longer named {image}; put its new name into the \
-                 configuration, or rename it back. To serve another disk under that name, create it with `rbd create` \
-                 once all gateways have stopped serving the old one",
-                config.number, config.target
-            )));
-        }
         if let Some(name) = running(&other, &state, is_other)? {
             return Err(GatewayError::Refused(format!(
                 "LUN {} of {} is {} here, but {image} on gateway {name}",
@@ -115,6 +104,41 @@ pub(super) fn check(
         );
     }
     Ok(silent)
+}
+
+/// Refuses a configuration that has stayed the same while its image's name has gone to the image `id`, or to none.
+pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) -> Result<()> {
+    let object = object_name(config);
+    let mut attributes = match client.xattrs(&object) {
+        Err(error) if error.is_not_found() => return Ok(()),
+        attributes => attributes?,
+    };
+    let last = attributes.remove(&config.number.to_string()).and_then(|entry| String::from_utf8(entry).ok());
+    let Some((last_id, name)) = last.as_ref().and_then(|entry| entry.split_once(' ')) else { return Ok(()) };
+    let is_renamed = config.gateway.is_some() && name == config.image.to_string() && Some(last_id) != id;
+    if !is_renamed || client.presence(last_id)? != Presence::Listed {
+        return Ok(());
+    }
+    let namespace = config.image.namespace.as_ref().map(|name| format!(" -N {name}")).unwrap_or_default();
+    Err(GatewayError::Refused(format!(
+        "the image of LUN {number} of {} (identifier {last_id}) is no longer named {name}; put its new name into the \
+         configuration, or rename it back. To serve another disk under that name, remove the old one on the initiators \
+         and run `rados -p {}{namespace} rmxattr {object} {number}`",
+        config.target,
+        config.image.pool,
+        number = config.number,
+    )))
+}
+
+/// Records that `name` is served under the LUN's number.
+pub(super) fn record_name(
+    client: &Client,
+    config: &LunConfig,
+    image_id: &str,
+    name: &ImageName,
+) -> Result<()> {
+    let entry = format!("{image_id} {name}");
+    Ok(client.set_xattr(&object_name(config), &config.number.to_string(), entry.as_bytes())?)
 }
 
 /// Records the number of a LUN that this gateway has joined, and checks it again.
@@ -129,5 +153,5 @@ pub(super) fn claim(own: &StateObject, config: &LunConfig, image_id: &str) -> Re
             Ok(())
         })?;
     }
-    Ok(own.client.set_xattr(&object, &config.number.to_string(), entry.as_bytes())?)
+    record_name(&own.client, config, image_id, &config.image)
 }

@@ -10,9 +10,9 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, Targe
 use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
-use super::last_owner;
 use super::link::StateObject;
 use super::protocol::{CephCause, PERIOD, SILENCE_MAX};
+use super::recovery;
 use super::state::State;
 use super::{GatewayError, origin};
 use crate::ceph::{Client, ClientConfig, ImageName, Presence};
@@ -78,7 +78,7 @@ impl Objects {
     }
 
     fn claims_name(&self) -> String {
-        last_owner::claims_object(&self.location.image)
+        recovery::claims_object(&self.location.image)
     }
 
     fn claims(&self) -> Result<Vec<u8>> {
@@ -173,10 +173,9 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
     objects.refuse_served()?;
 
     evict_all(&mut state);
-    last_owner::evict(objects.client(), &objects.location.image, &mut state)?;
+    recovery::apply(objects.client(), &objects.location.image, &mut state)?;
     if let Some(mut current) = current {
         evict_all(&mut current);
-        state.reverting = current.reverting.take();
         state.to_blocklist.extend(current.to_blocklist.iter().cloned());
         state.lock_holders.extend(current.lock_holders.iter().cloned());
     }

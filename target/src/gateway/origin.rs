@@ -38,6 +38,7 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
     let open = || client.open_image(&config.image.image, block_len, true);
     let image = match open() {
         Err(error) if error.is_not_found() && (config.create.is_some() || config.golden.is_some()) => {
+            numbers::check_name(client, config, None)?;
             numbers::check(client, config, None)?;
             if config.existing_only {
                 return Err(GatewayError::New);
@@ -51,6 +52,7 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
         image => image?,
     };
     let object = StateObject::of(client.clone(), &image.id());
+    numbers::check_name(client, config, Some(&image.id()))?;
     numbers::check(client, config, Some(&object))?;
     if object.read()?.is_none() {
         check(config, &image)?;

@@ -10,10 +10,12 @@ use self::model::{
     AccessAsked, AccessChanged, Account, ChangeAccess, Initiator, LoginAsked, MappedLun, TargetLogin,
 };
 use super::changes::Scope;
+use super::group::LOCAL;
 use super::refusal::Refusal;
 use super::requests::{iscsi_name, parsed, secret_file};
 use super::state::{Manager, ServedTarget};
 use super::targets::all_ended;
+use super::temporary::Temporary;
 use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::iscsi::config::LunMap;
 use crate::iscsi::sources::Sources;
@@ -100,7 +102,7 @@ impl Manager {
         request: ChangeAccess,
     ) -> Result<AccessChanged, Refusal> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
-        let _under_way =
+        let under_way =
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.access(target.as_ref())?;
         let (new, notes) = self.changed(&old, target.as_ref(), &request)?;
@@ -132,6 +134,9 @@ impl Manager {
             true => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
             false => changed.kept = excluded.count(),
         }
+        drop(under_way);
+        // A revocation stays in force.
+        self.share(Temporary::Access(Some(name)), std::future::ready(LOCAL)).await?;
         Ok(changed)
     }
 

@@ -29,6 +29,9 @@ use crate::volume::parallel::parallel_map;
 
 /// Part of the error for a change that is stored, but not in force on all gateways.
 pub(crate) const STORED: &str = "is stored, and the gateways keep trying to apply it";
+/// The outcome of a change that the group has not stored.
+pub(super) const LOCAL: &str = "the change is in force on this gateway only; repeat it with `ctl save`";
+pub(super) const UNDONE: &str = "the change was undone";
 /// How long a gateway of the group may take to write a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
@@ -335,6 +338,24 @@ impl Manager {
         drop(under_way);
         self.await_gateways(group, version).await?;
         Ok(changes.iter().map(ToString::to_string).collect())
+    }
+
+    /// In a group, stores a change that shows initiators new disks, since every gateway must know what they may
+    /// have seen. If it cannot be stored, runs `undo`, which returns what has become of the change.
+    pub(super) async fn share(
+        &self,
+        change: Temporary,
+        undo: impl Future<Output = &'static str>,
+    ) -> Result<(), Refusal> {
+        if self.configuration.group.is_none() || !self.temporary().contains(&change) {
+            return Ok(());
+        }
+        match self.save_to_group(vec![change], false).await {
+            Err(refusal) if !refusal.reason.contains(STORED) => {
+                Err(Refusal { reason: format!("{}\n{}", refusal.reason, undo.await), ..refusal })
+            }
+            saved => saved.map(drop),
+        }
     }
 
     /// Writes a temporary change into `spec`.

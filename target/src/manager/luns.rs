@@ -9,9 +9,11 @@ use lunkeep_common::name::IscsiName;
 
 use super::changes::{Change, NotNow, Scope};
 use super::claims::{self};
+use super::group::{LOCAL, UNDONE};
 use super::refusal::Refusal;
 use super::requests::{free_number, lun_settings, medium_spec};
 use super::state::{Manager, Named};
+use super::temporary::Temporary;
 use super::{health, model, rbd};
 use crate::backend::file::ParentFolders;
 use crate::device::{AccessState, MediumChange};
@@ -48,7 +50,12 @@ impl Manager {
         }
         let lun = self.serve_lun(&target, number, opened, Some(&change)).await?;
         self.limit_new(&target, number, io)?;
-        Ok(Named { target, number, lun }.changed())
+        drop(change);
+        let named = Named { target, number, lun };
+        let (address, changed) = (named.address(), named.changed());
+        let undo = async { self.end_lun(named).await.map_or(LOCAL, |_| UNDONE) };
+        self.share(Temporary::LunAdded(address), undo).await?;
+        Ok(changed)
     }
 
     /// Stops serving a LUN.

@@ -111,7 +111,7 @@ impl Manager {
         let mut reloaded = self.put_in_force(request, &old, new, plan).await;
         drop(under_way);
         if let (Ok(report), false) = (&mut reloaded, request.check) {
-            self.show_renames(renamed);
+            self.show_renames(renamed).await;
             for address in self.failed_origins_first() {
                 match self.open_failed(&address).await {
                     Ok(_) => report.added.push(address.to_string()),

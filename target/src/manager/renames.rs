@@ -42,10 +42,15 @@ impl Manager {
         Ok(renamed)
     }
 
-    pub(super) fn show_renames(&self, renamed: Vec<(LunAddress, PathBuf)>) {
+    pub(super) async fn show_renames(&self, renamed: Vec<(LunAddress, PathBuf)>) {
         for (address, path) in renamed {
             if let Ok(named) = self.named(&address.to_string()) {
+                let name = path.to_str().and_then(|path| path.parse().ok());
                 named.lun.image().spec.path = path;
+                let record =
+                    move || gateway_of(&named.lun).zip(name).map(|(lun, name)| lun.record_name(name));
+                // A failure only keeps the old name from being used for this LUN number.
+                drop(tokio::task::spawn_blocking(record).await);
             }
         }
     }

@@ -7,10 +7,12 @@ use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 
 use super::changes::{Change, Scope};
+use super::group::{LOCAL, UNDONE};
 use super::model;
 use super::refusal::Refusal;
 use super::requests::{authentication, free_number, iscsi_name, lun_settings, parsed, redirect};
 use super::state::{DiskId, Manager, ServedTarget};
+use super::temporary::Temporary;
 use crate::iscsi::sources::Sources;
 use crate::server::config::{AccessList, LunConfig, PortalGroups, TargetConfig};
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
@@ -101,7 +103,7 @@ impl Manager {
         // Do file I/O before taking the `users` lock.
         let luns = opened.values().map(OpenLun::lun);
         let ports = self.keep_ports(&target.name, &target.portal_groups, luns);
-        let _users = self.users.lock().await;
+        let users = self.users.lock().await;
         // Check again: other users may have been added meanwhile.
         if let Err(refusal) =
             ports.and_then(|()| self.check_own_secrets([(Some(&name), &target.access)], &[]))
@@ -113,6 +115,9 @@ impl Manager {
         notes.iter().for_each(|note| tracing::warn!("{note}"));
         self.configuration.additions().targets.insert(name.clone());
         numbers.into_iter().zip(options).try_for_each(|(number, io)| self.limit_new(&name, number, io))?;
+        drop((users, change));
+        let undo = async { self.end_target(&name, Some(0)).await.map_or(LOCAL, |_| UNDONE) };
+        self.share(Temporary::TargetAdded(name.clone()), undo).await?;
         Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })
     }
 

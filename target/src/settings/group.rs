@@ -80,11 +80,11 @@ impl Stored {
             ("secret_env", reference.into())
         });
         for (key, own) in write::table(keys) {
-            let item = value(own).into_array_of_tables().map(Item::ArrayOfTables);
-            table.insert(
-                &key,
-                item.or_else(|item| item.into_table().map(Item::Table)).unwrap_or_else(|item| item),
-            );
+            let item = match value(own).into_array_of_tables() {
+                Ok(tables) => Item::ArrayOfTables(tables),
+                Err(item) => item.into_table().map_or_else(|item| item, Item::Table),
+            };
+            table.insert(&key, item);
         }
     }
 

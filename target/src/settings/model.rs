@@ -238,6 +238,7 @@ impl TargetSpec {
 
 /// What backs a LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "nearly every LUN is an image")]
 pub(crate) enum LunSource {
     /// A logical unit of its own.
     Image(LunSettings),

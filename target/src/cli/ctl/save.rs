@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::client::Failure;
 use super::{CtlContext, access};
 use crate::cli::output;
-use crate::manager::group::STORED;
+use crate::manager::group::{GroupConfiguration, STORED};
 use crate::manager::save::{Save, Saved};
 
 const ROUTE: &str = "/v1/save";
@@ -37,6 +37,7 @@ impl CtlContext {
         let [lun, name, target] =
             ["lun", "name", "target"].map(|field| answer[field].as_str().map(String::from));
         let (discovery, target) = (path == access::ROUTE && target.is_none(), name.or(target));
+        let is_shared = ["/v1/luns", "/v1/targets", access::ROUTE].contains(&path) && !discovery;
         self.print(answer, show)?;
         if self.save {
             let saved = save(
@@ -44,6 +45,9 @@ impl CtlContext {
                 "the change was applied, but it is temporary",
             )?;
             output::note(format_args!("saved in {}", saved.file.display()));
+        } else if is_shared && self.send::<GroupConfiguration>(Method::GET, "/v1/group", None::<&()>).is_ok()
+        {
+            output::note("saved in the group's configuration");
         } else {
             output::note(
                 "this change is temporary: it lasts until the server stops, unless --save or `ctl save` writes it to the \

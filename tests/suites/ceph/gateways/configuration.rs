@@ -308,7 +308,8 @@ fn numbers_keep_their_images_across_the_group() {
         site.ctl("b", &["lun", "add", "--number", "0", &new]).expect_failure().contains("may know LUN 0")
     );
     assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/2"));
-    site.ctl("b", &["lun", "remove", "2"]).expect_success();
+    assert!(site.ctl("a", &["group", "show"]).expect_success().contains("number = 2"));
+    site.ctl("b", &["--save", "lun", "remove", "2"]).expect_success();
     site.ctl("b", &["--save", "lun", "add", "--number", "0", "--force", &new]).expect_success();
     site.apply("a", &site.ctl("a", &["group", "show"]).expect_success()).expect_success();
 }

@@ -91,6 +91,10 @@ fn interrupted_revert_is_not_served() {
             .contains("has not ended")
     );
 
+    // The record beside the state outlasts its loss.
+    let claims = group.object().replace(".lun.", ".claims.");
+    group.rados(&["setxattr", &claims, "reverting", "before"]).expect_success();
+    group.rados(&["rm", &group.object()]).expect_success();
     group.start(0);
     let mut peer = session(&group, 0);
     assert_eq!(read(&mut peer, 0), None);

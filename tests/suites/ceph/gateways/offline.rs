@@ -152,3 +152,17 @@ fn prune_removes_only_state_of_deleted_images() {
     assert_eq!(states(), 2);
     group.settled();
 }
+
+#[test]
+fn gateway_does_not_rejoin_another_identity() {
+    if !full() {
+        return skip("", "waits for the gateway to rejoin: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 2);
+    group.take(1).stop();
+    group.rados(&["rm", &group.object()]).expect_success();
+    group.start(1);
+    group.gateway(0).wait_for_log("another identity");
+    assert!(!Peer::login(group.gateway(0).portal(), &group.iqn, 1).is_ready(0));
+}
