@@ -1,6 +1,8 @@
 //! Records, apart from a LUN's state, what a state that replaces a lost or damaged one must know: the last owner,
 //! which may only be paused, and an unfinished revert.
 
+use std::collections::BTreeMap;
+
 use super::error::Result;
 use super::state::State;
 use crate::ceph::Client;
@@ -25,7 +27,7 @@ pub(super) fn record_revert(client: &Client, image_id: &str, snapshot: Option<&s
 /// Carries the records over into a new state.
 pub(super) fn apply(client: &Client, image_id: &str, state: &mut State) -> Result<()> {
     let attributes = match client.xattrs(&claims_object(image_id)) {
-        Err(error) if error.is_not_found() => return Ok(()),
+        Err(error) if error.is_not_found() => BTreeMap::new(),
         attributes => attributes?,
     };
     let text = |name| String::from_utf8(attributes.get(name)?.clone()).ok().filter(|text| !text.is_empty());

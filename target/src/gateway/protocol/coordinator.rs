@@ -8,7 +8,7 @@ use super::backoff::Backoff;
 use super::error::{GatewayError, Result};
 use super::host::{Activity, Host, PERIOD, SILENCE_MAX};
 use super::placement::{Candidate, FailureDetector, Placement};
-use super::rados::{Attributes, Member as _, Rados as _, StateOf, blocklist_evicted, modify, poll};
+use super::rados::{Attributes, Member as _, Rados as _, StateOf, blocklist_evicted, modify, poll, read};
 use super::state::LunData as _;
 
 /// Periods of silence after which a standby is evicted even though no fence waits for it.
@@ -19,6 +19,8 @@ const MOVE_DELAY: u64 = 4;
 const HOLD_MAX: Duration = Duration::from_secs(3);
 /// How long a LUN may be without an owner before that is reported as a failure.
 const UNSERVED_MAX: Duration = Duration::from_secs(5);
+/// How often the state is read although its version is unchanged, to notice damage before a takeover needs it.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The coordinator of one instance.
 pub(crate) struct Coordinator<H: Host> {
@@ -31,6 +33,7 @@ pub(crate) struct Coordinator<H: Host> {
     /// Requests are held for a planned move.
     holding_since: Option<Duration>,
     unserved_since: Option<Duration>,
+    verified_at: Duration,
     /// The reservation record at the time of joining, for which no fence has waited. The ports are unavailable
     /// until the unit has it.
     catching_up_to: Option<u64>,
@@ -56,6 +59,7 @@ impl<H: Host + Clone> Coordinator<H> {
         let (next_check, next_move, next_removal) = Default::default();
         let catching_up_to = Some(state.sequence());
         let mut coordinator = Self {
+            verified_at: host.now(),
             host,
             link,
             state,
@@ -127,6 +131,9 @@ impl<H: Host + Clone> Coordinator<H> {
 
     async fn step(&mut self) -> Result<()> {
         self.host.watch(&self.link).await;
+        if self.host.now() >= self.verified_at + VERIFY_INTERVAL {
+            (self.state, self.verified_at) = (read(&*self.link).await?, self.host.now());
+        }
         let attributes = poll(&*self.link, &mut self.state).await?;
         self.detector.observe(self.link.id(), &self.state, &attributes.heartbeats);
         let has_initiators = attributes.heartbeats.values().any(|beat| !beat.initiators.is_empty());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::error::{GatewayError, Result};
-use super::state::{LunData, State};
+use super::state::{Instance, LunData, State};
 
 const SWAP_ATTEMPTS_MAX: u32 = 100;
 /// Ten years. With Ceph's default of one hour, a gateway that was paused for longer could still write.
@@ -100,7 +100,9 @@ pub(crate) trait Member {
 pub(crate) type StateOf<M> = State<<<M as Member>::Rados as Rados>::Lun>;
 
 fn check<M: Member>(link: &M, state: &StateOf<M>) -> Result<()> {
-    let member = state.instances().any(|(_, instance)| instance.id == link.id());
+    // A state that was created again repeats the identifiers.
+    let is_own = |instance: &Instance| instance.id == link.id() && instance.address == link.rados().address();
+    let member = state.instances().any(|(_, instance)| is_own(instance));
     if member && !link.is_lost() { Ok(()) } else { Err(GatewayError::NotMember) }
 }
 

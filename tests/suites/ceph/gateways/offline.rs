@@ -98,7 +98,6 @@ fn restore_reaches_all_gateways() {
     group
         .rados(&["put", &group.object(), group.folder.write("junk", "junk").to_str().unwrap()])
         .expect_success();
-    group.rados(&["setxattr", &group.object(), "version", "1000"]).expect_success();
     (0..2).for_each(|at| drop(group.gateway(at).wait_for_log("stays offline")));
     state(&group, &["restore", &image, &file]).expect_success();
     let active = group.pin();
