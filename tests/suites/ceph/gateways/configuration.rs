@@ -280,6 +280,14 @@ fn stored_fixture_loads() {
         Peer::login_as(a.portal(), &a.iqn(), 1, ("user", SECRETS[0]), &[("InitiatorName", name)]).is_ok()
     };
     assert_eq!([ONE, TWO].map(login), [true, false]);
+
+    let put = ["-p", "rbd", "put", "lunkeep.group.retired", &fixture("object-with-retired")];
+    site.pool.run("rados", &put).expect_success();
+    let _b = Target::start(site.command(PROGRAMS.target, "b", "group = 'rbd:rbd/retired'"));
+    let new = format!("{},size=4M", site.pool.image("new"));
+    assert!(
+        site.ctl("b", &["lun", "add", "--number", "0", &new]).expect_failure().contains("rbd:rbd/retired-0")
+    );
 }
 
 /// Gateway b has no session, and the change is made while a is down.
