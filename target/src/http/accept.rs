@@ -24,6 +24,11 @@ pub(super) trait Door {
 
     /// Accepts a connection, with the peer's address if it has one.
     fn next(&self) -> impl Future<Output = io::Result<(Self::Stream, Option<SocketAddr>)>> + Send;
+
+    /// Whether the peer is this process.
+    fn is_own(_stream: &Self::Stream) -> bool {
+        false
+    }
 }
 
 impl Door for UnixListener {
@@ -32,6 +37,11 @@ impl Door for UnixListener {
 
     async fn next(&self) -> io::Result<(UnixStream, Option<SocketAddr>)> {
         self.accept().await.map(|(stream, _)| (stream, None))
+    }
+
+    fn is_own(stream: &UnixStream) -> bool {
+        let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+        pid.and_then(|pid| u32::try_from(pid).ok()) == Some(std::process::id())
     }
 }
 
@@ -57,7 +67,9 @@ pub(super) async fn accept<D: Door>(door: &D, gate: Gate, manager: Arc<Manager>,
         match accepted {
             Ok((stream, peer)) => {
                 failing = false;
-                let manager = manager.clone();
+                // `tgtd` translates the calls of `tgtadm` into requests to its own socket.
+                let is_guest = manager.configuration.active().is_tgtd && !D::is_own(&stream);
+                let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
                 let visitor = Arc::new(Visitor::enter(&hall, peer));
                 tokio::spawn(async move {
                     tokio::select! {

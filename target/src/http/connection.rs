@@ -34,12 +34,17 @@ use crate::manager::state::Manager;
 const HEADER_TIME: Duration = Duration::from_secs(10);
 /// Time allowed for the request body.
 const BODY_TIME: Duration = Duration::from_secs(10);
+/// The beginnings of the paths that [`Rights::Operate`] may post to.
+const OPERATIONS: [&str; 6] =
+    ["/v1/connections/", "/v1/drain", "/v1/faults", "/v1/luns/grow", "/v1/luns/limit", "/v1/sessions/"];
 
 /// How clients are authorized.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Gate {
     /// Any client that can open the socket.
     Open,
+    /// The same, except for what `tgtadm` configures.
+    BesideTgtadm,
     /// Clients that present the bearer token.
     Token,
 }
@@ -50,13 +55,21 @@ enum Rights {
     /// Only the public paths.
     Public,
     Read,
+    /// All but changes to what `tgtadm` configures. It keeps a record of that, and would undo them.
+    Operate,
     All,
 }
 
 impl Gate {
+    pub(super) const fn beside_tgtadm(self) -> Self {
+        if let Self::Open = self { Self::BesideTgtadm } else { self }
+    }
+
     fn rights(self, head: &Parts, manager: &Manager) -> Rights {
-        if let Self::Open = self {
-            return Rights::All;
+        match self {
+            Self::Open => return Rights::All,
+            Self::BesideTgtadm => return Rights::Operate,
+            Self::Token => {}
         }
         let given = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let given = given.and_then(|value| {
@@ -144,9 +157,14 @@ async fn answer_to(
     };
     let is_change = route.method != Method::GET;
     // A trace starts a capture in the session, and shows what initiators send.
-    if rights != Rights::All && (is_change || path == TRACE) {
+    if matches!(rights, Rights::Public | Rights::Read) && (is_change || path == TRACE) {
         let reason = "this token is read-only".into();
         return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
+    }
+    if rights == Rights::Operate && is_change && !OPERATIONS.iter().any(|allowed| path.starts_with(allowed)) {
+        return Err(Refusal::conflict(
+            "this server is a tgtd; change its targets, LUNs and access rules with tgtadm",
+        ));
     }
     let question = question(route, head, body).await?;
     if let Some(user) = user.filter(|_| is_change) {

@@ -36,6 +36,8 @@ pub(crate) struct ServeSpec {
     pub(crate) state: StateLocation,
     /// The state directory of images that are added online and cannot have their state beside them.
     pub(crate) fallback_state: Option<PathBuf>,
+    /// Only `tgtadm` may change the targets, their LUNs and their access rules.
+    pub(crate) is_tgtd: bool,
     /// Directories, besides the image's own, that may contain parents of differencing disks.
     pub(crate) parent_dirs: Vec<PathBuf>,
     /// The targets, with different names.
@@ -72,6 +74,7 @@ impl Default for ServeSpec {
             default_portals: true,
             state: StateLocation::BesideImage,
             fallback_state: None,
+            is_tgtd: false,
             parent_dirs: Vec::new(),
             targets: Vec::new(),
             discovery: Authentication::None,

@@ -275,6 +275,16 @@ impl LunFolder {
         Ok(Some((naa, record)))
     }
 
+    /// Whether the state directory `folder` is that of the file `id`, and has registrations.
+    pub(crate) fn has_registrations_of(folder: &Path, id: ImageId) -> bool {
+        let Ok(Some(identity)) = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY)) else {
+            return false;
+        };
+        let record = || FileState::new(reservations::file_in(folder), identity.naa).load();
+        (identity.inode, identity.born) == (id.inode, id.born)
+            && !record().is_ok_and(|(record, _)| record.registrations.is_empty())
+    }
+
     /// The recorded sector size of `image`. Creates and locks nothing.
     pub(crate) fn peek_sector_size(
         location: &StateLocation,

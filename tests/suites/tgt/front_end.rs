@@ -201,19 +201,29 @@ fn ctl_and_tgtadm_share_a_server() {
     rig.ctl("lun limit 1 --iops 1234");
     rig.ok("-m lu -o update -t 1 -l 1 --params scsi_sn=new");
     assert!(rig.ctl("--json status").contains("\"iops\":1234"));
-    rig.ctl("lun add --number 2 added.vhdx,size=8M");
-    rig.ctl("target add iqn.2026-11.org.example:own");
-    let shown = rig.ok("-m target -o show");
-    assert!(
-        shown.contains("Size: 34 MB") && shown.contains("added.vhdx") && !shown.contains(":own"),
-        "{shown}"
-    );
-    rig.refused("-m lu -o update -t 1 -l 2 --params readonly=1", "ctl");
-    rig.refused("-m target -o new -t 2 -T iqn.2026-11.org.example:own", "already exists");
-    rig.ctl(&format!("target remove {TARGET}"));
-    assert_eq!(rig.ok("-m target -o show"), "");
-    rig.refused("-m system -o delete", ":own still exists");
+    assert!(rig.ok("-m target -o show").contains("Size: 34 MB"));
+    for change in ["lun add added.vhdx,size=8M", "access others allow", &format!("target remove {TARGET}")] {
+        assert!(rig.try_ctl(change).expect_failure().contains("with tgtadm"), "{change}");
+    }
+}
+
+#[test]
+fn fence_is_not_dropped_with_its_state() {
+    let rig = Rig::ours();
+    let rename = |from: &str, to: &str| fs::rename(rig.folder.file(from), rig.folder.file(to)).unwrap();
+    rig.disk("disk");
     rig.serve("disk");
+    reserve(&rig);
+    rename("disk.lunkeep", "away");
+    rig.refused("-m lu -o update -t 1 -l 1 --params vendor_id=other", "would drop its reservations");
+    rename("away", "disk.lunkeep");
+
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    rename("disk", "renamed");
+    rig.refused("-m lu -o new -t 1 -l 1 -b renamed", "under another name");
+    rename("disk.lunkeep", "renamed.lunkeep");
+    rig.ok("-m lu -o new -t 1 -l 1 -b renamed");
+    assert!(is_fenced(&rig));
 }
 
 #[test]

@@ -101,9 +101,12 @@ impl Rig {
 
     #[track_caller]
     pub(super) fn ctl(&self, line: &str) -> String {
+        self.try_ctl(line).expect_success()
+    }
+
+    pub(super) fn try_ctl(&self, line: &str) -> Outcome {
         let mut command = self.command(programs!().target);
         run(command.args(["ctl", "--state", "tgt.0.lunkeep"]).args(line.split(' ')), PATIENCE)
-            .expect_success()
     }
 
     /// Creates an empty file of 16 MiB, in place of any other.

@@ -44,7 +44,10 @@ impl CtlContext {
                 Save { lun, target, discovery, check: false },
                 "the change was applied, but it is temporary",
             )?;
-            output::note(format_args!("saved in {}", saved.file.display()));
+            // A target's temporary settings are saved together.
+            let all =
+                if saved.saved.len() > 1 { format!(": {}", saved.saved.join("; ")) } else { String::new() };
+            output::note(format_args!("saved in {}{all}", saved.file.display()));
         } else if is_shared && self.send::<GroupConfiguration>(Method::GET, "/v1/group", None::<&()>).is_ok()
         {
             output::note("saved in the group's configuration");

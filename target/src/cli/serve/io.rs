@@ -89,6 +89,9 @@ pub(crate) struct IoArgs {
     /// Set by `tgtd`: see [`ServeSpec::fallback_state`].
     #[arg(skip)]
     pub(crate) fallback_state: Option<PathBuf>,
+
+    #[arg(skip)]
+    pub(crate) is_tgtd: bool,
 }
 
 impl IoArgs {
@@ -121,6 +124,7 @@ impl IoArgs {
             (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = ping;
         }
         spec.fallback_state.clone_from(&self.fallback_state);
+        spec.is_tgtd = self.is_tgtd;
         spec.engine = self.io_engine.unwrap_or(spec.engine);
         spec.memory_budget = self.memory_budget.unwrap_or(spec.memory_budget);
         let (flags, client) = (self.ceph.config(), &mut spec.ceph.client);

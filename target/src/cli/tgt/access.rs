@@ -1,7 +1,7 @@
 //! Who may log in: tgt's access control lists and accounts.
 //!
 //! tgt admits an initiator whose address or name is bound, so each binding is an entry of its own. A change
-//! sends only the difference, which keeps the rules that were made with `ctl`. Sessions go on, as in tgt.
+//! sends only the difference. Sessions go on, as in tgt.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ struct Entry {
     from: Vec<String>,
 }
 
-/// The rules in force, from which `ctl` may have removed some.
+/// The rules in force.
 #[derive(Deserialize)]
 struct InForce {
     #[serde(default)]

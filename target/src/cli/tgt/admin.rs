@@ -1,6 +1,6 @@
 //! Runs the requests of `tgtadm`.
 //!
-//! The server decides what exists: a target or LUN that `ctl` has removed is gone, whatever is recorded here.
+//! The server decides what exists, whatever is recorded here.
 //! Requests for one target id run one at a time. The records are never locked while storage is accessed, so
 //! a hung disk blocks only its own target.
 
@@ -20,7 +20,7 @@ use super::show::{self, ShownTarget};
 use super::wire::Reply;
 use super::{keys, replaced};
 use crate::manager::{health, model};
-use crate::store::StateLocation;
+use crate::store::{LunFolder, StateLocation};
 
 /// The only address that may log in to an offline target. No TCP connection comes from it.
 const NO_ADDRESS: &str = "255.255.255.255";
@@ -328,6 +328,7 @@ impl Admin {
         let path = &unit.settings.path;
         let state = StateLocation::BesideImage.or_fallback(path, self.fallback_state.as_deref());
         let failed = |error| Error::invalid(format_args!("{}: {error}", path.display()));
+        replaced::refuse_renamed(path, &state, self.fallback_state.as_deref()).map_err(failed)?;
         let note = replaced::prepare(path, &state).map_err(failed)?;
         unit.add(&self.api, name)?;
         self.records().target(tid)?.units.insert(unit.number, unit);
@@ -335,18 +336,19 @@ impl Admin {
     }
 
     fn update_lun(&self, tid: u32, name: &str, served: &health::Lun, params: &str) -> Result<()> {
-        let old = self
-            .records()
-            .target(tid)?
-            .units
-            .get(&served.lun.number)
-            .filter(|unit| unit.is(&served.lun))
-            .cloned();
-        let old =
-            old.ok_or_else(|| Error::unsupported("this LUN was added or changed with `lunkeep-target ctl`"))?;
+        let old = self.records().target(tid)?.units.get(&served.lun.number).cloned();
+        let old = old.filter(|unit| unit.is(&served.lun)).ok_or(Error::Missing("logical unit"))?;
         let new = old.with(params, served)?;
         if new == old {
             return Ok(());
+        }
+        let path = &old.settings.path;
+        let state = StateLocation::BesideImage.or_fallback(path, self.fallback_state.as_deref());
+        if served.lun.registrations > 0 && !matches!(LunFolder::peek_reservations(&state, path), Ok(Some(_)))
+        {
+            return Err(Error::LunActive(
+                "its state directory is missing or damaged, so the update would drop its reservations",
+            ));
         }
         self.records().target(tid)?.reopening = Some(served.lun.clone());
         let replaced = old.replace(&self.api, name, &new, served);

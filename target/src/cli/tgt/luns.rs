@@ -74,7 +74,7 @@ impl Unit {
         Ok(Self { number, backing, identity, settings, real_path, file: (found.dev(), found.ino()) })
     }
 
-    /// Whether `served` is this LUN, and not one that `ctl` has put in its place.
+    /// Whether `served` is this LUN.
     pub(super) fn is(&self, served: &model::Lun) -> bool {
         served.number == self.number && served.path == self.real_path
     }

@@ -47,6 +47,27 @@ pub(super) fn prepare(path: &Path, state: &StateLocation) -> io::Result<Option<S
     )))
 }
 
+/// Refuses a file whose registrations are in the state of another name: beside it, or in `fallback`.
+pub(super) fn refuse_renamed(path: &Path, state: &StateLocation, fallback: Option<&Path>) -> io::Result<()> {
+    let (metadata, real) = (path.metadata()?, path.canonicalize()?);
+    let (own, id) = (state.folder_of(&real), ImageId::of(&metadata));
+    if !metadata.is_file() || LunFolder::has_registrations_of(&own, id) {
+        return Ok(());
+    }
+    let list = |folder: &Path| folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let beside =
+        list(folder_of(&real)).filter(|folder| folder.extension().is_some_and(|end| end == "lunkeep"));
+    let mut folders = beside.chain(fallback.into_iter().flat_map(list));
+    match folders.find(|folder| LunFolder::has_registrations_of(folder, id)) {
+        Some(folder) => Err(io::Error::other(format!(
+            "it has persistent reservations under another name. To keep them, rename {0} to {1}; to discard them, delete {0}",
+            folder.display(),
+            own.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Whether the file `id` is `path` or is in its directory, from where it may be renamed back.
 fn is_near(path: &Path, id: ImageId) -> io::Result<bool> {
     let is_it = |path: &Path| {

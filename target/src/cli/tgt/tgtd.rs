@@ -189,6 +189,7 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
     let serve_args = serve::ServeArgs::from_arg_matches(matches).map_err(io::Error::other)?;
     let mut io_args = serve::IoArgs::of(matches).map_err(io::Error::other)?;
     (io_args.ping, io_args.fallback_state) = (Some(nop.ping()), state.clone());
+    io_args.is_tgtd = true;
     let admin = Arc::new(Admin::new(Api::new(directory.control_socket()), state, nop, args.debug == 1));
     thread::Builder::new().name("tgtadm".into()).spawn(move || accept(&listener, &admin))?;
     if let Some(path) = &pid_file {

@@ -134,6 +134,7 @@ impl Resolver<'_> {
             default_portals: default_are_used,
             state,
             fallback_state: None,
+            is_tgtd: false,
             parent_dirs,
             targets,
             discovery,
