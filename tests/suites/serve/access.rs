@@ -106,6 +106,7 @@ fn name_or_address_admits() {
     };
     assert_eq!(admitted(&lab), [true, true, false]);
     assert_eq!(lab.ctl("status")["temporary"], json!([format!("target {IQN}: access changed")]));
+    assert!(lab.refused(&format!("target login {IQN} preset=lio --save")).contains("would be saved too"));
     lab.ctl("access from 127.0.0.3 --save");
     let lab = lab.assert_saved();
     assert_eq!(admitted(&lab), [false, true, false]);

@@ -142,6 +142,9 @@ fn ordinary_user_keeps_fence_in_foreign_directory() {
     rig.disk("closed/other");
     rig.ok("-m lu -o new -t 1 -l 2 -b closed/other");
     assert!(rig.ok("-m target -o show").contains("Readonly: Yes"));
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    fs::rename(rig.folder.file("closed"), rig.folder.file("moved")).unwrap();
+    rig.refused("-m lu -o new -t 1 -l 1 -b moved/disk", "under another name");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::client::Failure;
 use super::{CtlContext, access};
 use crate::cli::output;
 use crate::manager::group::{GroupConfiguration, STORED};
+use crate::manager::health::Status;
 use crate::manager::save::{Save, Saved};
 
 const ROUTE: &str = "/v1/save";
@@ -32,6 +33,7 @@ impl CtlContext {
         };
         if self.save {
             save(Save { check: true, ..Save::default() }, "nothing was changed")?;
+            self.refuse_temporary_access(path, request)?;
         }
         let answer: Value = self.send(Method::POST, path, Some(request))?;
         let [lun, name, target] =
@@ -58,6 +60,24 @@ impl CtlContext {
             );
         }
         Ok(())
+    }
+
+    /// A target's settings are saved together, which must not make temporary access permanent in passing.
+    fn refuse_temporary_access(&self, path: &str, request: &impl Serialize) -> Result<(), Failure> {
+        if !["/v1/targets/login", "/v1/targets/redirect"].contains(&path) {
+            return Ok(());
+        }
+        let request = serde_json::to_value(request).unwrap_or_default();
+        let target = request["target"].as_str().or(request["name"].as_str()).unwrap_or_default();
+        let pending = format!("target {target}: access changed");
+        let status: Status = self.send(Method::GET, "/v1/status", None::<&()>)?;
+        if !status.temporary.iter().any(|change| change.eq_ignore_ascii_case(&pending)) {
+            return Ok(());
+        }
+        Err(Failure::Refused(format!(
+            "the access rules of {target} have temporary changes, which would be saved too; undo them or run `ctl save`\n\
+             nothing was changed"
+        )))
     }
 
     /// Rejects `--save`, for the commands that have nothing to save.

@@ -57,7 +57,8 @@ pub(super) fn refuse_renamed(path: &Path, state: &StateLocation, fallback: Optio
     let list = |folder: &Path| folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
     let beside =
         list(folder_of(&real)).filter(|folder| folder.extension().is_some_and(|end| end == "lunkeep"));
-    let mut folders = beside.chain(fallback.into_iter().flat_map(list));
+    let elsewhere = fallback.map(|folder| StateLocation::Folder(folder.into()).folder_of(&real));
+    let mut folders = beside.chain(elsewhere.iter().map(|place| folder_of(place)).flat_map(list));
     match folders.find(|folder| LunFolder::has_registrations_of(folder, id)) {
         Some(folder) => Err(io::Error::other(format!(
             "it has persistent reservations under another name. To keep them, rename {0} to {1}; to discard them, delete {0}",
