@@ -688,7 +688,8 @@ fn send_targets_scope_follows_session_type() {
     for (kind, value, expected) in [
         (SessionKind::Normal, "All", "SendTargets=Reject\0"),
         (SessionKind::Discovery, "", "SendTargets=Reject\0"),
-        (SessionKind::Discovery, "nonsense", "SendTargets=Reject\0"),
+        (SessionKind::Discovery, "not\u{7}printable", "SendTargets=Reject\0"),
+        (SessionKind::Discovery, "any name", ""),
         (SessionKind::Discovery, "iqn.2026-11.org.example:absent", ""),
         (SessionKind::Normal, "", "TargetName=iqn.2026-11.org.example:disk0\0TargetAddress=192.0.2.1:3260\0"),
         (

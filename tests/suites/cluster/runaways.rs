@@ -66,11 +66,23 @@ impl Lone {
         }
     }
 
+    /// Waits for the node's first event of this kind, and returns its detail.
+    fn event(&self, kind: Kind) -> String {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            let log = std::fs::read_to_string(self.folder.file("state/lone/a/events.jsonl")).unwrap();
+            let mut records = log.lines().filter_map(|line| serde_json::from_str::<Record>(line).ok());
+            if let Some(record) = records.find(|record| record.event == kind) {
+                return record.detail;
+            }
+            assert!(Instant::now() < end, "no event {kind:?}: {log}");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
     /// The detail of the node's start event, which says whether it uses cgroups.
     fn about_cgroups(&self) -> String {
-        let log = std::fs::read_to_string(self.folder.file("state/lone/a/events.jsonl")).unwrap();
-        let mut records = log.lines().map(|line| serde_json::from_str::<Record>(line).unwrap());
-        records.find(|record| record.event == Kind::NodeStarted).unwrap().detail
+        self.event(Kind::NodeStarted)
     }
 }
 
@@ -84,6 +96,8 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     let (mut node, [guard, runaway]) = lone.boot(prefix, 1);
     let detail = lone.about_cgroups();
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
+    // While `start` runs, its supervisor kills the process when the watchdog dies.
+    lone.event(Kind::Online);
     let guard = Pid::from_raw(guard.try_into().unwrap()).unwrap();
     // Stop the watchdog first, so that neither reacts to the other's death.
     kill_process(guard, Signal::STOP).unwrap();
