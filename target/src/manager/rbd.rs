@@ -94,8 +94,16 @@ impl Manager {
                 "snapshot {name} is partial: it was not taken of all LUNs at one instant. Use --partial to revert only the LUNs that have it"
             )));
         }
+        if let Some(first) = having.first() {
+            // It may have the snapshot too.
+            self.unopened(&first.target).next().map_or(Ok(()), Err)?;
+        }
+        // The LUNs before an interrupted one were reverted, and may have been written since.
+        let is_interrupted =
+            |named: &Named| gateway_of(&named.lun).and_then(GatewayLun::reverting).as_deref() == Some(name);
+        let done = having.iter().position(is_interrupted).unwrap_or(0);
         let mut numbers = Vec::new();
-        for named in having {
+        for named in having.into_iter().skip(done) {
             if let Err(mut refusal) = self.roll_back(&named, name, force).await {
                 if !numbers.is_empty() {
                     refusal.reason = format!("{}; LUNs {numbers:?} were reverted", refusal.reason);

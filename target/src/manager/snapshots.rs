@@ -206,7 +206,7 @@ impl Manager {
     }
 
     /// The errors of a target's writable LUNs that could not be opened.
-    fn unopened(&self, target: &IscsiName) -> impl Iterator<Item = Refusal> {
+    pub(super) fn unopened(&self, target: &IscsiName) -> impl Iterator<Item = Refusal> {
         let failed =
             self.failed_luns().into_iter().filter(move |(at, lun)| at.target == *target && !lun.read_only);
         failed.map(|(at, lun)| lun.refusal(&at))

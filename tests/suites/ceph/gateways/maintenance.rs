@@ -105,3 +105,31 @@ fn interrupted_revert_is_not_served() {
     assert_eq!(read(&mut peer, 0), Some(0));
     assert_eq!(peer.write16(0, 0, &[3; 512], 512).status, 0);
 }
+
+#[test]
+fn repeated_revert_skips_finished_luns() {
+    if !full() {
+        return skip("", "runs several Ceph tools: tests/run --full");
+    }
+    let Some(pool) = Pool::shared() else { return };
+    let group = Group::on(pool, 1);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    group.ctl(0, &["lun", "remove", "0"]);
+    let mut state = group.state();
+    state["reverting"] = json!("before");
+    group.put_state(&state);
+    group.ctl(0, &["lun", "add", &format!("{},size=4M", group.pool.image("first"))]);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    group.ctl(0, &["lun", "add", &group.pool.image(IMAGE)]);
+    for luns in [json!([1]), json!([0, 1])] {
+        wait_for("the LUNs are served", || {
+            let status = group.ctl(0, &["status"]);
+            (status["targets"][0]["luns"][1]["gateway"]["owner"] == "a").then_some(())
+        });
+        assert_eq!(group.ctl(0, &["snapshot", "revert", "before", "--partial"])["luns"], luns);
+        // The next command goes by the state that the gateway has read.
+        wait_for("the LUN is healthy", || {
+            (group.ctl(0, &["status"])["targets"][0]["luns"][1]["health"]["state"] == "ok").then_some(())
+        });
+    }
+}
