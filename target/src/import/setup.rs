@@ -9,6 +9,7 @@ use lunkeep_common::scsi::Lun as WireLun;
 
 use super::Report;
 use super::login::LoginKeys;
+pub(super) use crate::iscsi::access::Others;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::Serial;
@@ -34,15 +35,6 @@ pub(super) struct Target {
     pub(super) others: Others,
     pub(super) initiators: Vec<Initiator>,
     pub(super) login: LoginKeys,
-}
-
-/// The access of initiators without an entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Others {
-    #[default]
-    Deny,
-    ReadOnly,
-    Allow,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

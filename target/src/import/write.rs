@@ -10,7 +10,7 @@ use lunkeep_common::limits::CHAP_SECRET_LEN_MIN;
 use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, Table, Value, value};
 
 use super::login::Offer;
-use super::setup::{Account, Chap, ImageKey, Initiator, Others, Setup, Target};
+use super::setup::{Account, Chap, ImageKey, Initiator, Setup, Target};
 use crate::limits::CONFIG_LEN_MAX;
 use crate::settings::config;
 use crate::settings::lun::{Kind, LunSettings};
@@ -101,11 +101,7 @@ impl Writer<'_> {
         if !target.groups.is_empty() {
             table["portal_groups"] = numbers(&target.groups);
         }
-        table["others"] = value(match target.others {
-            Others::Deny => "deny",
-            Others::ReadOnly => "read-only",
-            Others::Allow => "allow",
-        });
+        table["others"] = value(target.others.name());
         self.chap(&target.chap, &mut table);
         let offers = target.login.iter().map(|(key, offer)| match offer {
             Offer::Digest(text) => (*key, value(*text)),

@@ -54,10 +54,11 @@ pub(crate) enum ReadOnly {
 }
 
 /// What a login gets that matches no entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Others {
     Allow,
     ReadOnly,
+    #[default]
     Deny,
 }
 

@@ -59,7 +59,7 @@ fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<L
             same_size(path, len, size, lun.block_size.unwrap_or(512).into())?
         }
     }
-    // Hosts that were told of no write cache send no flushes.
+    // Hosts that found no write cache send no flushes.
     lun.write_through = if is_block {
         !has_write_cache(path)
     } else {
