@@ -8,30 +8,50 @@
 //! Reserved bits are ignored when received and zero when sent (RFC 7143 §11.1). Rules that span several PDUs,
 //! such as sequence numbering, belong to the sessions.
 
+#[doc(hidden)]
 pub mod ahs;
+#[doc(hidden)]
 pub mod async_message;
+#[doc(hidden)]
 pub mod data_in;
+#[doc(hidden)]
 pub mod data_out;
+#[doc(hidden)]
 pub mod digest;
+#[doc(hidden)]
 pub mod error;
 mod fields;
+#[doc(hidden)]
 pub mod framer;
+#[doc(hidden)]
 pub mod header;
+#[doc(hidden)]
 pub mod login;
+#[doc(hidden)]
 pub mod logout;
+#[doc(hidden)]
 pub mod nop;
+#[doc(hidden)]
 pub mod r2t;
+#[doc(hidden)]
 pub mod reject;
+#[doc(hidden)]
 pub mod scsi_command;
+#[doc(hidden)]
 pub mod scsi_response;
+#[doc(hidden)]
 pub mod segment;
+#[doc(hidden)]
 pub mod snack;
 #[cfg(test)]
 mod strategies;
+#[doc(hidden)]
 pub mod task_management;
 #[cfg(test)]
 mod testing;
+#[doc(hidden)]
 pub mod text;
+#[doc(hidden)]
 pub mod wire;
 
 use std::io;
@@ -39,23 +59,25 @@ use std::io;
 use bytes::Bytes;
 
 pub use ahs::Ahs;
-pub use async_message::AsyncMessage;
-pub use data_in::DataIn;
+pub use async_message::{AsyncEvent, AsyncMessage};
+pub use data_in::{DataIn, DataInStatus};
 pub use data_out::DataOut;
-pub use digest::Digests;
-pub use error::{EncodeError, PduError};
+pub use digest::{Crc32c, Digests};
+pub use error::{AhsFault, EncodeError, PduError};
 pub use framer::{FrameError, FrameLimits, Framer, RawPdu};
 pub use header::Header;
-pub use login::{LoginRequest, LoginResponse};
-pub use logout::{LogoutRequest, LogoutResponse};
+pub use login::{LoginRequest, LoginResponse, LoginStatus, Stage};
+pub use logout::{LogoutReason, LogoutRequest, LogoutResponse, LogoutResult};
 pub use nop::{NopIn, NopOut};
 pub use r2t::R2t;
 pub use reject::{Reject, RejectReason};
-pub use scsi_command::ScsiCommand;
-pub use scsi_response::ScsiResponse;
-pub use segment::{Data, Pages, Segment};
-pub use snack::SnackRequest;
-pub use task_management::{TaskManagementRequest, TaskManagementResponse};
+pub use scsi_command::{ScsiCommand, TaskAttribute};
+pub use scsi_response::{Residual, ScsiResponse, ServiceResponse};
+pub use segment::{Data, Lent, Pages, Segment};
+pub use snack::{SnackKind, SnackRequest};
+pub use task_management::{
+    TaskManagementFunction, TaskManagementRequest, TaskManagementResponse, TaskManagementResult,
+};
 pub use text::{TextRequest, TextResponse};
 pub use wire::WirePdu;
 

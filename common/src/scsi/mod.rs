@@ -1,29 +1,80 @@
 //! SCSI wire formats: CDBs, status, sense, VPD, mode pages and parameter data (SAM-5, SPC-4, SBC-3).
 
+#[doc(hidden)]
 pub mod asc;
 mod bytes;
+#[doc(hidden)]
 pub mod capacity;
+#[doc(hidden)]
 pub mod cdb;
+#[doc(hidden)]
 pub mod designator;
+#[doc(hidden)]
 pub mod inquiry;
+#[doc(hidden)]
 pub mod lba_status;
+#[doc(hidden)]
 pub mod log;
+#[doc(hidden)]
 pub mod lun;
+#[doc(hidden)]
 pub mod mode;
+#[doc(hidden)]
 pub mod opcode_table;
+#[doc(hidden)]
 pub mod persistent;
+#[doc(hidden)]
 pub mod report_luns;
+#[doc(hidden)]
 pub mod sense;
+#[doc(hidden)]
 pub mod status;
+#[doc(hidden)]
 pub mod supported_operations;
+#[doc(hidden)]
 pub mod target_port_groups;
+#[doc(hidden)]
 pub mod third_party_copy;
+#[doc(hidden)]
 pub mod unmap;
+#[doc(hidden)]
 pub mod vpd;
 
-pub use asc::Asc;
+pub use asc::{Asc, AscInfo};
 pub use bytes::ascii_field;
-pub use cdb::Cdb;
+pub use capacity::Capacity;
+pub use cdb::{
+    Cdb, CdbError, CompareAndWrite, FieldOverflow, Form as CdbForm, FormatUnit, LogSense, ModeSelect,
+    ModeSense, ReadDefectData, Sanitize, SanitizeAction, SynchronizeCache, Transfer, Verify, WriteSame,
+};
+pub use designator::{Association, Designation, Designator};
+pub use inquiry::{Peripheral, StandardInquiry};
+pub use lba_status::{LbaStatus, ProvisioningStatus};
+pub use log::Parameter as LogParameter;
 pub use lun::Lun;
-pub use sense::{Sense, SenseFormat, SenseKey};
+pub use mode::{BlockDescriptor, ModeHeader, Page as ModePage};
+pub use opcode_table::{
+    Field as CdbField, Lookup as OpcodeLookup, MediumAccess, OpcodeSet, Operation, OperationInfo,
+    ReservationRule,
+};
+pub use persistent::{
+    AnyTransportId, BasicList, Capabilities, FullStatus, Held, Key as ReservationKey, ListError, ReadKeys,
+    ReadReservation, RegisterAndMoveList, Registrant, ReservationType, TransportId, TransportIdError,
+};
+pub use report_luns::SelectReport;
+pub use sense::{FieldPointer, Sense, SenseFormat, SenseKey};
 pub use status::Status;
+pub use supported_operations::{
+    CommandTimeouts, Support as CommandSupport, SupportedCommand, TaskManagementFunctions,
+};
+pub use target_port_groups::{AccessState, TargetPortGroup};
+pub use third_party_copy::{
+    BlockRange, CopyStatus, Cscd, CscdId, ExtendedCopyList, ListIdUsage, ListLimits, OperatingParameters,
+    PopulateTokenList, RodToken, RodTokenInformation, Segment as CopySegment, TransferCount,
+    WriteUsingTokenList, rod::TokenFacts,
+};
+pub use unmap::{TooShort as UnmapListTooShort, UnmapDescriptor};
+pub use vpd::{
+    BlockCharacteristics, BlockLimits, ExtendedInquiry, LogicalBlockProvisioning, ProvisioningType,
+    ThirdPartyCopy, third_party_copy::TokenLimits,
+};
