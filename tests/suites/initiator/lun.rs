@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lunkeep_common::scsi::Asc;
+use lunkeep_initiator::block::multipath::{Multipath, MultipathError, MultipathSettings, PathConfig};
 use lunkeep_initiator::block::{BlockDevice, Cause, Event, Io, Lun, LunConfig, OpenError, Outcome};
 use lunkeep_initiator::iscsi::commands::{PersistentReadKeys, ReadCapacity16};
 use lunkeep_initiator::iscsi::engine::Config;
 use lunkeep_initiator::iscsi::engine::state::StateFolder;
+use lunkeep_tests::programs;
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
+use lunkeep_tests::target::{Folder, Target};
 use tokio::runtime::Runtime;
 
 use super::bench::{Bench, Demand, SIZE, Served, with_each_target};
@@ -175,6 +178,39 @@ fn identity_mismatch_fails_open() {
         wanted.identity = Some("naa.0123".into());
         let error = Lun::open(wanted).await.unwrap_err();
         assert!(matches!(error, OpenError::Identity { .. }), "{error}");
+    });
+}
+
+/// tgt lists a locally assigned NAA first, which is the same on all servers.
+#[test]
+fn local_naa_does_not_join_different_disks() {
+    let folder = Folder::new();
+    let serve = |name: &str, last: char| {
+        let (path, naa) = (folder.name(name), format!("6{}{last}", "0".repeat(30)));
+        let disk = format!("{path},size=1M,naa=3000000100000001,second_naa={naa}");
+        Target::serve(programs!(), ["--disk", &disk])
+    };
+    let (first, same, other) = (serve("a.raw", '1'), serve("b.raw", '1'), serve("c.raw", '2'));
+    let state = StateFolder::open(&folder.file("state")).unwrap();
+    let open = async |targets: [&Target; 2]| {
+        let paths = targets.map(|target| {
+            let slot = state.take_slot(None).unwrap();
+            PathConfig {
+                engine: Config::new(slot.identity().clone()).unwrap(),
+                slot: Some(slot),
+                portal: target.portal().to_string().parse().unwrap(),
+                target: target.iqn().parse().unwrap(),
+                lun: lunkeep_common::scsi::Lun::from_number(0).unwrap(),
+            }
+        });
+        Multipath::open(paths.into(), MultipathSettings::default()).await
+    };
+    Runtime::new().unwrap().block_on(async {
+        let joined = open([&first, &same]).await.unwrap();
+        assert_eq!(joined.geometry().identity, "naa.3000000100000001");
+        joined.close().await;
+        let error = open([&first, &other]).await.unwrap_err();
+        assert!(matches!(error, MultipathError::Identity(_)), "{error}");
     });
 }
 

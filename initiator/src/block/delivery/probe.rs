@@ -128,6 +128,7 @@ pub struct Probe {
 #[derive(Debug, Default)]
 struct Found {
     identity: String,
+    designator: String,
     limits: BlockLimits,
     unmap: bool,
     write_same: bool,
@@ -203,6 +204,12 @@ impl Probe {
     #[must_use]
     pub fn identity(&self) -> &str {
         &self.found.identity
+    }
+
+    /// The designator that best tells the device from others. It differs from [`Self::identity`] if the first
+    /// NAA is a locally assigned one, which tgt derives from the target's and the LUN's numbers alone.
+    pub(crate) fn designator(&self) -> &str {
+        &self.found.designator
     }
 
     /// The cache and content identifiers of a Lunkeep target, once the probe has succeeded.
@@ -378,7 +385,13 @@ impl Found {
     fn page(&mut self, page: u8, body: Option<Bytes>) {
         let Some(body) = body else { return };
         match page {
-            vpd::DEVICE_IDENTIFICATION => self.identity = identity(&body).unwrap_or_default(),
+            vpd::DEVICE_IDENTIFICATION => {
+                let names = designators(&body);
+                self.identity = names.first().cloned().unwrap_or_default();
+                // NAA 3h is locally assigned (SPC-4 §7.8.6.6.3).
+                let global = names.iter().find(|name| name.starts_with("naa.") && !name.starts_with("naa.3"));
+                self.designator.clone_from(global.unwrap_or(&self.identity));
+            }
             ClaimSupport::PAGE => self.support = ClaimSupport::decode(&body),
             vpd::BLOCK_LIMITS => self.limits = BlockLimits::decode(&body).unwrap_or_default(),
             _ => {
@@ -415,8 +428,8 @@ impl Found {
     }
 }
 
-/// The logical unit's preferred designator: NAA, then EUI-64, then T10 (SPC-4 §7.8.6).
-fn identity(body: &[u8]) -> Option<String> {
+/// The logical unit's designators: NAA, then EUI-64, then T10 (SPC-4 §7.8.6).
+fn designators(body: &[u8]) -> Vec<String> {
     let hex = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
     let names = vpd::decode_designations(body);
     let units = names.into_iter().filter(|name| name.association == Association::LogicalUnit);
@@ -429,7 +442,9 @@ fn identity(body: &[u8]) -> Option<String> {
         }
         _ => None,
     });
-    ranked.min_by_key(|(rank, _)| *rank).map(|(_, name)| name)
+    let mut ranked: Vec<_> = ranked.collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, name)| name).collect()
 }
 
 impl ProbeCommand {

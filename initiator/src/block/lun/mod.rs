@@ -95,6 +95,8 @@ pub(super) enum Change {
 struct Shared {
     portal: TargetAddress,
     lun: LunNumber,
+    /// The unit must have it after each login.
+    designator: String,
     shape: Mutex<Shape>,
     session: Mutex<Option<SessionInfo>>,
     events: broadcast::Sender<Event>,
@@ -263,6 +265,11 @@ impl Lun {
 
     fn replay_transitions(&self) -> u64 {
         self.0.shared.replay_transitions.load(Ordering::SeqCst)
+    }
+
+    /// The value for [`LunConfig::identity`] that best tells this logical unit from others.
+    pub(crate) fn designator(&self) -> &str {
+        &self.0.shared.designator
     }
 
     /// Whether the device has FUA (DPOFUA).

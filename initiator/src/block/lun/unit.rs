@@ -25,8 +25,6 @@ pub(super) struct Unit {
     id: UnitId,
     pub(super) number: LunNumber,
     pub(super) core: Delivery,
-    /// The identity that it must have after each login.
-    identity: String,
     /// The content identifier that a Lunkeep target reported last.
     content_id: Option<u64>,
     /// It was opened with a policy, as a claim is.
@@ -66,11 +64,12 @@ impl Unit {
         mailbox: mpsc::UnboundedSender<Envelope>,
         now: Instant,
     ) -> (Self, Lun) {
-        let Found { unit: id, lun: number, shape, cache_id, content_id, news } = found;
+        let Found { unit: id, lun: number, shape, designator, cache_id, content_id, news } = found;
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let shared = Arc::new(Shared {
             portal: info.portal.clone(),
             lun: number,
+            designator,
             shape: Mutex::new(shape.clone()),
             session: Mutex::new(Some(info.clone())),
             events,
@@ -81,7 +80,6 @@ impl Unit {
         let mut unit = Self {
             id,
             number,
-            identity: shape.geometry.identity.clone(),
             content_id,
             has_policy: policy.is_some(),
             core: Delivery::new(limits, shape),
@@ -113,7 +111,7 @@ impl Unit {
     /// What the next probe must find.
     pub(super) fn wanted(&self) -> Wanted {
         let assumed = self.has_policy.then(|| self.core.shape().clone());
-        Wanted { unit: self.id, lun: self.number, identity: Some(self.identity.clone()), assumed }
+        Wanted { unit: self.id, lun: self.number, identity: Some(self.shared.designator.clone()), assumed }
     }
 
     /// Adds the unit to the list of units with pending work, unless it is there already.

@@ -78,6 +78,8 @@ pub(super) struct Found {
     pub(super) unit: UnitId,
     pub(super) lun: LunNumber,
     pub(super) shape: Shape,
+    /// See [`Probe::designator`].
+    pub(super) designator: String,
     pub(super) cache_id: Option<NonZeroU128>,
     pub(super) content_id: Option<u64>,
     /// Unit attentions and deferred errors seen during the probe.
@@ -156,16 +158,16 @@ impl UnitProbe {
             }
             ProbeStep::Wait(_) => None,
             ProbeStep::Done(shape) => {
-                let (found, wanted) = (&shape.geometry.identity, identity.as_ref());
-                Some(match wanted.filter(|&wanted| wanted != found) {
+                let designator = self.probe.designator().to_owned();
+                Some(match identity.as_ref().filter(|_| !self.is_wanted_one()) {
                     None => {
                         let (support, news) = (self.probe.support(), self.probe.take_news());
                         let cache_id = support.and_then(|support| support.cache_id);
                         let content_id = support.map(|support| support.content_id);
-                        Ok(Found { unit, lun, shape: *shape, cache_id, content_id, news })
+                        Ok(Found { unit, lun, shape: *shape, designator, cache_id, content_id, news })
                     }
                     Some(wanted) => {
-                        let (found, wanted) = (found.clone(), wanted.clone());
+                        let (found, wanted) = (designator, wanted.clone());
                         Err(OpenError::Identity { lun, portal: wire.info.portal.clone(), found, wanted })
                     }
                 })
@@ -190,7 +192,8 @@ impl UnitProbe {
 
     /// Whether the probe confirmed the expected identity, even if it failed later.
     pub(super) fn is_wanted_one(&self) -> bool {
-        self.wanted.identity.as_deref() == Some(self.probe.identity())
+        let found = [self.probe.identity(), self.probe.designator()];
+        self.wanted.identity.as_deref().is_some_and(|wanted| found.contains(&wanted))
     }
 
     /// Takes the unit attentions and deferred errors seen since the last call.

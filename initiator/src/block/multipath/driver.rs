@@ -110,7 +110,7 @@ impl Driver {
                     if found.identity.is_empty() && several {
                         return Err(MultipathError::Unnamed);
                     }
-                    identity.get_or_insert_with(|| found.identity.clone());
+                    identity.get_or_insert_with(|| lun.designator().to_owned());
                     geometry.get_or_insert(found);
                     path.lun = Some(lun);
                 }

@@ -62,9 +62,10 @@ struct Unit {
     /// The URL's portal comes first.
     portals: Vec<TargetAddress>,
     claimed: Option<Claimed>,
-    /// The identity found at the first login. A different disk at the same address may belong to another
-    /// group.
+    /// The identity found at the first login, which the nodes compare.
     identity: Option<String>,
+    /// Required at later logins. A different disk at the same address may belong to another group.
+    designator: Option<String>,
     /// The content identifier of the claim under which the group started.
     content_id: Option<u64>,
     history: witnessed::WriteHistory,
@@ -100,6 +101,7 @@ impl Unit {
             portals,
             claimed: None,
             identity: None,
+            designator: None,
             content_id: None,
             history: witnessed::WriteHistory::default(),
             up: false,
@@ -251,7 +253,7 @@ impl Task {
         let (old, shared) = (unit.claimed.take(), self.shared);
         let (context, slot, spec, unit_events) =
             (self.context.clone(), unit.slot, unit.spec.clone(), self.unit_events.clone());
-        let (identity, portals) = (unit.identity.clone(), unit.portals.clone());
+        let (identity, portals) = (unit.designator.clone(), unit.portals.clone());
         let listener = tokio::spawn(async move {
             if let Some(old) = old {
                 // Bounded, because its outstanding requests no longer matter.
@@ -278,6 +280,7 @@ impl Task {
         match event {
             UnitEvent::Opened(Ok(claimed)) => {
                 unit.identity.get_or_insert_with(|| claimed.geometry().identity);
+                unit.designator.get_or_insert_with(|| claimed.designator().to_owned());
                 (unit.restarted, unit.device_events) = (Instant::now(), Some(claimed.events()));
                 (unit.claimed, unit.up) = (Some(claimed), true);
                 let disk = unit.disk();

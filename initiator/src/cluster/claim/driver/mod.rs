@@ -95,6 +95,11 @@ impl Claimed {
         Self::open_with(config, ClaimOptions::default()).await
     }
 
+    /// See [`Lun::designator`].
+    pub(crate) fn designator(&self) -> &str {
+        self.lun.designator()
+    }
+
     /// Like [`Claimed::open`], with further settings.
     ///
     /// # Errors
