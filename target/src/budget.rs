@@ -101,12 +101,13 @@ struct Pool {
 }
 
 impl Pool {
-    /// The most that may be in use for a session to get `bytes` more. It holds `held` bytes in all. If it holds
-    /// none for this LUN, `on_storage` is what it holds for the LUN's storage.
+    /// The highest pool usage at which a session is still granted `bytes` more. `held` is the session's
+    /// total. `on_storage` is set only if the session holds nothing for this LUN, and is then what it holds
+    /// for all LUNs on the same storage.
     ///
-    /// Deep queues share the first half of the pool; a session stops growing when it holds as much as is left
-    /// there. The third quarter admits one request per session and LUN, short ones for longer than long ones.
-    /// The last quarter is divided among all possible sessions.
+    /// Deep queues share the first half of the pool. A session gets no more once it holds as much as remains
+    /// free in that half. The third quarter admits one request per session and LUN, and refuses long requests
+    /// earlier than short ones. The last quarter is divided among all possible sessions.
     fn threshold(&self, held: u64, on_storage: Option<u64>, bytes: u64) -> u64 {
         if held + bytes <= self.floor {
             return self.size - bytes;
@@ -116,9 +117,9 @@ impl Pool {
         limit.saturating_sub(on_storage.unwrap_or(held) + bytes + headroom)
     }
 
-    /// Whether `owner` may get a request with this threshold. Half of what its LUN holds over all sessions, or
-    /// a quarter of what its storage holds, counts twice. So a LUN gets at most half of the pool, and its storage
-    /// three fifths.
+    /// Whether `owner` is within its fair share for a request with this threshold. The check adds half of
+    /// what the owner's LUN holds over all sessions, or a quarter of what its storage holds, to the pool's
+    /// usage. A LUN thus gets at most half of the pool, and its storage at most three fifths.
     fn has_share(&self, owner: Owner, bytes: u64, threshold: u64) -> bool {
         let extra = || (self.luns.of(owner.lun) / 2).max(self.storage.of(owner.storage) / 4);
         let is_reserved = threshold == self.size - bytes;
@@ -161,7 +162,8 @@ impl Usage {
     /// [`Pool::threshold`] for a request; `None` while the session's own limit for reads forbids it.
     fn threshold(&self, pools: &[Pool; 2], class: Class, bytes: u64) -> Option<u64> {
         let (kind, owner) = class;
-        // Commands on a hung LUN keep their memory, so each other LUN may have one whatever those hold.
+        // Commands on a hung LUN keep their memory. So that they cannot starve other LUNs, each LUN's first
+        // request is exempt from the session's read limit.
         let first = kind != Kind::Unsolicited && self.classes.get(&class).is_none_or(|queue| queue.held == 0);
         let within_session = kind != Kind::Read || first || self.reads + bytes <= self.reads_max;
         let on_storage = first.then(|| self.storage.of(owner.storage));
@@ -230,8 +232,8 @@ impl State {
         next.map(|&(_, _, id, class, _)| (id, class))
     }
 
-    /// Grants every waiter that fits, those of sessions that hold least first. Returns the wakers, to be
-    /// called without the lock.
+    /// Grants every waiter that fits, starting with the sessions that hold the least. Returns the wakers, to
+    /// be called without the lock.
     fn grant(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some((id, class)) = self.next_waiter()

@@ -93,13 +93,14 @@ pub const UNIT_OPERATIONS_MAX: usize = 64;
 /// How long a change waits for storage that it only has to look at. Enough for a disk to spin up.
 pub(crate) const OTHER_STORAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Busy I/O threads in the process above which a LUN gets only its guaranteed ones.
+/// The number of busy I/O threads in the process above which a LUN gets only its guaranteed threads.
 pub const SHARED_THREADS: usize = 256;
 
 /// I/O threads guaranteed to each LUN, unless its device has 96.
 pub const UNIT_THREADS: usize = 2;
 
-/// Busy I/O threads on one device above which a LUN gets only its guaranteed ones, and the most in all.
+/// Two limits on the busy I/O threads of one device: the number above which a LUN gets only its guaranteed
+/// threads, and the hard maximum.
 pub(crate) const GROUP_THREADS_SHARED: usize = UNIT_OPERATIONS_MAX;
 pub(crate) const GROUP_THREADS_MAX: usize = 96;
 

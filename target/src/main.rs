@@ -1,6 +1,6 @@
 //! `lunkeep-target`: see `lunkeep_target::cli`.
 
-/// It asks for huge pages, which halves what long reads cost: docs/performance.md.
+/// mimalloc uses huge pages, which halves the cost of long reads (docs/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -125,7 +125,7 @@ impl Browser {
     /// A PNG screenshot of the whole page.
     ///
     /// # Panics
-    /// If the browser returns none.
+    /// If the browser returns no picture.
     pub fn picture(&mut self) -> Vec<u8> {
         let answer =
             self.call("Page.captureScreenshot", json!({"format": "png", "captureBeyondViewport": true}));

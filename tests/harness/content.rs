@@ -33,7 +33,7 @@ pub fn sparse_disk(path: &Path, size: u64, random: &mut Random) {
         choice = match (choice >> 40) % 6 {
             0 | 1 => put(at, length, false),
             2 => put(at, length, true),
-            // A hole: eight times as long, so that whole blocks stay unallocated.
+            // Leave a hole, eight times as long as a run, so that whole blocks stay unallocated.
             _ => {
                 at += length * 7;
                 choice.rotate_left(17).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ at

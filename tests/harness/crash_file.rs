@@ -18,11 +18,11 @@ const SECTOR: usize = 512;
 /// Which syncs are effective.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syncs {
-    /// All of them.
+    /// All syncs are effective.
     Honest,
     /// None: the control that shows that a suite notices a missing sync.
     None,
-    /// All but those whose number, counted from zero, leaves `remainder` when divided by `divisor`.
+    /// All syncs except those whose number, counted from zero, leaves `remainder` when divided by `divisor`.
     AllBut {
         /// The modulus; not zero.
         divisor: u64,
@@ -155,7 +155,7 @@ impl CrashFile {
 pub(crate) enum Kept {
     Whole,
     Nothing,
-    /// Of the sectors the change touches, those whose bit is set (beyond 64 the bits repeat).
+    /// Only some of the change's sectors survive: those whose bit is set. The bits repeat after 64 sectors.
     Sectors(u64),
 }
 
@@ -163,7 +163,7 @@ pub(crate) enum Kept {
 struct Choice {
     /// The power fails after this many changes of the interval.
     until: usize,
-    /// One for each change before that.
+    /// How much of each of those changes survives.
     kept: Vec<Kept>,
 }
 
@@ -203,7 +203,7 @@ fn choices(stretch: &[Change], most: usize, random: &mut Random) -> Vec<Choice> 
         take(choice.clone());
     }
     if !all {
-        // All, none, and a random sample of the rest.
+        // Keep all changes, no changes, and a random sample of the other subsets.
         take(Choice { until: len, kept: vec![Kept::Whole; len] });
         take(Choice { until: len, kept: vec![Kept::Nothing; len] });
         for _ in 0..most / 2 {

@@ -27,7 +27,7 @@ pub enum Verdict {
 pub struct SuiteResult {
     /// Its name, without the family.
     pub suite: String,
-    /// Its tests in order, those that were reached.
+    /// The suite's tests that were reached, in order.
     pub tests: Vec<(String, Verdict)>,
     /// Whether the tool ran to its end: `false` when it hung or died.
     pub ended: bool,
@@ -48,7 +48,7 @@ pub fn suites() -> Vec<String> {
     suites_of(&listed.stdout)
 }
 
-/// Every suite once: the family ALL repeats those of the others.
+/// The suites, without duplicates: the family ALL repeats the suites of the other families.
 fn suites_of(listed: &str) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let names = listed.lines().map(str::trim).filter(|line| line.matches('.').count() == 1);

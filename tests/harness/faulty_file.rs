@@ -14,7 +14,7 @@ pub enum Operation {
     Read(Range<u64>),
     /// Writing a range.
     Write(Range<u64>),
-    /// Changing the length to this.
+    /// Setting the file's length to this value.
     SetLen(u64),
     /// Syncing.
     Sync,

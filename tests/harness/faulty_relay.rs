@@ -83,7 +83,7 @@ pub struct FaultyRelay {
 enum Fate {
     Passes,
     IsLost,
-    /// The connection is dropped after this many bytes of it.
+    /// The connection is dropped after this many bytes of the PDU.
     Cut(usize),
 }
 
@@ -215,7 +215,7 @@ impl Pump {
         }
         if header {
             count(&counts.headers);
-            // Not the lengths: the relay itself must still find the end of the PDU.
+            // Leave the length fields intact, since the relay must still find the end of the PDU.
             pdu[8 + random.index(40)] ^= 0x40;
         }
         if damage && pdu.len() > data_start {

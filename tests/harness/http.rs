@@ -30,7 +30,7 @@ impl Reply {
     /// The member `error` of the body.
     ///
     /// # Panics
-    /// When it has none.
+    /// If the response has no error message.
     #[track_caller]
     pub fn error(&self) -> String {
         self.json()["error"].as_str().unwrap_or_else(|| panic!("no error: {}", self.body)).to_owned()

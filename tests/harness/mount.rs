@@ -53,7 +53,7 @@ impl Mount {
         self.0.to_str().unwrap()
     }
 
-    /// The path of a file on it.
+    /// The path of a file on the mounted file system.
     #[must_use]
     pub fn name(&self, file: &str) -> String {
         format!("{}/{file}", self.path())

@@ -1,6 +1,5 @@
-//! A digest of a disk's content that costs nothing for what was never written: SHA-256 over, for every
-//! 4096-byte piece that is not all zero, its offset (64 bits, little-endian) and its bytes, and at the end
-//! the disk's size.
+//! A digest of a disk's content that skips unwritten ranges. It is the SHA-256 of the offset (64 bits,
+//! little-endian) and bytes of every 4096-byte piece that is not all zero, followed by the disk's size.
 
 use lunkeep_target::image::{BlockStatus, Disk, DiskError};
 use sha2::{Digest as _, Sha256};

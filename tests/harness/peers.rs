@@ -71,7 +71,7 @@ pub fn judge(programs: Programs, column: &str, url: &str) {
     let mut wrong = Vec::new();
     for (name, scenario) in SCENARIOS {
         eprintln!("{column}: {name}");
-        // Each gets a new identity, so that state left by earlier ones does not interfere.
+        // Each scenario gets a new identity, so that state left by earlier scenarios does not interfere.
         let verdict = runtime.block_on(scenario(&Peer::of(programs, url)));
         let expected = told.iter().find(|(row, _)| row == name).map(|(_, cell)| cell.as_str());
         let found = match &verdict {

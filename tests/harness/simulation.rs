@@ -47,7 +47,7 @@ struct Host {
     /// The last pause, and whether the clock stops during it.
     paused: Range<u64>,
     clock_stops: bool,
-    /// The time that its clock has missed, and its offset.
+    /// The time that the host's clock has missed during pauses, and the clock's offset.
     missed: u64,
     ahead: u64,
     /// Clock drift in parts per million.
@@ -190,7 +190,7 @@ impl<E> Simulation<E> {
         self.hosts[node].ahead += time;
     }
 
-    /// A random majority of `nodes` nodes, often all. It includes `last` only if it includes all.
+    /// A random majority of `nodes` nodes, often all of them. Node `last` is included only if all nodes are.
     pub fn most(&mut self, nodes: usize, last: usize) -> BTreeSet<usize> {
         let half = nodes / 2 + 1;
         let len = if self.random.one_in(2) { nodes } else { half + self.random.index(nodes - half + 1) };

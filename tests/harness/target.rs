@@ -188,12 +188,12 @@ impl Folder {
         self.0.path()
     }
 
-    /// The path of `name` in it.
+    /// The path of `name` in the directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    /// The path of `name` in it, as text.
+    /// The path of `name` in the directory, as text.
     pub fn name(&self, name: &str) -> String {
         self.file(name).to_str().expect("a UTF-8 path").to_owned()
     }

@@ -74,7 +74,8 @@ impl TargetHost {
         self.target = Some(target);
     }
 
-    /// Stops the target, shuts its file system down without a flush, kills it, and mounts the file system again.
+    /// Simulates a host crash: stops the target, shuts its file system down without a flush, kills the
+    /// target, and mounts the file system again.
     pub fn crash(&mut self) {
         let mut target = self.target.take().expect("the target runs");
         target.daemon().signal(Signal::STOP);

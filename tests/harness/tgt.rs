@@ -32,8 +32,8 @@ impl Tgt {
     /// # Panics
     /// If tgt is missing (check [`foreign::available`] for `tgtd` and `tgtadm` first) or refuses a command.
     pub fn serve(folder: &Path, disk: &Path) -> Self {
-        // tgtd cannot choose a port by itself. Another process may take the free one in between: then try
-        // another.
+        // tgtd cannot choose a free port. Another process may take ours before tgtd binds it, so retry with a
+        // new one.
         for _ in 0..10 {
             let portal =
                 TcpListener::bind("127.0.0.1:0").and_then(|probe| probe.local_addr()).expect("a free port");

@@ -400,7 +400,7 @@ fn choices(pending: &[(usize, &Change)], most: usize, random: &mut Random) -> Ve
         };
         all.push((0..len).map(|_| kept(random)).collect());
     }
-    // Always all and none, and a random sample of the rest.
+    // Always include the choices with all changes and with none, and a random sample of the others.
     while all.len() > most.max(2) {
         let victim = 2 + random.index(all.len() - 2);
         all.swap_remove(victim);

@@ -58,7 +58,7 @@ impl ValveRelay {
         self.portal
     }
 
-    /// Opens or shuts it.
+    /// Opens or shuts the valve.
     ///
     /// # Panics
     /// When a relay thread panicked.
@@ -119,7 +119,7 @@ impl ValveRelay {
                     break;
                 }
             }
-            // Hold back the close too.
+            // While the relay is silent, the close is delayed too.
             relay.wait_until_not_silent();
             drop((from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both)));
         });

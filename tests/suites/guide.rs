@@ -65,7 +65,7 @@ fn follow(page: &str) -> Option<Outcome> {
         symlink(PROGRAMS.initiator, bin.join("lunkeep-initiator")).unwrap();
     }
     let cargo = if installs { "" } else { "cargo() { :; }" };
-    // `tests/run` would run this test again, so it only checks its arguments.
+    // `tests/run` would run this test again, so it gets `--list` and only checks its arguments.
     let whole = format!(
         r#"set -eEuo pipefail
 trap 'echo "FAILED: $BASH_COMMAND" >&2' ERR

@@ -10,8 +10,8 @@ thread_local! {
     static DEFERRED: RefCell<Option<Vec<Waker>>> = const { RefCell::new(None) };
 }
 
-/// Defers [`wake`] on this thread until it is dropped. It is not `Send`, so a task cannot hold it across an
-/// await.
+/// Defers [`wake`] on this thread until the batch is dropped. A batch is not `Send`, so a task cannot hold it
+/// across an await.
 #[derive(Debug)]
 pub(crate) struct Batch {
     outermost: bool,

@@ -21,10 +21,12 @@ use crate::reactor::{self, Call};
 /// The longest transfer on an event loop.
 const INLINE_MAX: usize = 1 << 20;
 
-/// A longer write is worth a hand-over if more are coming, because the loop receives those meanwhile.
+/// The longest cached write that runs on the event loop. Longer writes go to a thread, so that the loop can
+/// keep receiving requests.
 const CACHED_WRITE_MAX: usize = 32 << 10;
 
-/// Reads that are handed over after a cache miss. They probably miss too, which would start read-ahead.
+/// After a cache miss, this many reads go straight to a thread. They would probably miss too, and start
+/// read-ahead.
 const SKIPS_AFTER_MISS: u32 = 64;
 
 /// A write that takes longer has waited for a device.
@@ -98,8 +100,8 @@ impl Job {
         }
     }
 
-    /// Reads the host blocks that a buffered write covers only in part. The write would read them while it holds
-    /// the inode's lock, so only one at a time.
+    /// Reads the host blocks that a buffered write covers only in part. Otherwise the write would read them
+    /// while holding the inode's lock, which serialises such reads.
     fn cache_partial_blocks(&self) {
         if self.is_direct || matches!(self.op, Op::Read { .. }) {
             return;

@@ -15,7 +15,7 @@ use crate::image::copy::CopyError;
 use crate::image::tools::Part;
 use crate::image::{BlockStatus, Disk, DiskError, Geometry, Storage, tools};
 
-/// Maximum bytes that one step copies, and that it scans. Writes wait during a step.
+/// The most bytes that one step copies, and the most that it scans. Writes wait during a step.
 const STEP: u64 = 1 << 20;
 const SCAN: u64 = 256 << 20;
 

@@ -35,7 +35,7 @@ const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 static WORKERS: LazyLock<Arc<Workers>> = LazyLock::new(Arc::default);
 
-/// A job, and the runtime that it enters because a `Disk` may use it.
+/// A job, and the tokio runtime that the thread enters to run it, since a `Disk` may use the runtime.
 type Job = (Box<dyn FnOnce() + Send>, Option<Handle>);
 
 /// A handle of one queue.
@@ -51,23 +51,25 @@ struct Queue {
 }
 
 impl Pool {
-    /// A queue for I/O. It counts as storage of its own until [`Pool::set_storage`] is called.
+    /// A queue for I/O. It counts as a separate storage device until [`Pool::set_storage`] is called.
     pub(crate) fn new() -> Self {
         Self::of_class(Class::Data, Storage::default())
     }
 
-    /// A queue for the state of a LUN on `storage`. It gets threads even if I/O has taken all others.
+    /// A queue for the state of a LUN on `storage`. It gets threads even if I/O occupies all the ordinary
+    /// ones.
     pub(crate) fn for_state(storage: Storage) -> Self {
         Self::of_class(Class::State, storage)
     }
 
-    /// A queue for reports about a LUN on `storage`. They must not take the threads of its I/O or its state.
+    /// A queue for status queries about a LUN on `storage`, so that they do not take threads from its I/O or
+    /// state.
     pub(crate) fn for_status(storage: Storage) -> Self {
         Self::of_class(Class::Status, storage)
     }
 
     fn of_class(class: Class, storage: Storage) -> Self {
-        // Counts down, to stay clear of device numbers.
+        // These IDs count down from the maximum, so that they do not collide with device numbers.
         static NEXT_ID: AtomicU64 = AtomicU64::new(u64::MAX);
         let id = NEXT_ID.fetch_sub(1, Ordering::Relaxed);
         let storage = storage.id.map_or(id, u64::from).into();
@@ -235,7 +237,7 @@ impl Workers {
         loop {
             if state.threads > state.threads_max() && state.may_exit() {
                 state.threads -= 1;
-                // Another thread takes the job that this one may have been woken for.
+                // This exiting thread may have been woken for a job, so pass the wake-up on.
                 return self.work.notify_one();
             }
             let threads = state.threads;

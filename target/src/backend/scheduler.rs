@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn last_threads_go_to_other_devices_and_state() {
+    fn threads_are_reserved_for_other_devices_and_state() {
         let (scheduler, state) = (&mut Scheduler::default(), Group { class: Class::State, storage: 1 });
         assert_eq!(hang(scheduler, 10, data(1), 0..50, 4), 6);
         let others: usize = (2..9).map(|id| hang(scheduler, 10, data(id), 100 + id..101 + id, 4)).sum();

@@ -70,7 +70,8 @@ struct IoGuard<'a> {
 
 impl Drop for IoGuard<'_> {
     fn drop(&mut self) {
-        // Drop the reference before decrementing the count, so that an exchange gets the only one.
+        // Drop the reference before decrementing the count, so that a waiting exchange gets the last
+        // reference.
         self.disk = None;
         let mut state = self.medium.lock();
         state.users -= 1;

@@ -17,8 +17,8 @@ use rustix::io::Errno;
 use super::buffer::Buffer;
 use crate::image::Extent;
 
-/// Size of the submission queue. The completion queue has twice as many entries, and the kernel keeps what
-/// overflows it.
+/// Size of the submission queue. The completion queue has twice as many entries, and the kernel buffers any
+/// completions that overflow it.
 const ENTRIES: u32 = 512;
 
 /// `user_data` of the poll on the doorbell.

@@ -23,12 +23,13 @@ fn stall(budget: &Arc<Budget>, class: Class, bytes: u64) -> Vec<Lease> {
 
 #[test]
 fn stalled_sessions_leave_headroom() {
-    // Number of stalled sessions, length of their requests, and what the next session still gets.
+    // Each case is the number of stalled sessions, the length of their requests, and the bytes that a new
+    // session must still get.
     for (sessions, bytes, next) in
         [(80, MIB, MIB), (1000, 32 * MIB, MIB), (1023, MIB, 64 << 10), (1023, 4096, 64 << 10)]
     {
         let budget = Budget::new(1024 * MIB, 1024);
-        // Dropping the leases would grant all the queued ones, which takes most of a minute.
+        // Leak the leases: dropping them would grant every queued request, which takes most of a minute.
         (0..sessions).for_each(|_| std::mem::forget(stall(&budget, READ, bytes)));
         assert!(budget.used() <= 512 * MIB);
         assert!(budget.open(64 * MIB).take(READ, next).is_granted(), "{sessions} sessions of {bytes}");

@@ -55,7 +55,8 @@ enum Rights {
     /// Only the public paths.
     Public,
     Read,
-    /// All but changes to what `tgtadm` configures. It keeps a record of that, and would undo them.
+    /// Everything except changes to what `tgtadm` configures. `tgtadm` keeps its own record of those
+    /// settings, and would undo such changes.
     Operate,
     All,
 }

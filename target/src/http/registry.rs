@@ -30,7 +30,7 @@ pub(crate) fn register(socket: &Path) -> io::Result<Option<Entry>> {
     let mut file = tempfile::Builder::new().prefix("").tempfile_in(&directory)?;
     file.as_file().lock()?;
     file.write_all(socket.as_os_str().as_bytes())?;
-    // Under its final name it is complete and locked.
+    // Rename last, so that readers see only entries that are complete and locked.
     let path = file.path().with_extension(EXTENSION);
     let file = file.persist_noclobber(&path)?;
     Ok(Some(Entry { _file: NamedTempFile::from_parts(file, TempPath::try_from_path(path)?) }))
@@ -45,7 +45,7 @@ fn sockets_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut sockets = Vec::new();
     let entries = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
     for path in entries.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)) {
-        // It may have been removed just now.
+        // The entry may have been removed since the directory was listed.
         let (Ok(file), Ok(socket)) = (File::open(&path), fs::read(&path)) else { continue };
         match file.try_lock_shared() {
             Ok(()) => drop(fs::remove_file(&path)),

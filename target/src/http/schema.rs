@@ -43,7 +43,7 @@ pub struct Schema {
     pub name: &'static str,
     /// Its description.
     pub about: &'static str,
-    /// Its members; there are no others.
+    /// The object's fields. No other fields are allowed.
     pub fields: &'static [Field],
 }
 

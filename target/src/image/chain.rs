@@ -413,7 +413,7 @@ pub fn check(
             report.found(Severity::Error, format!("{}: {}", member.label, finding.message));
         }
     }
-    // Only the child knows what it expects of its parent's content.
+    // A VHD child can require a certain content of its parent, and only opening the child checks that.
     let is_sound = report.errors == 0;
     let opened = || match format {
         Format::Vhd if is_sound => format.open_in(Arc::clone(file), Access::ReadOnly, env, lineage).err(),

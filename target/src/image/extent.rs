@@ -34,7 +34,8 @@ impl Extent {
         Some(self)
     }
 
-    /// Sets `unsynced` when the I/O has ended. Setting it earlier would let a concurrent flush clear it.
+    /// Sets the flag `unsynced` when the I/O has ended. If it were set earlier, a concurrent flush could
+    /// clear it.
     pub(super) fn marking(mut self, unsynced: &Arc<AtomicBool>) -> Self {
         self.unsynced = Some(unsynced.clone());
         self

@@ -13,7 +13,7 @@ use imago::storage::drivers::CommonStorageHelper;
 
 use super::BlockFile;
 
-/// A file that imago reads. It stays open and locked while the library holds this.
+/// A file that imago reads. The file stays open and locked while the library holds this value.
 #[derive(Debug)]
 pub(super) struct ImagoFile {
     pub(super) file: Arc<dyn BlockFile>,

@@ -61,7 +61,7 @@ fn pages_of(range: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
         }
         let page = at / PAGE;
         let end = range.end.min((page + 1) * PAGE);
-        // Both are at most PAGE.
+        // Both offsets are at most PAGE, so the casts cannot truncate.
         #[expect(clippy::cast_possible_truncation, reason = "offsets within a page")]
         let within = (at - page * PAGE) as usize..(end - page * PAGE) as usize;
         at = end;

@@ -108,7 +108,7 @@ pub(crate) fn prepare(
     let open_parent = || format.open_in(Arc::clone(&parent.file), Access::ReadWrite, &next_env, &lineage);
     let through = |disk: &Arc<dyn Disk>| through(parent.clone(), Arc::clone(disk));
     let disk = open_parent()?;
-    // Open the child before modifying it, so that an unrelated parent is refused first.
+    // Open the child before modifying the parent, so that an unrelated parent is refused first.
     let size = format.open_in(Arc::clone(file), Access::ReadOnly, env, &through(&disk))?.geometry().size;
     let grows = disk.geometry().size < size;
     if grows {

@@ -50,7 +50,7 @@ pub fn open_with_blocks(
         ));
     }
     let (size, _) = size_and_len(&*file, logical_block)?;
-    // Probing a file changes its times, which a reader must not do.
+    // Probing for hole support changes a file's timestamps, which a read-only open must not do.
     let can_probe = access == Access::ReadWrite || file.is_device();
     let deallocation = if can_probe { file.deallocation() } else { Deallocation::Zeroing };
     let (allocation_unit, discard_zeroes) = match deallocation {

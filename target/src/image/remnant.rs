@@ -102,7 +102,7 @@ struct OpenSidecar {
     /// The pages present in the sidecar.
     present: HashSet<u64>,
     newest: Change,
-    /// Not in the sidecars of releases up to 0.1.1.
+    /// Whether the sidecar has a stamp. Those of releases up to 0.1.1 have none.
     is_stamped: bool,
 }
 
@@ -233,7 +233,7 @@ impl Remnant {
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(sidecar) = &mut *open else { return };
-        // On failure the file is left as a kill at this point would leave it. Its header is no longer
+        // On failure, the sidecar stays as if the process had been killed here. Its header is no longer
         // updated, so the next flush invalidates it.
         let stamped = self.stamp(sidecar.mark.session, sidecar.newest.number + PARTS);
         if let Err(error) =
@@ -260,7 +260,7 @@ impl Remnant {
     pub fn end(&self) {
         if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() || self.has_failed() {
             self.image.drop_companion();
-            // A stamp that stays is harmless, since it names its session.
+            // Ignore errors: a leftover stamp names its session, so it cannot match a later sidecar.
             if self.read_stamp().is_ok_and(|(session, _)| !session.is_nil()) {
                 drop(self.stamp(Uuid::nil(), 0));
             }

@@ -13,7 +13,7 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// The storage of a disk with this parent. It hangs when either device does.
+    /// The storage of a disk that has this parent. The disk hangs if either device hangs.
     pub(super) fn above(self, parent: Option<&super::chain::Backing>) -> Self {
         match parent.map(|parent| parent.disk().storage().id) {
             Some(other) if other != self.id => {

@@ -146,7 +146,8 @@ pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError>
         let end = at + len;
         while at < end {
             if status == BlockStatus::Deallocated {
-                // It may still occupy space: preallocated by the host, or in a block with no sector in use.
+                // A deallocated range may still occupy space, if the host preallocated it or its block has no
+                // sector in use.
                 join(&mut zero, at, end - at);
                 at = end;
             } else {
@@ -291,11 +292,11 @@ pub fn shrinkable(disk: &dyn Disk, size: u64, progress: Progress<'_>) -> Result<
     Ok(None)
 }
 
-/// What a merge copies of a differencing disk.
+/// Which data of a differencing disk a merge copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// What its own file holds.
+    /// Only the data in the disk's own file.
     Own,
-    /// Also what it reads from its parents.
+    /// The data in the disk's own file and in all its parents.
     All,
 }

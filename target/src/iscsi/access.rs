@@ -53,7 +53,7 @@ pub(crate) enum ReadOnly {
     Luns(BTreeSet<u16>),
 }
 
-/// What a login gets that matches no entry.
+/// The access that a login gets if it matches no entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Others {
     Allow,
@@ -117,7 +117,7 @@ impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.name {
             Some(name) if name.is_standard() => write!(f, "{name}")?,
-            // It may contain any separator.
+            // Quote a non-standard name, since it may contain any separator.
             Some(name) => write!(f, "{name:?}")?,
             None => f.write_str(Self::ANY_NAME)?,
         }
@@ -172,7 +172,7 @@ impl<A> Rules<A> {
         if self.entries.is_empty() { Others::Allow } else { Others::Deny }
     }
 
-    /// What a login gets and how it must authenticate, if it is admitted.
+    /// The grant and the required authentication for a login, or `None` if it is refused.
     pub(crate) fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
         if !self.sources.admits(peer) {
             return None;
@@ -189,7 +189,7 @@ impl<A> Rules<A> {
         }
     }
 
-    /// The target's own, and those of the entries.
+    /// The authentication settings of the target itself and of each entry.
     pub(crate) fn authentications(&self) -> impl Iterator<Item = &A> {
         let of_entries = self.entries.values().filter_map(|entry| entry.authentication.as_ref());
         [&self.authentication].into_iter().chain(of_entries)

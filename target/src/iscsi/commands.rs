@@ -82,8 +82,9 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     });
 }
 
-/// Whether a command may reach a unit that has taken the number of another disk. An initiator that attaches a
-/// disk asks for its type, identity or size; one that only resumes its I/O does not.
+/// Whether a command may reach a unit whose LUN number belonged to another disk. An initiator that attaches
+/// the new disk first queries its type, identity or size. An initiator that only resumes I/O to the old disk
+/// does not.
 fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest) -> bool {
     match request.cdb[..] {
         [INQUIRY, 0, ..]
@@ -92,7 +93,7 @@ fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest)
         | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..] => {
             session.view.scanned(request.lun);
         }
-        // Tools send these without attaching the disk, and they touch no data.
+        // Tools send these commands without attaching the disk, and the commands touch no data.
         [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..] => {}
         _ => {
             if let Some(left_out) = unit.failures.admit(Instant::now()) {
@@ -171,7 +172,7 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
         task,
         |unit| unit.data_out(task, data),
         |step, waits| match step {
-            // Such as a PERSISTENT RESERVE OUT that changes nothing.
+            // For example, a PERSISTENT RESERVE OUT that changes nothing.
             Step::Done(answer) => unit.complete_confirmed(session.nexus, task, answer),
             step => take_step(session, unit, task, step, waits),
         },

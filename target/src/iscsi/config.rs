@@ -112,7 +112,7 @@ pub enum ColdResetPolicy {
 pub enum AccessList {
     /// Every initiator sees every LUN.
     Everyone,
-    /// Only these; each sees the LUNs of its map, or all when it has none.
+    /// Only these initiators. Each sees the LUNs in its map, or all LUNs if it has no map.
     Only(BTreeMap<IscsiName, Option<LunMap>>),
 }
 
@@ -136,7 +136,8 @@ pub struct Settings {
     /// initiators' timeouts, so that they receive the error (Linux: 30 seconds for a command and 15 for an
     /// abort; Pacemaker: 20 for a fencing step).
     pub drain_timeout: Duration,
-    /// Bytes of read data that one session may buffer. Once that is used up, it may be exceeded by half.
+    /// Bytes of read data that one session may buffer. Once the limit is reached, it may be exceeded by up to
+    /// a half.
     pub session_buffer_bytes: u32,
     /// Keep registrations and reservations across restarts regardless of APTPL.
     pub force_aptpl: bool,

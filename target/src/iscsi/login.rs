@@ -38,7 +38,8 @@ use crate::telemetry::events::EventKind;
 /// Time, beyond the drain timeout, that a reinstating login waits for the old session to close.
 const REINSTATEMENT_MARGIN: Duration = Duration::from_secs(5);
 
-/// How long a login waits for the old session of its nexus to close, before it leaves that to its hung writes.
+/// How long a login waits for the old session of its nexus to close. After that the login proceeds, and the
+/// old session closes when its hung writes end.
 const SUPERSEDE_AFTER: Duration = Duration::from_secs(1);
 
 /// Why a login failed.
@@ -229,8 +230,8 @@ async fn begin(
     let mut reinstates = false;
     loop {
         let admission = {
-            // Hold the lock until the session is registered, so that a LUN change either precedes it or sees
-            // it.
+            // Hold the lock until the session is registered, so that a concurrent LUN change either comes
+            // before the login or finds the new session.
             let topology = shared.topology();
             if shared.draining.load(Ordering::SeqCst) {
                 return Err(LoginRefusal::ServiceUnavailable);
@@ -358,11 +359,11 @@ async fn join(
     }
     let source = Arc::new(Peer { address: wire.route.initiator, alias: outcome.initiator_alias.clone() });
     {
-        // Hold the lock until the credentials and address are recorded, so that a rule change either precedes
-        // this or sees them.
+        // Hold the lock until the credentials and address are recorded, so that a concurrent rule change
+        // either comes before this login or checks it.
         let topology = shared.topology();
         let target = topology.target(target)?;
-        // Another address may match another entry.
+        // This connection's address may match a different access entry than the session's.
         if !target.grants_agree(recheck_access(target, outcome, source.address.ip())?, &session.grant()) {
             return Err(LoginRefusal::CantIncludeInSession);
         }
@@ -407,7 +408,7 @@ impl TargetPolicy for Policy<'_> {
         if identity.tsih.0 == 0 && self.shared.draining.load(Ordering::SeqCst) {
             return Err(LoginRefusal::ServiceUnavailable);
         }
-        // First, so that an excluded host learns nothing about sessions.
+        // Check access first, so that an excluded host learns nothing about sessions.
         let peer = self.route.initiator.ip();
         let is_allowed = match identity.session {
             RequestedSession::Discovery => self.shared.admits_discovery(peer),

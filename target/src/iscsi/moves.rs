@@ -16,7 +16,8 @@ const SPLIT_GRACE: Duration = Duration::from_secs(10);
 const SPLIT: &str = "not all LUNs of this single-path initiator are on one gateway that it can be redirected to, so \
     its commands to the others fail; move them together with `ctl gateway move`, or show it only one LUN";
 
-/// Watches a new session of a single-path initiator, and drops it when its LUNs have left.
+/// Watches a new session of a single-path initiator, and drops the session when its LUNs have moved to
+/// another gateway.
 pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: Route) {
     let Some(port) = session.target.clone().filter(|_| shared.is_single_path(&session.initiator.name)) else {
         return;

@@ -76,7 +76,7 @@ pub(crate) struct SessionHandle {
     pub(super) joining: AtomicUsize,
     /// The target has asked it to log out.
     pub(crate) is_evicted: AtomicBool,
-    /// It has logged out without being asked to.
+    /// Whether the initiator has logged out without a request from the target.
     pub(super) has_left: AtomicBool,
     pub(super) follower: Follower,
     /// A discovery session's slot.
@@ -114,7 +114,7 @@ pub(crate) struct Link {
     pub(crate) closed: watch::Sender<bool>,
     /// The injected fault, if any.
     pub(crate) disturbed: Disturbed,
-    /// Also keeps its entry in the session's `peers` alive.
+    /// The connection's peer. This reference also keeps its entry in the session's `peers` alive.
     pub(crate) peer: Arc<Peer>,
 }
 
@@ -218,7 +218,7 @@ impl SessionHandle {
         peers.iter().filter_map(Weak::upgrade).map(|peer| peer.address.ip()).collect()
     }
 
-    /// What its login was granted. Change it only under the topology lock.
+    /// The LUNs and rights granted at login. Change them only under the topology lock.
     pub(crate) fn grant(&self) -> MutexGuard<'_, Grant> {
         self.grant.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -108,7 +108,7 @@ impl Sessions {
         let siblings = tables.by_key.iter().filter(|(key, _)| is_sibling(key));
         let siblings: Vec<_> = siblings.map(|(_, sibling)| sibling.clone()).collect();
         tables.by_key.insert(key, session.clone());
-        // A view is never locked under the tables.
+        // Lock order: a view must not be locked while the tables are.
         drop(tables);
         let mut disks = node.unwrap_or(own);
         siblings.iter().for_each(|sibling| sibling.view.now().add_to(&mut disks));
@@ -116,7 +116,7 @@ impl Sessions {
         Admission::Added(session)
     }
 
-    /// Lets another session have the nexus of this one.
+    /// Releases this session's nexus, so that another session can use it.
     pub(super) fn release_nexus(&self, session: &SessionHandle) {
         let seen = session.view.now();
         let mut tables = self.tables();

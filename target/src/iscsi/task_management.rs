@@ -149,8 +149,8 @@ fn notify_fast_abort(shared: &Shared, session: &SessionHandle, ended: &Ended) {
     }
 }
 
-/// Removes the ended tasks from their sessions and resumes those that waited for them. Returns the tasks to
-/// [`drain`].
+/// Removes the ended tasks from their sessions, and resumes the tasks that were waiting for them. Returns the
+/// tasks to [`drain`].
 pub(super) fn drop_gone(shared: &Arc<Shared>, ended: Ended) -> Draining {
     ended.gone.iter().for_each(|task| shared.sessions.drop_task(task));
     for (unit, resumed, waits) in ended.resumed {
@@ -159,8 +159,8 @@ pub(super) fn drop_gone(shared: &Arc<Shared>, ended: Ended) -> Draining {
     ended.draining
 }
 
-/// Waits for the tasks' writes and removes the tasks from their sessions. Returns false on timeout; they are
-/// then still removed as they finish.
+/// Waits for the tasks' writes and removes the tasks from their sessions. Returns false on timeout; the
+/// remaining tasks are then removed as they finish.
 pub(super) async fn drain(shared: &Arc<Shared>, draining: Draining) -> bool {
     tokio::time::timeout(shared.settings.drain_timeout, drained_fully(shared, draining)).await.is_ok()
 }

@@ -71,7 +71,7 @@ pub struct Traced {
     pub ended: bool,
 }
 
-/// There are too many traces.
+/// The limit on concurrent traces is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{TRACES_MAX} sessions are traced already; a trace expires shortly after its last reader disconnects"

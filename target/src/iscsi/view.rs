@@ -20,7 +20,8 @@ pub(crate) struct ViewState {
     pub(crate) inventory: Vec<Lun>,
     /// The session is closing, so no further unit is attached.
     ended: bool,
-    /// The disks that an earlier session of the nexus had, and that this one did not find under their numbers.
+    /// The disks that an earlier session of this nexus knew, and that this session did not find under the
+    /// same LUN numbers.
     former: Disks,
     /// The disks that were removed during this session.
     removed: Disks,
@@ -41,8 +42,8 @@ impl ViewState {
                 .is_some_and(|disk| *disk != disk_of(unit))
     }
 
-    /// Adds what this session has learnt to the `disks` of its node. Another session may have scanned a LUN
-    /// that this one has not.
+    /// Adds the disks that this session has seen to `disks`, the record for its initiator node. Existing
+    /// entries may come from another session that has scanned a LUN which this session has not.
     pub(super) fn add_to(&self, disks: &mut Disks) {
         for (number, disk) in self.known_disks() {
             if !self.former.contains_key(&number) || !disks.contains_key(&number) {

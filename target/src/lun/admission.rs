@@ -101,8 +101,8 @@ async fn acquire<'a>(
 }
 
 async fn throttle(unit: &Unit, task: Option<TaskId>, bytes: u64) -> Result<(), RequestError> {
-    // Skip the limit if a LUN removal, medium change or erase is draining this write, since those do not
-    // cancel it.
+    // Skip the rate limit if a LUN removal, medium change or erase is waiting for this write. They do not
+    // cancel it, so the limit would delay them.
     let is_awaited = async {
         loop {
             let interrupted = unit.interrupted.notified();

@@ -1,5 +1,5 @@
 //! Holds back answers that depend on the reservation record. A gateway that was evicted may have missed
-//! changes, so they wait until its membership is confirmed.
+//! changes, so such answers wait until its membership is confirmed.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 
@@ -24,7 +24,8 @@ impl Unit {
         });
     }
 
-    /// The tasks of `nexus` whose answers wait. The device has finished them, so it cannot abort them.
+    /// The tasks of `nexus` whose responses await confirmation. The device has already finished these tasks,
+    /// so it cannot abort them.
     pub(crate) fn unconfirmed_tasks(&self, nexus: NexusId) -> Vec<AbortedTask> {
         let waiting = self.unconfirmed();
         let own = waiting.iter().filter(|waiting| waiting.0 == nexus);

@@ -56,7 +56,7 @@ impl Follower for Member {
         let (notices, record) = (&unit.keeper.notices, change.event.record.clone());
         let mut pending = notices.lock();
         let newest = pending.back().map_or(0, |last| last.ticket.0).max(unit.keeper.ticket().0);
-        // A damaged record is a change, although its version is the same.
+        // A record that is reported as damaged counts as a change, although its version is the same.
         if ticket.0 < newest || ticket.0 == newest && !record.lost {
             if let Some(last) = pending.back_mut() {
                 return last.confirms.push(confirm);

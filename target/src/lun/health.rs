@@ -9,8 +9,8 @@
 //! Every change to the image must hold a guard for [`Io::Write`] or [`Io::Flush`], or run inside
 //! [`Health::maintenance`]. The file monitor attributes any other modification to another process.
 //!
-//! An observed error is reported but blocks nothing: a disk that cannot safely go on poisons itself. Only a
-//! [`Finding`] blocks requests.
+//! An observed error is reported but blocks nothing: a disk that cannot continue safely rejects further
+//! writes itself. Only a [`Finding`] blocks requests.
 
 use std::io;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -101,7 +101,7 @@ pub(crate) enum Block {
     Nothing,
     /// Writes and flushes, because their data would be lost.
     Writes,
-    /// Reads too, because they would be wrong. Stays in force until [`Health::reset`].
+    /// Reads are refused too, because they would return wrong data. Stays in force until [`Health::reset`].
     Everything,
 }
 
@@ -233,7 +233,8 @@ impl Health {
     /// Counts a request as in flight.
     ///
     /// # Errors
-    /// The error to fail the request with, if it may not start. Do not [observe](Self::observe) it.
+    /// Admits a request, or returns the error to fail it with. Do not pass that error to
+    /// [`observe`](Self::observe).
     pub(crate) fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
         if !self.allows(io) {
             let error = io::Error::other(self.lock().finding.reason.clone());
@@ -365,7 +366,8 @@ impl Health {
         }
         let error =
             inner.errors.iter().flatten().max_by_key(|seen| (seen.state, std::cmp::Reverse(seen.first)));
-        // Among equal states the last wins, because the finding is the cause of the others.
+        // If states are equally severe, the last one wins. That is the monitor's finding, which explains the
+        // other errors.
         let (state, reason) = (stalled.as_ref().map(|reason| (State::Stalled, reason)).into_iter())
             .chain(error.map(|seen| (seen.state, &seen.reason)))
             .chain([(inner.finding.state, &inner.finding.reason)])

@@ -174,8 +174,8 @@ impl RecordKeeper {
 
     /// Restores `previous` after a write that ended too late. Blocks.
     fn undo(&self, late: (SwapTicket, Record), previous: Record, event: ReservationEvent) {
-        // A lost record would be stored as an empty one and admit all initiators. Keep its replacement, which
-        // admits only the sender.
+        // Do not restore a record that was lost: it would be stored as an empty one and admit all initiators.
+        // Keep its replacement, which admits only the sender.
         if previous.lost {
             return;
         }

@@ -34,7 +34,7 @@ pub(crate) async fn run(
     let counted = Operation::of(&op);
     let area = claims::area_for(unit, &op);
     let io = match &op {
-        // These go to the state directory, not to the image.
+        // Metadata I/O and saved parameters go to the state directory, not to the image.
         _ if area.is_some() => None,
         MediaOp::Save(_) => None,
         MediaOp::Flush => Some(Io::Flush),
@@ -65,7 +65,8 @@ pub(crate) async fn run(
     if matches!(result, Err(RequestError::Cancelled)) {
         return Ok(MediaReply::GivenUp);
     }
-    // Not counted, because the initiator retries it on the new owner.
+    // A request that this gateway no longer serves is not counted, because the initiator retries it on the
+    // new owner.
     if !matches!(result, Err(RequestError::NotServed(_))) {
         unit.counters.ended(counted, result.is_ok(), since.elapsed());
     }

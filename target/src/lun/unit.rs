@@ -223,13 +223,14 @@ impl Unit {
 
     /// Locks the device's state machine, and updates it with the current access state.
     pub(crate) fn lock(&self) -> MutexGuard<'_, LogicalUnit> {
-        // The state machine does not panic; should it, the state is what its last complete step left.
+        // The state machine is not expected to panic. If it does, continue with the state after its last
+        // complete step.
         let mut unit = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         unit.set_access(self.keeper.access());
         unit
     }
 
-    /// Hands the reservations over to a unit that will replace this one, after which they cannot be changed
+    /// Hands the reservations over to the unit that will replace this one; they can then no longer be changed
     /// here. Returns false if a change is in progress, since its initiator must first get the result.
     pub(crate) fn give_way(&self) -> bool {
         let unit = self.lock();

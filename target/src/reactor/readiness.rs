@@ -26,7 +26,7 @@ pub(super) struct Readiness {
 pub(super) struct Sockets {
     by_token: Mutex<FxHashMap<u64, Arc<Readiness>>>,
     last_token: AtomicU64,
-    /// The socket that last had commands, and for how many of them it has been at queue depth 1.
+    /// The socket that last received commands, and the number of its consecutive commands at queue depth 1.
     active: AtomicU64,
     serial: AtomicU32,
 }

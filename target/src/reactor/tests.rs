@@ -9,7 +9,7 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A call that reports whether the loop made it, and then runs `work`.
+/// A call that reports whether it ran on the event loop, and then runs `work`.
 struct Probe {
     storage: u64,
     made: mpsc::Sender<bool>,
@@ -31,7 +31,7 @@ impl Call for Probe {
     }
 }
 
-/// Defers a call from a task of the loop, and returns whether the loop made it.
+/// Defers a call from a task of the loop, and returns whether the call ran on the loop.
 async fn makes(reactor: &Reactor, storage: u64, work: impl FnOnce() + Send + 'static) -> bool {
     let (made, result) = mpsc::channel();
     let task = reactor.run(async move { defer(Box::new(Probe { storage, made, work: Box::new(work) })) });

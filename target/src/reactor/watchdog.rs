@@ -1,8 +1,8 @@
 //! The threads of an event loop: the leader runs it, and the standby takes it over when a call hangs.
 //!
-//! For the time of a call the leader leaves the loop in a slot. If the standby finds the same call there on
-//! two ticks, it takes the loop and becomes the leader. The old leader becomes the standby when its call
-//! returns. Without a standby every call is handed over, so nothing depends on starting a thread.
+//! While it makes a call, the leader parks the event loop in a shared slot. If the standby finds the same
+//! call there on two ticks, it takes the loop and becomes the leader. The old leader becomes the standby when
+//! its call returns. Without a standby every call is handed over, so nothing depends on starting a thread.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,7 +28,7 @@ const SLICE_TIME: Duration = Duration::from_micros(150);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standby {
     MissingSince(Instant),
-    /// It has seen no call for a tick, and must be woken.
+    /// The standby saw no call for a whole tick, and sleeps until it is woken.
     Sleeping,
     Watching,
 }

@@ -243,7 +243,7 @@ impl ServerHandle {
         self.add_restricted_target(config, None).await
     }
 
-    /// As [`Self::add_target`], with `logins` in place of those that `config` can express.
+    /// As [`Self::add_target`], but with the login policy `logins`, which `config` cannot express.
     pub(crate) async fn add_restricted_target(
         &self,
         config: TargetConfig,

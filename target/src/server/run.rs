@@ -141,7 +141,8 @@ impl Server {
     }
 }
 
-/// [`StartError`] is released and has no variant for this.
+/// Reports a failure to start threads. [`StartError`] is a released exhaustive enum, and has no variant for
+/// it.
 fn cannot_start_threads(portals: &[PortalConfig], error: &std::io::Error) -> StartError {
     let reason = format!(
         "cannot start the server's threads: {error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"

@@ -48,7 +48,7 @@ pub(super) enum Taken {
     Data,
     /// Dropped, as a duplicate or because it follows a gap.
     Dropped,
-    /// It ends a sequence that has a gap. Call [`DataOutTransfer::recover`].
+    /// The PDU ends a sequence that has a gap. Call [`DataOutTransfer::recover`].
     SequenceLost,
 }
 

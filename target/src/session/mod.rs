@@ -322,8 +322,9 @@ impl Session {
         self.connection(cid).is_some()
     }
 
-    /// Whether to keep reading requests from an initiator that is not reading its responses. It must be able
-    /// to abort its commands, which the command window bounds. This check bounds all other responses.
+    /// Whether to keep reading requests from an initiator that is not reading its responses. Such an
+    /// initiator must still be able to abort its commands. The command window bounds the responses to
+    /// commands, and this check bounds all other responses.
     #[must_use]
     pub fn takes_requests(&self, cid: Cid) -> bool {
         let queue = self.connection(cid).map(|connection| connection.queue.iter());
@@ -676,8 +677,8 @@ impl Session {
         lease.zip(self.memory.as_ref()).is_none_or(|(lease, memory)| memory.is_granted(lease))
     }
 
-    /// The index of the first task that may solicit data. Over the quota, that is one whose LUN holds none,
-    /// so that a hung LUN cannot starve the others.
+    /// The index of the first task that may solicit data. When the session is over its quota, only a task
+    /// whose LUN holds no quota qualifies, so that a hung LUN cannot starve the others.
     fn first_within_quota<'a>(&self, tasks: impl IntoIterator<Item = &'a TaskHandle>) -> Option<usize> {
         let (max, mut tasks) = (self.settings.solicited_bytes_max, tasks.into_iter());
         if self.solicited_bytes < max {

@@ -110,7 +110,7 @@ impl Session {
         self.skip(arrival)
     }
 
-    /// Skips a request that will not be executed, and delivers those that waited for it.
+    /// Skips a request that will not be executed, and delivers the requests that were waiting behind it.
     fn skip(&mut self, arrival: Arrival) -> Result<(), ConnectionFault> {
         if arrival == Arrival::Deliver {
             self.window.reopen();
@@ -213,7 +213,7 @@ impl Session {
                     self.window.reopen();
                 }
                 Some((cid, bhs, pdu, admission)) => self.execute(cid, bhs, pdu, None, admission)?,
-                // It was rejected, or aborted while it was held.
+                // The command was rejected, or aborted while it was held.
                 None => self.window.reopen(),
             }
         }

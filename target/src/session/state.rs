@@ -56,8 +56,9 @@ impl Session {
 
     /// Marks the connections that a logout closes, so that they accept no new requests.
     ///
-    /// A connection that is logged out from another one is not marked, because its requests in transit
-    /// predate the logout. The caller later closes it or suspends it for recovery.
+    /// If the logout arrives on a different connection, the connection being logged out is not marked,
+    /// because its requests in transit predate the logout. The caller later closes it or suspends it for
+    /// recovery.
     pub(super) fn begin_logout(&mut self, cid: Cid, logout: &LogoutRequest) {
         let session = logout.reason == LogoutReason::CloseSession;
         for own in &mut self.connections {
@@ -122,9 +123,9 @@ impl Session {
 /// The handling of a new request during a logout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AfterLogout {
-    /// It violates the protocol and gets a Reject.
+    /// The request violates the protocol and gets a Reject.
     Refused,
-    /// It is ignored, because it may predate a logout on another connection, or is a retry of the pending
-    /// logout.
+    /// The request is ignored, because it may predate a logout on another connection, or is a retry of the
+    /// pending logout.
     Dropped,
 }

@@ -95,9 +95,9 @@ pub(super) struct Task {
     pub(super) owner: Owner,
     /// Its data is exempt from the quota and the memory budget.
     pub(super) is_exempt: bool,
-    /// It holds a command window slot. Immediate commands do not.
+    /// Whether the task holds a command window slot. Immediate commands do not.
     pub(super) holds_window_slot: bool,
-    /// It has kept the command window closed.
+    /// Whether the task counts as hung, because it has kept the command window closed.
     pub(super) is_hung: bool,
     pub(super) answer: Option<Answer>,
     /// The answer is queued for transmission.

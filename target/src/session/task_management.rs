@@ -158,7 +158,7 @@ impl Session {
             let missing = request.ref_cmd_sn;
             let due = missing >= self.window.exp_cmd_sn() && missing < request.cmd_sn;
             if due && self.window.arrive(missing, false) != Arrival::OutOfWindow {
-                // Its window slot is released when its CmdSN becomes due, which may be now.
+                // The missing command's window slot is released when its CmdSN becomes due, which may be now.
                 self.held.remove(&missing);
                 self.early_data.remove(&request.referenced_task_tag);
                 if self.window.exp_cmd_sn() > missing {

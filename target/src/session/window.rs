@@ -24,7 +24,8 @@ const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// Slots that open beside hung commands.
 const SPARE_SLOTS: u32 = 16;
 
-/// Those that open without memory in a session with one LUN, which may fill them with more writes.
+/// Slots that open without reserved memory in a session with one LUN. They are few, because the initiator may
+/// fill them with more writes.
 const RESERVATION_SLOTS: u32 = 2;
 
 /// Window updates after which the promise is renewed, so that it follows the number of sessions.
@@ -158,7 +159,8 @@ impl Session {
     /// Whether MaxCmdSN may have to be sent although no response is due.
     pub(super) fn has_window_update(&self) -> bool {
         let (known, last) = (self.advertised_max_cmd_sn, self.flow.max_cmd_sn);
-        // A window that memory limits advances with every command. Responses report that often enough.
+        // While memory limits the window, it advances with every command. Responses then report it often
+        // enough.
         let is_needed =
             last == self.window.max_cmd_sn() || 2 * self.slots_up_to(known) < self.slots_up_to(last);
         !self.ending
@@ -187,7 +189,7 @@ impl Session {
                 task.is_hung = true;
                 *self.flow.hung.entry(task.lun).or_default() += 1;
             }
-            // The spare slots are those of some hung commands, returned early.
+            // Open the spare slots by releasing the slots of some hung commands early.
             for task in
                 self.tasks.values_mut().filter(|task| task.holds_window_slot).take(SPARE_SLOTS as usize)
             {

@@ -260,7 +260,8 @@ impl<C: Default, T: Default + Copy> Kept<C, T> {
         counters
     }
 
-    /// Adds released counters to the sum and drops them. Without another owner they cannot change.
+    /// Adds the counters that nothing else references to the sum, and drops them, since they can no longer
+    /// change.
     fn fold(&mut self, totals: impl Fn(&C) -> T, add: impl Fn(&mut T, &T)) {
         let gone = &mut self.gone;
         self.live.retain(|counters| {

@@ -84,7 +84,8 @@ impl Images {
         result
     }
 
-    /// Deletes the clone, if there is one. Its parent cannot be written to until it has forgotten the clone.
+    /// Deletes the clone, if there is one. The parent cannot be written to while it has a record of the
+    /// clone.
     fn remove_clone(&self, parent: &Path) -> io::Result<()> {
         match fs::remove_file(self.dir.join(CLONE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

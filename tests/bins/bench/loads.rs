@@ -17,7 +17,7 @@ pub(crate) struct Load {
     pub(crate) flags: &'static str,
     /// The minimum IOPS relative to tgt that `--required` checks, for every format.
     pub(crate) required: Option<f64>,
-    /// Also measured with `cache=none`, which may then meet the requirement.
+    /// Whether the load is also measured with `cache=none`. Either result may then meet the requirement.
     pub(crate) direct: bool,
     /// `lunkeep-target` serves a new differencing VHDX on the image in every round.
     pub(crate) on_clone: bool,

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn requirement_is_met_from_its_ratio_on() {
+    fn required_ratio_is_inclusive() {
         let results = results("--only cold-randread-4k-qd32", &[250.0, 249.0, 100.0, 800.0], 9.0);
         let met: Vec<_> = results.iter().map(|result| result["required"]["met"].as_bool()).collect();
         assert_eq!(met, [Some(true), Some(false), None, None]);

@@ -52,7 +52,7 @@ pub(crate) struct Build {
 #[derive(Debug)]
 pub(crate) enum Kind {
     /// `lunkeep-target` with default settings, or with `cache=none` where the load allows it. `--required`
-    /// checks these.
+    /// checks only these subjects.
     Judged(Build),
     /// From `--program` or `--variant`.
     Other(Build),
@@ -181,7 +181,7 @@ impl Subject {
             }
             Kind::Bare(load) => bare::measure(&image, *load, settings.time),
         };
-        // The next subject may use another file, and must not share the disk with this one's writeback.
+        // The next subject may use another file, and must not compete with the writeback of this image.
         images::sync(&image).expect("the image can be synced");
         Ok(result)
     }

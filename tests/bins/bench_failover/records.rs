@@ -216,7 +216,8 @@ mod tests {
     #[test]
     fn stale_write_is_detected() {
         let (ledger, mut disk) = two_epochs();
-        // In flight when epoch 2 started at the same number, and never acknowledged.
+        // This write was in flight when epoch 2 started at the same record number, and was never
+        // acknowledged.
         let late = tag(1, 3000);
         write(&mut disk, late);
         let stale = Damage::Stale { acknowledged: tag(2, 3000), there: late };

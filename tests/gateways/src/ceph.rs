@@ -22,7 +22,7 @@ const MONITOR_TIMEOUT: u64 = 5 * SECOND;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Record {
     pub(crate) sequence: u64,
-    /// The instance that made it.
+    /// The gateway instance that wrote the record.
     pub(crate) by: u64,
 }
 

@@ -22,7 +22,8 @@ struct Task {
     process: Option<Rc<Process>>,
     /// Identifies its valid entry in the queue.
     ticket: u64,
-    /// It waits for a request that has left its process, and so continues whatever happens to that.
+    /// The task waits for a request that has already left its process, so it continues even if the process is
+    /// paused or killed.
     is_remote: bool,
 }
 

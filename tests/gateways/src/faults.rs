@@ -32,7 +32,8 @@ enum Fault {
     FailProbe,
     /// A move is requested while requests wait for an OSD.
     SlowMove,
-    /// An administrator blocklists a gateway that is cut off, for less time than it stays so.
+    /// An administrator blocklists a gateway that is cut off, and the entry expires before the gateway is
+    /// reachable again.
     ShortEntry,
 }
 

@@ -37,9 +37,10 @@ pub(crate) struct Unit {
     pub(crate) access: Cell<Access>,
     /// The number of the reservation record that it enforces.
     pub(crate) record: Cell<u64>,
-    /// It is making a change, and admits no writes meanwhile.
+    /// Whether the gateway is making a change, during which it admits no writes.
     pub(crate) is_changing: Cell<bool>,
-    /// The highest version that it has received for each block. A session orders its commands.
+    /// The highest version that the gateway has received for each block. A session keeps its commands in
+    /// order.
     pub(crate) received: [Cell<u64>; OSDS],
 }
 
@@ -56,7 +57,7 @@ pub(crate) struct Server {
     pub(crate) unit: Unit,
     /// The running test of a takeover.
     check: RefCell<Option<Pending>>,
-    /// It has opened the image, for a test or to serve it.
+    /// Whether the gateway has opened the image, to test it or to serve it.
     has_opened: Cell<bool>,
     group_size: Cell<usize>,
 }

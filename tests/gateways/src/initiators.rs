@@ -105,7 +105,7 @@ async fn execute(server: &Rc<Server>, block: usize, command: Command) -> Option<
     result.inspect_err(|_| server.lose(link)).ok().filter(|_| !link.lost.get())
 }
 
-/// librbd, and the probe that confirms what it answers from its object map.
+/// Simulates librbd, and the probe that confirms results which librbd takes from its object map.
 async fn access(image: &Image, block: usize, command: Command) -> Result<u64> {
     let (link, exists) = (&image.link, &image.exists[block]);
     let (world, osd) = (&link.world, &link.world.ceph.osds[block]);
@@ -172,7 +172,7 @@ pub(crate) async fn fence_writers(world: Rc<World>, machines: usize) {
             world.count("fences");
             true
         };
-        // A path that fails at once costs no time.
+        // Try each gateway in turn, without a pause after a failure.
         let first = world.index(machines);
         for machine in (first..first + machines).map(|machine| machine % machines) {
             if send(&world, machine, change).await {

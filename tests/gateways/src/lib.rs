@@ -1,7 +1,7 @@
 //! A seeded simulation of a LUN's gateways. It runs the server's own protocol code; Ceph, the image, the logical
 //! unit and the initiators are models.
 //!
-//! It is a crate of its own so that it is optimised in every build, and so that the protocol cannot import
+//! This is a separate crate so that it is optimised in every build, and so that the protocol cannot import
 //! anything that does I/O.
 
 mod ceph;
@@ -16,7 +16,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-/// What a control removes.
+/// A safeguard that a control run removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safeguard {
     /// The state is replaced only if its version is unchanged.
@@ -25,13 +25,14 @@ pub enum Safeguard {
     Blocklist,
     /// Blocklist entries outlast any pause.
     LongEntries,
-    /// A former owner counts as fenced only if its entry lasts, whichever program made it.
+    /// A former owner counts as fenced only if its blocklist entry lasts long enough, whichever program made
+    /// the entry.
     EntryCheck,
     /// An entry is removed only after its client has shut down.
     Shutdown,
     /// A gateway gets the latest OSD map after it has blocklisted another.
     LatestMap,
-    /// It then sends that map to all OSDs.
+    /// The gateway then sends that OSD map to all OSDs.
     SpreadMap,
     /// Results that librbd produces without an OSD wait for a probe.
     Probe,
@@ -58,7 +59,7 @@ pub enum Safeguard {
 /// The results of one run.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The first violation. It starts with the name of the promise.
+    /// The first violation. The text starts with the name of the violated guarantee.
     pub wrong: Option<String>,
     /// How often things happened.
     pub counts: BTreeMap<&'static str, u64>,

@@ -97,7 +97,7 @@ impl World {
         self.executor.stop();
     }
 
-    /// Also breaks the reference cycles.
+    /// Returns the outcome, and breaks the reference cycles so that the world can be dropped.
     pub(crate) fn finish(&self) -> Outcome {
         self.machines.iter().for_each(|machine| drop(machine.server.take()));
         self.outcome.take()

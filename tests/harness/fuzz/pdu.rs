@@ -94,7 +94,7 @@ fn through_the_wire<H: Header>(pdu: &Pdu<H>) -> RawPdu {
 
 /// One header per opcode with every field set, and some streams.
 fn headers() -> Vec<Bhs> {
-    // Byte 1 such that the header decodes.
+    // Each opcode, with a value for byte 1 that makes its header valid.
     let opcodes: [(u8, u8); 18] = [
         (0x00, 0x80),
         (0x01, 0xa1),

@@ -155,7 +155,7 @@ fn look(disk: &dyn Disk, sound: bool) {
         }
         let _ = disk.read_cached_at(&mut buf, at);
     }
-    // Across the start of each of the first blocks.
+    // Access a range across the start of each of the first blocks.
     let mut buf = vec![0; 8192];
     for at in (MIB - 4096..geometry.size.min(9 * MIB).saturating_sub(8192)).step_by(1 << 20) {
         let _ = disk.read_at(&mut buf, at);

@@ -47,7 +47,7 @@ impl Guest {
     /// If it does not boot.
     pub fn ready(self) -> Self {
         let ready = format!("{MARK}ready");
-        // Kernel output may precede it on the line.
+        // Kernel output may precede the marker on the same line.
         let find = |lines: &[String]| lines.iter().any(|line| line.ends_with(&ready)).then_some(());
         let found = self.daemon.find_output(PATIENCE * 2, find);
         assert!(found.is_some(), "guest {} did not boot: {}", self.number, self.daemon);

@@ -51,7 +51,7 @@ impl Network {
         let count = self.nodes;
         let (a, b) = (random.index(count), random.index(count));
         match random.below(10) {
-            // Two sides.
+            // Partition the nodes into two sides.
             0..=2 => {
                 let side: Vec<bool> = (0..count).map(|_| random.one_in(2)).collect();
                 self.cut(until, |from, to| side[from] != side[to]);
@@ -61,12 +61,12 @@ impl Network {
                 let network = u8::try_from(random.below(self.networks.into())).unwrap();
                 self.cut_some(until, network..network + 1, |_, _| true);
             }
-            // One way.
+            // Cut the link in one direction only.
             4 | 5 => self.cut(until, |from, to| from == a && to == b),
             6 => self.cut(until, |from, _| from == a),
             // Two nodes lose each other, but all others reach both.
             7 | 8 => self.cut(until, |from, to| (from, to) == (a, b) || (from, to) == (b, a)),
-            // Random links.
+            // Cut random links.
             _ => {
                 let links: Vec<bool> = (0..count * count).map(|_| random.one_in(3)).collect();
                 self.cut(until, |from, to| links[from * count + to]);

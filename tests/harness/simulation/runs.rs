@@ -101,7 +101,7 @@ fn see(run: &(impl Fn(u64) -> Findings + Sync), seed: u64) -> Findings {
 /// Runs a simulation with `runs[0]` seeds, or `runs[1]` with `--full`, and sums the results.
 ///
 /// # Panics
-/// On a violation. The message has its seed; with `LUNKEEP_SEED` set to that, it runs first.
+/// Panics on a violation. The message has the seed; with `LUNKEEP_SEED` set to it, that seed runs first.
 pub fn hold(title: &str, row: &str, runs: [u64; 2], run: impl Fn(u64) -> Findings + Sync) -> Findings {
     let runs = runs[usize::from(full())];
     if runs == 0 {

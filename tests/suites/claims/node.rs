@@ -84,7 +84,7 @@ pub(super) struct Node {
     pub(super) draining: bool,
     /// Negative control: the node ignores its registrations at other target ports.
     pub(super) overlooks_others: bool,
-    /// It has begun to park its claim.
+    /// Whether the node has begun to park its claim.
     pub(super) parking: bool,
     /// Each copy of the claim record as it was read, with its block.
     pub(super) copies: Vec<(u64, Vec<u8>)>,

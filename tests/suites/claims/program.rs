@@ -173,7 +173,7 @@ fn first_signal_does_not_abort_parking() {
     std::fs::write(&go, "").unwrap();
     wait_for_end_of(command);
     claim.signal(Signal::TERM);
-    // Long enough to exit, if it did not wait for the target.
+    // Wait long enough that the process would have exited if it did not wait for the target.
     assert_eq!(claim.wait(Duration::from_millis(500)), None, "{claim}");
     bench.target.daemon().signal(Signal::CONT);
     assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(3), "{claim}");

@@ -396,7 +396,7 @@ impl World {
             }
             return;
         }
-        // The owner already knows this claim and wants its successor, so park it.
+        // The owner already knows this claim and asks for a newer one, so park the current claim first.
         this.leaving |= this.machine.key() == Some(over);
         if !free || self.san.ports[helper].session.is_none() || !this.requests.is_empty() {
             let result = Err(Refusal::Unreachable("busy".into()));

@@ -51,7 +51,7 @@ impl Owner {
         Self { process, epoch, writers: (0..BLOCKS).filter_map(writer).collect(), acknowledged }
     }
 
-    /// Ends a replaced owner, and checks its blocks against `image`, which was read when its successor had
+    /// Ends a replaced owner, and checks its blocks against `image`, which was read after its successor had
     /// the claim.
     fn check(mut self, image: &[u8], rig: &Rig, runtime: &Runtime) {
         self.process.signal(Signal::CONT);
@@ -101,7 +101,8 @@ fn take_over(rounds: usize, timeout: &str) {
         let next = Owner::new(standbys.remove(at), &claimed, &runtime);
         if let Some(replaced) = owner.take() {
             assert!(next.epoch > replaced.epoch);
-            // A loaded machine can starve a healthy owner. That must be safe too.
+            // On a loaded machine a healthy owner can starve and be replaced. Such a takeover must be safe
+            // too.
             unprovoked += usize::from(took.is_none());
             assert!(unprovoked <= rounds + 5, "healthy owners are replaced again and again");
             replaced.check(&image, &rig, &runtime);

@@ -29,7 +29,7 @@ pub(super) const DATA_BLOCKS: u64 = 6;
 pub(super) const AREA: u64 = Layout::METADATA_OFFSET / BLOCK_LEN as u64;
 const BLOCKS: u64 = DATA_BLOCKS + (1 << 20) / BLOCK_LEN as u64;
 
-/// What a node sends on its session.
+/// A request that a node sends on its session.
 #[derive(Clone, Debug)]
 pub(super) enum Ask {
     /// A command, with the epoch under which it was sent.
@@ -319,7 +319,8 @@ impl Target {
         let mut wait = self.leftovers.remove(&node).unwrap_or_default();
         if let Some(old) = self.sessions.remove(&node) {
             self.effects.push(Effect::Ended { node, session: old });
-            // The logical unit delays a new session's commands only for the writes of a detached one.
+            // The logical unit delays a new session's commands only for the writes of a detached session. The
+            // sabotage therefore aborts the old session's tasks without detaching it.
             let aborted = if self.sabotage.login_leaves_tasks {
                 self.unit.abort_task_set(NexusId(old))
             } else {

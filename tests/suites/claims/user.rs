@@ -202,7 +202,7 @@ impl World {
             }
             ClaimEvent::Failed(Failure::Busy { holder }) => self.nodes[node].seen = holder,
             ClaimEvent::Failed(Failure::LostRace { now }) => self.nodes[node].seen = now,
-            // The target has rejected its probe.
+            // The target has rejected the node's probe.
             ClaimEvent::Failed(Failure::Unfit { .. }) if self.is_locked_out(node) => {}
             ClaimEvent::Failed(Failure::Unfit { reason }) => self.sim.wrong(format!("unfit: {reason}")),
             ClaimEvent::Failed(Failure::Record(error)) => self.sim.wrong(format!("record: {error}")),

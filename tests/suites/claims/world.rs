@@ -121,7 +121,7 @@ pub(super) struct World {
     discarded: BTreeMap<u64, Tag>,
     /// When the faults ended, and the nodes that have been healthy since.
     settled: Option<(u64, BTreeSet<usize>)>,
-    /// One of those nodes has written since.
+    /// Whether one of the nodes in `settled` has written since the faults ended.
     recovered: bool,
 }
 

@@ -81,7 +81,7 @@ fn block_during_cluster_shutdown_persists() {
 }
 
 #[test]
-fn unreported_block_fails_the_exit() {
+fn exit_fails_if_group_block_lacks_quorum() {
     let mut site = busy(PROGRAMS.initiator);
     for name in ["b", "c"] {
         site.node(name).kill();
@@ -114,7 +114,7 @@ fn block_persists_until_unblock() {
     site.cluster("b", &["unblock", "data", "a"]).expect_success();
     site.wait_online("b");
     site.boot("a");
-    // The leftover keeps the group off that node alone.
+    // The leftover resource keeps the group off node a, but no longer off the other nodes.
     site.wait_failed("a");
     assert!(site.cluster("a", &["move", "data", "a", "--wait", "0"]).code() == Some(1));
     std::fs::remove_file(site.folder.file("busy")).unwrap();
@@ -157,7 +157,7 @@ fn block_outlasts_the_state_directory_of_its_node() {
 }
 
 #[test]
-fn lost_stop_records_do_not_prove_a_stop() {
+fn lost_stop_records_do_not_count_as_stopped() {
     let site = busy(PROGRAMS.initiator);
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
     expect_refusal(&site, "b", &["move", "data", "b"]);
@@ -173,7 +173,7 @@ fn scripted(keys: &str) -> Site {
 }
 
 #[test]
-fn monitor_that_cannot_run_does_not_prove_a_stop() {
+fn unrunnable_monitor_does_not_count_as_stopped() {
     for keys in ["", "directory = \"FOLDER/bin\"\n"] {
         let mut site = scripted(keys);
         site.script("bin/control", "true");

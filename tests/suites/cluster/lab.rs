@@ -166,7 +166,7 @@ impl Lab {
     pub(crate) fn restore(&self) {
         let (image, backup) = (self.folder.name("disk0.raw"), self.folder.name("backup.raw"));
         std::fs::File::create(&backup).unwrap().set_len(64 << 20).unwrap();
-        // A target keeps at least one LUN.
+        // The last LUN of a target cannot be removed, so add a spare.
         PROGRAMS.ctl(&self.target, &["lun", "add", &self.folder.name("spare.raw,size=1M")]);
         PROGRAMS.ctl(&self.target, &["lun", "remove", "0"]);
         std::fs::rename(backup, &image).unwrap();
@@ -263,7 +263,7 @@ impl Lab {
         text.lines().map(begun).collect()
     }
 
-    /// Waits for the resource start that follows the first `count`, and returns it.
+    /// Waits until the resource has started more than `count` times, and returns the next start.
     #[track_caller]
     pub(crate) fn next(&self, count: usize) -> Begun {
         self.wait_for("another start", |lab| lab.begun().len() > count);

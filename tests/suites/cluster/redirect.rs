@@ -184,7 +184,7 @@ fn io_is_redirected_and_returns() {
 }
 
 #[test]
-fn restore_without_a_path_restarts_the_group() {
+fn restore_during_path_outage_restarts_group() {
     let lab = Lab::relayed("path_wait = \"2s\"");
     let client = Client::new(&lab.begun()[0].socket);
     client.write(0, 7);
@@ -198,7 +198,7 @@ fn restore_without_a_path_restarts_the_group() {
 
 /// The target cannot detect the change, so only the flushed blocks show it.
 #[test]
-fn lost_flushed_data_without_a_path_restarts_the_group() {
+fn flushed_data_loss_during_path_outage_restarts_group() {
     let lab = Lab::relayed("path_wait = \"2s\"");
     let client = Client::new(&lab.begun()[0].socket);
     client.write(1, 7);

@@ -166,7 +166,7 @@ fn unkillable_process_blocks_only_its_group() {
     // for responding slowly.
     let _ = kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL);
     lone.wait_for("the guard is dead", |_| !runs(guard));
-    // Stopping and starting the other group reaps one watchdog and needs a new one.
+    // Restarting the other group reaps its watchdog process and must start a new one.
     lone.cluster(&["stop", "data"]).expect_success();
     lone.cluster(&["start", "data"]).expect_success();
     assert!(runs(program), "it can die");

@@ -218,7 +218,8 @@ impl World {
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
-        // Only blocks rely on the stored desired state. Otherwise the node must cope with losing it.
+        // Only blocked groups depend on the stored desired state. In all other cases, drop it: the node must
+        // cope with the loss.
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
@@ -649,7 +650,7 @@ impl World {
         });
         let limit = u64::try_from(self.spec.self_fence.as_micros()).unwrap() + WATCH + STEP * 10;
         let shared = self.spec.groups[number].is_shared();
-        // A majority node uses the LUN and can fence this one.
+        // Whether a node in the majority uses the LUN and can fence node `id`.
         let is_out = shared
             && !view.contains(&id)
             && view.iter().any(|other| {

@@ -43,7 +43,8 @@ fn claim_record_epoch_is_kept() {
         let target = serve(programs, folder, DISK);
         assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout last-mib")), [1, 2]);
         target.stop();
-        // Reservation keys hold the epoch too. Without them only the record has it.
+        // Reservation keys also contain the epoch. Remove them, so that it can come only from the claim
+        // record.
         fs::remove_dir_all(folder.file("disk.img.lunkeep")).unwrap();
     };
     for archive in fixture::archives("claim-record", record) {

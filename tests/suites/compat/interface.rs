@@ -150,7 +150,7 @@ fn configuration_keys_are_accepted() {
         process::run(command.envs(secrets), PATIENCE).expect_success();
     };
     for name in ["target.toml", "target-env.toml", "target-ceph.toml", "node.toml"] {
-        // These files are not generated, so a release has its own only if it adds keys.
+        // These files are written by hand, so a release has its own copy only if it adds keys.
         fixture::files(name, |_, _| {}).iter().for_each(|path| check(path));
     }
 }

@@ -11,7 +11,7 @@ pub(crate) const TGT: &str = "tgt";
 
 /// A kind of LUN and the target that serves it.
 pub(crate) struct Kind {
-    /// As docs/conformance.md names it.
+    /// The name in docs/conformance.md.
     pub(crate) name: &'static str,
     by: By,
 }

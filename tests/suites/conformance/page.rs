@@ -17,7 +17,7 @@ pub(crate) struct Row {
     pub(crate) reason: String,
 }
 
-/// Both tables.
+/// The page's two tables.
 pub(crate) struct Page {
     failed: Vec<Row>,
     skipped: Vec<Row>,

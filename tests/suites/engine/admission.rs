@@ -100,7 +100,7 @@ fn freed_memory_triggers_waiting_r2t() {
 fn unsolicited_data_closes_the_window() {
     const LEN: u32 = 256 << 10;
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
-    // Their queue depths add up to twice the memory for unsolicited data.
+    // The sessions' queue depths add up to twice the memory for unsolicited data.
     let login =
         |isid| Peer::login_with(bench.portal, TARGET, isid, &[("FirstBurstLength", "262144")]).unwrap();
     let mut peers: Vec<_> = (1..=8).map(login).collect();

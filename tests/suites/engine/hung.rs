@@ -45,7 +45,7 @@ fn new_session_waits_only_on_the_lun_of_the_old_write() {
     commands.iter().for_each(|command| peer.send(command));
     stays_unanswered(&mut peer);
     bench.disks[0].open();
-    // All were sent before the lost nexus was reported.
+    // All these commands were sent before the nexus loss was reported.
     assert_eq!(commands.map(|_| peer.expect(opcode::SCSI_RESPONSE).bhs[3]), [CHECK_CONDITION; 4]);
     assert_eq!(peer.write_blocks(0, 0, &[5; BLOCK], BLOCK).status, GOOD);
     assert_eq!(bench.disks[0].passed(), 2);

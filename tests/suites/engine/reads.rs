@@ -117,7 +117,7 @@ fn slow_reader_keeps_old_data_without_blocking_write() {
     let bench = Bench::new();
     bench.disks[0].open();
     let (mut reader, mut writer) = (bench.login(1), bench.login(2));
-    // More than the socket buffers hold, so that some responses queue in the target.
+    // Read more than the socket buffers hold, so that some responses queue in the target.
     for _ in 0..READS {
         let read = reader.command_frame(0, &rw10(0x28, 0, 2048), 0xc1, 1 << 20);
         reader.send(&read);
@@ -142,7 +142,7 @@ fn fua_write_unlocks_before_flush() {
     let flush_hangs = disk.flush_gate.lock().unwrap();
     let mut fua = rw10(0x2a, 0, 1);
     fua[1] = 0x08;
-    // More than the LUN's queue depth.
+    // Send more commands than the LUN's queue depth.
     for _ in 0..100 {
         let write = writer.command_frame(0, &fua, 0xa1, 512).data(vec![3; BLOCK]);
         writer.send(&write);

@@ -143,13 +143,13 @@ fn unread_responses_block_no_other_session() {
     for (reads, last) in [(HEAD_OF_QUEUE_READ, HEAD_OF_QUEUE_READ), (SIMPLE_READ, ORDERED_READ)] {
         let bench = Bench::with(|config| config.settings.session_buffer_bytes = 1 << 20);
         let (mut owner, mut other) = (bench.login(1), bench.login(2));
-        // More than the socket buffers hold.
+        // Read more than the socket buffers hold.
         for _ in 0..100 {
             let read = owner.command_frame(0, &rw10(0x28, 0, 2048), reads, 1 << 20);
             owner.send(&read);
         }
         begin_read(&mut owner, last);
-        // Wait until they are in the task set.
+        // Wait until the commands are in the task set.
         std::thread::sleep(Duration::from_millis(500));
         let read = begin_read(&mut other, SIMPLE_READ);
         assert_eq!(next_answer(&mut other), (read, GOOD));

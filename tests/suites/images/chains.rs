@@ -231,7 +231,7 @@ fn cycles_and_long_chains_are_refused() {
             n += 1;
             folder.put(&n.to_string(), Arc::new(next.clone()));
             match open(&folder, format, &n.to_string(), &next, Access::ReadWrite) {
-                // The base counts too.
+                // The depth includes the base image.
                 Ok(disk) => assert_eq!(disk.chain_depth(), n + 1),
                 Err(error) => break error,
             }

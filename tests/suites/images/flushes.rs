@@ -122,7 +122,7 @@ fn formats_use_minimal_syncs() {
         }
         assert_eq!(at(name, "idle"), 0, "{name}: a flush when nothing was changed");
         assert_eq!(at(name, "overwritten"), 1, "{name}");
-        // The log, and each header, before the first change.
+        // Before its first change, a VHDX syncs the log and each of its two headers.
         assert_eq!(at(name, "first"), if name.ends_with("vhdx") { 3 } else { 0 }, "{name}");
     }
     // However many blocks were allocated: one sync for VHDX, two for VHD and for differencing disks.

@@ -119,13 +119,13 @@ fn resizes() -> [(Format, CreateOptions, u64); 10] {
     [
         (Format::Raw, CreateOptions::dynamic(64 * 512), 90 * 512),
         (Format::Raw, CreateOptions::dynamic(64 * 512), 32 * 512),
-        // Within the last block, and with a longer table.
+        // Resize within the last block, and far enough to need a longer table.
         (Format::Vhd, vhd, 79 * 512),
         (Format::Vhd, vhd, 4000 * 512),
         (Format::Vhd, vhd, 60 * 512),
         (Format::Vhdx, vhdx, 3 * MIB),
         (Format::Vhdx, vhdx, MIB),
-        // Fixed, with more blocks and with fewer.
+        // Resize a fixed disk to more blocks, and to fewer.
         (Format::Vhdx, fixed, 4 * MIB + 512),
         (Format::Vhdx, fixed, MIB),
         (Format::Vhdx, vhdx, MIB + 8192),

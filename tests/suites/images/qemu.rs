@@ -149,7 +149,7 @@ fn alternating_vhd_writes_with_qemu() {
         let disk = open();
         disk.write_at(&[std::io::IoSlice::new(&[fill; 8192])], ours as u64).unwrap();
         disk.flush().unwrap();
-        // Half of the time the process ends without closing.
+        // In half of the turns, the process ends without closing the image.
         if turn % 2 == 0 {
             disk.close().unwrap();
         }

@@ -74,7 +74,7 @@ fn replaced_image_is_not_written() {
         let disk = folder.path().join("disk.vhdx");
         target(&["create", "--size=10M"], &disk).expect_success();
         target(&["snapshot"], &disk).expect_success();
-        // Stop it after it has opened the file, but before it locks it.
+        // Stop the resize after it has opened the file, but before it takes the lock.
         let Some(late) = stopped_after("openat", &disk, &["resize", "--size=20M"], &disk) else { return };
         target(change, &disk).expect_success();
         let (done, log) = resume(late);
@@ -91,7 +91,7 @@ fn convert_keeps_concurrently_created_file() {
     let folder = lunkeep_tests::scratch::folder();
     let (from, to) = (folder.path().join("from.raw"), folder.path().join("to.vhd"));
     target(&["create", "--size=10M"], &from).expect_success();
-    // Stop it after it has checked that the name is free, as it creates its temporary file.
+    // Stop the conversion after it has checked that the name is free, as it creates its temporary file.
     let args = ["convert", "--force", from.to_str().unwrap()];
     let Some(late) = stopped_after("openat", folder.path(), &args, &to) else { return };
     target(&["create", "--size=20M"], &to).expect_success();

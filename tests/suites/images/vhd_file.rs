@@ -7,7 +7,7 @@ pub(crate) struct Block {
     pub(crate) number: u32,
     /// File offset in bytes.
     pub(crate) at: u64,
-    /// The first bytes of the bitmap; the rest is ones.
+    /// The first bytes of the bitmap. All remaining bits are set.
     pub(crate) bitmap: Vec<u8>,
     pub(crate) payload: Vec<u8>,
 }

@@ -112,7 +112,7 @@ fn same_target_copy_is_offloaded() {
 #[test]
 fn same_target_copy_uses_one_session() {
     let setup = Setup::new();
-    // A second session would need the path slot after the last one.
+    // With the last path slot (255), opening a second session fails.
     let copy = |to: &str| setup.run(&[&setup.url(0, 0), to, "--slot", "255", "--offload", "never"]);
     copy(&setup.url(0, 1)).expect_success();
     setup.assert_holds_source(&setup.url(0, 1));

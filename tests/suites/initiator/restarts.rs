@@ -125,7 +125,7 @@ async fn assert_lost(lun: &Lun, case: &str) {
     lun.submit(Io::Flush).await.unwrap_or_else(|error| panic!("{case}: {error}"));
 }
 
-/// Puts a copy in the image's place. It has the same content, which the target cannot know.
+/// Replaces the image with a copy. The content is the same, but the target cannot know that.
 pub(super) fn replace(image: &str) {
     let copy = format!("{image}.copy");
     fs::copy(image, &copy).unwrap();
@@ -224,7 +224,7 @@ async fn damaged_sidecar_reports_cache_loss() {
         let file = fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, &[0; 32], 0).unwrap();
     };
-    // The truncated journal of a VHD is still valid.
+    // A VHD journal is still valid after truncation.
     let truncate = |image: &str| {
         std::thread::sleep(RECORD_EXPIRY);
         fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap().set_len(128).unwrap();
@@ -246,7 +246,7 @@ async fn cache_survives_grow_snapshot_and_stop() {
         let Some(mut lab) = Lab::new(disk) else { return };
         let lun = lab.written().await;
         tokio::time::sleep(RECORD_EXPIRY).await;
-        // Allocated, so it could go through io_uring.
+        // The block is allocated, so the write could go through io_uring.
         dirty(&lun, 1).await;
         lab.restart(|_| {});
         assert_kept(&lun, 1, disk).await;

@@ -98,7 +98,7 @@ fn mounted_file_system_moves_from_tgt() {
     if !run(lab.command("perl").args(["-MConfig::General", "-e1"]), PATIENCE).success() {
         return skip("", "tgt-admin needs libconfig-general-perl");
     }
-    // The names put the file system on LUN 2, and have the extension of another format.
+    // The file names sort so that the file system is on LUN 2, and their extensions do not match the format.
     let (second, first) = (disk(&lab.folder.file("b.vhdx"), 256), disk(&lab.folder.file("a.img"), 8));
     let conf = lab.folder.write(
         "targets.conf",

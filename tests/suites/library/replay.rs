@@ -184,7 +184,7 @@ async fn overwritten_image_ends_shared_claim() {
         claim.flush().await.unwrap();
         if is_killed {
             host.target.take().unwrap().kill();
-            // Until then a change may be the target's own.
+            // Wait out the period in which a change to the image could be attributed to the killed target.
             tokio::time::sleep(Duration::from_millis(2050)).await;
         } else {
             host.target.take().unwrap().stop();
@@ -354,7 +354,7 @@ fn claim_ends_with_its_lun() {
         claim.wait_for_output(|lines| lines.first().map(drop));
         let ctl = |words: &[&str]| PROGRAMS.ctl(host.target.as_ref().unwrap(), words);
         let other = |name| format!("{},size={SIZE}", host.folder.name(name));
-        // A target keeps at least one LUN.
+        // The last LUN of a target cannot be removed, so add a second one.
         ctl(&["lun", "add", &other("second.raw")]);
         ctl(&["lun", "remove", "0"]);
         if replaced {

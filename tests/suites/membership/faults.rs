@@ -33,7 +33,8 @@ impl World {
         self.stop(node);
         let current = *self.members.durable(node);
         let backup = current.and_then(|current| self.backups.insert(node, current));
-        // A restored file cannot be told from a current one, so ties are not protected against it.
+        // A node cannot detect that its state file was restored from a backup, which would make tie-breaking
+        // unsafe. So restore only in clusters without coordinators.
         let restores = self.plan.coordinators == 0 && self.sim.random.one_in(2);
         *self.members.durable(node) = match self.plan.sabotage.skips_recovery {
             true => Some(Durable { incarnation: 0, rounds: 1 }),
@@ -41,7 +42,7 @@ impl World {
         };
         self.reinstalled.insert(node);
         self.sim.found.count("reinstalls");
-        // The old installation's datagrams have arrived by then.
+        // Restart after a delay that lets the old installation's datagrams arrive first.
         self.dead.insert(node);
         self.sim.at(100 * MS..600 * MS, Event::Reinstalled { node });
     }

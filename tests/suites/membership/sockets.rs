@@ -146,7 +146,7 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
     let two = start(2, &addresses, memories.path(), vec![coordinator(2)]);
     wait(&two, |snapshot| has(snapshot, &[1, 2])).await;
-    // The coordinator may still name only the node that started first.
+    // The coordinator's record may still name only node 1, which started first. Node 2 must win it anyway.
     drop(one);
     wait(&two, |snapshot| has(snapshot, &[2])).await;
     assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });
@@ -166,7 +166,7 @@ async fn reinstalled_node_breaks_no_tie_until_the_coordinator_is_zeroed() {
     std::fs::write(&disk, record.encode(1 << 20)).unwrap();
     let target = Target::serve(PROGRAMS, ["--disk", disk.to_str().unwrap()]);
     let one = start(1, &addresses(2), folder.path(), vec![coordinator(&target, target.portal(), 1)]);
-    // A node with state would have won by then: the record names it.
+    // The coordinator's record names this node, so with its state intact it would have won the tie by now.
     tokio::time::sleep(Timing::DEFAULT.limit() * 4).await;
     assert_eq!(one.view(), None);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all(&[0; 512]).unwrap();

@@ -343,7 +343,7 @@ impl World {
             Ask::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
-        // A restarted node ignores this, because its race has another number.
+        // A restarted node ignores this reply, because its race has a different number.
         self.sim.reach(node, 50..550, Event::Replied { node, race, reply });
     }
 

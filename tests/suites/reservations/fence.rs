@@ -416,7 +416,7 @@ fn fence_covers_metadata_area_writes() {
         let bench = Bench::of(Setup { reservations, ..Setup::default() });
         let (mut one, mut two) = bench.registered();
         assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
-        // The second one waits for the range, and would succeed after the first.
+        // The second COMPARE AND WRITE waits for the range, and would succeed after the first.
         for old in [0, 1] {
             begin_out(&mut one, &rw16(0x89, LOCK, 1), &[[old; BLOCK], [old + 1; BLOCK]].concat());
             area.await_writes(1);

@@ -413,7 +413,7 @@ fn standby_gateway_rejects_io() {
 fn queued_write_is_dropped_on_ownership_loss() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
-    // The third waits for the range of the first.
+    // The third write waits for the range lock of the first.
     for lba in [0, 1, 0] {
         begin_write(&mut one, 0, lba);
     }

@@ -55,7 +55,7 @@ fn found(peer: &mut Peer) -> State {
 fn any_command(random: &mut Random, from: u8) -> ModelCommand {
     let action = [0, 0, 6, 6, 6, 1, 1, 2, 3, 4, 4, 5, 5, 7][pick(random, 14)];
     let kind = [1, 3, 5, 5, 6, 7, 8][pick(random, 7)];
-    // Few keys, so that two nodes often have the same.
+    // Use few keys, so that two nodes often have the same key.
     let key = u64::try_from(pick(random, 4)).unwrap();
     let other = u64::try_from(pick(random, 4)).unwrap();
     let unregister = action == REGISTER_AND_MOVE && random.below(2) == 0;

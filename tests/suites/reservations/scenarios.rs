@@ -140,8 +140,8 @@ fn unfence(peer: &mut Peer, key: u64, aptpl: bool) {
     let existed = all_keys(peer).contains(&key);
     assert_eq!(ignore(peer, key, aptpl), GOOD);
     if existed {
-        // Stale registrations of other ISIDs share the key, so it preempts its own key and registers again if
-        // that removed it.
+        // Stale registrations of other ISIDs share the key. So the node preempts its own key, and registers
+        // again if its own registration was removed too.
         assert_eq!(out(peer, PREEMPT, TYPE, key, key), GOOD);
         if !all_keys(peer).contains(&key) {
             assert_eq!(ignore(peer, key, aptpl), GOOD);
@@ -190,7 +190,7 @@ fn pacemaker_fences_across_restart() {
             unfence(peer, key(node), aptpl);
         }
         assert_eq!(all_keys(&mut nodes[0]).len(), usize::from(NODES));
-        // Each odd node is fenced by the next one: the holder is not among them, so the reservation stays.
+        // Each odd node is fenced by the following node. The holder is not fenced, so the reservation stays.
         for victim in (1..nodes.len() - 1).step_by(2) {
             fence(&mut nodes[victim + 1], key(victim + 1), key(victim), aptpl);
             assert_eq!(write(&mut nodes[victim]), CONFLICT);

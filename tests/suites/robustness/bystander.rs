@@ -1,4 +1,5 @@
-//! A target with two LUNs, and a session on the second one that must not notice what happens on the first.
+//! A target with two LUNs, and a session on the second LUN that must be unaffected by whatever happens on the
+//! first.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -149,7 +149,7 @@ fn read_only_initiator_changes_nothing() {
     }
     assert_eq!(mixed.command_in(1, &[0x16, 0, 0, 0, 0, 0], 0).sense_code(), PROTECTED, "RESERVE");
 
-    // A copy is sent to the writable LUN, in each direction.
+    // EXTENDED COPY is sent to the writable LUN, and copies in each direction.
     let naa = lab.target.document()["targets"][0]["luns"][0]["naa"].as_str().unwrap();
     let naa = (0..naa.len()).step_by(2).map(|at| u8::from_str_radix(&naa[at..at + 2], 16).unwrap()).collect();
     let designation = Designation { association: Association::LogicalUnit, designator: Designator::Naa(naa) };
@@ -200,7 +200,7 @@ fn revoked_session_ends_only_on_request() {
     stays.until_closed();
     assert_eq!(write(&mut lab.login(A, 2).unwrap(), 0), PROTECTED);
 
-    // The file's change to one entry leaves those of `ctl` to the others.
+    // A reload that changes one entry keeps the changes that `ctl` made to other entries.
     lab.folder.write(
         "lab.toml",
         config(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}, {{ name = 'c' }}]")),

@@ -1,7 +1,7 @@
 //! Random sequences of online and offline commands, reloads, restarts and moves, with a session logged in.
 //!
-//! Commands may be refused. After each, every image that it did not name has its content, and every LUN
-//! number that the session has seen has its disk.
+//! Commands may be refused. After each command, every image that it did not name must be unchanged, and every
+//! LUN number that the session has seen must still refer to the same disk.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -221,7 +221,7 @@ fn commands_change_only_what_they_name() {
 }
 
 #[test]
-fn overriding_a_guard_is_detected() {
+fn overridden_safeguard_causes_detected_damage() {
     for (overridden, damage) in [(Override::Children, "has changed"), (Override::Numbers, "is another disk")]
     {
         let violation = (0..10).find_map(|seed| explore(seed, Format::Vhd, 100, overridden).err());

@@ -11,7 +11,7 @@ use super::control::{ctl, ctl_refused};
 use super::*;
 
 const SIZE: u64 = 8 << 20;
-/// Block 0 and this one hold [`MARK`] in a golden image.
+/// In a golden image, block 0 and this block hold [`MARK`].
 const FAR: u32 = 16_000;
 const MARK: u8 = 0x5a;
 
@@ -181,7 +181,7 @@ fn interrupted_clone_is_never_served() {
     if !foreign::available(&["strace"]) {
         return;
     }
-    // The second write is that of the far block.
+    // Kill the server at its second write, which is that of the far block.
     let mut command = foreign::command("strace");
     command.args(["-f", "-o", "/dev/null", "-e", "inject=pwrite64,pwritev,pwritev2:signal=KILL:when=2"]);
     command.args([PROGRAMS.target, "serve", "--listen", "127.0.0.1:0", "--disk", &disk]);
@@ -210,7 +210,7 @@ fn raw_clone_reflinks_on_xfs() {
     let Some(mount) = Mount::new(folder.file("xfs"), &["-o", "loop", &backing]) else { return };
     let [golden, clone] = ["g.raw", "a.raw"].map(|name| mount.name(name));
     raw_golden(&golden, SIZE);
-    // A copy leaves out zeros; a reflink shares them.
+    // A copy would omit these zeros, while a reflink shares their blocks.
     std::fs::File::options()
         .write(true)
         .open(&golden)

@@ -538,7 +538,7 @@ fn control_socket_spares_other_files() {
         }
     }
     assert_eq!(std::fs::read(&disk).unwrap(), [7; 512]);
-    // On exit it does not remove a file that has replaced its socket.
+    // On exit, the server does not remove a file that has replaced its socket.
     let socket = folder.name("state/c.sock");
     let serve = ["--disk", &disk, "--state", &folder.name("state"), "--control", &socket];
     for new_state in [&serve[..], &["--disk", &disk, "--state", "not-there-yet"]] {

@@ -1,4 +1,5 @@
-//! An image that others are based on is not changed, wherever it and its children are moved.
+//! Tests that an image with children is protected from changes, wherever the image and its children are
+//! moved.
 
 use lunkeep_tests::{foreign, process};
 
@@ -114,7 +115,7 @@ fn children_are_known_after_moves() {
 }
 
 #[test]
-fn copy_of_a_parent_is_free() {
+fn copy_of_parent_can_be_changed() {
     let folder = family("vhdx");
     shell(&folder, "cp golden.vhdx copy.vhdx");
     run(&folder, "image resize --size 16M copy.vhdx").expect_success();
@@ -133,7 +134,7 @@ fn missing_child_must_be_forgotten() {
 }
 
 #[test]
-fn other_file_in_place_of_a_child_is_no_proof() {
+fn overwritten_child_still_protects_parent() {
     for change in ["truncate -s 1M one.vhdx", "cp other.vhdx one.vhdx"] {
         let folder = family("vhdx");
         shell(&folder, change);
@@ -260,7 +261,7 @@ fn child_refuses_a_vhd_that_another_program_wrote_to() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
-    // In a sample, and in a new block outside the samples.
+    // Change a range that the parent's fingerprint samples, and then a new block that it does not sample.
     for offset in ["4096", "5251072"] {
         let folder = family("vhd");
         let write = |image: &str, at: &str| {
@@ -313,7 +314,7 @@ fn convert_keeps_the_sector_size_of_a_served_raw_image() {
 }
 
 #[test]
-fn from_finds_a_golden_image_that_was_moved() {
+fn from_option_finds_moved_golden_image() {
     let folder = Folder::new();
     shell(&folder, "mkdir gold vm");
     run(&folder, "image create --size 8M gold/g.vhdx").expect_success();
@@ -324,7 +325,7 @@ fn from_finds_a_golden_image_that_was_moved() {
 }
 
 #[test]
-fn save_keeps_the_way_to_every_ancestor() {
+fn save_keeps_ancestors_reachable() {
     let folder = Folder::new();
     shell(&folder, "mkdir u v w");
     let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\

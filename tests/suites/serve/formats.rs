@@ -69,7 +69,7 @@ fn written_signature_does_not_change_format() {
     assert_eq!(shapes(&target), shapes_before);
     foreign_blocks(&target, true);
 
-    // The server itself changes the length or the file.
+    // The server's own changes to an image's length or file must not affect its format.
     for lun in ["0", "1", "3"] {
         ctl(&target, &["lun", "grow", lun, "40M"]);
     }
@@ -210,7 +210,8 @@ fn writable_iso_gets_warning() {
     for name in ["hybrid.img", "protected.iso"] {
         folder.write(name, &iso);
     }
-    // LUNs are opened in order, so the last warning follows any wrong one.
+    // LUNs are opened in order, so once the last LUN's warning is logged, any unexpected warning is in the
+    // log too.
     let target =
         serve(["plain.img", "protected.iso,ro", "named.ISO", "hybrid.img"].map(|disk| folder.name(disk)));
     let warned = || -> Vec<String> {

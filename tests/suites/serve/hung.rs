@@ -91,7 +91,7 @@ fn fence_waits_for_hung_write() {
 
 #[test]
 fn hung_luns_spare_healthy_one() {
-    // With 8 writes each, more than the threads of their device.
+    // The number of hung LUNs. With 8 writes each, they have more requests than their device has threads.
     const HUNG: u8 = 70;
     for engine in ENGINES {
         let folder = Folder::new();
@@ -134,8 +134,8 @@ fn orphaned_write_blocks_restart() {
     let device = fs::metadata(&image).unwrap().dev();
     let in_flight =
         format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
-    // A write that must first renew the cache record runs in a thread, and its process could not die. The
-    // record is renewed every 100 ms, so retry until the freeze was quick enough.
+    // A write that must first renew the cache record runs in a thread, and would then keep the killed process
+    // from exiting. The record is renewed every 100 ms, so retry until the freeze comes before a renewal.
     let frozen = (0..100).find_map(|_| {
         for mount in [&upper, &lower] {
             rustix::fs::syncfs(fs::File::open(mount.path()).unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! A chosen identity: what initiators see of it, and what it must not affect.
+//! Tests of a configured LUN identity: what initiators see, and what must not depend on it.
 
 use super::control::{ctl, ctl_refused};
 use super::*;
@@ -123,7 +123,7 @@ fn copy_and_claim_use_chosen_designators() {
     PROGRAMS.initiator(["claim", &target.url(0), "--state", &state, "--", "true"]).expect_success();
     target.stop();
     assert!(std::fs::read(folder.file("b.raw")).unwrap()[..1 << 20].iter().all(|byte| *byte == 7));
-    // A claim with its metadata on the disk would have changed it.
+    // The claim must have kept its metadata outside the disk, so the image is unchanged.
     assert!(std::fs::read(folder.file("a.raw")).unwrap().iter().all(|byte| *byte == 7));
 }
 

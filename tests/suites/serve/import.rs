@@ -1,4 +1,5 @@
-//! `import`: what initiators get from the result, and what it writes or refuses to.
+//! Tests of `import`: how the imported configuration looks to initiators, and which files the command writes
+//! or refuses to write.
 
 use super::identity::designators;
 use super::*;
@@ -121,7 +122,8 @@ fn refusal_lists_every_cause_and_writes_nothing() {
     let input = prepare(&folder, "targets.conf");
     let good = std::fs::read_to_string(&input).unwrap();
     let bad = good.replace("initiator-address", "initiator_address").replace("lun 5", "device-type cd");
-    // The second is found only by the check of the result: no secret may serve both directions.
+    // The second error is found only when the imported result is validated: no secret may serve both
+    // directions.
     for (text, causes) in [
         (bad, &["targets.conf:7: `initiator_address`", "targets.conf:14: the device type cd"][..]),
         (good.replace("incominguser", "outgoinguser bob wonder\nincominguser"), &["would be invalid"]),

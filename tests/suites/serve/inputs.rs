@@ -10,7 +10,7 @@ const IQN: &str = "iqn.2026-11.org.example:inputs";
 const SECRET: &str = "made/up+secret1";
 const OWN_SECRET: &str = "target-secret-2";
 
-/// As `>` in Windows PowerShell writes it.
+/// Encodes text as the `>` redirection of Windows PowerShell does.
 fn utf16(text: &str) -> Vec<u8> {
     format!("\u{feff}{text}").replace('\n', "\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect()
 }

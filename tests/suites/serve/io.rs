@@ -210,7 +210,7 @@ fn online_limit_throttles_until_removed() {
         let limits = ctl(&target, &[&["lun", "limit", "0"], flags].concat());
         json!([limits["iops"], limits["bandwidth"]])
     };
-    // The first read uses up more than an hour of this.
+    // At one byte per second, the first read uses up the allowance for more than an hour.
     assert_eq!(limit(&["--bandwidth", "1"]), json!([9000, 1]));
     assert_eq!(peer.read_blocks(0, 0, 8, 512).status, GOOD);
     let frame = peer.command_frame(0, &rw10(0x2a, 0, 1), 0xa1, 512).data([7; 512]);
@@ -307,7 +307,7 @@ fn direct_io_survives_grow_snapshot_kill() {
         fs::copy(folder.file("expected"), &before).unwrap();
         write(&target, 3, [2, 4095, 24500]);
         target.kill();
-        // Nor does it read differencing disks.
+        // QEMU cannot read differencing disks either, so flatten the image for the comparison.
         serve().stop();
         let flat = folder.name(&format!("flat-{extension}.raw"));
         PROGRAMS.target(["image", "convert", &image, &flat]).expect_success();

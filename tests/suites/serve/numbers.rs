@@ -31,7 +31,7 @@ fn reload_does_not_renumber_under_a_session() {
         let error = ctl_refused(&target, line);
         assert!(error.contains("knows LUN 1 as") && error.contains("number = N"), "{error}");
     }
-    // Nor in two steps.
+    // Removing the LUN and adding the other one in separate reloads is refused too.
     configure(&folder, &["a"], "");
     ctl(&target, &["reload"]);
     configure(&folder, &["a", "c"], "");
@@ -114,7 +114,7 @@ fn returning_initiator_must_scan_a_swapped_lun() {
         };
         let mut peer = Peer::login(target.portal(), IQN, 1);
         assert_eq!([write(&mut peer, 0), write(&mut peer, 1)], [None, Some((5, 0x25, 0))]);
-        // Another new session changes nothing.
+        // A further new session is refused in the same way.
         let mut peer = Peer::login(target.portal(), IQN, 1);
         assert_eq!(write(&mut peer, 1), Some((5, 0x25, 0)));
         assert_eq!(std::fs::read(folder.file("c.raw")).unwrap()[0], 0);
@@ -210,7 +210,7 @@ fn sessions_of_one_initiator_share_their_scans() {
         assert_eq!(peer.command_in(lun, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
         peer
     };
-    // Two drives of a guest, and a tool that only looks.
+    // Sessions for two drives of a guest, and for a tool that only sends INQUIRY.
     let _drives = [scan(2, 0), scan(3, 1)];
     scan(4, 2).logout();
     evict();
@@ -279,7 +279,7 @@ fn images_that_swapped_names_are_refused() {
         assert!(run(&folder, line).expect_failure().contains("has swapped names"));
     }
     shell(&folder, &rotate("raw.lunkeep"));
-    // A restored backup is no swap.
+    // Restoring a backup under the same path does not count as swapping disks.
     shell(&folder, "mv a.raw old.raw; cp old.raw a.raw");
     serve();
 }

@@ -88,7 +88,7 @@ fn read_only_lun_is_served_from_a_frozen_file_system() {
     let frozen = host.freeze();
     let disk = format!("{},ro,optional", host.name("a.raw"));
     let target = Target::serve(PROGRAMS, ["--iqn", IQN, "--state", &folder.name("state"), "--disk", &disk]);
-    // Before any assertion: a server that hangs on it could not be killed.
+    // Thaw before any assertion, because a server that hangs on the frozen file system could not be killed.
     drop(frozen);
     let mut peer = Peer::login(target.portal(), IQN, 1);
     assert!(peer.is_ready(0));

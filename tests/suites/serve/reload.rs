@@ -654,7 +654,7 @@ fn reload_resumes_after_partial_failure() {
         write(&new);
         let reason = ctl_refused(&target, &["reload"]);
         assert!(reason.contains(&b) && reason.contains("applied except for"), "{reason}");
-        // Its image stays open until the write has ended.
+        // The LUN's image stays open until the write has ended.
         ctl(&target, &["fault", "remove"]);
         target.wait_for_log("b.raw is closed");
         write(mended);

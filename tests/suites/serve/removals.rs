@@ -104,7 +104,7 @@ fn reload_reports_undrained_sessions() {
     let mut held = login(&target, ONE, 1);
     begin_write(&target, &mut held, 7);
     std::fs::write(&file, text("iqn.2026-11.org.example:other")).unwrap();
-    // A repeated reload reports it too.
+    // A second reload reports the undrained session again.
     for _ in 0..2 {
         let reason = ctl_refused(&target, &["reload"]);
         assert!(reason.contains(ONE) && reason.contains("1 sessions have not ended"), "{reason}");

@@ -78,7 +78,7 @@ fn copy_does_not_take_the_sidecar_of_its_original() {
     shell(&folder, "cp lab/child.vhdx lab/copy.vhdx");
     shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
     for directory in ["lab", "new"] {
-        // The original is out of sight while the copy is served.
+        // Move the original away while the copy is served.
         shell(&folder, &format!("mv {directory}/child.vhdx away"));
         first_bytes(&folder, &format!("{directory}/copy.vhdx"));
         shell(&folder, &format!("mv away {directory}/child.vhdx"));
@@ -87,7 +87,7 @@ fn copy_does_not_take_the_sidecar_of_its_original() {
 }
 
 #[test]
-fn unrelated_image_with_the_same_inode_number_leaves_a_sidecar() {
+fn reused_inode_number_does_not_adopt_sidecar() {
     let (folder, target, mut peer) = start("vhdx");
     write(&mut peer, 0, 2);
     target.kill();
@@ -107,7 +107,7 @@ fn image_that_lacks_its_sidecar_is_not_served_read_only() {
     target.kill();
     let check = || run(&folder, "serve --check --disk lab/child.vhd,ro");
     assert!(check().expect_failure().contains("image check --repair"));
-    // Nor is the sidecar applied under a child that was created without it.
+    // The sidecar must not be applied to a parent whose child was created while the sidecar was missing.
     shell(&folder, "mkdir away; mv lab/.lunkeep-open-* away");
     run(&folder, "image create --parent lab/child.vhd lab/top.vhd").expect_success();
     shell(&folder, "mv away/.lunkeep-open-* lab");

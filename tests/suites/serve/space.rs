@@ -89,7 +89,7 @@ fn clone_on_an_unmounted_file_system_is_not_created_again() {
     let (clone, disk) =
         (host.name("a.vhdx"), format!("{},from={}", host.name("a.vhdx"), folder.name("gold.vhdx")));
     Target::serve(PROGRAMS, ["--disk", &disk]).stop();
-    // One that was deleted is.
+    // Control: a clone that was really deleted is created again.
     std::fs::remove_file(&clone).unwrap();
     Target::serve(PROGRAMS, ["--disk", &disk]).stop();
     drop(host);

@@ -1,4 +1,4 @@
-//! Changes that hang on a file system: what they block, and what they must not.
+//! Changes that hang on a file system: which operations they block, and which must continue.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;

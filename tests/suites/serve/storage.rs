@@ -130,7 +130,7 @@ fn unmap_without_holes_allocates_nothing() {
         flush(&mut peer);
         // Metadata may take a few pages.
         let limit = used() + MIB / 4;
-        // Parts of blocks, then whole ones.
+        // Unmap partial image blocks first, then whole blocks.
         assert_eq!(unmap(&mut peer, 1, 2000) == 0, thin, "{name}");
         assert_eq!(write_same_unmap(&mut peer, 2001, 2000, 512) == 0, thin, "{name}");
         assert_eq!(unmap(&mut peer, 65_536, 65_536) == 0, thin, "{name}");
@@ -246,9 +246,9 @@ fn device_sector_size_is_remembered() {
     let target = device.serve(&folder, "");
     assert_eq!(block_size(&target), 4096);
     target.stop();
-    // As release 0.1.0 left it.
+    // Remove the record, which release 0.1.0 did not write.
     fs::remove_file(record).unwrap();
-    // It may be missing, since a failure to write it does not stop the LUN.
+    // `image.json` may be missing too, since a failure to write it does not stop the LUN.
     fs::remove_file(luns.path().join("image.json")).unwrap();
     set_sector("4096");
     let target = device.serve(&folder, "");
@@ -292,7 +292,7 @@ fn partial_last_block_needs_grow() {
     let target = Target::serve(PROGRAMS, ["--disk".as_ref(), image.as_os_str()]);
     let mut peer = login(&target);
     let last = [vec![0xa5; 187], vec![0; 325]].concat();
-    // The size that release 0.1.0 served: initiators keep data at the end of the LUN.
+    // The LUN must keep the size that release 0.1.0 served, because initiators store data at its end.
     assert_eq!(peer.read_blocks(0, 1952, 1, 512).status, 0);
     assert_ne!(peer.read_blocks(0, 1953, 1, 512).status, 0);
     ctl(&target, &["lun", "grow", "0", "999936"]);

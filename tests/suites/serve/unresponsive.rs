@@ -52,7 +52,7 @@ fn healthy_luns_can_be_changed() {
     ctl(&target, &["lun", "limit", "0", "--iops", "1000", "--save"]);
     ctl(&target, &["lun", "add", &format!("{},ro", folder.name("c.vhdx")), "--save"]);
     ctl(&target, &["lun", "clone", &folder.name("golden.vhdx"), &folder.name("d.vhdx"), "--save"]);
-    // Making a LUN writable checks that no other is based on it.
+    // Making a LUN writable checks that no other LUN is based on its image.
     let config = fs::read_to_string(folder.file("lab.toml")).unwrap();
     folder.write("lab.toml", config.replace("read_only = true", ""));
     ctl(&target, &["reload", "--check"]);

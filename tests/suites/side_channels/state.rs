@@ -51,7 +51,7 @@ fn hung_record_never_takes_effect() {
     let (record, spare) =
         (state_file(&target, "reservations.json"), state_file(&target, "reservations.json.new"));
     let before = std::fs::read(&record).unwrap();
-    // Opening it blocks until the other end is opened.
+    // Opening the FIFO blocks until its other end is opened.
     mkfifo(&spare);
     assert_eq!(reserve_out(&mut other, CLEAR, 2, 0).sense_code(), Some((4, 0x44, 0)));
     assert_eq!(reserve_out(&mut other, PREEMPT_AND_ABORT, 2, 1).sense_code(), Some((4, 0x44, 0)));

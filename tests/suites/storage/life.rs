@@ -155,7 +155,7 @@ fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     let mut life = Life { host, name, flags, document: Value::Null, content: vec![Some(0); SIZE] };
     let create = life.cell(&format!("image create mount/{} {options}", life.name));
     match format {
-        // Its footer must end the device, so it cannot grow there.
+        // A VHD's footer must be at the end of the device, so a VHD on a device cannot grow.
         "vhd" if is_device => drop(life.host.run(&format!("load 0 {options} --fixed"))),
         "vhdx" if is_device => drop(life.host.run(&format!("load {} {options}", GROWN << 20))),
         _ => {}

@@ -10,7 +10,8 @@ use lunkeep_tests::wire::Peer;
 
 use super::rig::{Rig, TARGET, has_write_cache};
 
-/// Arguments of `tgtadm`, and after `?` what a client does. `SID` is the session that `? hold` has opened.
+/// Each line is either arguments of `tgtadm` or, after `?`, a client action. `SID` is the session that `?
+/// hold` has opened.
 const CALLS: &str = "\
 -m target -o show
 --lld iscsi --op new --mode target --tid 1 -T iqn.lunkeep.no-date
@@ -150,7 +151,7 @@ struct Run {
 
 impl Run {
     fn new(rig: Rig) -> Self {
-        // Neither the name nor the content may make it anything but raw.
+        // The image must be served as raw, although its name and content suggest VHDX.
         let mut image = b"vhdxfile".to_vec();
         image.resize(3 << 20, 0);
         fs::write(rig.folder.file("one.vhdx"), image).unwrap();
@@ -227,7 +228,7 @@ fn disk(mut peer: Peer, lun: u8) -> String {
         (Vec::new(), &page[4..4 + usize::from(page[3]) + 256 * usize::from(page[2])]);
     while let [_, kind, _, len, tail @ ..] = rest {
         let (value, next) = tail.split_at((*len).into());
-        // Only those of the logical unit; tgt has none for ports.
+        // Compare only the logical unit's designators, since tgt has none for ports.
         match kind & 0x3f {
             1 => designators.push(text(value).trim_end().to_owned()),
             3 => designators.push(format!("{value:02x?}")),
@@ -259,7 +260,7 @@ fn calls_have_same_results_as_on_tgt() {
     for line in CALLS.lines() {
         println!("{line}");
         let ((expected, complaint), (found, message)) = (real.step(line), ours.step(line));
-        // Our messages may go on to give the reason.
+        // Our messages may append a reason.
         let is_explained = !complaint.is_empty() && message.starts_with(&format!("{complaint}: "));
         if expected != found || complaint != message && !is_explained {
             writeln!(differences, "{line}\n--- tgt\n{expected}{complaint}\n--- ours\n{found}{message}\n")

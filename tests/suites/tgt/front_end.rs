@@ -68,7 +68,7 @@ fn fence_ends_only_with_a_new_blank_file() {
     assert!(stays_fenced(&restore));
     assert!(!stays_fenced(&|| drop(rig.disk("disk"))));
     reserve(&rig);
-    // The old file may come back.
+    // Moving the image away keeps the fence, because the old file may come back.
     assert!(stays_fenced(&|| {
         fs::rename(rig.folder.file("disk"), rig.folder.file("backup")).unwrap();
         rig.disk("disk");
@@ -135,7 +135,7 @@ fn ordinary_user_keeps_fence_in_foreign_directory() {
     start(&mut rig);
     reserve(&rig);
     assert!(rig.folder.file(".local/state/lunkeep-tgtd/luns").is_dir());
-    // The state stays in force when there could be a new one beside the image.
+    // The existing state stays in force even once new state could be created beside the image.
     fs::set_permissions(rig.folder.file("closed"), Permissions::from_mode(0o777)).unwrap();
     start(&mut rig);
     assert!(is_fenced(&rig));
@@ -211,7 +211,7 @@ fn ctl_and_tgtadm_share_a_server() {
 }
 
 #[test]
-fn fence_is_not_dropped_with_its_state() {
+fn missing_state_directory_does_not_drop_fence() {
     let rig = Rig::ours();
     let rename = |from: &str, to: &str| fs::rename(rig.folder.file(from), rig.folder.file(to)).unwrap();
     rig.disk("disk");
@@ -255,7 +255,7 @@ fn concurrent_calls_lose_nothing() {
     }
 }
 
-/// Kills the daemon that wrote this file, if it has not removed it.
+/// On drop, kills the daemon named in this PID file, if the file still exists.
 struct PidFile(PathBuf);
 
 impl PidFile {

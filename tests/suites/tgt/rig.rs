@@ -52,7 +52,7 @@ impl Rig {
         rig
     }
 
-    /// Starts our daemon, after killing the one that runs.
+    /// Kills any running daemon, and starts ours.
     pub(super) fn start(&mut self) {
         self.start_with(self.command("tgtd"));
     }
@@ -109,7 +109,7 @@ impl Rig {
         run(command.args(["ctl", "--state", "tgt.0.lunkeep"]).args(line.split(' ')), PATIENCE)
     }
 
-    /// Creates an empty file of 16 MiB, in place of any other.
+    /// Creates an empty file of 16 MiB, replacing any existing file.
     pub(super) fn disk(&self, name: &str) -> PathBuf {
         let new = self.folder.file("new");
         File::create(&new).unwrap().set_len(16 << 20).unwrap();

@@ -1,7 +1,8 @@
 //! No import cycle between the modules inside the target's run-time layers.
 //!
 //! A module counts together with its submodules. Naming an item that the layer's `mod.rs` re-exports would
-//! hide an import, so it counts as one of that file, which imports every module. Unit tests are left out.
+//! hide an import, so it counts as an import of `mod.rs`, which in turn imports every module. Unit tests are
+//! left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use super::source::{File, code_only};
 
-/// Floors from the ground up, as ARCHITECTURE.md shows them.
+/// The layers from the bottom up, as ARCHITECTURE.md shows them.
 const FLOORS: [&[&str]; 13] = [
     &["serial", "name", "limits"],
     &["pdu", "text", "scsi"],
@@ -26,13 +26,10 @@ const FLOORS: [&[&str]; 13] = [
     &["cli", "daemon", "node"],
 ];
 
-/// The floor whose modules never name each other: the state machines are joined by the engine alone.
+/// The layer whose modules never import each other: only the engine connects the state machines.
 const NO_NEIGHBOURS: usize = 3;
 
-/// Modules that ARCHITECTURE.md's table leaves out for brevity, with their floor: `config` tells what is wrong with a file, the initiator's typed
-/// SCSI operations and the requests of a block device are a state machine's vocabulary, as `keys` is that of claims and membership, `delivery` is
-/// such a machine, as `redirect` is, its block device and its conformance suites stand on its engine, and `random` has the numbers of loads and
-/// tests.
+/// The layers of modules that ARCHITECTURE.md's table omits for brevity.
 const UNLISTED: &[(&str, usize)] = &[
     ("api", 7),
     ("block", 7),
@@ -111,7 +108,7 @@ impl SourceFile {
                 path =
                     path.strip_prefix(grouped).map_or_else(|| path.clone(), |rest| format!("{plain}{rest}"));
             }
-            // The paths of release 0.1.0 point in every direction.
+            // Skip the compatibility paths of release 0.1.0, which do not follow the layers.
             code = code.replace("crate::compat::", "");
             module =
                 path.split("::").filter(|part| !["", "compat"].contains(part)).map(str::to_owned).collect();
@@ -144,7 +141,7 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
         for reference in references(file) {
             let Reference { krate, module, line } = &reference;
             let at = format!("{}:{line}", file.name);
-            // Its queue has threads, so only modules above the state machines may use it.
+            // The console crate starts threads, so only modules above the state machines may use it.
             if krate == "console" && own_floor > NO_NEIGHBOURS {
                 continue;
             }

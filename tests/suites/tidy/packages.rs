@@ -143,7 +143,7 @@ fn any_of(words: &[&str], at: &mut usize) -> bool {
     let mut result = all_of(words, at);
     while words.get(*at) == Some(&"OR") {
         *at += 1;
-        // Not `||`, which would leave the rest unread.
+        // `||` would short-circuit and leave the rest of the expression unparsed.
         result |= all_of(words, at);
     }
     result
@@ -206,7 +206,7 @@ pub(crate) fn common_violations(metadata: &Value) -> Vec<String> {
         .collect()
 }
 
-/// A lock file must be there and must name no other registry than the public one.
+/// The lock file must exist and must name only the public registry.
 pub(crate) fn lock_violations(lock: &str) -> Vec<String> {
     let sources: Vec<&str> = lock.lines().filter_map(|line| line.strip_prefix("source = ")).collect();
     if sources.is_empty() {

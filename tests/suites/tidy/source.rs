@@ -54,7 +54,7 @@ fn walk(root: &Path, folder: &Path, files: &mut Vec<File>) {
         if kind.is_dir() {
             walk(root, &path, files);
         } else if kind.is_file() {
-            // Not UTF-8: an image or a fuzz corpus, of no interest to rules about text.
+            // Skip files that are not UTF-8, such as images and fuzz corpora.
             if let Ok(text) = fs::read_to_string(root.join(&path)) {
                 files.push(File { path, text });
             }
@@ -92,7 +92,8 @@ fn skipped(chars: &[char], at: usize) -> Option<usize> {
         '/' if next == Some('*') => Some(block_comment(chars, at)),
         '"' => Some(quoted(chars, at, '"')),
         'r' if !in_word(chars, at) => raw_string(chars, at),
-        // A lifetime has no closing quote two characters on, unless it is an escape.
+        // Distinguish a character literal from a lifetime: it has an escape, or a closing quote two
+        // characters later.
         '\'' if next == Some('\\') || chars.get(at + 2) == Some(&'\'') => Some(quoted(chars, at, '\'')),
         _ => None,
     }

@@ -9,7 +9,7 @@ const MAX_LINES: usize = 800;
 /// summary of `tests/run`; a long test reports itself as skipped through the harness instead.
 const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!", "#[ignore"];
 
-/// Prefixes of machine-specific paths. Split in pieces, since this file is searched too.
+/// Prefixes of machine-specific paths. They are split into pieces, since this file is searched too.
 const MACHINE_PATHS: &[&str] =
     &[concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/tmp/", "wt")];
 
@@ -31,7 +31,7 @@ pub(crate) fn machine_path_violations(name: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (number, line) in text.lines().enumerate() {
         for path in MACHINE_PATHS {
-            // After a name the text is part of a relative path.
+            // A match that follows a name is part of a relative path, which is allowed.
             let relative =
                 |at: usize| line[..at].ends_with(|c: char| c.is_alphanumeric() || "_-.)}".contains(c));
             if line.match_indices(path).any(|(at, _)| !relative(at)) {

@@ -88,7 +88,8 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
 /// alone. Does nothing without extended attributes.
 pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
-    // The directory of another hard link is not searched otherwise.
+    // Record the directory if it is not the parent's own, or if the parent has several hard links. It would
+    // not be searched otherwise.
     if folder_of(&parent) != folder || parent.metadata().is_ok_and(|found| found.nlink() > 1) {
         let value = folder.as_os_str().as_bytes();
         let name = format!("{CHILD_FOLDER}{:08x}", crc32c::crc32c(value));

@@ -211,8 +211,8 @@ impl HostFile {
         found.device_number = if found.device.is_some() { metadata.rdev() } else { metadata.dev() };
         let file_system = fstatfs(&found.file).ok().filter(|_| found.device.is_none()).map(|fs| fs.f_type);
         found.is_on_nfs = file_system == Some(NFS_SUPER_MAGIC);
-        // On ramfs a plain read of a hole allocates it. On NFS, writes must go through this file so that it
-        // sees their errors.
+        // On ramfs, a plain read of a hole allocates memory. On NFS, writes must go through this `HostFile`,
+        // so that it sees their errors.
         found.has_extents = file_system
             .is_some_and(|kind| !WITHOUT_RING.contains(&(i128::from(kind) & 0xffff_ffff)))
             && lock_holder::is_locked(&found.file)
@@ -262,7 +262,7 @@ impl HostFile {
         Ok(*self.key.get_or_init(|| key))
     }
 
-    /// What distinguishes the file from a later one with its name. Does not block.
+    /// The identity that distinguishes this file from a later file with the same name. Does not block.
     pub(crate) const fn id(&self) -> Option<ImageId> {
         self.id
     }

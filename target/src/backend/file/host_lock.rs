@@ -6,9 +6,9 @@
 //!   `block/file-posix.c`). Then it checks for conflicting locks. We do the same, so the second of two
 //!   conflicting opens is refused, while readers coexist.
 //!
-//! Both kinds belong to the open file, not the process (fcntl(2), "open file description locks"). So one
-//! process cannot open an image twice either, and loses no lock when it closes another descriptor of the same
-//! file.
+//! Both kinds of lock belong to the open file, not the process (fcntl(2), "open file description locks"). So
+//! one process cannot open an image twice either, and loses no lock when it closes another descriptor of the
+//! same file.
 //!
 //! On SMB both kinds are byte-range locks on the server and conflict with each other, even through one
 //! descriptor (flock(2), "CIFS details"). There the byte-range locks alone provide the exclusion.
@@ -41,8 +41,8 @@ type Bytes = (FlockType, off_t, off_t);
 /// A writer locks all bytes, so that every lock that QEMU tries fails.
 const WRITER: &[Bytes] = &[(FlockType::WriteLock, 0, 0)];
 
-/// A reader takes the locks of a read-only QEMU. They come first, so that a downgrade from writer leaves no
-/// unlocked gap.
+/// A reader takes the same locks as a read-only QEMU. They are taken first, so that a downgrade from writer
+/// never leaves the file unlocked.
 const READER: &[Bytes] = &[
     (FlockType::ReadLock, DENIED + WRITE, 1),
     (FlockType::ReadLock, DENIED + RESIZE, 1),
@@ -55,7 +55,7 @@ const READER: &[Bytes] = &[
 ///
 /// The SMB client reuses the newest handle of a file for an open with the same flags (`cifs_open`), and
 /// closing either descriptor then removes the locks that this process holds on the server through the other.
-/// So a handle with other flags is opened first.
+/// To prevent that reuse, a handle with other flags is opened first.
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<File> {
     let _newest = is_smb(statfs(path)).then(|| probe(path));
     options.open(path)
@@ -71,8 +71,8 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
     };
     let smb = is_smb(fstatfs(file));
     if smb {
-        // The server can neither convert nor split a lock. This releases ours on the server, while the local
-        // kernel keeps it.
+        // An SMB server can neither convert nor split a lock. Unlocking here releases our lock on the server,
+        // while the local kernel keeps it.
         let _ = flock(file, FlockOperation::Unlock);
     } else if !taken(flock(file, operation))? {
         return Ok(false);

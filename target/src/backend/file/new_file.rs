@@ -37,7 +37,7 @@ pub(super) const ATTRIBUTE_LEN_MAX: usize = 65_536;
 pub enum Existing {
     /// Fail, leaving the existing file unchanged.
     Keep,
-    /// Replace it.
+    /// Replace the destination.
     Replace,
 }
 
@@ -114,7 +114,7 @@ pub(crate) struct Swap {
 }
 
 impl Swap {
-    /// Gives the old file its backup name, unless it has it already.
+    /// Gives the old file its backup name, unless that was done already.
     pub(crate) fn back_up(&mut self) -> io::Result<()> {
         if !std::mem::replace(&mut self.begun, true) {
             self.replacement.back_up()?;
@@ -123,7 +123,7 @@ impl Swap {
         Ok(())
     }
 
-    /// Gives the file at `from` the name of the old one.
+    /// Renames the file at `from` over the old file.
     pub(crate) fn install(&mut self, from: &Path) -> io::Result<()> {
         self.back_up()?;
         self.replacement.install(from)?;
@@ -238,8 +238,8 @@ pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
 /// permitted.
 pub fn imitate(file: &File, path: &Path) {
     let (Ok(old), Ok(new)) = (path.metadata(), file.metadata()) else { return };
-    // Change each separately, since only some may be permitted, and only if it differs, since a sandboxed
-    // service may not make the call at all.
+    // Change each attribute separately, since only some changes may be permitted. Skip attributes that
+    // already match, since a sandboxed service may be forbidden to make the call.
     if old.uid() != new.uid() {
         let _ = fchown(file, Some(old.uid()), None);
     }
@@ -255,7 +255,7 @@ pub fn imitate(file: &File, path: &Path) {
         Ok(len) if fsetxattr(file, ACL, &acl[..len], XattrFlags::empty()).is_err() => {
             let _ = file.set_permissions(Permissions::from_mode(old.mode() & 0o707));
         }
-        // The directory's default ACL may have given the new file one.
+        // The old file has no ACL, but the new one may have inherited the directory's default ACL.
         Err(Errno::NODATA) => drop(fremovexattr(file, ACL)),
         _ => {}
     }

@@ -139,13 +139,13 @@ impl CloneArgs {
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
             disk.block_size.get_or_insert(lun.block_size);
             disk.from = Some(match &self.snapshot {
-                // The server refuses that.
+                // The server refuses to clone between files and RBD, so take no snapshot first.
                 _ if is_rbd(&lun.path) != is_rbd(&disk.path) => lun.path,
                 Some(name) if is_rbd(&lun.path) => format!("{}@{name}", lun.path.display()).into(),
                 Some(name) => snapshot_file(context, &own, lun.number, name)?,
                 None if lun.read_only => lun.path,
                 None => {
-                    // A name of its own, since `snapshot delete` takes all snapshots of a name.
+                    // Use an unused name, since `snapshot delete` removes all snapshots with a given name.
                     let stem = disk.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
                     let names = (1u32..)
                         .map(|n| if n == 1 { format!("for-{stem}") } else { format!("for-{stem}-{n}") });
@@ -165,7 +165,8 @@ impl CloneArgs {
         let request =
             AddLun { target, force: self.force, lun: NewLun { number: self.number, ..new_lun(&disk)? } };
         let cloned = context.change("/v1/luns", &request, show::lun_changed("cloned"));
-        // The server refuses if the clone exists after all.
+        // If cloning failed, delete the snapshot again. The server refuses the deletion if the clone was in
+        // fact created.
         let delete =
             |snapshot| context.send::<SnapshotChanged>(Method::POST, "/v1/snapshots/delete", Some(snapshot));
         if let Some(snapshot) = taken.as_ref().filter(|snapshot| cloned.is_ok() || delete(*snapshot).is_err())

@@ -25,7 +25,8 @@ impl CtlContext {
         self.once()?;
         let save = |request: Save, outcome: &str| {
             self.send::<Saved>(Method::POST, ROUTE, Some(&request)).map_err(|failure| match failure {
-                // A group has stored the change although a gateway cannot apply it.
+                // The gateway group has stored the change although one gateway cannot apply it, so `outcome`
+                // would be wrong.
                 Failure::Refused(reason) if reason.contains(STORED) => Failure::Refused(reason),
                 Failure::Refused(reason) => Failure::Refused(format!("{reason}\n{outcome}")),
                 other => other,

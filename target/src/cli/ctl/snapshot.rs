@@ -129,14 +129,15 @@ fn changed(SnapshotChanged { target, name, luns }: &SnapshotChanged, verb: &str)
     format!("{target}: {verb} snapshot {name} (LUN {})", numbers(luns.iter().copied()))
 }
 
-/// Each snapshot after the one that it is based on, with its depth.
+/// The snapshots with their depths, ordered so that each follows its parent.
 fn in_tree_order(snapshots: &[TargetSnapshot]) -> Vec<(usize, &TargetSnapshot)> {
     let position = |child: &TargetSnapshot| {
         snapshots
             .iter()
             .position(|own| own.target == child.target && Some(&own.name) == child.parent.as_ref())
     };
-    // The positions of a snapshot's ancestors and its own, which sort depth first.
+    // The sort key is the positions of a snapshot's ancestors and of the snapshot itself, which gives
+    // depth-first order.
     let path = |at: usize| {
         let line = std::iter::successors(Some(at), |at| position(snapshots.get(*at)?));
         let mut line: Vec<_> = line.take(snapshots.len()).collect();

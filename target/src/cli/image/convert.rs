@@ -51,7 +51,7 @@ pub(super) struct ConvertArgs {
 /// The image that is read.
 struct Input {
     disk: Arc<dyn Disk>,
-    /// That of `disk`, with the sector size that a raw image was served with.
+    /// The geometry of `disk`. For a raw image it has the sector size with which the image was served.
     geometry: Geometry,
     rbd: Option<rbd::Source>,
 }

@@ -40,7 +40,7 @@ impl ChildrenArgs {
     }
 }
 
-/// Makes the children of an image refuse it, before it is changed in place.
+/// Invalidates the children of an image before the image is changed in place, so that they refuse to open.
 pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
     dependents::break_children(&opened.host, opened.format)
         .map_err(|error| format!("{}: {error}", opened.host.path().display()))

@@ -117,7 +117,7 @@ impl Source {
 
 /// An image that has a temporary name until it is complete, and is removed if it is dropped earlier.
 pub(super) struct NewImage {
-    // Dropped in this order: an open image cannot be removed.
+    // The fields are dropped in this order, because an open image cannot be removed.
     image: Image,
     temporary: Temporary,
     name: ImageName,

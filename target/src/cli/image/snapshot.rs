@@ -125,7 +125,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
         &parent,
         Dependents::default().protect_merge(&parent, opened.format, id, &path, args.replace),
     )?;
-    // Held until the parent has its new name.
+    // Keep the image locked until the parent has its new name.
     let lock = Arc::clone(&file.file);
     let lineage = Lineage::new(Arc::clone(&file.parents));
     if args.replace && !can_be_renamed(&parent, &path) {

@@ -169,7 +169,7 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     let image = &args.image;
     let failed = |e: &dyn std::fmt::Display| image.failed(e);
     let opened = image.open(Access::ReadWrite)?;
-    // Only zeros are added or removed, so a child that still opens has its content.
+    // A resize only adds or removes zeros, so any child that still opens afterwards has unchanged content.
     args.children.allow_change(&opened.host, opened.format)?;
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
         opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;

@@ -102,7 +102,7 @@ impl IoArgs {
     }
 
     pub(crate) fn of(serve: &ArgMatches) -> Result<Self, clap::Error> {
-        // `add_to` has checked them.
+        // `add_to` has already validated these values.
         let disks = serve.get_raw("disk").into_iter().flatten().filter_map(OsStr::to_str);
         let disks = disks.flat_map(str::parse::<LunSettings>).collect();
         Ok(Self { disks, ..Self::from_arg_matches(serve)? })

@@ -18,7 +18,8 @@ use crate::store::{StateLocation, runtime};
 /// How often changes are saved that no login waits for.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The record of one server. It has a copy for each portal, so that any of them may be removed.
+/// The known-disks record of one server. It is stored once for each portal, so that any portal may be removed
+/// from the configuration.
 pub(super) struct Record {
     /// The state directory and the runtime directory. Empty if the server has no lasting address.
     folders: Vec<PathBuf>,

@@ -51,7 +51,7 @@ const GRACE: Duration = Duration::from_secs(5);
 /// Time allowed for flushing the images before initiators are asked to log out.
 const EARLY_FLUSH: Duration = Duration::from_secs(20);
 
-/// When a slow shutdown first says what it is waiting for, and how often it repeats that.
+/// The delay before a slow shutdown first logs what it is waiting for, and the interval of later messages.
 const FIRST_WAIT_REPORT: Duration = Duration::from_secs(2);
 const NEXT_WAIT_REPORT: Duration = Duration::from_secs(10);
 
@@ -89,7 +89,8 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
         return Exit::Failure;
     }
     resources::raise_open_files();
-    // Before any image, so that the spares are usable even if the limit is lowered later.
+    // Reserve the spare descriptors before opening any image, so that they stay usable even if the limit is
+    // lowered later.
     descriptors::reserve();
     let runtime = match resources::runtime() {
         Ok(runtime) => runtime,
@@ -288,7 +289,8 @@ async fn reload_at(mut hangups: Hangups, manager: Arc<Manager>) {
 
 /// Binds the control socket, unless it is disabled.
 fn bind_control(spec: &ServeSpec, prepared: &Prepared) -> Result<Option<ControlSocket>, ControlError> {
-    // There may be no LUN, whose state would create the directory. Binding reports a failure.
+    // A LUN's state normally creates this directory, but there may be no LUN. If creation fails, the bind
+    // below reports the error.
     if let StateLocation::Folder(folder) = &spec.state {
         drop(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder));
     }
@@ -303,7 +305,7 @@ fn bind_control(spec: &ServeSpec, prepared: &Prepared) -> Result<Option<ControlS
 
 /// Images to close.
 enum Closing {
-    /// They were never served.
+    /// Images that were opened but never served.
     Prepared(Prepared),
     Served(Arc<Manager>),
 }
@@ -331,7 +333,7 @@ fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: 
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
     let mut facts = Facts::new(prepared, &spec.discovery, &portals, &addresses::of_host(), doors);
-    // `prepared` knows only names.
+    // `prepared` has only initiator names, so take rules with source addresses from the settings.
     for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {
         if access.others == Others::Deny && access.entries.keys().any(|selector| !selector.from.is_empty()) {
             shown.initiators = Some(access.entries.keys().map(ToString::to_string).collect());

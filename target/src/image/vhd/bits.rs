@@ -27,7 +27,7 @@ pub(super) struct DirtyBits {
 struct Entry {
     at: u64,
     bits: Vec<u8>,
-    /// Modified since a flush last took it.
+    /// Whether the bitmap was modified since a flush last took it.
     dirty: bool,
     /// Taken by a flush, and possibly not yet written.
     taken: bool,

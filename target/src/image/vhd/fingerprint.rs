@@ -1,8 +1,8 @@
 //! Detects that another program has written to the parent of a differencing disk.
 //!
-//! Writes do not change a VHD's unique ID, and copies change its modification time. So a child records samples
-//! of its parent's content, and the length of its file, which grows with each new block. Hashing all of the
-//! parent would make snapshots and clones slow.
+//! Writes do not change a VHD's unique ID, and copying changes its modification time. So a child records
+//! samples of its parent's content, and the length of its file, which grows with each new block. Hashing all
+//! of the parent would make snapshots and clones slow.
 //!
 //! ```text
 //! big-endian: 0 u32 CRC-32C of the parent's unique ID, 4 u32 CRC-32C of the samples, 8 u64 file length
@@ -47,7 +47,8 @@ pub(crate) fn record_parent(
 ) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let (header, at) = (Layout::load(file, &found)?.header, found.footer.data_offset());
-    // A parent that has a parent may grow without a change of content, by a rebase or a merge.
+    // A rebase or a merge can grow a parent that is itself a child without changing its content, so its
+    // length is not recorded.
     let len = if parent.chain_depth() == 1 { parent_file.len() } else { Ok(u64::MAX) };
     let len = len.map_err(|error| OpenError::io(Format::Vhd, "parent", error))?;
     let sums = [id_sum(&header), samples(parent)?].map(u32::to_be_bytes).concat();

@@ -131,8 +131,8 @@ impl Footer {
         Self { bytes }
     }
 
-    /// The generation and number of the journal records whose payload the image has. Releases up to 0.1.1
-    /// wrote a tag without this.
+    /// The generation and number of the journal records whose payload is in the image. Releases up to 0.1.1
+    /// wrote a tag without this stamp.
     pub(super) fn stamp(&self) -> Option<(u64, u64)> {
         self.tag()?;
         Some((be64(&self.bytes, STAMP_AT), be64(&self.bytes, STAMP_AT + 8).checked_sub(1)?))

@@ -306,7 +306,7 @@ impl Journal {
     }
 
     /// Retires the flushed generation. Returns the sidecar if it must be synced before a freed slot is
-    /// reused: a stale record could otherwise give that slot to its old block again.
+    /// reused: a stale record could otherwise assign that slot to its old block again.
     pub(super) fn end_flush(&mut self) -> Option<Arc<dyn BlockFile>> {
         let (incomplete, freed) = (self.is_incomplete(), self.is_live(self.freed));
         let retired = std::mem::replace(&mut self.oldest, self.current) != self.current;

@@ -116,7 +116,7 @@ impl BlockFile for Process {
         self.change()
     }
     fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
-        // Allocates, as on a real file system.
+        // Zeroing allocates space, as on a real file system.
         self.write_all_at(&vec![0; usize::try_from(range.end - range.start).unwrap()], range.start)
     }
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {

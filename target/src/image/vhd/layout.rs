@@ -24,7 +24,7 @@ const MAX_FAULTS: usize = 100;
 pub(super) enum FooterLocation {
     /// The last 512 bytes.
     End,
-    /// The last 511 bytes, as very old programs wrote it.
+    /// The footer is in the last 511 bytes, as very old programs wrote it.
     ShortEnd,
     /// The copy at the start: the footer at the end is missing or damaged.
     Start,

@@ -138,7 +138,8 @@ impl Space {
         blocks.dedup();
         Batch {
             entries: blocks.into_iter().map(|block| (block, entry(block))).collect(),
-            // Taken after the entries: a new block's bitmap is inserted before its entry, so none is missed.
+            // Take the bitmaps after the entries: a new block's bitmap is inserted before its entry, so none
+            // is missed.
             bitmaps: bits.take_dirty(),
             freed: std::mem::take(&mut self.freed),
         }

@@ -161,7 +161,7 @@ impl Blocks<'_> {
             }
             State::NotPresent | State::Zero => {
                 if entry.offset() != 0 {
-                    // The offset is reserved in this state, and ignored by every reader but Hyper-V.
+                    // The offset field is reserved in this state, and every reader except Hyper-V ignores it.
                     self.found(
                         Severity::Note,
                         format!("{name} is unallocated, but has offset {}", entry.offset()),

@@ -28,7 +28,7 @@ pub(super) struct Container {
     pub(super) len: u64,
     /// The program that made the file.
     pub(super) creator: String,
-    /// Both headers.
+    /// The file's two headers.
     pub(super) headers: Headers,
     /// Location of the log. A clean file may have none.
     pub(super) ring: Option<Ring>,

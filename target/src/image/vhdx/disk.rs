@@ -115,7 +115,8 @@ impl Vhdx {
             Some(link) => Some(lineage.open_parent(&link, env)?),
             None => None,
         };
-        // Before recovery, which could extend the file. A new block could otherwise take the place of a lost one.
+        // Check for missing blocks before recovery, which could extend the file. Otherwise a new block could
+        // take the place of a lost one.
         let missing = ContentLayout::of(&container, container.len)
             .end_of_missing(&*container.view, container.metadata.size)
             .map_err(|e| OpenError::io(Format::Vhdx, "BAT", e))?;

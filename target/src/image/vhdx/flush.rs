@@ -314,7 +314,8 @@ impl Vhdx {
 
     fn sync(&self, writer: &mut Writer) -> Result<(), DiskError> {
         let (len, punched) = (self.space.len(), self.space.take_punched());
-        // Any sync covers the payload written before it, also that of writes which wait for the next flush.
+        // Any sync covers all payload written before it, including writes that are still waiting for the next
+        // flush.
         self.unsynced.swap(false, Ordering::AcqRel);
         self.file.sync_data().map_err(|e| self.poison(e))?;
         if let Some(log) = &mut writer.log {

@@ -1,8 +1,8 @@
 //! Finds the end of a file's content, and its free slots.
 //!
 //! After a crash, the file may extend past what its BAT references, with payload of blocks whose entries were
-//! lost. An open that replays the log truncates that tail. Any other open leaves it, and allocates new blocks
-//! after it, where the grown file is zero.
+//! lost. Opening the file truncates that tail only if the log is replayed. Otherwise the tail stays, and new
+//! blocks are allocated beyond it, where the file reads as zero.
 
 use std::io;
 use std::ops::ControlFlow;

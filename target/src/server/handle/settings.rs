@@ -63,8 +63,8 @@ impl ServerHandle {
         Ok(self.end_excluded(excluded, None).await)
     }
 
-    /// Replaces a target's settings, and returns the sessions that they would not admit on the same terms. These
-    /// keep the LUNs that they have, and get no others.
+    /// Replaces a target's settings, and returns the sessions that the new settings would refuse or treat
+    /// differently. Those sessions keep their current LUNs, but get no new ones.
     pub(crate) async fn set_target(
         &self,
         name: &IscsiName,

@@ -34,7 +34,7 @@ fn commands_before_attention_are_flagged() {
 }
 
 #[test]
-fn flag_clears_after_one_command_window() {
+fn unseen_flag_clears_after_one_window() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);

@@ -13,7 +13,7 @@ fn nop_in_advertises_freed_slot() {
     assert_eq!((told.itt, told.ttt), (InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED));
     assert_eq!(told.max_cmd_sn, CmdSn(FIRST_CMD_SN).plus(5));
     assert_eq!(peer.session.ready().count(), 0);
-    // A response advertises it too.
+    // A normal response advertises freed slots too.
     peer.session.abort_task(tasks[2]);
     peer.good(tasks[3], &[0; 16]);
     let TargetHeader::DataIn(told) = peer.sent_one().header else { panic!() };
@@ -37,7 +37,7 @@ fn rejected_header_does_not_block_window() {
         let bhs = wrong(&mut peer);
         let next = peer.command(2, 0);
         let raw = RawPdu { bhs, ahs: Bytes::new(), data: Bytes::new() };
-        // Both in order and reversed.
+        // Send the commands in CmdSN order in one case, and reversed in the other.
         if bhs[0] == 0x1c {
             peer.send(next, &[]);
             assert_eq!(peer.session.poll_event(), None);
@@ -89,7 +89,7 @@ fn replacement_commands_take_window_slots() {
         }));
         peer.sent();
     }
-    // The first replacement used a slot that had already been released to the initiator.
+    // The first replacement command used a slot that had already been released to the initiator.
     assert_eq!(tasks.len(), 4 + 1);
     tasks.into_iter().for_each(|task| peer.good(task, &[]));
     peer.sent();

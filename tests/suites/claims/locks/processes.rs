@@ -190,7 +190,7 @@ fn first_signal_does_not_abort_release() {
     std::fs::write(&go, "").unwrap();
     wait_for_end_of(id);
     held.signal(Signal::TERM);
-    // Long enough to exit, if it did not wait for the target.
+    // Wait long enough that the process would have exited if it did not wait for the target.
     assert_eq!(held.wait(Duration::from_millis(500)), None, "{held}");
     lab.target.daemon().signal(Signal::CONT);
     ends_with(&mut held, 3);

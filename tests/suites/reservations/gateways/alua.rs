@@ -10,7 +10,7 @@ use super::*;
 const REPORT_GROUPS: [u8; 12] = [0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0];
 
 fn announced() -> (Arc<Cluster>, Bench, Bench) {
-    // Gateways store the record whatever this says.
+    // Gateways store the record whatever `force_aptpl` says.
     let (cluster, a, b) = gateways_with(&Settings { force_aptpl: false, ..Settings::default() });
     cluster.announce([Optimized, Standby]);
     a.disks[0].open();

@@ -93,7 +93,7 @@ impl Record {
 
     /// Whether the process that wrote the record cannot have made the last change of `file`.
     fn excludes(&self, file: &Metadata) -> bool {
-        // A write sets both times. `cp -a` restores an old modification time, and an old record with it.
+        // A write sets both mtime and ctime. `cp -a` restores an old mtime, together with an old record.
         let may_be_late_write =
             !self.is_closed && (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
         change_time(file) >= self.expiry.saturating_add(if may_be_late_write { LATE_WRITE_MS } else { 0 })
@@ -239,7 +239,8 @@ impl HostFile {
     pub(crate) fn renew_cache_record(&self) {
         if self.is_cache_record_due() {
             let _writing = lock(&self.cache.writing);
-            // A renewal can wait for the file system's journal for longer than it is valid.
+            // A renewal can wait for the file system's journal so long that the new record has already
+            // expired, so try twice.
             for _ in (0..2).take_while(|_| self.is_cache_record_due()) {
                 self.write_cache_record(false, VALIDITY_MS);
             }
@@ -260,7 +261,8 @@ impl HostFile {
         if self.cache.renewed.load(Ordering::Acquire) == 0 {
             return;
         }
-        // Writing the record is a change too, and may have to wait for the journal.
+        // Writing the record updates the file's ctime too, and may have to wait for the file system's
+        // journal.
         for validity in [1, 10, 100, VALIDITY_MS] {
             let expiry = self.write_cache_record(true, validity);
             if self.is_record_closed() {
@@ -269,7 +271,8 @@ impl HostFile {
         }
     }
 
-    /// Changes the identifier of a file that has one. With `None` it has none until it is opened again.
+    /// Replaces the cache identifier, if the file has one. With `None`, the file has no identifier until it
+    /// is reopened.
     fn replace_cache_id(&self, id: Option<NonZeroU128>) {
         let _writing = lock(&self.cache.writing);
         let mut current = lock(&self.cache.id);
@@ -309,7 +312,7 @@ impl HostFile {
             && let Err(error) = (Record { is_closed, id, identity, expiry }).write(&self.file)
         {
             tracing::debug!(image = %self.path.display(), %error, "cannot write the cache record");
-            // An older record could say that the file is closed.
+            // Remove any older record, which could claim that the file is closed.
             let _ = fremovexattr(&self.file, ATTRIBUTE);
         }
         self.cache.renewed.store(if is_closed { 0 } else { now }, Ordering::Release);

@@ -65,8 +65,8 @@ fn deallocation(sysfs: &Path) -> Deallocation {
         let text = fs::read_to_string(disk.join("queue").join(name)).unwrap_or_default();
         text.trim().parse::<u64>().unwrap_or(0)
     };
-    // Write-zeroes support is not enough: a thin SCSI disk may allocate for it. Newer kernels report whether
-    // it deallocates.
+    // Write-zeroes support is not enough, because a thin SCSI disk may allocate space for the zeros. Newer
+    // kernels report whether write-zeroes deallocates.
     let zeroes_deallocate = limit("write_zeroes_unmap_max_bytes") > 0 || disk.join("loop").exists();
     if limit("discard_max_bytes") == 0 {
         Deallocation::Unsupported

@@ -56,7 +56,8 @@ impl Direct {
         if data.is_empty() || head == 0 && data.len().is_multiple_of(alignment) {
             return file.write_all_at(&data, offset);
         }
-        // Only metadata gets here: the payload is written in logical blocks, which `enable` has checked.
+        // Only metadata writes get here: payload is written in logical blocks, whose alignment `enable` has
+        // checked.
         let _alone = self.partial_write.lock().unwrap_or_else(PoisonError::into_inner);
         let start = offset - head as u64;
         let mut whole = Buffer::aligned((head + data.len()).next_multiple_of(alignment), alignment);

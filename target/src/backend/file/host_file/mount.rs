@@ -18,7 +18,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// reports an error to one sync only.
 static SYNCS: Mutex<BTreeMap<Mount, Option<SystemTime>>> = Mutex::new(BTreeMap::new());
 
-/// One mount of a local file system. It is the same in every mount namespace, and differs after an unmount.
+/// Identifies a mount of a local file system. The value is the same in every mount namespace, and changes
+/// after an unmount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mount {
     /// tmpfs. It writes nothing back, and its files end with the mount.
@@ -29,7 +30,7 @@ pub(super) enum Mount {
 }
 
 impl Mount {
-    /// `None` for a file system that is not known to keep its cache on this host and to record its write-back
+    /// Returns `None` unless the file system is known to keep its cache on this host and to record write-back
     /// errors.
     pub(super) fn of(file: &File) -> Option<Self> {
         let device = |file: &File| {

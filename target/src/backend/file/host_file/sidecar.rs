@@ -1,11 +1,12 @@
 //! Locates the sidecar of an image: `.lunkeep-open-INODE-BIRTH` in the image's current directory.
 //!
-//! The name survives a rename of the image. A move to another file system changes it, and the sidecar is then
-//! found by its content. The birth time keeps an unrelated file with the same inode number from taking it. It is
-//! left out where the file system has none, and by releases up to 0.1.1.
+//! The sidecar's name survives a rename of the image. A move to another file system changes the name, and the
+//! sidecar is then found by its content. The name includes the birth time, so that an unrelated file with the
+//! same inode number cannot adopt the sidecar. The birth time is omitted on file systems that lack it, and by
+//! releases up to 0.1.1.
 //!
-//! While the sidecar exists, an extended attribute of the image holds its path. That leads to it from a hard link
-//! in another directory, or after the image was moved there.
+//! While the sidecar exists, an extended attribute of the image holds the sidecar's path. The sidecar can
+//! thus be found even if the image is opened through a hard link in another directory, or was moved.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -55,7 +56,8 @@ impl HostFile {
             return Ok(path.clone());
         }
         let name = self.id.and_then(long_name);
-        // A copy of the image may have the attribute of its original.
+        // A copy of the image may have inherited the attribute of its original, so check that the sidecar is
+        // this file's.
         let is_own =
             |noted: &PathBuf| name.as_ref().is_some_and(|name| noted.ends_with(name)) && noted.exists();
         if let Some(noted) = self.noted_sidecar().filter(is_own) {
@@ -73,12 +75,14 @@ impl HostFile {
         Some(OsStr::from_bytes(path.get(..len)?).into())
     }
 
-    /// Records where the sidecar is, or that there is none. After a failure it is found only next to the image.
+    /// Records the sidecar's path in the image, or that there is no sidecar. If this fails, the sidecar can
+    /// be found only next to the image.
     pub(super) fn note_sidecar(&self, path: Option<&Path>) {
         if self.noted_sidecar().as_deref() == path {
             return;
         }
-        // An attribute changes the file's time, which must not look like the work of another process.
+        // Setting an attribute changes the file's ctime. Renew the record, so that this does not look like a
+        // change by another process.
         self.renew_cache_record();
         let _ = match path {
             Some(path) => fsetxattr(&self.file, ATTRIBUTE, path.as_os_str().as_bytes(), XattrFlags::empty()),

@@ -40,8 +40,8 @@ fn length(range: &Range<u64>) -> usize {
 }
 
 impl HostFile {
-    /// Calls `fallocate` with `flags`, unless `unable` shows that they are unsupported. Returns `Ok(false)`
-    /// if they are.
+    /// Calls `fallocate` with `flags`. Returns `Ok(false)` if the flags are unsupported, which `unable`
+    /// remembers.
     pub(super) fn allocate(
         &self,
         unable: &AtomicBool,
