@@ -6,7 +6,7 @@
 mod tidy {
     pub(crate) mod build_folder;
     pub(crate) mod cycles;
-    pub(crate) mod floors;
+    pub(crate) mod layers;
     pub(crate) mod packages;
     pub(crate) mod source;
     pub(crate) mod text;
@@ -15,7 +15,7 @@ mod tidy {
 use std::fs;
 
 use tidy::source::{self, Tree};
-use tidy::{build_folder, cycles, floors, packages, text};
+use tidy::{build_folder, cycles, layers, packages, text};
 
 /// Fails with all violations at once.
 fn assert_none(violations: &[String]) {
@@ -25,16 +25,16 @@ fn assert_none(violations: &[String]) {
 #[test]
 fn imports_go_down_only() {
     let tree = Tree::read();
-    let files: Vec<_> = tree.files.iter().filter_map(floors::SourceFile::of).collect();
+    let files: Vec<_> = tree.files.iter().filter_map(layers::SourceFile::of).collect();
     assert!(files.len() > 20, "only {} source files found: the walk is broken", files.len());
-    assert_none(&floors::violations(&files));
+    assert_none(&layers::violations(&files));
     assert_none(&cycles::violations(&files));
 }
 
 #[test]
 fn architecture_md_matches_layers() {
     let page = fs::read_to_string(source::root().join("ARCHITECTURE.md")).unwrap();
-    assert_none(&floors::table_violations(&page));
+    assert_none(&layers::table_violations(&page));
 }
 
 #[test]

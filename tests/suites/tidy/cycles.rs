@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::floors::{SourceFile, heads, tokens};
+use super::layers::{SourceFile, heads, tokens};
 
 const LAYERS: [&str; 10] =
     ["backend", "http", "iscsi", "lun", "manager", "reactor", "server", "settings", "telemetry", "volume"];

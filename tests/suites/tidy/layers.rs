@@ -1,4 +1,4 @@
-//! The import direction: a module may import only from its own layer (`floor` in this file) and the layers
+//! The import direction: a module may import only from its own layer and the layers
 //! below.
 //!
 //! An import is `crate::x`, `lunkeep_common::x`, or a `super::…::x` that reaches the crate root, in `use`
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use super::source::{File, code_only};
 
 /// The layers from the bottom up, as ARCHITECTURE.md shows them.
-const FLOORS: [&[&str]; 13] = [
+const LAYERS: [&[&str]; 13] = [
     &["serial", "name", "limits"],
     &["pdu", "text", "scsi"],
     &["login", "window"],
@@ -68,9 +68,9 @@ const GROUPED: [(&str, &str); 8] = [
 
 const CRATES: [&str; 3] = ["common", "target", "initiator"];
 
-fn floor_of(module: &str) -> Option<usize> {
-    let listed = FLOORS.iter().position(|floor| floor.contains(&module));
-    listed.or_else(|| UNLISTED.iter().find(|(name, _)| *name == module).map(|(_, floor)| *floor))
+fn layer_of(module: &str) -> Option<usize> {
+    let listed = LAYERS.iter().position(|layer| layer.contains(&module));
+    listed.or_else(|| UNLISTED.iter().find(|(name, _)| *name == module).map(|(_, layer)| *layer))
 }
 
 /// A source file of one of the three crates.
@@ -131,9 +131,9 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
     let mut sideways = BTreeSet::new();
     for file in files {
         let Some(own) = file.module.first() else { continue };
-        let Some(own_floor) = floor_of(own) else {
+        let Some(own_layer) = layer_of(own) else {
             found.push(format!(
-                "{}: module `{own}` is on no floor; add it to ARCHITECTURE.md and to this test",
+                "{}: module `{own}` is in no layer; add it to ARCHITECTURE.md and to this test",
                 file.name
             ));
             continue;
@@ -142,40 +142,40 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
             let Reference { krate, module, line } = &reference;
             let at = format!("{}:{line}", file.name);
             // The console crate starts threads, so only modules above the state machines may use it.
-            if krate == "console" && own_floor > NO_NEIGHBOURS {
+            if krate == "console" && own_layer > NO_NEIGHBOURS {
                 continue;
             }
             if krate != file.krate && krate != "common" {
                 found.push(format!("{at}: `{}` must not import `lunkeep_{krate}`", file.krate));
                 continue;
             }
-            let Some(floor) = floor_of(module) else {
+            let Some(layer) = layer_of(module) else {
                 found.push(format!(
-                    "{at}: `{module}` is no module on a floor; name the module that defines it"
+                    "{at}: `{module}` is no module in a layer; name the module that defines it"
                 ));
                 continue;
             };
             if krate == file.krate && module == own {
                 continue;
             }
-            if floor > own_floor {
+            if layer > own_layer {
                 found.push(format!(
-                    "{at}: `{own}` (floor {own_floor}) imports `{module}` (floor {floor}): upwards"
+                    "{at}: `{own}` (layer {own_layer}) imports `{module}` (layer {layer}): upwards"
                 ));
-            } else if floor == own_floor
-                && floor == NO_NEIGHBOURS
+            } else if layer == own_layer
+                && layer == NO_NEIGHBOURS
                 && krate == file.krate
                 && !is_vocabulary(module)
             {
-                found.push(format!("{at}: `{own}` imports its neighbour `{module}` on floor {floor}"));
-            } else if floor == own_floor && krate == file.krate {
+                found.push(format!("{at}: `{own}` imports its neighbour `{module}` in layer {layer}"));
+            } else if layer == own_layer && krate == file.krate {
                 sideways.insert((file.krate, own.clone(), module.clone()));
             }
         }
     }
     for (krate, a, b) in &sideways {
         if a < b && sideways.contains(&(*krate, b.clone(), a.clone())) {
-            found.push(format!("{krate}: `{a}` and `{b}` on one floor import each other"));
+            found.push(format!("{krate}: `{a}` and `{b}` in one layer import each other"));
         }
     }
     found
@@ -223,7 +223,7 @@ fn references(file: &SourceFile) -> Vec<Reference> {
         path += 1;
         let climbing = word(start) == Some("super");
         for (line, module) in heads(&tokens, path) {
-            if !climbing || floor_of(&module).is_some() {
+            if !climbing || layer_of(&module).is_some() {
                 found.push(Reference { krate: krate.clone(), module, line });
             }
         }
@@ -281,21 +281,21 @@ pub(super) fn tokens(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Differences between the table of ARCHITECTURE.md (`N  module, module   what`) and the floors that are
+/// Differences between the table of ARCHITECTURE.md (`N  module, module   what`) and the layers that are
 /// enforced.
 pub(crate) fn table_violations(page: &str) -> Vec<String> {
     let mut shown: Vec<(usize, BTreeSet<&str>)> = Vec::new();
     for line in page.lines() {
         let Some((number, rest)) = line.split_at_checked(3) else { continue };
-        let Ok(floor) = number.trim_end().parse::<usize>() else { continue };
+        let Ok(layer) = number.trim_end().parse::<usize>() else { continue };
         let names = rest.split("  ").next().unwrap_or_default();
-        shown.push((floor, names.split(',').map(str::trim).collect()));
+        shown.push((layer, names.split(',').map(str::trim).collect()));
     }
-    let enforced: Vec<(usize, BTreeSet<&str>)> = FLOORS
+    let enforced: Vec<(usize, BTreeSet<&str>)> = LAYERS
         .iter()
         .enumerate()
         .rev()
-        .map(|(floor, names)| (floor, names.iter().copied().collect()))
+        .map(|(layer, names)| (layer, names.iter().copied().collect()))
         .collect();
     if shown == enforced {
         Vec::new()
