@@ -11,6 +11,17 @@ pub(crate) struct ClientConfig {
     pub(crate) keyring: Option<PathBuf>,
 }
 
+impl ClientConfig {
+    /// Takes the unset fields from `other`.
+    pub(crate) fn or(self, other: Self) -> Self {
+        Self {
+            conf: self.conf.or(other.conf),
+            id: self.id.or(other.id),
+            keyring: self.keyring.or(other.keyring),
+        }
+    }
+}
+
 /// The arguments that Ceph's tools take from `CEPH_ARGS` before they create a client. librados parses only
 /// the others.
 #[derive(Debug)]

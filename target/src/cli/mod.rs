@@ -7,6 +7,7 @@ pub(crate) mod ceph_flags;
 pub mod ctl;
 pub mod exit;
 pub mod generate;
+mod group;
 pub mod image;
 mod import;
 pub mod output;
@@ -47,6 +48,7 @@ fn command() -> clap::Command {
     Cli::command()
         .mut_subcommand("serve", serve::IoArgs::add_to)
         .subcommand(import::ImportArgs::command())
+        .subcommand(group::GroupArgs::command())
         .subcommands(tgt::commands())
 }
 
@@ -54,12 +56,16 @@ fn command() -> clap::Command {
 enum Parsed {
     Released(Box<(Cli, serve::IoArgs)>),
     Import(import::ImportArgs),
+    Group(group::GroupArgs),
 }
 
 fn parse() -> Result<Parsed, clap::Error> {
     let matches = command().try_get_matches()?;
     if let Some(matches) = matches.subcommand_matches("import") {
         return import::ImportArgs::from_arg_matches(matches).map(Parsed::Import);
+    }
+    if let Some(matches) = matches.subcommand_matches("group") {
+        return group::GroupArgs::from_arg_matches(matches).map(Parsed::Group);
     }
     let io = matches.subcommand_matches("serve").map(serve::IoArgs::of).transpose()?;
     Ok(Parsed::Released(Box::new((Cli::from_arg_matches(&matches)?, io.unwrap_or_default()))))
@@ -80,6 +86,7 @@ fn run() -> ExitCode {
     let (cli, io) = match parse() {
         Ok(Parsed::Released(parsed)) => *parsed,
         Ok(Parsed::Import(args)) => return import::run(args).into(),
+        Ok(Parsed::Group(args)) => return group::run(&args).into(),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
             lunkeep_console::usage(error);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 
+use super::history::Binding;
 use super::state::Lun;
 use crate::ceph::{ClientConfig, ImageName};
 
@@ -34,6 +35,8 @@ pub(crate) struct LunConfig {
     pub(crate) group: Option<String>,
     pub(crate) target: IscsiName,
     pub(crate) number: u16,
+    /// The disks that initiators may know under the LUN's numbers. It is refused unless it is each of them.
+    pub(crate) predecessors: Vec<Binding>,
     /// As `host:port`.
     pub(crate) portals: Vec<String>,
     /// Further settings that must be equal on all gateways. They are stored in RADOS and shown in errors, so

@@ -3,9 +3,11 @@
 //! Its text is in the object `lunkeep.group.NAME`, which is replaced by compare-and-swap. Every client of the
 //! pool can read that, so the secrets are in the monitors' key store, for which `profile rbd` gives no access.
 //! Each version that changes them has a new key, written before the object that names it.
+//!
+//! The object `lunkeep.founded.NAME` tells a lost configuration from a new group. Otherwise the next gateway to
+//! start would store its own outdated file, and admit initiators that were revoked since.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -14,7 +16,6 @@ use super::error::CephCause;
 use super::join::running;
 use super::{GatewayError, GatewayLun};
 use crate::ceph::{Client, ClientConfig, ImageName};
-use crate::store::Naa;
 use crate::store::record::{self, Fault};
 
 type Result<T> = std::result::Result<T, GatewayError>;
@@ -22,6 +23,7 @@ type Result<T> = std::result::Result<T, GatewayError>;
 /// Room for tens of thousands of LUNs.
 const LEN_MAX: usize = 8 << 20;
 const READ_ATTEMPTS_MAX: u32 = 3;
+const VERSION: &str = "version";
 const REPORT_PREFIX: &str = "gateway.";
 
 /// One version of the configuration.
@@ -32,25 +34,9 @@ pub(crate) struct Revision {
     pub(crate) text: String,
     /// LUN numbers may be reused although initiators have seen other disks under them.
     pub(crate) force: bool,
-    /// What earlier versions have shown to initiators, and this one does not. Oldest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) retired: Vec<Binding>,
     secrets_key: Option<String>,
     #[serde(skip)]
     pub(crate) secrets: Option<Zeroizing<String>>,
-}
-
-/// The disk that an initiator sees under a LUN number.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Binding {
-    pub(crate) target: String,
-    /// `None` for all that the target does not name.
-    pub(crate) initiator: Option<String>,
-    pub(crate) number: u16,
-    pub(crate) image: PathBuf,
-    /// `None` if the gateway did not have the image open.
-    pub(crate) naa: Option<Naa>,
-    pub(crate) block_len: Option<u32>,
 }
 
 impl record::Record for Revision {
@@ -82,6 +68,10 @@ fn refused(reason: impl ToString) -> GatewayError {
     GatewayError::Refused(reason.to_string())
 }
 
+fn version_in(attributes: &BTreeMap<String, Vec<u8>>) -> u64 {
+    attributes.get(VERSION).and_then(|text| str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
+}
+
 impl GroupStore {
     pub(crate) fn connect(config: &ClientConfig, name: &ImageName) -> Result<Self> {
         Ok(Self { client: Client::connect(config, name)?, name: name.clone() })
@@ -89,6 +79,18 @@ impl GroupStore {
 
     fn object(&self) -> String {
         format!("lunkeep.group.{}", self.name.image)
+    }
+
+    fn marker(&self) -> String {
+        format!("lunkeep.founded.{}", self.name.image)
+    }
+
+    /// A version that was stored, and at most one behind the latest. 0 for a new group.
+    fn marked_version(&self) -> Result<u64> {
+        match self.client.xattrs(&self.marker()) {
+            Err(error) if error.is_not_found() => Ok(0),
+            attributes => Ok(version_in(&attributes?)),
+        }
     }
 
     fn key_prefix(&self) -> String {
@@ -107,19 +109,27 @@ impl GroupStore {
     }
 
     pub(crate) fn read_without_secrets(&self) -> Result<Revision> {
-        match self.client.read(&self.object(), 0, LEN_MAX) {
-            Err(error) if error.is_not_found() => Ok(Revision::default()),
-            // It has only reports.
-            Ok(bytes) if bytes.is_empty() => Ok(Revision::default()),
-            read => record::decode(&read?).map_err(|fault| match fault {
-                Fault::Version(found) => {
-                    refused(format!("it has format version {found}; use a newer lunkeep-target"))
-                }
-                Fault::Damaged(reason) => {
-                    refused(format!("the object {} is damaged: {reason}", self.object()))
-                }
-            }),
+        // In this order, a group that is just being founded does not look lost.
+        let is_founded = self.marked_version()? > 0;
+        let bytes = match self.client.read(&self.object(), 0, LEN_MAX) {
+            Err(error) if error.is_not_found() => Vec::new(),
+            read => read?,
+        };
+        let unusable = |state: &str| {
+            let object = self.object();
+            refused(format!(
+                "the object {object} is {state}; replace it with `lunkeep-target group restore FILE`"
+            ))
+        };
+        if bytes.is_empty() {
+            return if is_founded { Err(unusable("lost")) } else { Ok(Revision::default()) };
         }
+        record::decode(&bytes).map_err(|fault| match fault {
+            Fault::Version(found) => {
+                refused(format!("it has format version {found}; use a newer lunkeep-target"))
+            }
+            Fault::Damaged(reason) => unusable(&format!("damaged: {reason}")),
+        })
     }
 
     /// The current version, with its secrets.
@@ -150,11 +160,33 @@ impl GroupStore {
         text: String,
         secrets: Option<Zeroizing<String>>,
         force: bool,
-        retired: Vec<Binding>,
     ) -> Result<Option<u64>> {
-        let version = current.version + 1;
-        let mut next =
-            Revision { version, text, force, retired, secrets_key: current.secrets_key.clone(), secrets };
+        self.store(current, current.version + 1, (text, secrets), force)
+    }
+
+    /// Stores a version in place of whatever there is. `readable` is the current one, if it could be read.
+    pub(crate) fn restore(
+        &self,
+        readable: Option<Revision>,
+        text: String,
+        secrets: Option<Zeroizing<String>>,
+    ) -> Result<Option<u64>> {
+        let current = Revision { version: self.poll()?.0, ..readable.unwrap_or_default() };
+        if current.version == 0 {
+            self.client.remove(&self.object())?;
+        }
+        // Running gateways notice only a version that they have not applied.
+        self.store(&current, current.version.max(self.marked_version()? + 1) + 1, (text, secrets), false)
+    }
+
+    fn store(
+        &self,
+        current: &Revision,
+        version: u64,
+        (text, secrets): (String, Option<Zeroizing<String>>),
+        force: bool,
+    ) -> Result<Option<u64>> {
+        let mut next = Revision { version, text, force, secrets_key: current.secrets_key.clone(), secrets };
         let has_new_secrets = next.secrets != current.secrets;
         if has_new_secrets {
             let key = format!("{}{:016x}", self.key_prefix(), getrandom::u64().map_err(refused)?);
@@ -168,16 +200,15 @@ impl GroupStore {
             self.secrets("set", key, secrets)?;
         }
         let expected = Some(current.version).filter(|version| *version > 0);
-        // A late report has created it again after its removal.
-        if expected.is_none() && matches!(self.poll()?, (0, reports) if !reports.is_empty()) {
-            self.client.remove(&self.object())?;
-        }
         let swapped = self.client.replace(&self.object(), expected, version, &bytes, &[])?;
         let unused = if swapped { &current.secrets_key } else { &next.secrets_key };
         if let Some(Err(error)) =
             unused.as_ref().filter(|_| has_new_secrets).map(|key| self.secrets("rm", key, ""))
         {
             tracing::warn!(group = %self.name, %error, "cannot remove secrets that are no longer used");
+        }
+        if swapped {
+            self.client.set_xattr(&self.marker(), VERSION, version.to_string().as_bytes())?;
         }
         Ok(swapped.then_some(version))
     }
@@ -188,11 +219,11 @@ impl GroupStore {
             Err(error) if error.is_not_found() => BTreeMap::new(),
             attributes => attributes?,
         };
-        let version = attributes.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+
         let report = |(name, json): (&String, &Vec<u8>)| {
             Some((name.strip_prefix(REPORT_PREFIX)?.to_owned(), serde_json::from_slice(json).ok()?))
         };
-        Ok((version.unwrap_or(0), attributes.iter().filter_map(report).collect()))
+        Ok((version_in(&attributes), attributes.iter().filter_map(report).collect()))
     }
 
     /// Must follow a poll that found a version: it would create the object.

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use lunkeep_common::name::PortalGroupTag;
@@ -16,7 +15,7 @@ use super::protocol::{self, Coordinator};
 use super::reservations::Store;
 use super::shared::Shared;
 use super::state::State;
-use super::sync::{lock, run_blocking, spawn, wait_until};
+use super::sync::{bounded, lock, run_blocking, spawn, wait_until};
 use super::{driver, join, numbers, origin};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, ClientConfig, Image, ImageName};
@@ -54,16 +53,6 @@ pub(crate) struct GatewayStatus {
     pub(crate) portals: Vec<String>,
     pub(crate) up: bool,
     pub(crate) drained: bool,
-}
-
-/// Runs `work` with a timeout, on a thread that is detached if Ceph hangs.
-fn bounded<T: Send + 'static>(
-    limit: Duration,
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let (sender, result) = mpsc::channel();
-    spawn("gateway-request", move || drop(sender.send(work())))?;
-    result.recv_timeout(limit).unwrap_or(Err(GatewayError::Timeout))
 }
 
 impl GatewayLun {

@@ -5,24 +5,22 @@
 //! and then searches again, so of two gateways that start together at least one is refused.
 
 use std::collections::BTreeMap;
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+
+use lunkeep_common::name::IscsiName;
 
 use super::config::LunConfig;
 use super::error::{GatewayError, Result};
 use super::join::running;
 use super::link::StateObject;
+use super::search::everywhere;
 use super::state::State;
 use crate::ceph::{Client, ImageName, Presence};
-
-/// For the search of the other pools. One that is unavailable must not stop LUNs that do not use it.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state objects of images that were served under a number, by pool, namespace and object name.
 type Entries = BTreeMap<ImageName, (StateObject, String)>;
 
-fn object_name(config: &LunConfig) -> String {
-    format!("lunkeep.target.{}", config.target)
+fn object_name(target: &IscsiName) -> String {
+    format!("lunkeep.target.{target}")
 }
 
 fn key_of(object: &StateObject) -> ImageName {
@@ -31,7 +29,7 @@ fn key_of(object: &StateObject) -> ImageName {
 
 /// The attributes are `NUMBER.GATEWAY`, and `NUMBER` for release 0.1.1. Their value is `IMAGE-ID IMAGE`.
 fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
-    let attributes = match client.xattrs(&object_name(config)) {
+    let attributes = match client.xattrs(&object_name(&config.target)) {
         Err(error) if error.is_not_found() => BTreeMap::new(),
         attributes => attributes?,
     };
@@ -46,30 +44,19 @@ fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
 }
 
 fn search(client: &Client, config: &LunConfig) -> Result<Entries> {
-    let (mut found, mut pools) = (entries(client, config)?, client.pools()?);
-    let (sender, results) = mpsc::channel();
-    for pool in pools.clone() {
-        let (client, config, sender) = (client.clone(), config.clone(), sender.clone());
-        let search = move || {
-            let places = client.namespaces_of(&pool).unwrap_or_default();
-            let found: Entries = places.iter().flat_map(|place| entries(place, &config)).flatten().collect();
-            drop((client, places));
-            drop(sender.send((pool, found)));
-        };
-        let spawned = std::thread::Builder::new().name("gateway-search".into()).spawn(search);
-        spawned.map_err(|error| GatewayError::Refused(format!("cannot start a thread: {error}")))?;
+    let config = config.clone();
+    Ok(everywhere(client, move |place| entries(place, &config))?.into_iter().flatten().collect())
+}
+
+/// Refuses a LUN that would take the place of another disk. `state` is its own, if it has one.
+pub(super) fn check_history(config: &LunConfig, state: Option<&State>) -> Result<()> {
+    let block_len = config.block_len.or(state.map(|it| it.block_len));
+    match config.predecessors.iter().find(|old| !old.is(state.map(|it| it.naa), block_len)) {
+        Some(old) => {
+            Err(GatewayError::Refused(old.refusal(&config.target, config.image.to_string().as_ref())))
+        }
+        None => Ok(()),
     }
-    let deadline = Instant::now() + SEARCH_TIMEOUT;
-    while !pools.is_empty() {
-        let Ok((pool, more)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
-        else {
-            tracing::warn!(image = %config.image, ?pools, "pools do not respond; their LUN numbers are not compared");
-            break;
-        };
-        pools.retain(|other| *other != pool);
-        found.extend(more);
-    }
-    Ok(found)
 }
 
 /// Refuses a LUN whose number a running gateway uses for another image. `own` is the LUN's state object, if
@@ -108,7 +95,7 @@ pub(super) fn check(
 
 /// Refuses a configuration that has stayed the same while its image's name has gone to the image `id`, or to none.
 pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) -> Result<()> {
-    let object = object_name(config);
+    let object = object_name(&config.target);
     let mut attributes = match client.xattrs(&object) {
         Err(error) if error.is_not_found() => return Ok(()),
         attributes => attributes?,
@@ -119,15 +106,26 @@ pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) 
     if !is_renamed || client.presence(last_id)? != Presence::Listed {
         return Ok(());
     }
-    let namespace = config.image.namespace.as_ref().map(|name| format!(" -N {name}")).unwrap_or_default();
     Err(GatewayError::Refused(format!(
-        "the image of LUN {number} of {} (identifier {last_id}) is no longer named {name}; put its new name into the \
+        "the image of LUN {} of {target} (identifier {last_id}) is no longer named {name}; put its new name into the \
          configuration, or rename it back. To serve another disk under that name, remove the old one on the initiators \
-         and run `rados -p {}{namespace} rmxattr {object} {number}`",
-        config.target,
-        config.image.pool,
-        number = config.number,
+         and run `lunkeep-target image state release {name} {target}`",
+        config.number,
+        target = config.target,
     )))
+}
+
+/// Undoes [`record_name`] for every number of `target` that had the image `name`. Returns whether one had.
+pub(super) fn forget_name(client: &Client, target: &IscsiName, name: &ImageName) -> Result<bool> {
+    let object = object_name(target);
+    let mut attributes = match client.xattrs(&object) {
+        Err(error) if error.is_not_found() => return Ok(false),
+        attributes => attributes?,
+    };
+    attributes.retain(|key, entry| !key.contains('.') && entry.ends_with(format!(" {name}").as_bytes()));
+    // An empty value is no entry, also for release 0.1.1.
+    attributes.keys().try_for_each(|number| client.set_xattr(&object, number, &[]))?;
+    Ok(!attributes.is_empty())
 }
 
 /// Records that `name` is served under the LUN's number.
@@ -138,13 +136,13 @@ pub(super) fn record_name(
     name: &ImageName,
 ) -> Result<()> {
     let entry = format!("{image_id} {name}");
-    Ok(client.set_xattr(&object_name(config), &config.number.to_string(), entry.as_bytes())?)
+    Ok(client.set_xattr(&object_name(&config.target), &config.number.to_string(), entry.as_bytes())?)
 }
 
 /// Records the number of a LUN that this gateway has joined, and checks it again.
 pub(super) fn claim(own: &StateObject, config: &LunConfig, image_id: &str) -> Result<()> {
     let Some(gateway) = &config.gateway else { return Ok(()) };
-    let (object, entry) = (object_name(config), format!("{image_id} {}", config.image));
+    let (object, entry) = (object_name(&config.target), format!("{image_id} {}", config.image));
     own.client.set_xattr(&object, &format!("{}.{gateway}", config.number), entry.as_bytes())?;
     // A gateway that was only paused must then rejoin, and is checked again.
     for (other, id) in check(&own.client, config, Some(own))? {

@@ -1,6 +1,7 @@
 //! Exports, restores, moves and removes a LUN's state from outside its group. Every call blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::sleep;
 
@@ -10,11 +11,12 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, Targe
 use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
+use super::history::History;
 use super::link::StateObject;
 use super::protocol::{CephCause, PERIOD, SILENCE_MAX};
 use super::recovery;
 use super::state::State;
-use super::{GatewayError, origin};
+use super::{GatewayError, numbers, origin};
 use crate::ceph::{Client, ClientConfig, ImageName, Presence};
 use crate::device::reservation::Record;
 use crate::device::{Followed, Nexus, ReservationEvent};
@@ -142,6 +144,18 @@ fn find(client: &Client, name: &str) -> Result<(Objects, Option<ImageName>)> {
 fn evict_all(state: &mut State) {
     let members: Vec<u64> = state.instances().map(|(_, instance)| instance.id).collect();
     members.into_iter().for_each(|id| state.evict(id));
+}
+
+/// Lets other disks have the numbers under which `target` has served an image named `name`, which need not
+/// exist any more.
+pub(crate) fn release(config: &ClientConfig, name: &ImageName, target: &IscsiName) -> Result<()> {
+    let had_name = numbers::forget_name(&Client::connect(config, name)?, target, name)?;
+    let history = History { client: config.clone(), home: name.clone(), target: target.clone() };
+    let image = PathBuf::from(name.to_string());
+    match history.update(move |known, _| known.retain(|old| old.image != image))? || had_name {
+        true => Ok(()),
+        false => Err(refused(format!("it has no LUN number of {target}"))),
+    }
 }
 
 /// The content of a file for [`restore`]. Gateways may be serving the LUN.

@@ -40,6 +40,7 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
         Err(error) if error.is_not_found() && (config.create.is_some() || config.golden.is_some()) => {
             numbers::check_name(client, config, None)?;
             numbers::check(client, config, None)?;
+            numbers::check_history(config, None)?;
             if config.existing_only {
                 return Err(GatewayError::New);
             }
@@ -54,11 +55,13 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
     let object = StateObject::of(client.clone(), &image.id());
     numbers::check_name(client, config, Some(&image.id()))?;
     numbers::check(client, config, Some(&object))?;
-    if object.read()?.is_none() {
+    let state = object.read()?;
+    if state.is_none() {
         check(config, &image)?;
-        if config.existing_only {
-            return Err(GatewayError::New);
-        }
+    }
+    numbers::check_history(config, state.as_ref())?;
+    if state.is_none() && config.existing_only {
+        return Err(GatewayError::New);
     }
     Ok((image, false))
 }

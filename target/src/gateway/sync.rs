@@ -1,6 +1,6 @@
 //! Small helpers for the threads of a LUN.
 
-use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,16 @@ use super::error::{GatewayError, Result};
 pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
     let spawned = std::thread::Builder::new().name(name.into()).spawn(work);
     spawned.map(drop).map_err(|error| GatewayError::Refused(format!("cannot start a thread: {error}")))
+}
+
+/// Runs `work` with a timeout, on a thread that is detached if Ceph hangs.
+pub(super) fn bounded<T: Send + 'static>(
+    limit: Duration,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let (sender, result) = mpsc::channel();
+    spawn("gateway-request", move || drop(sender.send(work())))?;
+    result.recv_timeout(limit).unwrap_or(Err(GatewayError::Timeout))
 }
 
 /// Runs an activity of the protocol on this thread. The driver's calls block, so the first poll completes it.

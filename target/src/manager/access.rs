@@ -58,6 +58,9 @@ impl Manager {
     ) -> Result<Excluded, Refusal> {
         let TargetSpec { alias, access, login, redirect, .. } = spec;
         let policy = self.login_policy(&access, &login)?;
+        if self.extends_view(name, &access) {
+            self.record_active(name, &access, self.served_luns(name)).await?;
+        }
         let excluded = self.server.set_target(name, (alias.clone(), redirect.clone()), policy, again).await?;
         if let Some(own) = self.inventory().get_mut(name) {
             (own.alias, own.access, own.login, own.redirect) = (alias, access, login, redirect);
@@ -119,13 +122,15 @@ impl Manager {
             return Ok(changed);
         };
         self.check_group_logins(&Plan::default(), &name, &new)?;
-        self.remember_numbers(&name);
+        self.remember_numbers();
         if !request.force {
-            let luns = self.served_disks(&name);
+            let (luns, advice) =
+                (self.served_disks(&name), "Remove the old disk on the initiator and use --force");
             let allowed = self.refuse_swap(&name, Some(&new), &luns);
-            allowed.and_then(|()| self.refuse_group_swap(&name, &new, &luns)).map_err(|reason| {
-                Refusal::conflict(format!("{reason}. Remove the old disk on the initiator and use --force"))
-            })?;
+            allowed.map_err(|reason| Refusal::conflict(format!("{reason}. {advice}")))?;
+            if self.extends_view(&name, &new) {
+                self.check_history(&name, &new, &luns, advice).await?;
+            }
         }
         let excluded =
             self.set_target(&name, TargetSpec { access: new, ..self.target_spec(&name)? }, false).await?;

@@ -89,9 +89,6 @@ impl Manager {
     }
 
     pub(crate) fn in_group(mut self, group: Option<Group>) -> Self {
-        if let Some(group) = &group {
-            self.adopt_numbers(&group.retired_at_start, &self.configuration.current());
-        }
         self.configuration.group = group.map(Arc::new);
         self
     }
@@ -142,16 +139,12 @@ impl Manager {
                 .map_err(Refusal::conflict)?,
         };
         let new = settings_of(&stored, revision.version, active.clone())?;
-        self.adopt_numbers(&revision.retired, &new);
         self.follow_renames(&mut active, &new).await?;
         // A session whose mask changes is ended, and then has to scan its LUNs again.
         let restricted = active.without_additions(new.clone());
         self.reload_shared(&restricted, model::Reload { check: false, force: true }).await?;
         unreadable.map_or(Ok(()), Err)?;
-        let added = self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await;
-        // The new LUNs have their identities now.
-        self.adopt_numbers(&revision.retired, &new);
-        added?;
+        self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await?;
         if new.ceph.has_changed {
             // The gateway that made the change may not have had all of these LUNs open.
             self.restrict_luns(group).await?;
@@ -231,12 +224,9 @@ impl Manager {
                 current.version
             )));
         }
-        let new = active.clone().with_shared(&loaded);
+        let new = active.with_shared(&loaded);
         new.check_rbd().map_err(Refusal::conflict)?;
         let shared = Stored::of(&new).map_err(Refusal::conflict)?;
-        if current.version > 0 {
-            self.adopt_numbers(&current.retired, &settings_of(&stored, current.version, active)?);
-        }
         let mut report = self.reload_shared(&new, model::Reload { check: true, force }).await?;
         report.notes = loaded.notes;
         if !check {
@@ -260,9 +250,9 @@ impl Manager {
         force: bool,
     ) -> Result<u64, Refusal> {
         // Every gateway must be able to start with it.
-        let spec = new.parse().map_err(Refusal::conflict)?;
+        new.parse().map_err(Refusal::conflict)?;
         self.restrict_luns(group).await?;
-        let version = group.publish(current, new, force, self.retired_by(&spec)).await?;
+        let version = group.publish(current, new, force).await?;
         version
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
@@ -340,8 +330,8 @@ impl Manager {
         Ok(changes.iter().map(ToString::to_string).collect())
     }
 
-    /// In a group, stores a change that shows initiators new disks, since every gateway must know what they may
-    /// have seen. If it cannot be stored, runs `undo`, which returns what has become of the change.
+    /// In a group, stores a change that shows initiators new disks, since a redirection must find the same ones
+    /// on every gateway. If it cannot be stored, runs `undo`, which returns what has become of the change.
     pub(super) async fn share(
         &self,
         change: Temporary,

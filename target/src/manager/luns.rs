@@ -1,6 +1,6 @@
 //! Adds, removes and changes LUNs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,11 +39,11 @@ impl Manager {
     ) -> Result<model::LunChanged, Refusal> {
         let target = self.target(request.target.as_deref())?;
         let io = lun_settings(&request.lun)?.map(|lun| lun.io()).unwrap_or_default();
-        let (number, change) = self.begin_addition(&target, &request.lun)?;
+        let (number, change) = self.begin_addition(&target, &request.lun).await?;
         let logins = self.logins(&target)?;
         let opened = self.open((&target, &logins), number, &request.lun, &BTreeMap::new()).await?;
         if !request.force
-            && let Err(refusal) = self.refuse_number(&target, number, opened.lun())
+            && let Err(refusal) = self.refuse_number(&target, number, opened.lun()).await
         {
             opened.give_up();
             return Err(refusal);
@@ -165,8 +165,9 @@ impl Manager {
 
     /// Removes a LUN, and closes its image unless another target exports it. Returns whether it was closed.
     pub(crate) async fn end_lun(&self, named: Named) -> Result<bool, Refusal> {
+        self.record_removal(&named.target, vec![named.number]).await;
         hand_over(vec![named.lun.clone()]).await;
-        self.remember_numbers(&named.target);
+        self.remember_numbers();
         let removed = self.server.remove_lun(&named.target, named.number).await;
         if matches!(removed, Ok(_) | Err(ChangeError::StillBusy { .. }))
             && let Some(target) = self.inventory().get_mut(&named.target)
@@ -191,14 +192,21 @@ impl Manager {
 
     /// Begins the addition of a LUN, under the requested number or the lowest one that is not used, being
     /// added or retired.
-    fn begin_addition(&self, target: &IscsiName, new: &model::NewLun) -> Result<(u16, Change<'_>), Refusal> {
+    async fn begin_addition(
+        &self,
+        target: &IscsiName,
+        new: &model::NewLun,
+    ) -> Result<(u16, Change<'_>), Refusal> {
         let is_there = |number: u16| {
             let is_served = self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
             is_served || self.failed().contains_key(&LunAddress { target: target.clone(), number })
         };
         let origin = new.same_as.as_deref().and_then(|origin| self.named(origin).ok());
         let path = new.path.as_deref().or(origin.as_ref().map(|origin| &*origin.lun.path));
-        let mut passed = self.retired_numbers(target, path);
+        let mut passed = match new.number {
+            Some(_) => BTreeSet::new(),
+            None => self.retired_numbers(target, path).await?,
+        };
         loop {
             let number = free_number(new.number, |number| passed.contains(&number) || is_there(number))?;
             let lun = Scope::Lun(LunAddress { target: target.clone(), number });
@@ -236,6 +244,9 @@ impl Manager {
         let adding = async {
             self.keep_ports(target, &groups, [&lun])?;
             lun.keep_number(target, number);
+            let mut luns = self.served_luns(target);
+            luns.insert(number, lun.clone());
+            self.record_active(target, &self.access(Some(target))?, luns).await?;
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;
             self.refuse_twin(target, number, &opened)?;

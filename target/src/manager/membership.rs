@@ -1,5 +1,6 @@
 //! This server's access to the configuration of its [group](super::group).
 
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -7,8 +8,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::refusal::Refusal;
+use crate::ceph::ClientConfig;
 use crate::gateway::GatewayError;
-use crate::gateway::group::{Binding, GroupStore, Report, Revision};
+use crate::gateway::group::{GroupStore, Report, Revision};
+use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::ServeSpec;
 
@@ -24,7 +27,6 @@ pub(crate) struct Group {
     /// The shared part of this server's own settings at its start, and the last one that was applied from here.
     pub(super) own: Mutex<[Stored; 2]>,
     pub(super) report: Mutex<Report>,
-    pub(super) retired_at_start: Vec<Binding>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -76,13 +78,8 @@ impl Group {
             .map_err(|error| error.to_string())?;
         let read = result.recv_timeout(CEPH_TIMEOUT).unwrap_or(Err(GatewayError::Timeout));
         let (revision, store) = read.map_err(|error| failed(Refusal::conflict(error.to_string())))?;
-        let group = Self {
-            store,
-            gateway,
-            own: Mutex::new([own.clone(), own.clone()]),
-            report: Mutex::default(),
-            retired_at_start: revision.retired.clone(),
-        };
+        let group =
+            Self { store, gateway, own: Mutex::new([own.clone(), own.clone()]), report: Mutex::default() };
         if revision.version > 0 {
             let stored = stored_of(&revision).map_err(failed)?;
             let is_overridden = has_shared_part(spec) && own != stored;
@@ -95,10 +92,36 @@ impl Group {
         Ok(Some(group))
     }
 
+    /// Makes the shared part of `file` its group's configuration, whatever that is now. `flags` override the
+    /// file's Ceph keys. Returns the new version. Blocks.
+    pub(crate) fn restore(
+        file: &Path,
+        flags: &ClientConfig,
+        allow_short_secrets: bool,
+    ) -> Result<u64, String> {
+        let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
+        // The file may name stored secrets, which can be read only once the group is known.
+        let CephSpec { client, group, .. } =
+            Stored::default().with_text(&text)?.load(file, allow_short_secrets)?.ceph;
+        let name = group.ok_or_else(|| format!("{} has no key `group`", file.display()))?;
+        let store =
+            GroupStore::connect(&flags.clone().or(client), &name).map_err(|error| error.to_string())?;
+        let current = store.read().ok();
+        let stored = current.as_ref().and_then(|revision| stored_of(revision).ok()).unwrap_or_default();
+        let spec = stored.load(file, allow_short_secrets)?;
+        spec.check_rbd()?;
+        let new = Stored::of(&spec)?;
+        new.parse()?;
+        let version = store.restore(current, new.text.clone(), new.encoded_secrets());
+        version
+            .map_err(|error| error.to_string())?
+            .ok_or_else(|| "another change to the group came first".into())
+    }
+
     /// Stores this server's settings as the group's first, once its LUNs have been admitted.
     pub(crate) async fn found(&self, spec: &ServeSpec) -> Result<(), String> {
         if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
-            let stored = self.publish(Revision::default(), &Stored::of(spec)?, false, Vec::new()).await;
+            let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
             let version =
                 stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;
             lock(&self.report).applied = version.unwrap_or(0);
@@ -119,10 +142,9 @@ impl Group {
         current: Revision,
         new: &Stored,
         force: bool,
-        retired: Vec<Binding>,
     ) -> Result<Option<u64>, Refusal> {
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
-        self.call(move |store| store.publish(&current, text, secrets, force, retired)).await
+        self.call(move |store| store.publish(&current, text, secrets, force)).await
     }
 
     /// The settings for a reload of this server's own `file`. An edit of its shared part is refused, since

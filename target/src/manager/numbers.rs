@@ -5,15 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
+use super::membership::blocking;
 use super::refusal::Refusal;
 use super::state::{DiskId, Luns, Manager};
 use crate::image::{Access as Mode, Disk as _};
 use crate::settings::access::AccessRules;
-use crate::settings::model::ServeSpec;
+use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
@@ -59,7 +60,7 @@ impl Manager {
     fn seen_numbers(&self) -> MutexGuard<'_, BTreeMap<(IscsiName, IscsiName), Luns>> {
         let targets: BTreeSet<_> =
             self.server.sessions().into_iter().filter_map(|own| Some(own.target?.name)).collect();
-        let mut seen = self.numbers.of_sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = std::mem::take(&mut *seen);
         for target in targets {
             let luns = self.served_disks(&target);
@@ -72,9 +73,8 @@ impl Manager {
         seen
     }
 
-    pub(super) fn remember_numbers(&self, target: &IscsiName) {
+    pub(super) fn remember_numbers(&self) {
         drop(self.seen_numbers());
-        self.remember_for_group(target);
     }
 
     pub(super) fn served_disks(&self, target: &IscsiName) -> Luns {
@@ -112,50 +112,52 @@ impl Manager {
     }
 
     /// Checks that `lun` may be added under `number`.
-    pub(super) fn refuse_number(
+    pub(super) async fn refuse_number(
         &self,
         target: &IscsiName,
         number: u16,
         lun: &PreparedLun,
     ) -> Result<(), Refusal> {
-        let access = self.access(Some(target))?;
+        let advice = "Choose another number, or remove the old disk on the initiators and use --force";
         let luns = Luns::from([(number, DiskId::of(lun))]);
-        let allowed = self.refuse_swap(target, None, &luns);
-        allowed.and_then(|()| self.refuse_group_swap(target, &access, &luns)).map_err(|reason| {
-            Refusal::conflict(format!(
-                "{reason}. Choose another number, or remove the old disk on the initiators and use --force"
-            ))
-        })
+        self.refuse_swap(target, None, &luns)
+            .map_err(|reason| Refusal::conflict(format!("{reason}. {advice}")))?;
+        self.check_history(target, &self.access(Some(target))?, &luns, advice).await
     }
 
-    /// The numbers under which logged-in initiators have seen a disk other than the one at `path`.
-    pub(super) fn retired_numbers(&self, target: &IscsiName, path: Option<&Path>) -> BTreeSet<u16> {
-        let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name);
-        let file = path.as_deref().and_then(file_at);
+    /// The numbers under which initiators may have seen a disk other than the one at `path`.
+    pub(super) async fn retired_numbers(
+        &self,
+        target: &IscsiName,
+        path: Option<&Path>,
+    ) -> Result<BTreeSet<u16>, Refusal> {
+        let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name).unwrap_or_default();
+        let mut new = DiskId { file: file_at(&path), path, naa: None, block: None };
+        if is_rbd(&new.path) {
+            let (path, ceph) = (new.path.clone(), self.configuration.active().ceph.clone());
+            new.naa = blocking(move || Ok(rbd::peek(&path, &ceph))).await?;
+        }
+        // The name of an RBD image may have gone to another.
+        let is_same = |old: &DiskId| match is_rbd(&new.path) {
+            true => old.is(&new),
+            false => old.path == new.path && old.may_be_in(new.file),
+        };
+        let mut retired = self.numbers_in_history(target, &new).await?;
         let seen = self.seen_numbers();
-        let mut retired = self.retired_in_group(target, path.as_deref());
         for (initiator, _, grant) in self.server.grants(target) {
             let Some(before) = seen.get(&(target.clone(), initiator)) else { continue };
-            let others =
-                before.iter().filter(|(_, old)| Some(&old.path) != path.as_ref() || !old.may_be_in(file));
+            let others = before.iter().filter(|(_, old)| !is_same(old));
             retired.extend(others.filter_map(|(number, _)| match &grant.luns {
                 Some(map) => map.get(number),
                 None => Some(number),
             }));
         }
-        retired
+        Ok(retired)
     }
 
-    /// Checks the numbers and masks that the targets have after `plan`. A configuration that a group has stored was
-    /// compared with the group's earlier numbers before. Blocks.
-    pub(super) fn refuse_renumbering(
-        &self,
-        plan: &Plan,
-        config: &ServeSpec,
-        is_stored: bool,
-    ) -> Result<(), String> {
+    /// The disks that each target has after `plan`. Blocks.
+    fn disks_after(&self, plan: &Plan, config: &ServeSpec) -> Vec<(IscsiName, Luns)> {
         let served = self.inventoried();
-        let command = if config.ceph.group.is_some() { "group apply" } else { "reload" };
         let find = |address: &LunAddress| {
             let path = real_name(&config.image(address)?.path);
             let naa = match served.iter().find(|(_, lun)| lun.path == path) {
@@ -170,23 +172,45 @@ impl Manager {
                 DiskId { file: file_at(&path), path, naa, block: config.image(address)?.block_size },
             ))
         };
-        for (name, spec) in config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))) {
+        let of_target = |(name, spec): (&IscsiName, &TargetSpec)| {
+            let address = |number: &u16| LunAddress { target: name.clone(), number: *number };
             let mut luns = self.served_disks(name);
-            luns.retain(|number, _| plan.keeps(&LunAddress { target: name.clone(), number: *number }));
-            let added = plan.added_luns.iter().filter(|(address, _)| address.target == *name);
-            luns.extend(added.filter_map(|(address, _)| find(address)));
-            let changed = plan.changed_targets.iter().find(|(changed, _)| changed == name);
-            let changed = changed.map(|(_, spec)| &spec.access);
-            let in_group = || match is_stored {
-                true => Ok(()),
-                false => self.refuse_group_swap(name, changed.unwrap_or(&spec.access), &luns),
-            };
-            self.refuse_swap(name, changed, &luns).and_then(|()| in_group()).map_err(|reason| {
-                format!(
-                    "{reason}. Give each LUN its present number with `number = N`, or remove the old disk on the \
-                     initiators and use `ctl {command} --force`"
-                )
-            })?;
+            luns.retain(|number, _| plan.keeps(&address(number)));
+            let is_new = plan.added_targets.iter().any(|(added, _)| added == name);
+            let of_new = spec.luns.keys().filter(|_| is_new).map(address);
+            let added = plan.added_luns.iter().map(|(lun, _)| lun.clone()).filter(|lun| lun.target == *name);
+            luns.extend(added.chain(of_new).filter_map(|lun| find(&lun)));
+            (name.clone(), luns)
+        };
+        config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))).map(of_target).collect()
+    }
+
+    /// Checks the numbers and masks that the targets have after `plan`.
+    pub(super) async fn refuse_renumbering(
+        self: &Arc<Self>,
+        plan: &Plan,
+        config: &ServeSpec,
+    ) -> Result<(), Refusal> {
+        let command = if config.ceph.group.is_some() { "group apply" } else { "reload" };
+        let advice = format!(
+            "Give each LUN its present number with `number = N`, or remove the old disk on the initiators and use \
+             `ctl {command} --force`"
+        );
+        let (manager, copies) = (self.clone(), (plan.clone(), config.clone()));
+        let finding = tokio::task::spawn_blocking(move || manager.disks_after(&copies.0, &copies.1));
+        for (name, luns) in finding.await.map_err(|error| Refusal::failed(error.to_string()))? {
+            let mut specs = plan.changed_targets.iter().chain(&plan.added_targets);
+            let new = specs.find(|(changed, _)| *changed == name).map(|(_, spec)| &spec.access);
+            let allowed = self.refuse_swap(&name, new, &luns);
+            allowed.map_err(|reason| Refusal::conflict(format!("{reason}. {advice}")))?;
+            let shows_more = plan.added_luns.iter().any(|(lun, _)| lun.target == name)
+                || plan.added_targets.iter().any(|(added, _)| *added == name)
+                || new.is_some_and(|new| self.extends_view(&name, new));
+            if let Some(access) =
+                new.cloned().or_else(|| self.access(Some(&name)).ok()).filter(|_| shows_more)
+            {
+                self.check_history(&name, &access, &luns, &advice).await?;
+            }
         }
         Ok(())
     }

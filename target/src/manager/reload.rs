@@ -140,7 +140,16 @@ impl Manager {
         let image = config.image(address).map(|image| Scope::image(&image.path));
         let _under_way =
             self.changes.begin([Scope::Lun(address.clone())].into_iter().chain(image).collect())?;
-        if let Err(refusal) = self.put(address, &config, None).await {
+        let serving = async {
+            let opened = self.open_configured(address, &config).await?;
+            let Some(opened) = opened else { return Ok(()) };
+            if let Err(refusal) = self.check_configured(address, opened.lun()).await {
+                opened.give_up();
+                return Err(refusal);
+            }
+            self.put(address, &config, Some(opened)).await
+        };
+        if let Err(refusal) = serving.await {
             self.failed().entry(address.clone()).and_modify(|lun| lun.reason.clone_from(&refusal.reason));
             return Err(refusal);
         }
@@ -232,11 +241,8 @@ impl Manager {
                 if request.force {
                     return Ok(broken);
                 }
-                let is_stored = new.ceph.group.is_some() && !request.check;
-                let numbers =
-                    tokio::task::spawn_blocking(move || manager.refuse_renumbering(&plan, &new, is_stored));
-                let numbers = numbers.await.map_err(|error| Refusal::failed(error.to_string()))?;
-                numbers.map(|()| broken).map_err(|reason| Refusal::conflict(escape(reason)))
+                let numbers = manager.refuse_renumbering(&plan, &new).await;
+                numbers.map(|()| broken).map_err(|refusal| Refusal::conflict(escape(refusal.reason)))
             })
         };
         // Spawned so that the timeout fires even if the check blocks on a file.
@@ -266,6 +272,9 @@ impl Manager {
             return Ok(report);
         }
         report.done = true;
+        if old.single_path != new.single_path {
+            self.record_all(&new).await.map_err(|refusal| unchanged(refusal.reason))?;
+        }
         let opened = self.open_all(&plan).await.map_err(|mut refusal| {
             refusal.reason.push_str("\nnothing was changed");
             refusal
@@ -611,24 +620,35 @@ impl Manager {
 
     /// Adds a LUN to an existing target as `config` describes it, using `early` if it is already open.
     async fn put(&self, lun: &LunAddress, config: &ServeSpec, early: Option<OpenLun>) -> Result<(), Refusal> {
-        let (target, number) = (&lun.target, lun.number);
-        let open = match (early, config.lun(lun)) {
-            (Some(open), _) => open,
-            // `ctl` has already added an identical LUN.
-            (None, _) if self.named(&lun.to_string()).is_ok() => return Ok(()),
-            (None, Some(LunSource::Image(image))) => {
-                self.open_image((target, &self.logins(target)?), number, image.clone(), &BTreeMap::new())
-                    .await?
-            }
-            (None, Some(LunSource::SameAs(origin))) if self.has(origin, config) => {
-                self.open_same(target, &origin.to_string(), &BTreeMap::new())?
-            }
-            (None, _) => {
-                let reason = "the LUN named in `same_as` is missing or has a different image";
-                return Err(Refusal::conflict(reason));
-            }
+        let open = match early {
+            None => self.open_configured(lun, config).await?,
+            early => early,
         };
-        self.serve_lun(target, number, open, None).await.map(drop)
+        let Some(open) = open else { return Ok(()) };
+        self.serve_lun(&lun.target, lun.number, open, None).await.map(drop)
+    }
+
+    /// Returns `None` if `ctl` has already added an identical LUN.
+    async fn open_configured(
+        &self,
+        lun: &LunAddress,
+        config: &ServeSpec,
+    ) -> Result<Option<OpenLun>, Refusal> {
+        let (target, others) = (&lun.target, BTreeMap::new());
+        Ok(Some(match config.lun(lun) {
+            _ if self.named(&lun.to_string()).is_ok() => return Ok(None),
+            Some(LunSource::Image(image)) => {
+                self.open_image((target, &self.logins(target)?), lun.number, image.clone(), &others).await?
+            }
+            Some(LunSource::SameAs(origin)) if self.has(origin, config) => {
+                self.open_same(target, &origin.to_string(), &others)?
+            }
+            _ => {
+                return Err(Refusal::conflict(
+                    "the LUN named in `same_as` is missing or has a different image",
+                ));
+            }
+        }))
     }
 }
 

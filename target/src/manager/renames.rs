@@ -43,6 +43,7 @@ impl Manager {
     }
 
     pub(super) async fn show_renames(&self, renamed: Vec<(LunAddress, PathBuf)>) {
+        let is_empty = renamed.is_empty();
         for (address, path) in renamed {
             if let Ok(named) = self.named(&address.to_string()) {
                 let name = path.to_str().and_then(|path| path.parse().ok());
@@ -52,6 +53,10 @@ impl Manager {
                 // A failure only keeps the old name from being used for this LUN number.
                 drop(tokio::task::spawn_blocking(record).await);
             }
+        }
+        if !is_empty {
+            // After a failure, errors show the old name.
+            drop(self.record_all(&self.configuration.active()).await);
         }
     }
 

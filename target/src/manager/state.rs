@@ -21,7 +21,6 @@ use super::model;
 use super::refusal::Refusal;
 use super::requests::{iscsi_name, parsed};
 use crate::backend::file::ParentFolders;
-use crate::gateway::group::Binding;
 use crate::image::Disk;
 use crate::server::ServerHandle;
 use crate::server::config::{PortalGroups, Redirect};
@@ -359,10 +358,5 @@ pub(super) struct DiskId {
 
 pub(super) type Luns = BTreeMap<u16, DiskId>;
 
-#[derive(Debug, Default)]
-pub(super) struct SeenNumbers {
-    /// For each target and logged-in initiator, the disk that it last saw under each number.
-    pub(super) of_sessions: Mutex<BTreeMap<(IscsiName, IscsiName), Luns>>,
-    /// What initiators may have seen through any gateway, oldest first.
-    pub(super) of_group: Mutex<Vec<Binding>>,
-}
+/// For each target and logged-in initiator, the disk that it last saw under each number.
+pub(super) type SeenNumbers = Mutex<BTreeMap<(IscsiName, IscsiName), Luns>>;

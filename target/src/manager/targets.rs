@@ -85,11 +85,10 @@ impl Manager {
             }
         }
         let disks = opened.iter().map(|(number, opened)| (*number, DiskId::of(opened.lun()))).collect();
-        if let Err(reason) = self.refuse_group_swap(&name, &access, &disks) {
+        let advice = "Choose another number, or add the target without this LUN and use `lun add --force`";
+        if let Err(refusal) = self.check_history(&name, &access, &disks, advice).await {
             opened.into_values().for_each(OpenLun::give_up);
-            return Err(Refusal::conflict(format!(
-                "{reason}. Choose another number, or add the target without this LUN and use `lun add --force`"
-            )));
+            return Err(refusal);
         }
         let target = ServedTarget {
             name: name.clone(),
@@ -155,7 +154,7 @@ impl Manager {
     ) -> Result<model::SessionsEnded, Refusal> {
         hand_over(self.served_where(|lun| lun.target == *name).into_iter().map(|(_, lun)| lun).collect())
             .await;
-        self.remember_for_group(name);
+        self.record_removal(name, self.served_luns(name).into_keys().collect()).await;
         match self.server.remove_target(name, within).await {
             Ok(RemovedTarget { sessions, last }) => {
                 self.close_all(self.take_out(name, &last)).await?;
@@ -191,6 +190,7 @@ impl Manager {
         let name = target.name.clone();
         target.luns.iter().for_each(|(number, lun)| drop(lun.keep_number(&name, *number)));
         let adding = async {
+            self.record_active(&name, &target.access, target.luns.clone()).await?;
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;
             for (number, lun) in &opened {

@@ -15,6 +15,7 @@ pub(crate) mod images;
 pub(crate) mod lun;
 mod made;
 pub(crate) mod media;
+pub(crate) mod numbers;
 pub(crate) mod parallel;
 pub(crate) mod prepare;
 pub(crate) mod probe;

@@ -16,6 +16,7 @@ use super::error::PrepareError;
 use super::images::{self, ImageError};
 use super::lun::{FailedLun, FailedLuns, LunImage, Prepared, PreparedLun, PreparedTarget};
 use super::made::Made;
+use super::numbers;
 use super::parallel::parallel_map;
 use super::recovery::recover;
 use super::seen::Seen;
@@ -26,6 +27,7 @@ use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::device::ChosenIdentity;
 use crate::image::{BlockFile, Disk, Format};
+use crate::settings::ceph::refused;
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
@@ -45,6 +47,7 @@ impl Prepared {
         let mut opening = Opening { parents, ..Opening::default() };
         let opened = opening.targets(spec).and_then(refuse_same_names).and_then(|targets| {
             let port_numbers = number_ports(&targets, &spec.portals)?;
+            record_numbers(spec, &targets)?;
             Ok((targets, port_numbers))
         });
         match opened {
@@ -59,6 +62,16 @@ impl Prepared {
             }
         }
     }
+}
+
+/// Adds the RBD LUNs of a gateway to the history of its LUN numbers.
+fn record_numbers(spec: &ServeSpec, targets: &[PreparedTarget]) -> Result<(), PrepareError> {
+    let record = |(target, own): (&PreparedTarget, &TargetSpec)| {
+        let Some(first) = target.luns.values().find(|lun| is_rbd(&lun.path)) else { return Ok(()) };
+        let recorded = numbers::record(spec, (&target.name, &own.access), &target.luns, &[]);
+        recorded.map_err(|error| refused(&first.image().spec, error).into())
+    };
+    parallel_map(targets.iter().zip(&spec.targets).collect(), record).into_iter().collect()
 }
 
 /// The state of an open in progress.
@@ -79,11 +92,29 @@ impl Opening {
         let (mut opened, mut remote, mut failed) = (Vec::new(), Vec::new(), Vec::new());
         let hung =
             probe::unresponsive(spec.images().filter(|lun| lun.optional && !is_rbd(&lun.path)), &spec.state);
-        for (at, target) in spec.targets.iter().enumerate() {
+        let histories =
+            parallel_map(spec.targets.iter().collect(), |it| numbers::predecessors(&spec.ceph, it));
+        for (at, (target, mut history)) in spec.targets.iter().zip(histories).enumerate() {
             for (_, number, source) in sources(target) {
                 let LunSource::Image(lun) = source else { continue };
                 let (place, before) = (place_of(target, number), self.disks.len());
-                if lun.optional && hung.contains(&*lun.path) {
+                let predecessors =
+                    history.as_mut().ok().and_then(|it| it.remove(&number)).unwrap_or_default();
+                let refusal = match (is_rbd(&lun.path), &target.name) {
+                    (true, _) => history.as_ref().err().map(ToString::to_string),
+                    // Only RBD images are recorded, so a file is always another disk.
+                    (false, name) => predecessors
+                        .first()
+                        .zip(name.as_ref())
+                        .map(|(old, name)| old.refusal(name, &lun.path)),
+                };
+                if let Some(reason) = refusal {
+                    failed.push((
+                        at,
+                        number,
+                        tolerate(target, number, refused(&lun.image(), reason).into())?,
+                    ));
+                } else if lun.optional && hung.contains(&*lun.path) {
                     let source = io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
                     let error = ImageError::from(HostFileError::Io { path: lun.path.clone(), source });
                     failed.push((at, number, tolerate(target, number, error.into())?));
@@ -99,6 +130,7 @@ impl Opening {
                             logins,
                             golden: lun.from.clone(),
                             identity: lun.identity.clone(),
+                            predecessors,
                         },
                     ));
                 } else {

@@ -19,6 +19,7 @@ use super::server_config::device_config;
 use crate::backend::SwappableDisk;
 use crate::ceph::{Client, ImageName};
 use crate::device::ChosenIdentity;
+use crate::gateway::history::Binding;
 use crate::gateway::{GatewayError, GatewayLun, LunConfig};
 use crate::image::{Disk as _, Format};
 use crate::iscsi::access::{Grant, Others, Selector};
@@ -45,6 +46,8 @@ pub(crate) struct Export {
     /// The LUN's `from`.
     pub(crate) golden: Option<PathBuf>,
     pub(crate) identity: ChosenIdentity,
+    /// See [`LunConfig::predecessors`]. A running server compares them itself.
+    pub(crate) predecessors: Vec<Binding>,
 }
 
 /// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored
@@ -215,6 +218,7 @@ fn join(
         group: ceph.group.as_ref().map(ToString::to_string),
         target: export.target.map_or_else(unnamed, Ok)?,
         number: export.number,
+        predecessors: export.predecessors,
         portals: Vec::new(),
         masks: export.logins.masks(export.number),
         settings: export.logins.settings,

@@ -4,6 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use lunkeep_common::name::IscsiName;
 use serde_json::json;
 
 use super::OutputArgs;
@@ -56,6 +57,16 @@ enum Command {
     Adopt {
         /// rbd:POOL/[NAMESPACE/]IMAGE
         image: ImageName,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Let other disks have the LUN numbers of an image. First stop the initiators that use it
+    Release {
+        /// rbd:POOL/[NAMESPACE/]IMAGE, as it was served. It need not exist any more
+        image: ImageName,
+        /// The name of the target
+        #[arg(value_parser = IscsiName::foreign)]
+        target: IscsiName,
         #[command(flatten)]
         common: Common,
     },
@@ -112,6 +123,10 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
         Command::Adopt { image, common } => {
             offline::adopt(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
             done(image, common, "it has the identity and reservations of its original")
+        }
+        Command::Release { image, target, common } => {
+            offline::release(&common.ceph.config(), image, target).map_err(|e| format!("{image}: {e}"))?;
+            done(image, common, "other disks may have its LUN numbers")
         }
         Command::Prune { pool, check, common } => {
             let found = offline::prune(&common.ceph.config(), pool, *check).map_err(|e| e.to_string())?;

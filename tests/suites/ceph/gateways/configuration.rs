@@ -280,14 +280,6 @@ fn stored_fixture_loads() {
         Peer::login_as(a.portal(), &a.iqn(), 1, ("user", SECRETS[0]), &[("InitiatorName", name)]).is_ok()
     };
     assert_eq!([ONE, TWO].map(login), [true, false]);
-
-    let put = ["-p", "rbd", "put", "lunkeep.group.retired", &fixture("object-with-retired")];
-    site.pool.run("rados", &put).expect_success();
-    let _b = Target::start(site.command(PROGRAMS.target, "b", "group = 'rbd:rbd/retired'"));
-    let new = format!("{},size=4M", site.pool.image("new"));
-    assert!(
-        site.ctl("b", &["lun", "add", "--number", "0", &new]).expect_failure().contains("rbd:rbd/retired-0")
-    );
 }
 
 /// Gateway b has no session, and the change is made while a is down.
@@ -318,8 +310,72 @@ fn numbers_keep_their_images_across_the_group() {
     assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/2"));
     assert!(site.ctl("a", &["group", "show"]).expect_success().contains("number = 2"));
     site.ctl("b", &["--save", "lun", "remove", "2"]).expect_success();
+    // Another image under the same name gets a new number.
+    site.pool.rbd(&["rm", &site.pool.spec("z")]);
+    assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/3"));
+    site.ctl("b", &["--save", "lun", "remove", "3"]).expect_success();
     site.ctl("b", &["--save", "lun", "add", "--number", "0", "--force", &new]).expect_success();
     site.apply("a", &site.ctl("a", &["group", "show"]).expect_success()).expect_success();
+}
+
+#[test]
+fn numbers_keep_their_images_across_restarts() {
+    let Some(site) = Site::new() else { return };
+    let config = |image: &str, options: &str| {
+        let lun = format!("{{ path = '{}', size = '4M'{options} }}", site.pool.image(image));
+        format!("single_path = ['{ONE}']\n[[target]]\nname = '{}'\nlun = [{lun}]", iqn_of(&site.pool))
+    };
+    let command = |name, text: String| site.command(PROGRAMS.target, name, &text);
+    Target::start(command("a", config("x", ""))).stop();
+    for text in [config("y", ""), site.group() + &config("y", ""), config("x", ", block_size = 4096")] {
+        let said = run(&mut command("b", text), PATIENCE).expect_failure();
+        assert!(said.contains("may know LUN 0"), "{said}");
+    }
+    assert_eq!(site.pool.rbd(&["ls", site.pool.name()]).trim(), "x");
+
+    let b = Target::start(command("b", config("y", ", optional = true")));
+    let said = site.ctl("b", &["lun", "reopen", "0"]).expect_failure();
+    let advised = said.split('`').find_map(|text| text.strip_prefix("lunkeep-target ")).unwrap();
+    PROGRAMS.target(advised.split(' ').chain(["--ceph-conf", &site.pool.conf()])).expect_success();
+    site.ctl("b", &["lun", "reopen", "0"]).expect_success();
+    b.stop();
+    assert!(run(&mut command("a", config("x", "")), PATIENCE).expect_failure().contains("may know LUN 0"));
+}
+
+#[test]
+fn stored_numbers_are_read() {
+    let Some(site) = Site::new() else { return };
+    let fixture = foreign::root().join("fixtures/gateway-numbers-1.json");
+    let object = format!("lunkeep.numbers.{}", iqn_of(&site.pool));
+    site.pool
+        .run("rados", &["-p", site.pool.name(), "put", &object, fixture.to_str().unwrap()])
+        .expect_success();
+    let said = run(&mut site.command(PROGRAMS.target, "a", &site.target("")), PATIENCE).expect_failure();
+    assert!(said.contains("may know LUN 0") && said.contains("rbd:rbd/old"), "{said}");
+}
+
+#[test]
+fn lost_configuration_is_not_replaced_by_an_old_file() {
+    let Some(site) = Site::new() else { return };
+    let old = site.target(&initiators(&[ONE, TWO]));
+    let a = site.start("a", &old);
+    site.ctl("a", &["--save", "access", "revoke", TWO]).expect_success();
+    let shown = site.ctl("a", &["group", "show"]).expect_success();
+    site.pool.run("rados", &["-p", site.pool.name(), "rm", "lunkeep.group.site"]).expect_success();
+    let said =
+        run(&mut site.command(PROGRAMS.target, "b", &(site.group() + &old)), PATIENCE).expect_failure();
+    assert!(said.contains("group restore"), "{said}");
+
+    let three = "iqn.2026-11.org.example:three";
+    let file = site.folder.write("restored.toml", shown.replace(ONE, three));
+    PROGRAMS
+        .target(["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()])
+        .expect_success();
+    let b = site.start("b", &old);
+    for gateway in [&a, &b] {
+        wait_for("the restored rules apply", || site.login(gateway, three, None));
+        assert!(site.login(gateway, TWO, None).is_none());
+    }
 }
 
 #[test]

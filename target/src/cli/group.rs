@@ -1,0 +1,45 @@
+//! `group`: the configuration of a group of gateways, while none of them can change it.
+
+use std::path::PathBuf;
+
+use clap::{Parser, Subcommand};
+
+use super::ceph_flags::CephFlags;
+use super::{Exit, output};
+use crate::manager::membership::Group;
+
+/// Repair the configuration that gateways share. `ctl group` changes it through a running gateway
+#[derive(Debug, Parser)]
+#[command(name = "group")]
+pub(super) struct GroupArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Replace a configuration that is lost, damaged or keeps the gateways from starting
+    Restore {
+        /// A configuration file with the key `group`, such as the output of `ctl group show`
+        file: PathBuf,
+        /// Accept CHAP secrets of fewer than 12 bytes
+        #[arg(long)]
+        allow_short_secrets: bool,
+        #[command(flatten)]
+        ceph: CephFlags,
+    },
+}
+
+pub(super) fn run(GroupArgs { command }: &GroupArgs) -> Exit {
+    let Command::Restore { file, allow_short_secrets, ceph } = command;
+    match Group::restore(file, &ceph.config(), *allow_short_secrets) {
+        Ok(version) => {
+            output::line(format!("stored as version {version}; running gateways apply it now"));
+            Exit::Success
+        }
+        Err(error) => {
+            output::error_lines(error);
+            Exit::Failure
+        }
+    }
+}

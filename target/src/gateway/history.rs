@@ -1,0 +1,153 @@
+//! Stores which disks the initiators of a target may have seen, through any gateway.
+//!
+//! The object `lunkeep.numbers.TARGET` is replaced by compare-and-swap. A gateway writes the one beside its
+//! group or its images, and reads those of all pools, since an earlier configuration may have used others.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use lunkeep_common::name::IscsiName;
+use serde::{Deserialize, Serialize};
+
+use super::error::{GatewayError, Result};
+use super::search;
+use super::sync::bounded;
+use crate::ceph::{Client, ClientConfig, ImageName};
+use crate::store::Naa;
+use crate::store::record::{self, Fault};
+
+/// The oldest are forgotten first.
+const BINDINGS_MAX: usize = 100_000;
+const LEN_MAX: usize = 80 << 20;
+const ATTEMPTS_MAX: u32 = 50;
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A disk that an initiator may have seen under a LUN number.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Binding {
+    /// `None` for all that the target does not name.
+    pub(crate) initiator: Option<String>,
+    pub(crate) number: u16,
+    pub(crate) image: PathBuf,
+    pub(crate) naa: Naa,
+    pub(crate) block_len: u32,
+    /// It was recorded by a gateway that never redirects. A start may replace it, as in release 0.1.1.
+    pub(crate) until_restart: bool,
+}
+
+impl Binding {
+    /// Whether this is the disk with `naa`. A block size of `None` is the one that the disk had.
+    pub(crate) fn is(&self, naa: Option<Naa>, block_len: Option<u32>) -> bool {
+        naa == Some(self.naa) && block_len.is_none_or(|len| len == self.block_len)
+    }
+
+    /// Explains why `image` may not take this disk's place.
+    pub(crate) fn conflict(&self, target: &IscsiName, image: &Path) -> String {
+        format!(
+            "{} may know LUN {} of {target} as {}, through any gateway; its writes would go to {}{}",
+            self.initiator.as_deref().unwrap_or("an initiator"),
+            self.number,
+            self.image.display(),
+            if self.image == image { "another disk or block size at " } else { "" },
+            image.display()
+        )
+    }
+
+    /// The same, with the remedy for commands that have no `--force`.
+    pub(crate) fn refusal(&self, target: &IscsiName, image: &Path) -> String {
+        format!(
+            "{}. Restore the old numbers, or stop the initiators that use the old disk and run \
+             `lunkeep-target image state release {} {target}`",
+            self.conflict(target, image),
+            self.image.display()
+        )
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Stored {
+    /// 0 if the object does not exist.
+    version: u64,
+    bindings: Vec<Binding>,
+}
+
+impl record::Record for Stored {
+    const KIND: &'static str = "gateway numbers";
+    const VERSION: u32 = 1;
+}
+
+/// The history of one target. Every call connects to Ceph, and blocks.
+#[derive(Clone, Debug)]
+pub(crate) struct History {
+    pub(crate) client: ClientConfig,
+    /// Names the pool and namespace that get new bindings.
+    pub(crate) home: ImageName,
+    pub(crate) target: IscsiName,
+}
+
+impl History {
+    fn object(&self) -> String {
+        format!("lunkeep.numbers.{}", self.target)
+    }
+
+    fn load(&self, client: &Client) -> Result<Stored> {
+        let object = self.object();
+        let bytes = match client.read(&object, 0, LEN_MAX) {
+            Err(error) if error.is_not_found() => return Ok(Stored::default()),
+            bytes => bytes?,
+        };
+        record::decode(&bytes).map_err(|fault| {
+            GatewayError::Refused(match fault {
+                Fault::Version(found) => {
+                    format!("the object {object} has format version {found}; use a newer lunkeep-target")
+                }
+                Fault::Damaged(reason) => format!(
+                    "the object {object} is damaged: {reason}. Check the target's LUN numbers, and remove it \
+                     with `rados rm`"
+                ),
+            })
+        })
+    }
+
+    /// The objects with their places, beginning with `home`.
+    fn load_all(&self) -> Result<Vec<(Client, Stored)>> {
+        let history = self.clone();
+        let load = move |place: &Client| Ok((place.clone(), history.load(place)?));
+        search::everywhere(&Client::connect(&self.client, &self.home)?, load)
+    }
+
+    pub(crate) fn read(self) -> Result<Vec<Binding>> {
+        bounded(TIMEOUT, move || Ok(self.load_all()?.into_iter().flat_map(|(_, it)| it.bindings).collect()))
+    }
+
+    /// Applies `change` to the bindings of each object, and tells it whether that is the one at `home`.
+    /// Returns whether anything has changed.
+    pub(crate) fn update(self, change: impl Fn(&mut Vec<Binding>, bool) + Send + 'static) -> Result<bool> {
+        bounded(TIMEOUT, move || {
+            let mut has_changed = false;
+            for (index, (place, stored)) in self.load_all()?.into_iter().enumerate() {
+                has_changed |= self.update_at(&place, stored, |bindings| change(bindings, index == 0))?;
+            }
+            Ok(has_changed)
+        })
+    }
+
+    fn update_at(&self, place: &Client, mut old: Stored, change: impl Fn(&mut Vec<Binding>)) -> Result<bool> {
+        for _ in 0..ATTEMPTS_MAX {
+            let mut new = Stored { version: old.version + 1, bindings: old.bindings.clone() };
+            change(&mut new.bindings);
+            new.bindings.drain(..new.bindings.len().saturating_sub(BINDINGS_MAX));
+            if new.bindings == old.bindings {
+                return Ok(false);
+            }
+            let bytes = record::encode(&new, 0).ok().filter(|bytes| bytes.len() <= LEN_MAX);
+            let too_large = || GatewayError::Refused(format!("the object {} is full", self.object()));
+            let expected = Some(old.version).filter(|version| *version > 0);
+            if place.replace(&self.object(), expected, new.version, &bytes.ok_or_else(too_large)?, &[])? {
+                return Ok(true);
+            }
+            old = self.load(place)?;
+        }
+        Err(GatewayError::Timeout)
+    }
+}

@@ -1,0 +1,41 @@
+//! Looks for an object in all pools and namespaces that the Ceph user may read.
+
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::error::Result;
+use super::sync::spawn;
+use crate::ceph::Client;
+
+/// A pool that is unavailable must not stop LUNs that do not use it.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The results of `read` in the client's own namespace, which come first, and in the others where it succeeds.
+pub(super) fn everywhere<T: Send + 'static>(
+    client: &Client,
+    read: impl Fn(&Client) -> Result<T> + Clone + Send + 'static,
+) -> Result<Vec<T>> {
+    let (mut found, mut pools) = (vec![read(client)?], client.pools()?);
+    let (sender, results) = mpsc::channel();
+    for pool in pools.clone() {
+        let (client, read, sender) = (client.clone(), read.clone(), sender.clone());
+        spawn("gateway-search", move || {
+            let mut places = client.namespaces_of(&pool).unwrap_or_default();
+            places.retain(|place| place.name_of("") != client.name_of(""));
+            let found: Vec<T> = places.iter().flat_map(read).collect();
+            drop((client, places));
+            drop(sender.send((pool, found)));
+        })?;
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    while !pools.is_empty() {
+        let Ok((pool, more)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        else {
+            tracing::warn!(?pools, "pools do not respond; their LUN numbers are not compared");
+            break;
+        };
+        pools.retain(|other| *other != pool);
+        found.extend(more);
+    }
+    Ok(found)
+}

@@ -1,0 +1,156 @@
+//! Checks each change of a gateway's LUN numbers against their [history](numbers), and records it before
+//! initiators can see it. Other servers skip all of this.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use lunkeep_common::name::IscsiName;
+
+use super::membership::blocking;
+use super::refusal::Refusal;
+use super::state::{DiskId, Luns, Manager};
+use crate::gateway::GatewayLun;
+use crate::gateway::history::Binding;
+use crate::settings::access::AccessRules;
+use crate::settings::model::ServeSpec;
+use crate::settings::spec::LunAddress;
+use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::numbers::{self, View};
+
+type Served = BTreeMap<u16, Arc<PreparedLun>>;
+
+fn unavailable(target: &IscsiName, refusal: Refusal) -> Refusal {
+    Refusal {
+        reason: format!("cannot use the history of the LUN numbers of {target}: {}", refusal.reason),
+        ..refusal
+    }
+}
+
+impl Manager {
+    pub(super) fn served_luns(&self, target: &IscsiName) -> Served {
+        self.inventory().get(target).map(|own| own.luns.clone()).unwrap_or_default()
+    }
+
+    /// What the initiators of `target` may have seen. `paths` are images that it is about to get.
+    async fn read_history(
+        &self,
+        target: &IscsiName,
+        mut paths: Vec<PathBuf>,
+    ) -> Result<Vec<Binding>, Refusal> {
+        paths.extend(self.served_luns(target).values().map(|lun| lun.path.clone()));
+        let history = numbers::history(&self.configuration.active().ceph, target, paths);
+        let Some(history) = history else { return Ok(Vec::new()) };
+        blocking(move || history.read()).await.map_err(|refusal| unavailable(target, refusal))
+    }
+
+    /// Finds a disk whose number one of `luns` would take with `access`, and returns it with that LUN's image.
+    async fn replaced_disk(
+        &self,
+        target: &IscsiName,
+        access: &AccessRules,
+        luns: &Luns,
+    ) -> Result<Option<(Binding, PathBuf)>, Refusal> {
+        let known = self.read_history(target, luns.values().map(|lun| lun.path.clone()).collect()).await?;
+        let mut earlier = View::new(access, luns.keys().copied()).predecessors(&known);
+        Ok(luns.iter().find_map(|(number, new)| {
+            let old = earlier.remove(number)?.into_iter().find(|old| !old.is(new.naa, new.block))?;
+            Some((old, new.path.clone()))
+        }))
+    }
+
+    /// Refuses a [replaced disk](Self::replaced_disk), with `advice`.
+    pub(super) async fn check_history(
+        &self,
+        target: &IscsiName,
+        access: &AccessRules,
+        luns: &Luns,
+        advice: &str,
+    ) -> Result<(), Refusal> {
+        match self.replaced_disk(target, access, luns).await? {
+            Some((old, new)) => Err(Refusal::conflict(format!("{}. {advice}", old.conflict(target, &new)))),
+            None => Ok(()),
+        }
+    }
+
+    /// As [`Self::check_history`], for a configured LUN that could not be opened at first.
+    pub(super) async fn check_configured(&self, at: &LunAddress, lun: &PreparedLun) -> Result<(), Refusal> {
+        let (access, luns) = (self.access(Some(&at.target))?, Luns::from([(at.number, DiskId::of(lun))]));
+        let replaced = self.replaced_disk(&at.target, &access, &luns).await?;
+        replaced.map_or(Ok(()), |(old, new)| Err(Refusal::conflict(old.refusal(&at.target, &new))))
+    }
+
+    /// The numbers of `target` that [`Self::check_history`] would refuse for `disk`.
+    pub(super) async fn numbers_in_history(
+        &self,
+        target: &IscsiName,
+        disk: &DiskId,
+    ) -> Result<BTreeSet<u16>, Refusal> {
+        let (access, known) =
+            (self.access(Some(target))?, self.read_history(target, vec![disk.path.clone()]).await?);
+        let masked = access.entries.values().flat_map(|entry| &entry.grant.luns).flat_map(BTreeMap::values);
+        let candidates = known.iter().map(|old| old.number).chain(masked.copied());
+        let mut earlier = View::new(&access, candidates).predecessors(&known);
+        earlier.retain(|_, old| old.iter().any(|old| !old.is(disk.naa, disk.block)));
+        Ok(earlier.into_keys().collect())
+    }
+
+    /// Whether `access` could show a served LUN of `target` to an initiator under a new number. If not, the
+    /// history is left alone, so that a revocation does not wait for it.
+    pub(super) fn extends_view(&self, target: &IscsiName, access: &AccessRules) -> bool {
+        let view = |access: &AccessRules| View::new(access, self.served_luns(target).into_keys());
+        self.access(Some(target)).is_ok_and(|old| view(access).extends(&view(&old)))
+    }
+
+    /// Records that `target` shows `luns` with `access`, as a part of `config`.
+    async fn record_numbers(
+        &self,
+        config: &ServeSpec,
+        (target, access): (&IscsiName, &AccessRules),
+        luns: Served,
+    ) -> Result<(), Refusal> {
+        if config.ceph.gateway.is_none() {
+            return Ok(());
+        }
+        let (config, name, access) = (config.clone(), target.clone(), access.clone());
+        let recording = blocking(move || numbers::record(&config, (&name, &access), &luns, &[]));
+        recording.await.map_err(|refusal| unavailable(target, refusal))
+    }
+
+    /// Must precede the removal of `luns`, which goes on if Ceph fails. A gateway that redirects has recorded
+    /// them already.
+    pub(super) async fn record_removal(&self, target: &IscsiName, luns: Vec<u16>) {
+        let (config, name, served) = (self.configuration.active(), target.clone(), self.served_luns(target));
+        let is_used =
+            |lun: &u16| served.get(lun).and_then(|it| gateway_of(it)).is_some_and(GatewayLun::has_initiators);
+        let (true, Ok(access)) =
+            (!numbers::may_redirect(&config) && luns.iter().any(is_used), self.access(Some(target)))
+        else {
+            return;
+        };
+        if let Err(refusal) =
+            blocking(move || numbers::record(&config, (&name, &access), &served, &luns)).await
+        {
+            tracing::warn!("{}", unavailable(target, refusal).reason);
+        }
+    }
+
+    /// Records all that is served, as a part of `config`.
+    pub(super) async fn record_all(&self, config: &ServeSpec) -> Result<(), Refusal> {
+        let targets: Vec<_> = self.inventory().values().cloned().collect();
+        for target in targets {
+            self.record_numbers(config, (&target.name, &target.access), target.luns.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// As [`Self::record_numbers`], for the configuration in force.
+    pub(super) async fn record_active(
+        &self,
+        target: &IscsiName,
+        access: &AccessRules,
+        luns: Served,
+    ) -> Result<(), Refusal> {
+        self.record_numbers(&self.configuration.active(), (target, access), luns).await
+    }
+}

@@ -1,0 +1,250 @@
+//! Compares the LUN numbers of a gateway's target with their [`History`].
+//!
+//! A gateway does not know the sessions of the others, which may be paused or down, and a redirection can
+//! bring their initiators here at any time. So it assumes that every initiator has seen all that it may use.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use lunkeep_common::name::IscsiName;
+
+use super::lun::{PreparedLun, gateway_of};
+use crate::gateway::GatewayError;
+use crate::gateway::history::{Binding, History};
+use crate::image::Disk as _;
+use crate::iscsi::access::{Others, Selector};
+use crate::iscsi::config::LunMap;
+use crate::settings::access::AccessRules;
+use crate::settings::ceph::CephSpec;
+use crate::settings::model::{ServeSpec, TargetSpec};
+
+/// A number under which an initiator sees a LUN.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Mapping {
+    /// An entry of the access rules, or `None` for all other initiators.
+    initiator: Option<String>,
+    number: u16,
+    lun: u16,
+}
+
+/// What the initiators of a target see of some LUNs.
+#[derive(Debug)]
+pub(crate) struct View {
+    /// All entries, also those that see none of the LUNs.
+    named: BTreeSet<String>,
+    mappings: BTreeSet<Mapping>,
+}
+
+/// Whether one initiator may match both entries.
+fn may_overlap(one: Option<&String>, other: Option<&String>) -> bool {
+    fn name(entry: Option<&String>) -> Option<&str> {
+        entry?.split(" from ").next().filter(|name| *name != Selector::ANY_NAME)
+    }
+    name(one).zip(name(other)).is_none_or(|(one, other)| one == other)
+}
+
+impl View {
+    pub(crate) fn new(access: &AccessRules, luns: impl IntoIterator<Item = u16>) -> Self {
+        let unmasked: LunMap = luns.into_iter().map(|lun| (lun, lun)).collect();
+        let entries = access.entries.iter().map(|(it, entry)| (Some(it.to_string()), &entry.grant.luns));
+        let mut view = Self { named: BTreeSet::new(), mappings: BTreeSet::new() };
+        for (initiator, mask) in entries.chain((access.others != Others::Deny).then_some((None, &None))) {
+            let seen =
+                mask.as_ref().unwrap_or(&unmasked).iter().filter(|(_, lun)| unmasked.contains_key(lun));
+            let mapping = |(&number, &lun)| Mapping { initiator: initiator.clone(), number, lun };
+            view.mappings.extend(seen.map(mapping));
+            view.named.extend(initiator);
+        }
+        view
+    }
+
+    /// Whether an initiator may see a LUN or number here that it does not see in `old`.
+    pub(crate) fn extends(&self, old: &Self) -> bool {
+        let falls_back = |gone| self.mappings.iter().any(|it| may_overlap(it.initiator.as_ref(), Some(gone)));
+        !self.mappings.is_subset(&old.mappings) || old.named.difference(&self.named).any(falls_back)
+    }
+
+    /// Pairs the indices of `known` with the mappings that take their places.
+    fn successors(&self, known: &[Binding]) -> Vec<(usize, &Mapping)> {
+        let mut by_number = BTreeMap::<_, Vec<_>>::new();
+        for (index, old) in known.iter().enumerate() {
+            by_number.entry(old.number).or_default().push((old.initiator.as_ref(), index));
+        }
+        let mut pairs = Vec::new();
+        for new in &self.mappings {
+            let (own, Some(seen)) = (new.initiator.as_ref(), by_number.get(&new.number)) else { continue };
+            // Initiators come from other entries if this one is new, or if those are gone.
+            let is_new = own.is_some() && seen.iter().all(|(old, _)| *old != own);
+            let moves = |old: Option<&String>| is_new || old.is_some_and(|old| !self.named.contains(old));
+            let earlier = seen.iter().filter(|(old, _)| *old == own || moves(*old) && may_overlap(*old, own));
+            pairs.extend(earlier.map(|(_, index)| (*index, new)));
+        }
+        pairs
+    }
+
+    /// The bindings of `known` whose place each LUN takes.
+    pub(crate) fn predecessors(&self, known: &[Binding]) -> BTreeMap<u16, Vec<Binding>> {
+        let mut by_lun = BTreeMap::<_, Vec<_>>::new();
+        for (index, new) in self.successors(known) {
+            let old = known[index].clone();
+            let initiator = new.initiator.clone().or(old.initiator);
+            by_lun.entry(new.lun).or_default().push(Binding { initiator, ..old });
+        }
+        by_lun
+    }
+
+    /// Removes from `known` what this view replaces, except for the `current` bindings.
+    fn retire(&self, known: &mut Vec<Binding>, current: &HashSet<Binding>) {
+        // What unnamed initiators have seen stays when one of them gets a name.
+        let pairs = self.successors(known).into_iter();
+        let replaced =
+            pairs.filter(|(index, new)| new.initiator.is_none() || known[*index].initiator.is_some());
+        let (replaced, mut indices) = (replaced.map(|(index, _)| index).collect::<BTreeSet<_>>(), 0..);
+        known.retain(|old| indices.next().is_some_and(|it| !replaced.contains(&it)) || current.contains(old));
+    }
+}
+
+/// The history of `target`, which has or gets the images `paths`. `None` unless that involves a gateway's RBD LUNs.
+pub(crate) fn history<P: AsRef<Path>>(
+    ceph: &CephSpec,
+    target: &IscsiName,
+    paths: impl IntoIterator<Item = P>,
+) -> Option<History> {
+    ceph.gateway.as_ref()?;
+    let first = || paths.into_iter().find_map(|path| path.as_ref().to_str()?.parse().ok());
+    Some(History {
+        client: ceph.client.clone(),
+        home: ceph.group.clone().or_else(first)?,
+        target: target.clone(),
+    })
+}
+
+/// Stores that the initiators of `target` see `luns`, in place of what they saw under those numbers. Blocks.
+///
+/// Without redirection, an initiator changes gateways only if an address moves. Such gateways add only the LUNs
+/// that are being `removed` while some gateway has an initiator.
+pub(crate) fn record(
+    config: &ServeSpec,
+    (target, access): (&IscsiName, &AccessRules),
+    luns: &BTreeMap<u16, Arc<PreparedLun>>,
+    removed: &[u16],
+) -> Result<(), GatewayError> {
+    let Some(history) = history(&config.ceph, target, luns.values().map(|lun| &lun.path)) else {
+        return Ok(());
+    };
+    let until_restart = !may_redirect(config);
+    let view = View::new(access, luns.keys().copied());
+    let (mut current, mut added) = (HashSet::new(), Vec::new());
+    for Mapping { initiator, number, lun: own } in view.mappings.iter().cloned() {
+        let Some((lun, gateway)) = luns.get(&own).and_then(|lun| Some((lun, gateway_of(lun)?))) else {
+            continue;
+        };
+        let (image, block_len) = (lun.image().spec.path.clone(), lun.disk.geometry().logical_block);
+        let binding = Binding { initiator, number, image, naa: lun.naa, block_len, until_restart };
+        if !until_restart || removed.contains(&own) && gateway.has_initiators() {
+            added.push(binding.clone());
+        }
+        current.extend([Binding { until_restart: false, ..binding.clone() }, binding]);
+    }
+    let change = move |known: &mut Vec<Binding>, is_home: bool| {
+        view.retire(known, &current);
+        let stored: HashSet<_> = known.iter().cloned().collect();
+        known.extend(added.iter().filter(|new| is_home && !stored.contains(new)).cloned());
+    };
+    history.update(change).map(drop)
+}
+
+pub(crate) fn may_redirect(config: &ServeSpec) -> bool {
+    config.ceph.group.is_some() || !config.single_path.is_empty()
+}
+
+/// The disks whose places the LUNs of a starting gateway's `target` take. Blocks.
+pub(crate) fn predecessors(
+    ceph: &CephSpec,
+    target: &TargetSpec,
+) -> Result<BTreeMap<u16, Vec<Binding>>, GatewayError> {
+    let paths = target.images().map(|(_, image)| &image.path);
+    let Some(history) = target.name.as_ref().and_then(|name| history(ceph, name, paths)) else {
+        return Ok(BTreeMap::new());
+    };
+    let mut known = history.read()?;
+    known.retain(|old| !old.until_restart);
+    Ok(View::new(&target.access, target.luns.keys().copied()).predecessors(&known))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::spec::Authentication;
+    use crate::store::Naa;
+
+    fn masked(lun: u16) -> AccessRules {
+        let name = "iqn.2026-11.org.example:guest".parse().unwrap();
+        AccessRules::only(Authentication::None, [(name, Some([(0, lun)].into()))])
+    }
+
+    fn view(access: &AccessRules) -> View {
+        View::new(access, [0, 1])
+    }
+
+    fn naa(lun: u16) -> Naa {
+        Naa::generate(u64::from(lun * 256 + 256).to_be_bytes())
+    }
+
+    fn shown(access: &AccessRules) -> Vec<Binding> {
+        let binding = |Mapping { initiator, number, lun }| Binding {
+            initiator,
+            number,
+            image: format!("rbd:p/{lun}").into(),
+            naa: naa(lun),
+            block_len: 512,
+            until_restart: false,
+        };
+        view(access).mappings.into_iter().map(binding).collect()
+    }
+
+    fn is_swap(known: &[Binding], access: &AccessRules) -> bool {
+        let earlier = view(access).predecessors(known);
+        earlier.iter().any(|(lun, old)| old.iter().any(|old| !old.is(Some(naa(*lun)), None)))
+    }
+
+    #[test]
+    fn masks_are_compared_with_the_open_view() {
+        assert!(!is_swap(&shown(&AccessRules::default()), &masked(0)));
+        assert!(is_swap(&shown(&AccessRules::default()), &masked(1)));
+        assert!(is_swap(&shown(&masked(1)), &AccessRules::default()));
+        assert!(is_swap(&shown(&masked(1)), &masked(0)));
+    }
+
+    #[test]
+    fn masks_are_compared_with_address_entries() {
+        let mut by_address = masked(1);
+        let (_, entry) = by_address.entries.pop_first().unwrap();
+        by_address.entries.insert(Selector { name: None, from: ["::1".parse().unwrap()].into() }, entry);
+        let mut both = masked(0);
+        both.entries.extend(by_address.entries.clone());
+        assert!(is_swap(&shown(&by_address), &both) && is_swap(&shown(&both), &by_address));
+        assert!(!is_swap(&shown(&both), &both));
+    }
+
+    #[test]
+    fn forced_change_is_not_refused_again() {
+        for (before, after) in [(AccessRules::default(), masked(1)), (masked(1), AccessRules::default())] {
+            let mut known = shown(&before);
+            view(&after).retire(&mut known, &HashSet::new());
+            known.extend(shown(&after));
+            assert!(!is_swap(&known, &after));
+            assert!(is_swap(&known, &before));
+        }
+    }
+
+    #[test]
+    fn revocation_extends_a_view_only_if_others_are_admitted() {
+        let nobody = AccessRules::only(Authentication::None, []);
+        assert!(!view(&nobody).extends(&view(&masked(0))));
+        let open = AccessRules { others: Others::Allow, ..masked(0) };
+        assert!(view(&AccessRules::default()).extends(&view(&open)));
+        assert!(!view(&open).extends(&view(&open)));
+    }
+}
