@@ -34,13 +34,40 @@
 //! After a failed sync or a panic, the LUN rejects writes until it is reopened. Invalid input from an initiator
 //! fails its command or closes its connection, and never reaches the caller. Starting and changing a server
 //! return [`StartError`](server::StartError) and [`ChangeError`](server::ChangeError).
+//!
+//! # Features
+//!
+//! The default feature `cli` adds the `lunkeep-target` program, with its configuration files, HTTP control
+//! interface and Ceph support. The API on this page does not need it, and tests build faster without it:
+//!
+//! ```toml
+//! [dev-dependencies]
+//! lunkeep-target = { path = "../lunkeep/target", default-features = false }
+//! ```
+
+// Only the program uses some items of the lower layers, and only `compat` exports others. The default build
+// checks these lints for all code.
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports))]
 
 pub mod backend;
 mod budget;
+#[cfg(feature = "cli")]
 mod ceph;
+/// Only the plain types that `settings` stores.
+#[cfg(not(feature = "cli"))]
+mod ceph {
+    mod config;
+    mod name;
+
+    pub(crate) use config::ClientConfig;
+    pub(crate) use name::ImageName;
+}
+#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
+#[cfg(feature = "cli")]
 mod compat;
+#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod daemon {
     pub use crate::compat::*;
@@ -50,14 +77,18 @@ pub mod device;
 mod embedded;
 #[doc(hidden)]
 pub mod engine;
+#[cfg(feature = "cli")]
 mod gateway;
+#[cfg(feature = "cli")]
 mod http;
 pub mod image;
+#[cfg(feature = "cli")]
 mod import;
 mod iscsi;
 #[doc(hidden)]
 pub mod limits;
 mod lun;
+#[cfg(feature = "cli")]
 mod manager;
 mod reactor;
 pub mod server;

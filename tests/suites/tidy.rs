@@ -106,10 +106,13 @@ fn dependencies_have_permissive_licences() {
 }
 
 #[test]
-fn initiator_library_has_few_dependencies() {
-    assert_none(&packages::library_violations(&packages::initiator_dependencies(&["--no-default-features"])));
-    let with_program = packages::library_violations(&packages::initiator_dependencies(&[]));
-    assert!(with_program.iter().any(|violation| violation.contains("clap")), "{with_program:?}");
+fn libraries_have_few_dependencies() {
+    for (package, limit) in [("lunkeep-initiator", 64), ("lunkeep-target", 90)] {
+        let violations = |flags| packages::library_violations(&packages::dependencies(package, flags), limit);
+        assert_none(&violations(&["--no-default-features"]));
+        let with_program = violations(&[]);
+        assert!(with_program.iter().any(|violation| violation.contains("on clap")), "{with_program:?}");
+    }
 }
 
 #[test]

@@ -298,6 +298,17 @@ impl Ownership for GatewayLun {
         Some(self)
     }
 
+    fn owner_portals(&self, own: PortalGroupTag) -> Option<Vec<String>> {
+        let LunStatus { access, owner, gateways, .. } = self.status();
+        if access == AccessState::Active || gateways.is_empty() {
+            return None;
+        }
+        let owner =
+            gateways.into_iter().find(|it| owner.as_ref() == Some(&it.name) && it.portal_group != own.0);
+        // A gateway publishes its portals just after it starts, so the list may still be empty.
+        Some(owner.map(|owner| owner.portals).unwrap_or_default())
+    }
+
     fn attach(&self, unit: Arc<dyn GatewayUnit>) {
         *lock(&self.shared.unit) = Some(unit);
         self.shared.announce_ports();

@@ -6,7 +6,6 @@
 //!
 //! A login does not show whether its initiator uses multipath, so the configuration names these initiators.
 
-use std::any::Any;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +17,7 @@ use lunkeep_common::text::address::TargetAddress;
 use tokio::sync::Notify;
 
 use super::trace::Route;
-use crate::device::{AccessState, Completion};
-use crate::gateway::GatewayLun;
+use crate::device::Completion;
 use crate::lun::unit::{LunView, Unit};
 
 /// An initiator name, or the beginning of one followed by `*`.
@@ -72,18 +70,12 @@ pub(super) enum Location {
 }
 
 fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
-    let gateway = unit.config.reservations.ownership.as_any().and_then(<dyn Any>::downcast_ref::<GatewayLun>);
-    let status = gateway.map(GatewayLun::status);
-    let Some(status) = status.filter(|it| it.access != AccessState::Active && !it.gateways.is_empty()) else {
-        return Location::Here;
-    };
-    let mut gateways = status.gateways.iter();
-    match gateways.find(|it| status.owner.as_ref() == Some(&it.name) && it.portal_group != own.0) {
-        // It publishes its portals just after it starts.
-        Some(owner) if !owner.portals.is_empty() => {
-            nearest(&owner.portals, route.initiator.ip(), route.target).map_or(Location::Split, Location::At)
+    match unit.config.reservations.ownership.owner_portals(own) {
+        None => Location::Here,
+        Some(portals) if portals.is_empty() => Location::Unknown,
+        Some(portals) => {
+            nearest(&portals, route.initiator.ip(), route.target).map_or(Location::Split, Location::At)
         }
-        _ => Location::Unknown,
     }
 }
 

@@ -9,10 +9,11 @@ use lunkeep_common::login::chap::ChapAlgorithm;
 use crate::limits::MEMORY_BUDGET_MIN;
 use crate::server::config::{IoEngine, IoLimits};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "cli", derive(clap::ValueEnum))]
 pub(crate) enum Engine {
     Auto,
-    #[value(name = "io_uring")]
+    #[cfg_attr(feature = "cli", value(name = "io_uring"))]
     IoUring,
     Threads,
 }
@@ -30,6 +31,7 @@ impl Engine {
     }
 }
 
+#[cfg(feature = "cli")]
 impl FromStr for Engine {
     type Err = String;
 

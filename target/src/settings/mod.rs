@@ -5,10 +5,13 @@
 
 pub(crate) mod access;
 pub(crate) mod address;
+#[cfg(feature = "cli")]
 pub(crate) mod addresses;
 pub(crate) mod ceph;
+#[cfg(feature = "cli")]
 pub(crate) mod config;
 pub(crate) mod disk_flag;
+#[cfg(feature = "cli")]
 pub(crate) mod group;
 pub(crate) mod identity;
 pub(crate) mod io;
@@ -17,6 +20,7 @@ pub(crate) mod lun;
 pub(crate) mod model;
 pub(crate) mod name;
 pub(crate) mod paths;
+#[cfg(feature = "cli")]
 pub(crate) mod plan;
 pub(crate) mod secret;
 pub(crate) mod spec;

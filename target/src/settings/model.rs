@@ -18,6 +18,7 @@ use super::spec::{
     Authentication, Control, Credential, LunAddress, PortalSpec, default_portals, exclude_each_other,
 };
 use super::token::Token;
+#[cfg(feature = "cli")]
 use crate::gateway;
 use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
@@ -268,6 +269,7 @@ impl ServeSpec {
     }
 
     /// Checks the RBD LUNs, and gives a gateway its portal group and timers.
+    #[cfg(feature = "cli")]
     pub(crate) fn apply_ceph(&mut self) -> Result<(), String> {
         self.check_rbd()?;
         if self.ceph.group.is_some() && self.ceph.gateway.is_none() {

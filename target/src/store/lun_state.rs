@@ -180,6 +180,13 @@ pub trait Ownership: Debug + Send + Sync {
     fn remote_portals(&self) -> Vec<(PortalGroupTag, String)> {
         Vec::new()
     }
+
+    /// The portals (`host:port`) of the gateway that owns the unit, for the gateway with portal group `own`.
+    /// `None` if this server owns it or is its only server; empty while they are unknown. Must not block.
+    #[doc(hidden)]
+    fn owner_portals(&self, _own: PortalGroupTag) -> Option<Vec<String>> {
+        None
+    }
 }
 
 /// See [`Ownership::confirmation`].

@@ -12,6 +12,7 @@ use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::device::ChosenIdentity;
+#[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
 use crate::image::{Disk as _, Format};
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
@@ -168,12 +169,14 @@ impl PreparedLun {
         ))
     }
 
+    #[cfg(feature = "cli")]
     pub(crate) fn cache(&self) -> Cache {
         if self.disk.is_direct_io() || gateway_of(self).is_some() { Cache::None } else { Cache::Writeback }
     }
 
     /// Switches the cache mode. Blocks until the running requests have completed. An RBD LUN is never cached.
     pub(crate) fn set_cache(&self, cache: Cache) -> Result<(), ImageError> {
+        #[cfg(feature = "cli")]
         if gateway_of(self).is_some() {
             return Ok(());
         }
@@ -189,6 +192,7 @@ impl PreparedLun {
     /// Fails if the disk cannot be closed, or a writable image was replaced or deleted while it was served.
     pub fn close(&self) -> Result<(), CloseError> {
         let closed = self.disk.close();
+        #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());
         let (file, path) = {
             let mut image = self.image();
@@ -211,6 +215,7 @@ impl PreparedLun {
 }
 
 /// The group membership of an RBD LUN; `None` for a file.
+#[cfg(feature = "cli")]
 pub(crate) fn gateway_of(lun: &PreparedLun) -> Option<&GatewayLun> {
     lun.unit.reservations.ownership.as_any().and_then(<dyn Any>::downcast_ref)
 }

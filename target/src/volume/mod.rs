@@ -15,10 +15,12 @@ pub(crate) mod images;
 pub(crate) mod lun;
 mod made;
 pub(crate) mod media;
+#[cfg(feature = "cli")]
 pub(crate) mod numbers;
 pub(crate) mod parallel;
 pub(crate) mod prepare;
 pub(crate) mod probe;
+#[cfg(feature = "cli")]
 pub(crate) mod rbd;
 pub(crate) mod recovery;
 pub(crate) mod sector_size;
@@ -27,4 +29,5 @@ pub(crate) mod server_config;
 pub(crate) mod snapshots;
 mod swapped;
 pub(crate) mod vmdk;
+#[cfg(feature = "cli")]
 pub(crate) mod writable;

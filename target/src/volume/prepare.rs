@@ -16,13 +16,14 @@ use super::error::PrepareError;
 use super::images::{self, ImageError};
 use super::lun::{FailedLun, FailedLuns, LunImage, Prepared, PreparedLun, PreparedTarget};
 use super::made::Made;
-use super::numbers;
 use super::parallel::parallel_map;
 use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use super::snapshots::space;
-use super::{displaced, probe, rbd, sector_size, swapped};
+use super::{displaced, probe, sector_size, swapped};
+#[cfg(feature = "cli")]
+use super::{numbers, rbd};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::device::ChosenIdentity;
@@ -47,6 +48,7 @@ impl Prepared {
         let mut opening = Opening { parents, ..Opening::default() };
         let opened = opening.targets(spec).and_then(refuse_same_names).and_then(|targets| {
             let port_numbers = number_ports(&targets, &spec.portals)?;
+            #[cfg(feature = "cli")]
             record_numbers(spec, &targets)?;
             Ok((targets, port_numbers))
         });
@@ -65,6 +67,7 @@ impl Prepared {
 }
 
 /// Adds the RBD LUNs of a gateway to the history of its LUN numbers.
+#[cfg(feature = "cli")]
 fn record_numbers(spec: &ServeSpec, targets: &[PreparedTarget]) -> Result<(), PrepareError> {
     let record = |(target, own): (&PreparedTarget, &TargetSpec)| {
         let Some(first) = target.luns.values().find(|lun| is_rbd(&lun.path)) else { return Ok(()) };
@@ -89,50 +92,61 @@ struct Opening {
 impl Opening {
     /// Opens every image, and then resolves the `same_as` LUNs.
     fn targets(&mut self, spec: &ServeSpec) -> Result<Vec<PreparedTarget>, PrepareError> {
-        let (mut opened, mut remote, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut opened, mut failed) = (Vec::new(), Vec::new());
+        #[cfg(feature = "cli")]
+        let mut remote = Vec::new();
         let hung =
             probe::unresponsive(spec.images().filter(|lun| lun.optional && !is_rbd(&lun.path)), &spec.state);
-        let histories =
+        #[cfg(feature = "cli")]
+        let mut histories =
             parallel_map(spec.targets.iter().collect(), |it| numbers::predecessors(&spec.ceph, it));
-        for (at, (target, mut history)) in spec.targets.iter().zip(histories).enumerate() {
+        for (at, target) in spec.targets.iter().enumerate() {
             for (_, number, source) in sources(target) {
                 let LunSource::Image(lun) = source else { continue };
                 let (place, before) = (place_of(target, number), self.disks.len());
-                let predecessors =
-                    history.as_mut().ok().and_then(|it| it.remove(&number)).unwrap_or_default();
-                let refusal = match (is_rbd(&lun.path), &target.name) {
-                    (true, _) => history.as_ref().err().map(ToString::to_string),
-                    // Only RBD images are recorded, so a file is always another disk.
-                    (false, name) => predecessors
-                        .first()
-                        .zip(name.as_ref())
-                        .map(|(old, name)| old.refusal(name, &lun.path)),
-                };
-                if let Some(reason) = refusal {
-                    failed.push((
-                        at,
-                        number,
-                        tolerate(target, number, refused(&lun.image(), reason).into())?,
-                    ));
-                } else if lun.optional && hung.contains(&*lun.path) {
+                #[cfg(feature = "cli")]
+                {
+                    let history = &mut histories[at];
+                    let predecessors =
+                        history.as_mut().ok().and_then(|it| it.remove(&number)).unwrap_or_default();
+                    let refusal = match (is_rbd(&lun.path), &target.name) {
+                        (true, _) => history.as_ref().err().map(ToString::to_string),
+                        // Only RBD images are recorded, so a file is always another disk.
+                        (false, name) => predecessors
+                            .first()
+                            .zip(name.as_ref())
+                            .map(|(old, name)| old.refusal(name, &lun.path)),
+                    };
+                    if let Some(reason) = refusal {
+                        failed.push((
+                            at,
+                            number,
+                            tolerate(target, number, refused(&lun.image(), reason).into())?,
+                        ));
+                        continue;
+                    }
+                    if is_rbd(&lun.path) {
+                        check_lun(lun, (&spec.state, &self.parents), &place, &mut self.seen)?;
+                        let logins = rbd::Logins::new(&target.access);
+                        remote.push((
+                            at,
+                            lun,
+                            rbd::Export {
+                                target: target.name.clone(),
+                                number,
+                                logins,
+                                golden: lun.from.clone(),
+                                identity: lun.identity.clone(),
+                                predecessors,
+                            },
+                        ));
+                        continue;
+                    }
+                }
+                if lun.optional && hung.contains(&*lun.path) {
                     let source = io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
                     let error = ImageError::from(HostFileError::Io { path: lun.path.clone(), source });
                     failed.push((at, number, tolerate(target, number, error.into())?));
-                } else if is_rbd(&lun.path) {
-                    check_lun(lun, (&spec.state, &self.parents), &place, &mut self.seen)?;
-                    let logins = rbd::Logins::new(&target.access);
-                    remote.push((
-                        at,
-                        lun,
-                        rbd::Export {
-                            target: target.name.clone(),
-                            number,
-                            logins,
-                            golden: lun.from.clone(),
-                            identity: lun.identity.clone(),
-                            predecessors,
-                        },
-                    ));
                 } else {
                     match self.lun(lun, &spec.state, &place) {
                         Ok(lun) => opened.push((at, number, lun)),
@@ -146,10 +160,13 @@ impl Opening {
                 }
             }
         }
+        #[cfg(feature = "cli")]
         let joined = rbd::open_all(remote, &spec.ceph, &spec.state);
         let begun = parallel_map(opened, |(at, number, lun)| (at, number, lun.begin()));
+        #[cfg(feature = "cli")]
+        let begun = begun.into_iter().chain(joined);
         let mut luns = vec![BTreeMap::new(); spec.targets.len()];
-        for (at, number, lun) in begun.into_iter().chain(joined) {
+        for (at, number, lun) in begun {
             let (Some(luns), Some(target)) = (luns.get_mut(at), spec.targets.get(at)) else { continue };
             // A damaged record of its ports would otherwise fail the whole start.
             let readable = |lun: PreparedLun| match lun.folder.port_numbers() {

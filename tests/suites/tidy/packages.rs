@@ -59,10 +59,11 @@ pub(crate) fn metadata() -> Value {
     serde_json::from_slice(&output.stdout).expect("cargo metadata prints JSON")
 }
 
-/// The crates that a user of `lunkeep-initiator` compiles with these Cargo flags, as `name version`.
-pub(crate) fn initiator_dependencies(flags: &[&str]) -> BTreeSet<String> {
+/// The crates that a user of `package` compiles with these Cargo flags, as `name version`.
+pub(crate) fn dependencies(package: &str, flags: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args("tree --offline --locked -p lunkeep-initiator --edges normal,build --prefix none".split(' '))
+        .args("tree --offline --locked --edges normal,build --prefix none -p".split(' '))
+        .arg(package)
         .args(flags)
         .current_dir(source::root())
         .output()
@@ -72,14 +73,26 @@ pub(crate) fn initiator_dependencies(flags: &[&str]) -> BTreeSet<String> {
     lines.lines().filter_map(|line| line.split(" (").next()).map(str::to_owned).collect()
 }
 
-/// Checks that `crates` are fewer than 65 and include none for command lines, progress bars or log
-/// formatting.
-pub(crate) fn library_violations(crates: &BTreeSet<String>) -> Vec<String> {
-    const PROGRAM_ONLY: [&str; 7] =
-        ["anstream", "clap", "console", "hdrhistogram", "indicatif", "lunkeep-console", "tracing-subscriber"];
+/// Checks that `crates` are at most `limit` and include none for command lines, progress bars, log formatting,
+/// configuration files, HTTP, Ceph or allocation.
+pub(crate) fn library_violations(crates: &BTreeSet<String>, limit: usize) -> Vec<String> {
+    const PROGRAM_ONLY: [&str; 12] = [
+        "anstream",
+        "clap",
+        "console",
+        "hdrhistogram",
+        "http",
+        "hyper",
+        "indicatif",
+        "libloading",
+        "lunkeep-console",
+        "mimalloc",
+        "toml",
+        "tracing-subscriber",
+    ];
     let unwanted = crates.iter().filter(|name| PROGRAM_ONLY.iter().any(|prefix| name.starts_with(prefix)));
     let mut found: Vec<_> = unwanted.map(|name| format!("the library depends on {name}")).collect();
-    if crates.len() >= 65 {
+    if crates.len() > limit {
         found.push(format!("the library needs {} crates: {crates:?}", crates.len()));
     }
     found
