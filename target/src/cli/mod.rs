@@ -97,9 +97,9 @@ fn run() -> ExitCode {
         // Make output non-blocking, and keep a failure to print out of the server's exit code.
         Command::Serve(args) if !args.check => {
             let _console = lunkeep_console::detach();
-            return serve::run_with_io(&args, &io).into();
+            return serve::launch(serve::Launch::of(args, io)).into();
         }
-        Command::Serve(args) => serve::run_with_io(&args, &io).into(),
+        Command::Serve(args) => serve::launch(serve::Launch::of(args, io)).into(),
         Command::Image(args) => image::run(&args),
         Command::Generate(args) => generate::run(&args).into(),
         Command::Ctl(args) => ctl::run(&args).into(),

@@ -6,6 +6,7 @@
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "forwarders to documented items")]
 
 mod model;
+pub mod prepare;
 pub mod spec;
 mod tables;
 
@@ -24,7 +25,24 @@ pub mod disk_flag {
 }
 
 pub mod facts {
+    use std::net::{IpAddr, SocketAddr};
+
+    use super::prepare::Prepared;
     pub use crate::cli::serve::facts::{Doors, Facts, LunFacts, PortalFacts, TargetFacts};
+    use crate::settings::spec::{Authentication, PortalSpec};
+
+    impl Facts {
+        #[must_use]
+        pub fn new(
+            prepared: &Prepared,
+            discovery: &Authentication,
+            portals: &[(PortalSpec, SocketAddr)],
+            interfaces: &[IpAddr],
+            doors: Doors<'_>,
+        ) -> Self {
+            Self::of(&prepared.current(), discovery, portals, interfaces, doors)
+        }
+    }
 }
 
 pub mod images {
@@ -141,11 +159,11 @@ pub mod control {
     pub mod manager {
         use std::net::SocketAddr;
 
+        use crate::compat::prepare::Prepared;
         use crate::compat::spec::ServeSpec;
         pub use crate::manager::configuration::Configuration;
         pub use crate::manager::state::Manager;
         use crate::server::ServerHandle;
-        use crate::volume::lun::Prepared;
 
         pub type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
 
@@ -161,44 +179,11 @@ pub mod control {
                 Self::serving(
                     server,
                     portals,
-                    prepared,
+                    prepared.into_current(),
                     spec.current(),
                     Box::new(move || read().map(ServeSpec::current)),
                 )
             }
-        }
-    }
-}
-
-pub mod prepare {
-    use std::sync::Arc;
-
-    use super::spec::{LunSpec, ServeSpec};
-    use crate::backend::file::ParentFolders;
-    use crate::store::StateLocation;
-    pub use crate::volume::error::{CloseError, PrepareError};
-    pub use crate::volume::lun::{LunImage, Prepared, PreparedLun, PreparedTarget};
-    pub use crate::volume::prepare::OpenLun;
-
-    pub fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
-        crate::volume::check::check(&spec.clone().current(), &mut Vec::new())
-    }
-
-    impl Prepared {
-        pub fn open(spec: &ServeSpec) -> Result<Self, PrepareError> {
-            Self::open_all(&spec.clone().current()).map(|(prepared, _)| prepared)
-        }
-    }
-
-    impl OpenLun {
-        pub fn open(
-            spec: &LunSpec,
-            state: &StateLocation,
-            parents: &Arc<ParentFolders>,
-            place: &str,
-            served: &[(String, Arc<PreparedLun>)],
-        ) -> Result<Self, PrepareError> {
-            Self::open_image(&spec.clone().into(), state, parents, place, served)
         }
     }
 }
@@ -210,7 +195,7 @@ pub mod server_config {
 
     #[must_use]
     pub fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
-        crate::volume::server_config::server_config(&spec.clone().current(), prepared)
+        crate::volume::server_config::server_config(&spec.clone().current(), &prepared.current())
     }
 }
 

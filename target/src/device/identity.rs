@@ -78,7 +78,7 @@ impl<const MAX: usize> fmt::Display for Ascii<MAX> {
 
 /// The identifiers that replace a LUN's generated ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ChosenIdentity {
+pub(crate) struct ChosenIdentity {
     pub(crate) naa: Option<NaaDesignator>,
     pub(crate) second_naa: Option<NaaDesignator>,
     /// The whole T10 vendor ID based designator, whose first 8 characters are its vendor.
@@ -91,16 +91,6 @@ pub struct ChosenIdentity {
 }
 
 impl ChosenIdentity {
-    pub(crate) const NONE: &Self = &Self {
-        naa: None,
-        second_naa: None,
-        t10_id: None,
-        vendor: None,
-        product: None,
-        revision: None,
-        serial_width: None,
-    };
-
     /// Replaces the texts of `identity`.
     pub(super) fn apply(&self, identity: &mut Identity) {
         self.vendor.iter().for_each(|text| identity.vendor.clone_from(&text.0));

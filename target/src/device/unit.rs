@@ -101,7 +101,7 @@ impl LogicalUnit {
         config.medium.checked()?;
         let (tasks, state) = (TaskSet::new(config.tasks), State::new(&config));
         Ok(Self {
-            designators: ChosenIdentity::NONE.designators(&config.identity),
+            designators: ChosenIdentity::default().designators(&config.identity),
             config,
             state,
             nexuses: FxHashMap::default(),
@@ -118,13 +118,6 @@ impl LogicalUnit {
             groups: PortGroups::default(),
             claims: Claims::default(),
         })
-    }
-
-    /// Reports the `chosen` identifiers in place of the configured ones.
-    pub(crate) fn with_identity(mut self, chosen: &ChosenIdentity) -> Self {
-        chosen.apply(&mut self.config.identity);
-        self.designators = chosen.designators(&self.config.identity);
-        self
     }
 
     /// Attaches the nexus of a session that has logged in.

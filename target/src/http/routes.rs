@@ -119,6 +119,8 @@ pub static ROUTES: &[Route] = &[
     route!(POST "/v1/luns/grow" grow_lun(GROW_LUN: model::GrowLun) -> LUN_CHANGED: model::LunChanged, "Grow a LUN"),
     route!(POST "/v1/luns/limit" limit_lun(LIMIT_LUN: io::LunLimits) -> LUN_LIMITS: io::LunLimits,
         "Change the IOPS and bandwidth limits of a LUN"),
+    route!(POST "/v1/luns/update" update_lun(UPDATE_LUN: model::UpdateLun) -> LUN_CHANGED: model::LunChanged,
+        "Change the options of an added LUN without interrupting it"),
     route!(POST "/v1/luns/snapshot" snapshot_lun(SNAPSHOT_LUN: model::SnapshotLun) -> SNAPSHOT: model::Snapshot,
         "Snapshot a LUN: its image becomes the parent of a new one"),
     route!(POST "/v1/luns/reset" reset_lun(FORCE_LUN: model::ForceLun) -> LUN_CHANGED: model::LunChanged,

@@ -659,3 +659,4 @@ mod generate;
     may("session", Number(65535), "The session's handle (TSIH)"),
     may("target", Text, "Every session of this target"),
 ]};
+pub(super) static UPDATE_LUN: Schema = Schema { name: "UpdateLun", about: "", fields: &[] };

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
 
-use super::config::LunConfig;
 use super::error::StartError;
+use super::target::LunSetup;
 use crate::backend::pool::Pool;
-use crate::device::LogicalUnit;
 use crate::device::reservation::Record;
+use crate::device::{LogicalUnit, Properties};
 use crate::image::Disk;
 use crate::image::Storage;
 use crate::lun::claims;
@@ -23,6 +23,7 @@ use crate::telemetry::events::Events;
 /// A unit and where it is exported.
 pub(super) struct Export {
     pub(super) unit: Arc<UnitConfig>,
+    properties: Properties,
     /// The target and LUN to name in errors.
     pub(super) first: (IscsiName, u16),
     /// The LUN that it has in each target.
@@ -31,7 +32,7 @@ pub(super) struct Export {
 
 /// The distinct logical units of these targets, in configuration order.
 pub(super) fn exports<'a>(
-    targets: impl IntoIterator<Item = (&'a IscsiName, &'a [LunConfig])>,
+    targets: impl IntoIterator<Item = (&'a IscsiName, &'a [LunSetup])>,
 ) -> Result<Vec<Export>, StartError> {
     let mut found: Vec<Export> = Vec::new();
     let mut index: HashMap<*const UnitConfig, usize> = HashMap::new();
@@ -44,7 +45,12 @@ pub(super) fn exports<'a>(
             }
             let at = *index.entry(Arc::as_ptr(&lun.unit)).or_insert_with(|| {
                 let first = (name.clone(), number);
-                found.push(Export { unit: lun.unit.clone(), first, places: BTreeMap::new() });
+                found.push(Export {
+                    unit: lun.unit.clone(),
+                    properties: lun.properties.clone(),
+                    first,
+                    places: BTreeMap::new(),
+                });
                 found.len() - 1
             });
             if let Some(first) = found[at].places.insert(name.clone(), number) {
@@ -101,9 +107,10 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
         Err(source) => return Err(StartError::Parameters { name, number, source }),
     }
     let mut device = match LogicalUnit::new(device) {
-        Ok(device) => device.with_identity(parameters.identity()),
+        Ok(device) => device,
         Err(source) => return Err(StartError::Shape { name, number, source }),
     };
+    device.set_properties(&export.unit.device.identity, &export.properties);
     let places: Vec<_> = export.places.iter().map(|(name, number)| format!("{name} LUN {number}")).collect();
     let place = places.join(", ");
     let metadata = claims::load(&mut device, reservations.store.claims(), &place);

@@ -7,7 +7,8 @@ use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
 
 use super::access::{Grant, Rules};
-use super::config::{AccessList, PortalGroups, Redirect, TargetConfig};
+use super::config::{AccessList, LunConfig, PortalGroups, Redirect, TargetConfig};
+use crate::device::Properties;
 use crate::lun::config::UnitConfig;
 use crate::lun::unit::LunView;
 
@@ -40,10 +41,44 @@ impl LoginPolicy {
     }
 }
 
+/// A target to be served. The public [`TargetConfig`] is converted to it.
+#[derive(Debug)]
+pub(crate) struct TargetSetup {
+    pub(crate) name: IscsiName,
+    pub(crate) alias: Option<String>,
+    pub(crate) luns: Vec<LunSetup>,
+    pub(crate) logins: LoginPolicy,
+    pub(crate) portal_groups: PortalGroups,
+    pub(crate) redirect: Option<Redirect>,
+}
+
+impl From<TargetConfig> for TargetSetup {
+    fn from(config: TargetConfig) -> Self {
+        let TargetConfig { name, alias, luns, authentication, access, portal_groups, redirect } = config;
+        let luns = luns.into_iter().map(LunSetup::from).collect();
+        Self { name, alias, luns, logins: LoginPolicy::new(authentication, access), portal_groups, redirect }
+    }
+}
+
+/// A LUN to be served. The public [`LunConfig`] is converted to it.
+#[derive(Debug)]
+pub(crate) struct LunSetup {
+    pub(crate) number: u16,
+    pub(crate) unit: Arc<UnitConfig>,
+    /// Ignored if another target already exports the unit.
+    pub(crate) properties: Properties,
+}
+
+impl From<LunConfig> for LunSetup {
+    fn from(LunConfig { number, unit }: LunConfig) -> Self {
+        Self { number, properties: Properties::of(&unit.device), unit }
+    }
+}
+
 impl Target {
-    pub(crate) fn new(config: TargetConfig, units: LunView) -> Self {
-        let TargetConfig { name, alias, authentication, access, portal_groups, redirect, .. } = config;
-        Self { name, alias, logins: LoginPolicy::new(authentication, access), portal_groups, redirect, units }
+    pub(crate) fn new(setup: TargetSetup, units: LunView) -> Self {
+        let TargetSetup { name, alias, logins, portal_groups, redirect, .. } = setup;
+        Self { name, alias, logins, portal_groups, redirect, units }
     }
 
     /// The LUN under which the target exports the unit with this configuration.

@@ -9,10 +9,10 @@ use std::sync::{Arc, Weak};
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, PortalGroupTag, TargetPort};
 
-use super::config::{LunConfig, PortalGroups, Settings, TargetConfig};
+use super::config::{PortalGroups, Settings};
 use super::error::StartError;
 use super::stored::{Export, LoadPlan, Stored, StoredUnit, exports};
-use super::target::{LoginPolicy, Target};
+use super::target::{LunSetup, Target, TargetSetup};
 use crate::device::{ExportPort, Nexus, ReservationSetup};
 use crate::limits::TARGETS_REMOVED_REMEMBERED_MAX;
 use crate::lun::config::UnitConfig;
@@ -105,13 +105,13 @@ impl Topology {
     }
 
     /// Validates new targets, and lists the state to load before [`Topology::add_targets`].
-    pub(crate) fn plan_targets(&self, configs: &[TargetConfig]) -> Result<LoadPlan, StartError> {
+    pub(crate) fn plan_targets(&self, configs: &[TargetSetup]) -> Result<LoadPlan, StartError> {
         self.ports_of_new(configs)?;
         self.plan(exports(configs.iter().map(|config| (&config.name, &config.luns[..])))?)
     }
 
     /// Validates a new LUN, and lists the state to load before [`Topology::add_lun`].
-    pub(crate) fn plan_lun(&self, target: &Target, lun: &LunConfig) -> Result<LoadPlan, StartError> {
+    pub(crate) fn plan_lun(&self, target: &Target, lun: &LunSetup) -> Result<LoadPlan, StartError> {
         check_new_lun(target, lun)?;
         self.plan(exports([(&target.name, std::slice::from_ref(lun))])?)
     }
@@ -136,7 +136,7 @@ impl Topology {
     /// The ports of targets that are to be added.
     fn ports_of_new(
         &self,
-        configs: &[TargetConfig],
+        configs: &[TargetSetup],
     ) -> Result<BTreeMap<IscsiName, Vec<TargetPort>>, StartError> {
         let mut all = BTreeMap::new();
         for config in configs {
@@ -158,7 +158,7 @@ impl Topology {
     /// Fails without adding a target if a name is taken, a target has no portal, or there are too many ports.
     pub(crate) fn add_targets(
         &mut self,
-        configs: Vec<TargetConfig>,
+        configs: Vec<TargetSetup>,
         settings: &Settings,
         stored: Stored,
     ) -> Result<(), StartError> {
@@ -176,13 +176,6 @@ impl Topology {
         }
         self.refresh_ports();
         Ok(())
-    }
-
-    /// Sets the terms of a new target, before its first login.
-    pub(crate) fn set_logins(&mut self, name: &IscsiName, logins: LoginPolicy) {
-        if let Some(target) = self.targets.get_mut(name) {
-            Arc::make_mut(target).logins = logins;
-        }
     }
 
     /// Removes a target and returns it.
@@ -206,7 +199,7 @@ impl Topology {
     pub(crate) fn add_lun(
         &mut self,
         target: &Arc<Target>,
-        lun: &LunConfig,
+        lun: &LunSetup,
         settings: &Settings,
         stored: Stored,
     ) -> Result<(), StartError> {
@@ -344,7 +337,7 @@ fn numbered(ports: impl IntoIterator<Item = TargetPort>, numbers: &PortNumbers) 
     numbered.collect()
 }
 
-fn check_new_lun(target: &Target, lun: &LunConfig) -> Result<(), StartError> {
+fn check_new_lun(target: &Target, lun: &LunSetup) -> Result<(), StartError> {
     let (name, number) = (target.name.clone(), lun.number);
     if target.units.contains_key(&number) {
         return Err(StartError::DuplicateLun { name, number });

@@ -113,7 +113,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let DiskFlag(spec) = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
         let parents = ParentFolders::new(&[]).unwrap();
-        let open = OpenLun::open(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
+        let open =
+            OpenLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
+                .unwrap();
         let lun = open.lun().clone();
         let (begun, has_begun) = mpsc::channel();
         let (may_end, ends) = mpsc::channel::<()>();
@@ -137,7 +139,8 @@ mod tests {
         assert!(lun.image().file.is_none());
         leaving.refuse(&spec.path).unwrap();
         // A reference to the old LUN still exists.
-        OpenLun::open(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
+        OpenLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
+            .unwrap();
         operation.join().unwrap().unwrap();
     }
 }

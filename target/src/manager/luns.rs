@@ -18,7 +18,6 @@ use super::{health, model, rbd};
 use crate::backend::file::ParentFolders;
 use crate::device::{AccessState, MediumChange};
 use crate::image::Disk;
-use crate::server::config::LunConfig;
 use crate::server::{ChangeError, Remaining};
 use crate::settings::spec::LunAddress;
 use crate::volume::error::{CloseError, VolumeError};
@@ -239,7 +238,6 @@ impl Manager {
         change: Option<&Change<'_>>,
     ) -> Result<Arc<PreparedLun>, Refusal> {
         let lun = opened.lun().clone();
-        let config = LunConfig { number, unit: lun.unit.clone() };
         let groups = self.inventory().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
             self.keep_ports(target, &groups, [&lun])?;
@@ -250,7 +248,7 @@ impl Manager {
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;
             self.refuse_twin(target, number, &opened)?;
-            self.server.add_lun(target, config).await?;
+            self.server.serve_lun(target, lun.setup(number)).await?;
             if let Some(own) = self.inventory().get_mut(target) {
                 own.luns.insert(number, lun.clone());
             }

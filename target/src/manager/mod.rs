@@ -38,4 +38,5 @@ mod targets;
 mod temporary;
 pub(crate) mod trace;
 mod traces;
+mod update;
 mod views;

@@ -8,6 +8,6 @@ mod additions;
 mod requests;
 mod responses;
 
-pub(crate) use additions::{AddLun, AddTarget, NewLun, Reload};
+pub(crate) use additions::{AddLun, AddTarget, NewLun, Options, Reload, UpdateLun};
 pub use requests::*;
 pub use responses::*;

@@ -8,7 +8,7 @@
 //!
 //! The reload reserves the scopes that differ before it inspects them. Meanwhile `ctl` can change the rest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::plan::IoChange;
 use crate::settings::plan::{Plan, guards_changed};
-use crate::settings::spec::{LunAddress, Serial};
+use crate::settings::spec::LunAddress;
 use crate::volume::check::check_images;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, gateway_of};
@@ -181,6 +181,7 @@ impl Manager {
             LunSource::Image(_) => None,
         });
         let luns = plan.removed_luns.iter().chain(plan.added_luns.iter().map(|(lun, _)| lun));
+        let luns = luns.chain(plan.updated_luns.iter().map(|(lun, _)| lun));
         let luns = luns.chain(plan.io.iter().filter(|change| change.old.is_some()).map(|change| &change.lun));
         let luns = luns.flat_map(|lun| match self.named(&lun.to_string()) {
             Ok(named) => named.touched(),
@@ -201,7 +202,14 @@ impl Manager {
             None => self.read_file(&old).await?,
         };
         *renamed = self.follow_renames(&mut old, &new).await.map_err(|refusal| unchanged(refusal.reason))?;
-        let mut plan = Plan::between(&old, &new).map_err(|restart| {
+        let may_update = |lun: &LunAddress, settings: &LunSettings| {
+            self.named(&lun.to_string()).is_ok_and(|named| {
+                // A LUN that `ctl` has put in place of the configured one is replaced.
+                let is_configured = self.configuration.additions().lun(lun, &named.lun).is_none();
+                is_configured && self.may_update(&named, settings).is_ok()
+            })
+        };
+        let mut plan = Plan::between(&old, &new, &may_update).map_err(|restart| {
             unchanged(format!("changing {} requires a restart of the server", restart.join(", ")))
         })?;
         for name in self.configuration.unsettled().iter() {
@@ -316,7 +324,18 @@ impl Manager {
     async fn look_at_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, Refusal> {
         let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
         let mut served = self.served_where(|own| plan.keeps(own));
-        let mut seen = Seen::configured(&served);
+        let updated = plan.updated_luns.iter().map(|(lun, image)| Ok((self.named(&lun.to_string())?, image)));
+        let updated = updated.collect::<Result<Vec<_>, Refusal>>()?;
+        let mut unchanged = served.clone();
+        unchanged.retain(|(_, lun)| !updated.iter().any(|(named, _)| Arc::ptr_eq(&named.lun, lun)));
+        let mut seen = Seen::configured(&unchanged);
+        for (named, image) in updated {
+            let twin = seen.properties(&named.name(), &named.lun.properties_by(image)).err();
+            wrong.extend(twin.map(|error| error.to_string()));
+            if image.read_only != named.lun.disk.geometry().read_only {
+                open.push((named.lun, image.clone()));
+            }
+        }
         for (name, number, image) in images_of(plan) {
             let own = LunAddress { target: name.clone(), number };
             let place = own.to_string();
@@ -329,12 +348,8 @@ impl Manager {
                     new.push((own, LunSettings { optional, ..image.clone() }));
                 }
                 Ok(Some(Use::Medium(lun))) => {
-                    let serial = image.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
-                    wrong.extend(
-                        seen.identity(&place, &image.identity, Some(serial))
-                            .err()
-                            .map(|error| error.to_string()),
-                    );
+                    let twin = seen.properties(&place, &lun.properties_by(image)).err();
+                    wrong.extend(twin.map(|error| error.to_string()));
                     served.push((place, lun.clone()));
                     open.push((lun, image.clone()));
                 }
@@ -525,6 +540,11 @@ impl Manager {
                 self.configuration.unsettled().remove(name);
             }
         }
+        for (lun, image) in &plan.updated_luns {
+            if fails(lun, async { self.update(&self.named(&lun.to_string())?, image).await }.await) {
+                new.put_lun(lun, old.lun(lun).cloned());
+            }
+        }
         for (name, spec) in &plan.added_targets {
             let luns = opened.remove(name).unwrap_or_default();
             if fails(name, self.add(name, spec, luns).await) {
@@ -660,14 +680,12 @@ fn unchanged(reason: String) -> Refusal {
 fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let now = lun.image().spec.clone();
     let path = real_name(&wanted.path);
-    let serial = wanted.serial.as_ref().map_or(&*lun.folder.identity().serial, Serial::as_str);
     let block = lun.disk.geometry().logical_block;
     (&now.path, &lun.path) == (&path, &path)
-        && wanted.write_through == lun.unit.device.saved.is_some()
-        && wanted.identity == *lun.identity()
+        && lun.properties_by(wanted) == lun.properties()
         && wanted.format.is_none_or(|format| format == lun.format)
         && wanted.block_size.is_none_or(|wanted| wanted == block)
-        && (wanted.read_only, wanted.removable, serial) == (now.read_only, lun.removable, &*lun.serial)
+        && wanted.read_only == now.read_only
 }
 
 fn images_of(plan: &Plan) -> impl Iterator<Item = (&IscsiName, u16, &LunSettings)> {
@@ -691,7 +709,9 @@ fn report(plan: &Plan, new: &ServeSpec) -> model::Reloaded {
     report.removed.extend(plan.removed_targets.iter().map(ToString::to_string));
     report.removed.extend(plan.removed_luns.iter().map(ToString::to_string));
     report.changed.extend(plan.changed_targets.iter().map(|(name, _)| name.to_string()));
-    report.changed.extend(plan.io.iter().filter(|io| io.old.is_some()).map(|io| io.lun.to_string()));
+    let io = plan.io.iter().filter(|io| io.old.is_some()).map(|io| &io.lun);
+    let luns: BTreeSet<_> = io.chain(plan.updated_luns.iter().map(|(lun, _)| lun)).collect();
+    report.changed.extend(luns.iter().map(ToString::to_string));
     report.added.extend(plan.added_targets.iter().map(|(name, _)| name.to_string()));
     report.added.extend(plan.added_luns.iter().map(|(lun, _)| lun.to_string()));
     report

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 
 use super::changes::{Change, Scope};
@@ -14,7 +13,8 @@ use super::requests::{authentication, free_number, iscsi_name, lun_settings, par
 use super::state::{DiskId, Manager, ServedTarget};
 use super::temporary::Temporary;
 use crate::iscsi::sources::Sources;
-use crate::server::config::{AccessList, LunConfig, PortalGroups, TargetConfig};
+use crate::iscsi::target::TargetSetup;
+use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
 use crate::settings::access::AccessRules;
 use crate::settings::name;
@@ -197,21 +197,10 @@ impl Manager {
                 self.refuse_twin(&name, *number, lun)?;
             }
             let ServedTarget { alias, luns, portal_groups, redirect, .. } = target.clone();
-            let config = TargetConfig {
-                name: name.clone(),
-                alias,
-                luns: luns
-                    .into_iter()
-                    .map(|(number, lun)| LunConfig { number, unit: lun.unit.clone() })
-                    .collect(),
-                authentication: Authentication::NotRequired,
-                access: AccessList::Only(BTreeMap::new()),
-                portal_groups,
-                redirect,
-            };
-            self.server
-                .add_restricted_target(config, Some(self.login_policy(&target.access, &target.login)?))
-                .await?;
+            let luns = luns.iter().map(|(number, lun)| lun.setup(*number)).collect();
+            let logins = self.login_policy(&target.access, &target.login)?;
+            let setup = TargetSetup { name: name.clone(), alias, luns, logins, portal_groups, redirect };
+            self.server.serve_target(setup).await?;
             self.inventory().insert(name, target);
             self.monitor.wake();
             Ok::<_, Refusal>(())

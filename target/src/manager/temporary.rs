@@ -97,7 +97,7 @@ impl Manager {
             } else if self.has_other_limits(&address, &config) {
                 changes.push(Temporary::Limits(address.clone()));
             }
-            if lun.removable && lun.image().spec.path != lun.path {
+            if lun.properties().removable && lun.image().spec.path != lun.path {
                 changes.push(Temporary::Medium(address));
             }
         }

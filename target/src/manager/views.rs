@@ -73,6 +73,7 @@ impl Manager {
             let lun = own.get(&status.number)?;
             let io = self.io_status(&target.name, status.number, lun);
             let gateway = LunGateway::of(lun);
+            let properties = lun.properties();
             let (geometry, image) = (lun.disk.geometry(), lun.image());
             let lun = model::Lun {
                 number: status.number,
@@ -83,7 +84,7 @@ impl Manager {
                 chain: lun.disk.chain_depth(),
                 thin: geometry.thin,
                 read_only: geometry.read_only,
-                removable: lun.removable,
+                removable: properties.removable,
                 medium: status.medium,
                 reserved: status.reserved,
                 holder: holder_of(&status.record),
@@ -91,7 +92,7 @@ impl Manager {
                 registrations: status.record.registrations.len(),
                 erasing: status.erasing.map(|parts| f64::from(parts) / 65536.0),
                 tasks: status.tasks,
-                serial: lun.serial.clone(),
+                serial: properties.serial,
                 naa: lun.reported_naa(),
                 counted: counted(&status.totals),
             };

@@ -1,5 +1,8 @@
 //! The server's configuration.
 
+use std::collections::BTreeSet;
+
+use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::login::target_side::Authentication;
 
 pub use crate::backend::IoEngine;
@@ -7,10 +10,14 @@ pub use crate::iscsi::config::{
     AccessList, Announce, ColdResetPolicy, LunConfig, LunMap, PortalConfig, PortalGroups, Redirect, Settings,
     TargetConfig,
 };
+use crate::iscsi::single_path::NamePattern;
+use crate::iscsi::sources::Sources;
+use crate::iscsi::target::TargetSetup;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
 pub use crate::lun::config::{ReservationConfig, UnitConfig};
 pub use crate::lun::throttle::IoLimits;
 use crate::store::PortNumbers;
+use crate::store::known_disks::KnownDisks;
 
 /// Everything that a [`Server`](super::Server) needs.
 #[derive(Debug)]
@@ -25,6 +32,38 @@ pub struct ServerConfig {
     pub settings: Settings,
     /// Relative target port identifiers from an earlier run. Other ports are assigned new ones.
     pub port_numbers: PortNumbers,
+}
+
+/// What a server starts with. The public [`ServerConfig`] is converted to it.
+pub(crate) struct ServerSetup {
+    pub(crate) portals: Vec<PortalConfig>,
+    pub(crate) targets: Vec<TargetSetup>,
+    pub(crate) discovery_authentication: Authentication,
+    pub(crate) discovery_sources: Sources,
+    pub(crate) settings: Settings,
+    pub(crate) port_numbers: PortNumbers,
+    pub(crate) io: IoConfig,
+    pub(crate) single_path: Vec<NamePattern>,
+    pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
+    pub(crate) known: KnownDisks,
+}
+
+impl From<ServerConfig> for ServerSetup {
+    fn from(config: ServerConfig) -> Self {
+        let ServerConfig { portals, targets, discovery_authentication, settings, port_numbers } = config;
+        Self {
+            portals,
+            targets: targets.into_iter().map(TargetSetup::from).collect(),
+            discovery_authentication,
+            discovery_sources: Sources::default(),
+            settings,
+            port_numbers,
+            io: IoConfig::default(),
+            single_path: Vec::new(),
+            chap_algorithms: ChapAlgorithm::ALL.into(),
+            known: KnownDisks::default(),
+        }
+    }
 }
 
 /// How a server performs I/O.

@@ -23,7 +23,7 @@ use tokio::sync::{MutexGuard, watch};
 
 use crate::device::{
     AbortedTask, ChangeRefusal, Completion, InvalidShape, LogicalUnit, MediumChange, MediumShape, NexusId,
-    Resumed,
+    Properties, Resumed,
 };
 use crate::image::{Disk, Geometry};
 use crate::iscsi::config::{LunConfig, PortalGroups, Redirect, TargetConfig};
@@ -31,7 +31,7 @@ use crate::iscsi::error::StartError;
 use crate::iscsi::session::SessionHandle;
 use crate::iscsi::shared::Shared;
 use crate::iscsi::stored::{LoadPlan, Stored};
-use crate::iscsi::target::{LoginPolicy, Target};
+use crate::iscsi::target::{LunSetup, Target, TargetSetup};
 use crate::iscsi::topology::Topology;
 use crate::lun::claims::renew_content;
 use crate::lun::unit::{Finishing, Transport as _, Unit, Waits};
@@ -240,21 +240,14 @@ impl ServerHandle {
     /// Returns [`ChangeError::Refused`] if the name is taken, the configuration is invalid, or a LUN's state
     /// cannot be loaded.
     pub async fn add_target(&self, config: TargetConfig) -> Result<(), ChangeError> {
-        self.add_restricted_target(config, None).await
+        self.serve_target(config.into()).await
     }
 
-    /// As [`Self::add_target`], but with the login policy `logins`, which `config` cannot express.
-    pub(crate) async fn add_restricted_target(
-        &self,
-        config: TargetConfig,
-        logins: Option<LoginPolicy>,
-    ) -> Result<(), ChangeError> {
-        let (name, configs) = (config.name.clone(), vec![config]);
+    pub(crate) async fn serve_target(&self, setup: TargetSetup) -> Result<(), ChangeError> {
+        let (name, configs) = (setup.name.clone(), vec![setup]);
         let (_change_lock, stored) = self.load(|topology| Ok(topology.plan_targets(&configs)?)).await?;
         let mut topology = self.shared.topology_mut();
         topology.add_targets(configs, &self.shared.settings, stored)?;
-        // Set under the same lock, before any login.
-        logins.into_iter().for_each(|logins| topology.set_logins(&name, logins));
         topology.units().for_each(gateway::join);
         drop(topology);
         tracing::info!(target = %name, "target added");
@@ -268,6 +261,10 @@ impl ServerHandle {
     /// Fails if the target does not exist, already has this number or unit, or the LUN's geometry or stored
     /// state is invalid.
     pub async fn add_lun(&self, target: &IscsiName, lun: LunConfig) -> Result<(), ChangeError> {
+        self.serve_lun(target, lun.into()).await
+    }
+
+    pub(crate) async fn serve_lun(&self, target: &IscsiName, lun: LunSetup) -> Result<(), ChangeError> {
         let served = |topology: &Topology| {
             topology.targets.get(target).cloned().ok_or_else(|| ChangeError::NoTarget(target.clone()))
         };
@@ -452,6 +449,37 @@ impl ServerHandle {
                 .map_err(|error| failed(format!("it is ejected, but flushing it failed: {error}")))?;
         }
         Ok(())
+    }
+
+    /// Gives a LUN the `new` properties in place of the `old` ones, without interrupting its commands.
+    pub(crate) fn set_properties(
+        &self,
+        target: &IscsiName,
+        number: u16,
+        (old, new): (&Properties, &Properties),
+    ) -> Result<(), ChangeError> {
+        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let mut device = unit.lock();
+        device.set_properties(&unit.config.device.identity, new);
+        if old.write_through != new.write_through {
+            device.set_write_cache(!new.write_through);
+        }
+        drop(device);
+        self.shared.events.tell(
+            EventKind::Configuration,
+            format!("{target}/{number}"),
+            "",
+            "options changed",
+        );
+        Ok(())
+    }
+
+    /// Makes a LUN read-only or writable, as its reopened disk now is. Call it before the medium change ends.
+    pub(crate) fn follow_access(&self, target: &IscsiName, number: u16) {
+        if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
+            let read_only = unit.backend.geometry().read_only;
+            unit.lock().set_read_only(read_only);
+        }
     }
 
     /// How long a change waits for I/O to drain.

@@ -5,11 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunkeep_common::login::chap::ChapAlgorithm;
-use lunkeep_common::name::IscsiName;
 use tokio::net::TcpListener;
 
-use super::config::{IoConfig, PortalConfig, ServerConfig};
+use super::config::{IoConfig, PortalConfig, ServerConfig, ServerSetup};
 use super::handle::ServerHandle;
 use super::listener;
 use crate::budget::Budget;
@@ -17,16 +15,12 @@ use crate::iscsi::connection;
 use crate::iscsi::error::StartError;
 use crate::iscsi::sessions::Sessions;
 use crate::iscsi::shared::{BoundPortal, Shared};
-use crate::iscsi::single_path::NamePattern;
-use crate::iscsi::sources::Sources;
-use crate::iscsi::target::LoginPolicy;
 use crate::iscsi::topology::Topology;
 use crate::limits::MEMORY_BUDGET_MIN;
 use crate::limits::TASKS_NEEDED;
 use crate::lun::context::Context;
 use crate::lun::gateway;
 use crate::store::files::descriptors;
-use crate::store::known_disks::KnownDisks;
 
 /// Delay before retrying a failed accept, for example when descriptors or memory are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -61,29 +55,11 @@ impl Server {
     /// # Errors
     /// Fails in the same cases as [`Server::start`].
     pub async fn start_with(config: ServerConfig, io: IoConfig) -> Result<Self, StartError> {
-        Self::start_restricted(
-            config,
-            io,
-            Vec::new(),
-            Sources::default(),
-            Vec::new(),
-            ChapAlgorithm::ALL.into(),
-            KnownDisks::default(),
-        )
-        .await
+        Self::launch(ServerSetup { io, ..config.into() }).await
     }
 
-    /// As [`Server::start_with`], with the login policies of targets, the sources of discovery, and a choice of
-    /// CHAP algorithms. They apply from the first login.
-    pub(crate) async fn start_restricted(
-        config: ServerConfig,
-        io: IoConfig,
-        targets: Vec<(IscsiName, LoginPolicy)>,
-        discovery: Sources,
-        single_path: Vec<NamePattern>,
-        chap_algorithms: BTreeSet<ChapAlgorithm>,
-        known: KnownDisks,
-    ) -> Result<Self, StartError> {
+    pub(crate) async fn launch(config: ServerSetup) -> Result<Self, StartError> {
+        let ServerSetup { io, discovery_sources, single_path, chap_algorithms, known, .. } = config;
         let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();
         let context = Context::new(config.settings.drain_timeout, io.engine);
         let context = Arc::new(context.map_err(|error| cannot_start_threads(&config.portals, &error))?);
@@ -93,7 +69,6 @@ impl Server {
             Topology::new(groups.into_iter().collect(), config.port_numbers, context.clone(), transport);
         let stored = topology.plan_targets(&config.targets)?.load().await?;
         topology.add_targets(config.targets, &config.settings, stored)?;
-        targets.into_iter().for_each(|(name, logins)| topology.set_logins(&name, logins));
         let offer = config.settings.offer.clone().validate()?;
         descriptors::reserve();
         let listeners = bind_all(&config.portals)?;
@@ -108,7 +83,7 @@ impl Server {
         let rules = (config.settings, offer, config.discovery_authentication);
         let shared =
             Arc::new(Shared::new(portals, topology, rules, chap_algorithms, sessions, budget, &context));
-        ServerHandle::new(shared.clone()).set_discovery_sources(discovery);
+        ServerHandle::new(shared.clone()).set_discovery_sources(discovery_sources);
         ServerHandle::new(shared.clone()).set_single_path(single_path);
         shared.topology().units().for_each(gateway::join);
         for (index, listener) in listeners.into_iter().enumerate() {

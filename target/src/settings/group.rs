@@ -197,7 +197,7 @@ impl ServeSpec {
         new.targets.retain_mut(|target| {
             let Some(old) = target.name.as_ref().and_then(|name| self.target(name)) else { return false };
             target.luns.retain(|number, source| match (old.luns.get(number), source) {
-                (Some(LunSource::Image(old)), LunSource::Image(new)) => !old.needs_reopen(new),
+                (Some(LunSource::Image(old)), LunSource::Image(new)) => !old.needs_update(new),
                 _ => false,
             });
             true
@@ -246,7 +246,7 @@ mod tests {
         assert!(!stored.text.contains("hidden"), "{}", stored.text);
         let secrets = stored.encoded_secrets().unwrap();
         let again = Stored::decode(stored.text.clone(), Some(&secrets)).unwrap().parse().unwrap();
-        let plan = Plan::between(&spec, &again).unwrap();
+        let plan = Plan::between(&spec, &again, &|_, _| false).unwrap();
         assert_eq!(format!("{plan:?}"), format!("{:?}", Plan::default()));
         assert_eq!(
             (guards_changed(&spec, &again).count(), &spec.targets[0].luns),

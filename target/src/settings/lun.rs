@@ -63,19 +63,19 @@ pub(crate) const OPTIONS: &[LunOption] = &[
     option!(from, "from=GOLDEN", Path, Open, path, "Absolute path of the golden image from which a missing image is cloned"),
     option!(from_format, "from_format=qcow2", Text, Open, parsed, "Format of the golden image; absent: detected from name and content"),
     option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096"),
-    option!(read_only, "ro", Flag, Reopen, flag, "Reject writes"),
+    option!(read_only, "ro", Flag, Update, flag, "Reject writes"),
     option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
-    option!(removable, "removable", Flag, Reopen, flag, "The medium is removable"),
+    option!(removable, "removable", Flag, Update, flag, "The medium is removable"),
     option!(optional, "optional", Flag, Open, flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
-    option!(serial, "serial=TEXT", Text, Reopen, parsed, "Serial number to use instead of the stored one"),
-    option!(serial_width in identity, "serial_width=36", Number, Reopen, serial_width, "Right-align the serial number in this many bytes"),
-    option!(naa in identity, "naa=60014050123456789abcdef012345678", Text, Reopen, parsed, "NAA designator to report instead of the stored one: 32 or 16 hexadecimal digits"),
-    option!(second_naa in identity, "second_naa=3000000100000001", Text, Reopen, parsed, "A further NAA designator; requires `naa`"),
-    option!(t10_id in identity, "t10_id=TEXT", Text, Reopen, parsed, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
-    option!(vendor in identity, "vendor=TEXT", Text, Reopen, parsed, "Vendor identification, at most 8 characters"),
-    option!(product in identity, "product=TEXT", Text, Reopen, parsed, "Product identification, at most 16 characters"),
-    option!(revision in identity, "revision=TEXT", Text, Reopen, parsed, "Product revision level, at most 4 characters"),
-    option!(write_through, "write_through", Flag, Reopen, flag, "Report no write cache, and make each write durable before it is acknowledged"),
+    option!(serial, "serial=TEXT", Text, Update, parsed, "Serial number to use instead of the stored one"),
+    option!(serial_width in identity, "serial_width=36", Number, Update, serial_width, "Right-align the serial number in this many bytes"),
+    option!(naa in identity, "naa=60014050123456789abcdef012345678", Text, Update, parsed, "NAA designator to report instead of the stored one: 32 or 16 hexadecimal digits"),
+    option!(second_naa in identity, "second_naa=3000000100000001", Text, Update, parsed, "A further NAA designator; requires `naa`"),
+    option!(t10_id in identity, "t10_id=TEXT", Text, Update, parsed, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
+    option!(vendor in identity, "vendor=TEXT", Text, Update, parsed, "Vendor identification, at most 8 characters"),
+    option!(product in identity, "product=TEXT", Text, Update, parsed, "Product identification, at most 16 characters"),
+    option!(revision in identity, "revision=TEXT", Text, Update, parsed, "Product revision level, at most 4 characters"),
+    option!(write_through, "write_through", Flag, Update, flag, "Report no write cache, and make each write durable before it is acknowledged"),
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent or 0: none"),
     option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent or 0: none"),
@@ -135,6 +135,8 @@ pub(crate) enum Effect {
     Open,
     /// The LUN is removed and added again.
     Reopen,
+    /// In place where the LUN allows that, else as `Reopen`.
+    Update,
     /// At once.
     Online,
 }
@@ -243,9 +245,22 @@ impl LunSettings {
 
     /// Whether a LUN with these settings must be removed and added again to get the `new` ones.
     pub(crate) fn needs_reopen(&self, new: &Self) -> bool {
-        let differs = |option: &LunOption| (option.get)(self) != (option.get)(new);
-        self.path != new.path
-            || OPTIONS.iter().any(|option| option.effect == Effect::Reopen && differs(option))
+        self.path != new.path || self.differences(new).any(|option| option.effect == Effect::Reopen)
+    }
+
+    /// Whether it needs that or an update in place.
+    pub(crate) fn needs_update(&self, new: &Self) -> bool {
+        self.needs_reopen(new) || self.differences(new).any(|option| option.effect == Effect::Update)
+    }
+
+    /// The options that `new` gives another value.
+    pub(crate) fn differences(&self, new: &Self) -> impl Iterator<Item = &'static LunOption> {
+        OPTIONS.iter().filter(move |option| (option.get)(self) != (option.get)(new))
+    }
+
+    /// Describes the configured identifiers that no other LUN may have.
+    pub(crate) fn identifiers(&self) -> Vec<String> {
+        self.identity.unique(self.serial.as_ref().map(Serial::as_str))
     }
 
     /// How to create and open the image.

@@ -1,7 +1,8 @@
 //! Computes the difference between two configurations, without applying it.
 //!
-//! A LUN whose image or options differ is removed and added again, as is any LUN that is `same_as` it. If
-//! settings that need a restart differ, all of them are reported and there is no plan.
+//! A LUN whose image or options differ is updated in place if possible. Otherwise it is removed and added again, as
+//! is any LUN that is `same_as` it. If settings that need a restart differ, all of them are reported and there is no
+//! plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,6 +10,7 @@ use std::net::SocketAddr;
 use lunkeep_common::name::IscsiName;
 
 use super::io::LunIo;
+use super::lun::LunSettings;
 use super::model::{LunSource, ServeSpec, TargetSpec};
 use super::spec::LunAddress;
 
@@ -25,6 +27,8 @@ pub(crate) struct Plan {
     pub(crate) removed_luns: Vec<LunAddress>,
     /// New or replaced LUNs.
     pub(crate) added_luns: Vec<(LunAddress, LunSource)>,
+    /// LUNs that get other options in place.
+    pub(crate) updated_luns: Vec<(LunAddress, LunSettings)>,
     /// Image LUNs that are new, replaced, or have other I/O settings.
     pub(crate) io: Vec<IoChange>,
 }
@@ -58,11 +62,16 @@ impl Plan {
         left_out
     }
 
-    /// The plan from `old` to `new`, in which every target must have a name.
+    /// The plan from `old` to `new`, in which every target must have a name. `may_update` says whether a LUN
+    /// can take these settings in place.
     ///
     /// # Errors
     /// Returns the keys that differ and need a restart.
-    pub(crate) fn between(old: &ServeSpec, new: &ServeSpec) -> Result<Self, Vec<String>> {
+    pub(crate) fn between(
+        old: &ServeSpec,
+        new: &ServeSpec,
+        may_update: &dyn Fn(&LunAddress, &LunSettings) -> bool,
+    ) -> Result<Self, Vec<String>> {
         let restart = needs_restart(old, new);
         if !restart.is_empty() {
             return Err(restart);
@@ -76,7 +85,9 @@ impl Plan {
                 .collect(),
             ..Self::default()
         };
-        let replaced = replaced(&old, &new);
+        plan.updated_luns = updatable(&old, &new);
+        plan.updated_luns.retain(|(lun, settings)| may_update(lun, settings));
+        let replaced = replaced(&old, &new, &plan.updated_luns.iter().map(|(lun, _)| lun).collect());
         for (&name, &target) in &new {
             let address = |number: u16| LunAddress { target: name.clone(), number };
             match old.get(name) {
@@ -128,10 +139,42 @@ fn by_name(spec: &ServeSpec) -> BTreeMap<&IscsiName, &TargetSpec> {
     spec.targets.iter().filter_map(|target| Some((target.name.as_ref()?, target))).collect()
 }
 
-/// The LUNs that exist in both configurations but differ.
+/// The LUNs that differ only in options that can change in place. One that passes an identifier to or from another
+/// LUN is left out, so that initiators never see it on two disks.
+fn updatable(
+    old: &BTreeMap<&IscsiName, &TargetSpec>,
+    new: &BTreeMap<&IscsiName, &TargetSpec>,
+) -> Vec<(LunAddress, LunSettings)> {
+    let (old, new) = (images(old), images(new));
+    let mut users: BTreeMap<String, BTreeSet<&LunAddress>> = BTreeMap::new();
+    for (lun, settings) in old.iter().chain(&new) {
+        for identifier in settings.identifiers() {
+            users.entry(identifier).or_default().insert(lun);
+        }
+    }
+    let passing: BTreeSet<_> = users.into_values().filter(|luns| luns.len() > 1).flatten().collect();
+    let is_updatable = |(lun, settings): &(&LunAddress, &&LunSettings)| {
+        !passing.contains(lun)
+            && old.get(lun).is_some_and(|old| old.needs_update(settings) && !old.needs_reopen(settings))
+    };
+    new.iter()
+        .filter(is_updatable)
+        .map(|(lun, settings)| (lun.clone(), LunSettings::clone(settings)))
+        .collect()
+}
+
+fn images<'a>(targets: &BTreeMap<&'a IscsiName, &'a TargetSpec>) -> BTreeMap<LunAddress, &'a LunSettings> {
+    let all = targets.iter().flat_map(|(&name, &target)| {
+        target.images().map(move |(number, lun)| (LunAddress { target: name.clone(), number }, lun))
+    });
+    all.collect()
+}
+
+/// The LUNs that exist in both configurations but differ, and are not `updated`.
 fn replaced<'a>(
     old: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
     new: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
+    updated: &BTreeSet<&LunAddress>,
 ) -> BTreeSet<(&'a IscsiName, u16)> {
     let mut replaced = BTreeSet::new();
     let stays = |target: &IscsiName, number: u16| {
@@ -143,7 +186,9 @@ fn replaced<'a>(
     for (name, target) in new {
         let Some(before) = old.get(name) else { continue };
         for (number, source) in &target.luns {
-            if before.luns.get(number).is_some_and(|other| !same_lun(other, source)) {
+            if before.luns.get(number).is_some_and(|other| !same_lun(other, source))
+                && !updated.contains(&LunAddress { target: (*name).clone(), number: *number })
+            {
                 replaced.insert((*name, *number));
             }
         }
@@ -164,7 +209,7 @@ fn replaced<'a>(
 
 fn same_lun(one: &LunSource, other: &LunSource) -> bool {
     match (one, other) {
-        (LunSource::Image(one), LunSource::Image(other)) => !one.needs_reopen(other),
+        (LunSource::Image(one), LunSource::Image(other)) => !one.needs_update(other),
         _ => one == other,
     }
 }

@@ -190,6 +190,18 @@ impl LunFolder {
         Ok(Self::new(path, identity, Access::ReadWrite, lock))
     }
 
+    /// Another handle to the directory, which shares its lock.
+    pub(crate) fn share(&self) -> Self {
+        let Self { path, identity, access, lock, files } = self;
+        Self {
+            path: path.clone(),
+            identity: identity.clone(),
+            access: *access,
+            lock: lock.clone(),
+            files: files.clone(),
+        }
+    }
+
     /// Releases the lock. Nothing may be saved to the directory afterwards.
     pub fn let_go(&self) {
         // If this fails, closing the file releases the lock.
@@ -283,6 +295,28 @@ impl LunFolder {
         let record = || FileState::new(reservations::file_in(folder), identity.naa).load();
         (identity.inode, identity.born) == (id.inode, id.born)
             && !record().is_ok_and(|(record, _)| record.registrations.is_empty())
+    }
+
+    /// Where the state of the directory `folder` is, if it has registrations or cannot be read.
+    pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
+        let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
+        let lookup = lookup?;
+        let is_empty = lookup.identity.is_some_and(|identity| {
+            let record = FileState::new(reservations::file_in(&lookup.folder), identity.naa).load();
+            record.is_ok_and(|(record, _)| record.registrations.is_empty())
+        });
+        (!is_empty).then_some(lookup.folder)
+    }
+
+    /// Locks the existing state directory `folder`. `None` if a server has it.
+    pub(crate) fn lock_unused(folder: &Path) -> Option<File> {
+        File::open(folder.join(LOCK)).ok().filter(|lock| lock.try_lock().is_ok())
+    }
+
+    /// Whether a server has the state directory `folder`.
+    pub(crate) fn is_in_use(folder: &Path) -> bool {
+        File::open(folder.join(LOCK))
+            .is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     /// The recorded sector size of `image`. Creates and locks nothing.
@@ -453,7 +487,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Creates a directory and its missing ancestors, durably.
-pub(super) fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
+pub(crate) fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     if path.is_dir() {
         return Ok(());
     }

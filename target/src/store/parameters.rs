@@ -3,14 +3,14 @@
 
 use std::fmt::Debug;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
 use super::files::followed::FollowedFiles;
 use super::record::{self, Record};
-use crate::device::{ChosenIdentity, EraseKind, ModeParameters, SavedParameters};
+use crate::device::{EraseKind, ModeParameters, SavedParameters};
 
 /// Stores the parameters of one logical unit.
 pub trait ParameterStore: Debug + Send + Sync {
@@ -25,30 +25,6 @@ pub trait ParameterStore: Debug + Send + Sync {
     /// # Errors
     /// Fails if they cannot be written. Either the old or the new ones are then stored.
     fn save(&self, parameters: &SavedParameters) -> Result<(), StoreError>;
-
-    /// The identifiers that the operator has chosen for the logical unit.
-    #[doc(hidden)]
-    fn identity(&self) -> &ChosenIdentity {
-        ChosenIdentity::NONE
-    }
-}
-
-/// A parameter store with the identity that the LUN's settings choose.
-#[derive(Debug)]
-pub(crate) struct Identified(pub(crate) Arc<dyn ParameterStore>, pub(crate) ChosenIdentity);
-
-impl ParameterStore for Identified {
-    fn load(&self) -> Result<Option<SavedParameters>, StoreError> {
-        self.0.load()
-    }
-
-    fn save(&self, parameters: &SavedParameters) -> Result<(), StoreError> {
-        self.0.save(parameters)
-    }
-
-    fn identity(&self) -> &ChosenIdentity {
-        &self.1
-    }
 }
 
 /// A parameter store in memory only.

@@ -243,7 +243,7 @@ pub(crate) fn decode<R: Record>(bytes: &[u8]) -> Result<R, Fault> {
 }
 
 /// Lower-case hexadecimal digits of `bytes`.
-pub(super) fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(bytes)
 }
 

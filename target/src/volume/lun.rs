@@ -11,42 +11,43 @@ use super::error::{CloseError, PrepareError};
 use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
-use crate::device::ChosenIdentity;
+use crate::device::Properties;
 #[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
 use crate::image::{Disk as _, Format};
+use crate::iscsi::target::LunSetup;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::absolute;
-use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec};
+use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
 use crate::store::{LunFolder, Naa, PortNumbers};
 
 /// Targets with open disks.
 #[derive(Debug)]
-pub struct Prepared {
+pub(crate) struct Prepared {
     /// The targets.
-    pub targets: Vec<PreparedTarget>,
+    pub(crate) targets: Vec<PreparedTarget>,
     /// Relative target port identifiers of all target ports. They are stored with the LUNs that the ports
     /// export.
-    pub port_numbers: PortNumbers,
+    pub(crate) port_numbers: PortNumbers,
     /// Warnings for the operator.
-    pub notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
     /// The directories that may contain parents of differencing disks.
-    pub parents: Arc<ParentFolders>,
+    pub(crate) parents: Arc<ParentFolders>,
 }
 
 impl Prepared {
     /// The state directory of the first LUN.
     #[must_use]
-    pub fn first_state(&self) -> Option<&Path> {
+    pub(crate) fn first_state(&self) -> Option<&Path> {
         let mut luns = self.targets.iter().flat_map(|target| target.luns.values());
         luns.next().map(|lun| lun.folder.path())
     }
 
     /// Flushes and cleanly closes every disk. Returns those that could not be closed.
     #[must_use]
-    pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
+    pub(crate) fn close(&self) -> Vec<(PathBuf, CloseError)> {
         let mut seen = HashSet::new();
         let luns = self.targets.iter().flat_map(|target| target.luns.values());
         let once = luns.filter(|lun| seen.insert(Arc::as_ptr(lun)));
@@ -56,46 +57,43 @@ impl Prepared {
 
 /// A target with open disks.
 #[derive(Debug)]
-pub struct PreparedTarget {
+pub(crate) struct PreparedTarget {
     /// Its name, configured or stored.
-    pub name: IscsiName,
+    pub(crate) name: IscsiName,
     /// Human-readable alias.
-    pub alias: Option<String>,
+    pub(crate) alias: Option<String>,
     /// Its logical units, by number. Targets that export the same unit hold the same `Arc`.
-    pub luns: BTreeMap<u16, Arc<PreparedLun>>,
+    pub(crate) luns: BTreeMap<u16, Arc<PreparedLun>>,
     /// How initiators log in.
-    pub authentication: Authentication,
+    pub(crate) authentication: Authentication,
     /// The allowed initiators and their LUN maps.
-    pub access: Access,
+    pub(crate) access: Access,
     /// Portal groups that expose it.
-    pub portal_groups: PortalGroups,
+    pub(crate) portal_groups: PortalGroups,
     /// Where logins are redirected.
-    pub redirect: Option<Redirect>,
+    pub(crate) redirect: Option<Redirect>,
 }
 
 /// A logical unit with its open disk.
 #[derive(Debug)]
-pub struct PreparedLun {
+pub(crate) struct PreparedLun {
     /// The image that was opened first: absolute, without symbolic links.
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// Its format.
-    pub format: Format,
+    pub(crate) format: Format,
     /// The currently loaded image.
-    pub image: Mutex<LunImage>,
+    pub(crate) image: Mutex<LunImage>,
     /// Whether the image was created when this LUN was opened.
-    pub created: bool,
+    pub(crate) created: bool,
     /// The stored NAA designator, which identifies it within the server even if initiators see another.
-    pub naa: Naa,
-    /// Serial number.
-    pub serial: String,
-    /// Whether the medium can be ejected and loaded.
-    pub removable: bool,
+    pub(crate) naa: Naa,
+    pub(crate) properties: Mutex<Properties>,
     /// The disk, which can be exchanged while it is served.
-    pub disk: Arc<SwappableDisk>,
+    pub(crate) disk: Arc<SwappableDisk>,
     /// The engine's configuration of the logical unit.
-    pub unit: Arc<UnitConfig>,
+    pub(crate) unit: Arc<UnitConfig>,
     /// The state directory, held open.
-    pub folder: LunFolder,
+    pub(crate) folder: LunFolder,
 }
 
 /// A loaded image, and how it was opened.
@@ -111,17 +109,37 @@ pub struct LunImage {
 
 impl PreparedLun {
     /// Locks the currently loaded image.
-    pub fn image(&self) -> MutexGuard<'_, LunImage> {
+    pub(crate) fn image(&self) -> MutexGuard<'_, LunImage> {
         self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn identity(&self) -> &ChosenIdentity {
-        self.unit.parameters.identity()
+    pub(crate) fn properties(&self) -> Properties {
+        self.properties.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_properties(&self, properties: Properties) {
+        *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = properties;
+    }
+
+    /// The properties that it would have with `settings`.
+    pub(crate) fn properties_by(&self, settings: &LunSettings) -> Properties {
+        let serial = settings.serial.as_ref().map_or(&*self.folder.identity().serial, Serial::as_str);
+        Properties {
+            identity: settings.identity.clone(),
+            serial: serial.into(),
+            removable: settings.removable,
+            write_through: settings.write_through,
+        }
+    }
+
+    /// The engine's setup for exporting it as LUN `number`.
+    pub(crate) fn setup(&self, number: u16) -> LunSetup {
+        LunSetup { number, unit: self.unit.clone(), properties: self.properties() }
     }
 
     /// The NAA designator that initiators see.
     pub(crate) fn reported_naa(&self) -> String {
-        self.identity().naa.as_ref().map_or_else(|| self.naa.to_string(), ToString::to_string)
+        self.properties().identity.naa.as_ref().map_or_else(|| self.naa.to_string(), ToString::to_string)
     }
 
     /// The open files of the image and its parents, the nearest first. Does not block.
@@ -139,7 +157,7 @@ impl PreparedLun {
     }
 
     /// Replaces the current image. The old file is closed outside the lock, since its file system may hang.
-    pub fn set_image(&self, image: LunImage) {
+    pub(crate) fn set_image(&self, image: LunImage) {
         let before = std::mem::replace(&mut *self.image(), image);
         drop(before);
     }
@@ -147,7 +165,7 @@ impl PreparedLun {
     /// Records the image's format, inode and length for the next start, unless it is an inserted medium. Call
     /// after a resize or replacement. A failure is only logged: without the record, the format is detected
     /// from the content.
-    pub fn keep_image(&self) {
+    pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
         let kept = images::served(image.format, &file)
@@ -190,7 +208,7 @@ impl PreparedLun {
     ///
     /// # Errors
     /// Fails if the disk cannot be closed, or a writable image was replaced or deleted while it was served.
-    pub fn close(&self) -> Result<(), CloseError> {
+    pub(crate) fn close(&self) -> Result<(), CloseError> {
         let closed = self.disk.close();
         #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());

@@ -295,6 +295,28 @@ pub(crate) fn load(
     }
 }
 
+/// Reopens the image for reading only, or for writing. Requests wait meanwhile.
+///
+/// # Errors
+/// Fails if the image was replaced or cannot be flushed, or as [`load`].
+pub(crate) fn set_read_only(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    read_only: bool,
+) -> Result<(), VolumeError> {
+    let image = lun.image().clone();
+    let file = image.file.clone().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;
+    named(&image, &file)?;
+    let spec =
+        LunSpec { read_only, logical_block: Some(lun.disk.geometry().logical_block), ..image.spec.clone() };
+    // They hold the lock that the new open needs.
+    drop((image, file));
+    may_reopen(lun, parents, &spec)?;
+    // A failure recurs in `reopen`, which reports it. This shortens the pause.
+    drop(lun.disk.flush());
+    reopen(lun, parents, spec)
+}
+
 /// Reopens the current image with `spec`.
 ///
 /// # Errors
@@ -306,6 +328,10 @@ fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Res
             .map_err(VolumeError::from)
     };
     let work = |disk: Arc<dyn Disk>| {
+        // Reopening would hide that writes were lost.
+        if let Err(error) = disk.flush() {
+            return (Some(disk), Err(error.into()));
+        }
         let closed = disk.close().map_err(VolumeError::from);
         drop(disk);
         // Release the lock, whose mode matches the old access.

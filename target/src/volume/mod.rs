@@ -13,7 +13,7 @@ mod displaced;
 pub(crate) mod error;
 pub(crate) mod images;
 pub(crate) mod lun;
-mod made;
+pub(crate) mod made;
 pub(crate) mod media;
 #[cfg(feature = "cli")]
 pub(crate) mod numbers;

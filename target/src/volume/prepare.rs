@@ -26,7 +26,7 @@ use super::{displaced, probe, sector_size, swapped};
 use super::{numbers, rbd};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
-use crate::device::ChosenIdentity;
+use crate::device::{ChosenIdentity, Properties};
 use crate::image::{BlockFile, Disk, Format};
 use crate::settings::ceph::refused;
 use crate::settings::io::Cache;
@@ -355,7 +355,7 @@ impl OpenedLun<'_> {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
         let naa = folder.identity().naa;
-        let mut unit = unit_config(&disk, &folder, (naa, &serial), identity, spec.removable);
+        let mut unit = unit_config(&disk, &folder, (naa, &serial), spec.removable);
         unit.device.saved = write_through.then_some(WRITE_THROUGH);
         let spec = LunSpec { path: path.clone(), format: Some(format), ..spec };
         let lun = PreparedLun {
@@ -364,8 +364,7 @@ impl OpenedLun<'_> {
             image: Mutex::new(LunImage { spec, format, file: Some(file) }),
             created,
             naa,
-            serial,
-            removable: unit.device.removable,
+            properties: Mutex::new(Properties { identity, ..Properties::of(&unit.device) }),
             disk,
             unit: Arc::new(unit),
             folder,
@@ -380,7 +379,7 @@ impl OpenedLun<'_> {
 
 /// A LUN that is open and about to be served.
 #[derive(Debug)]
-pub enum OpenLun {
+pub(crate) enum OpenLun {
     /// Newly opened, with the image if that was created for it.
     New(Arc<PreparedLun>, Option<Made>),
     /// Already served by another target.
@@ -417,14 +416,14 @@ impl OpenLun {
 
     /// The LUN.
     #[must_use]
-    pub const fn lun(&self) -> &Arc<PreparedLun> {
+    pub(crate) const fn lun(&self) -> &Arc<PreparedLun> {
         match self {
             Self::New(lun, _) | Self::Shared(lun) => lun,
         }
     }
 
     /// Undoes the open: closes the LUN, and removes the image if it was created for it.
-    pub fn give_up(self) {
+    pub(crate) fn give_up(self) {
         if let Self::New(lun, made) = self {
             log_close(&lun.path, lun.close());
             drop(lun);

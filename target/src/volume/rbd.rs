@@ -18,7 +18,7 @@ use super::parallel::parallel_map;
 use super::server_config::device_config;
 use crate::backend::SwappableDisk;
 use crate::ceph::{Client, ImageName};
-use crate::device::ChosenIdentity;
+use crate::device::{ChosenIdentity, Properties};
 use crate::gateway::history::Binding;
 use crate::gateway::{GatewayError, GatewayLun, LunConfig};
 use crate::image::{Disk as _, Format};
@@ -30,7 +30,6 @@ use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::{Authentication, LunSpec};
-use crate::store::parameters::Identified;
 use crate::store::{LunFolder, Naa, StateLocation};
 
 const PREFIX: &str = ImageName::PREFIX;
@@ -237,15 +236,14 @@ fn join(
         audit: Some(Arc::new(folder.audit_trail())),
     };
     let device = device_config(disk.geometry(), (naa, &serial), false);
-    let parameters = Arc::new(Identified(lun.parameters(), export.identity));
+    let parameters = lun.parameters();
     Ok(Some(PreparedLun {
         path: spec.path.clone(),
         format: Format::Raw,
         image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw, file: None }),
         created: lun.created(),
         naa,
-        serial,
-        removable: false,
+        properties: Mutex::new(Properties { identity: export.identity, ..Properties::of(&device) }),
         unit: Arc::new(UnitConfig { device, disk: lun.disk(), reservations, parameters }),
         disk,
         folder,

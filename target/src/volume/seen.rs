@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::dependents::Dependents;
 use super::error::PrepareError;
 use super::lun::PreparedLun;
-use crate::device::ChosenIdentity;
+use crate::device::{ChosenIdentity, Properties};
 use crate::settings::paths::real_name;
 use crate::store::Naa;
 
@@ -26,7 +26,7 @@ pub(crate) fn refuse_twin(
         same_image(seen.images.remove(&key), place, &lun.path)?;
     }
     seen.naa(place, lun.naa)?;
-    seen.identity(place, lun.identity(), Some(&lun.serial))
+    seen.properties(place, &lun.properties())
 }
 
 /// The images and identifiers in use, each with its LUN's name.
@@ -56,7 +56,8 @@ impl Seen {
     pub(crate) fn configured(served: &[(String, Arc<PreparedLun>)]) -> Self {
         let mut seen = Self::default();
         for (place, lun) in served {
-            let own = lun.identity().unique(Some(&lun.serial));
+            let Properties { identity, serial, .. } = lun.properties();
+            let own = identity.unique(Some(&serial));
             seen.identifiers.extend(own.into_iter().map(|what| (what, place.clone())));
         }
         seen
@@ -88,6 +89,10 @@ impl Seen {
         serial: Option<&str>,
     ) -> Result<(), PrepareError> {
         chosen.unique(serial).into_iter().try_for_each(|what| self.identifier(place, what))
+    }
+
+    pub(crate) fn properties(&mut self, place: &str, properties: &Properties) -> Result<(), PrepareError> {
+        self.identity(place, &properties.identity, Some(&properties.serial))
     }
 
     fn identifier(&mut self, place: &str, what: String) -> Result<(), PrepareError> {

@@ -10,20 +10,20 @@ use super::lun::{Prepared, PreparedTarget};
 use crate::backend::SwappableDisk;
 use crate::device::identity::{PRODUCT, VENDOR};
 use crate::device::{
-    ChosenIdentity, CommandLimits, Identity, LogicalUnitConfig, ModeParameters, SavedParameters, TaskLimits,
+    CommandLimits, Identity, LogicalUnitConfig, ModeParameters, SavedParameters, TaskLimits,
 };
 use crate::image::{Disk, Geometry};
-use crate::iscsi::target::LoginPolicy;
+use crate::iscsi::target::{LoginPolicy, TargetSetup};
 use crate::server::config::{
-    AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, Settings, TargetConfig,
-    UnitConfig,
+    AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, ServerSetup, Settings,
+    TargetConfig, UnitConfig,
 };
 use crate::server::shape_of;
 use crate::settings::access::AccessRules;
 use crate::settings::login::LoginKeys;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
-use crate::store::parameters::Identified;
+use crate::store::known_disks::KnownDisks;
 use crate::store::{AlwaysOwner, LunFolder, Naa};
 
 /// The parameters that a LUN with `write_through` has until an initiator saves others.
@@ -34,7 +34,37 @@ pub(super) const WRITE_THROUGH: SavedParameters = SavedParameters::new(ModeParam
     task_aborted_status: false,
 });
 
-/// The engine's configuration for serving `prepared` with the settings of `spec`.
+/// The engine's setup for serving `prepared` with the settings of `spec`.
+pub(crate) fn server_setup(
+    spec: &ServeSpec,
+    prepared: &Prepared,
+    known: KnownDisks,
+) -> Result<ServerSetup, String> {
+    let targets = spec.targets.iter().zip(&prepared.targets).map(|(wanted, target)| {
+        Ok(TargetSetup {
+            name: target.name.clone(),
+            alias: target.alias.clone(),
+            luns: target.luns.iter().map(|(number, lun)| lun.setup(*number)).collect(),
+            logins: login_policy(&wanted.access, &wanted.login, &spec.settings)?,
+            portal_groups: target.portal_groups.clone(),
+            redirect: target.redirect.clone(),
+        })
+    });
+    Ok(ServerSetup {
+        portals: spec.portals.iter().map(portal).collect(),
+        targets: targets.collect::<Result<_, String>>()?,
+        discovery_authentication: authentication(&spec.discovery),
+        discovery_sources: spec.discovery_sources.clone(),
+        settings: spec.settings.clone(),
+        port_numbers: prepared.port_numbers.clone(),
+        io: spec.io_config()?,
+        single_path: spec.single_path.clone(),
+        chap_algorithms: spec.chap_algorithms.clone(),
+        known,
+    })
+}
+
+/// The part of that setup that the public API can express.
 pub(crate) fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
     ServerConfig {
         port_numbers: prepared.port_numbers.clone(),
@@ -100,7 +130,6 @@ pub(crate) fn unit_config(
     disk: &Arc<SwappableDisk>,
     folder: &LunFolder,
     (naa, serial): (Naa, &str),
-    identity: ChosenIdentity,
     removable: bool,
 ) -> UnitConfig {
     let device = device_config(disk.geometry(), (naa, serial), removable);
@@ -109,7 +138,7 @@ pub(crate) fn unit_config(
         ownership: Arc::new(AlwaysOwner),
         audit: Some(Arc::new(folder.audit_trail())),
     };
-    let parameters = Arc::new(Identified(Arc::new(folder.parameters()), identity));
+    let parameters = Arc::new(folder.parameters());
     UnitConfig { device, disk: disk.clone(), reservations, parameters }
 }
 

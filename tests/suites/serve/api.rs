@@ -160,6 +160,7 @@ fn every_route_matches_openapi() {
         ("POST", "/v1/luns".into(), serde_json::json!({"path": more, "size": 1 << 20, "number": 7})),
         ("POST", "/v1/luns/grow".into(), serde_json::json!({"lun": "7", "size": 2 << 20})),
         ("POST", "/v1/luns/limit".into(), serde_json::json!({"lun": "7", "iops": 100})),
+        ("POST", "/v1/luns/update".into(), serde_json::json!({"lun": "7", "vendor": "OTHER"})),
         ("POST", "/v1/luns/remove".into(), serde_json::json!({"lun": "7"})),
         ("POST", "/v1/luns/snapshot".into(), serde_json::json!({"lun": "0", "name": "one"})),
         ("POST", "/v1/luns/reset".into(), serde_json::json!({"lun": "0", "force": true})),

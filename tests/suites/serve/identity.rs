@@ -63,6 +63,26 @@ fn chosen_identity_is_reported_saved_and_reloaded() {
 }
 
 #[test]
+fn reload_changes_options_in_place() {
+    let folder = Folder::new();
+    let target = Target::configured(PROGRAMS, &configure(&folder, &[lun("a.vhdx", "")]), &[]);
+    let (mut peer, mut other) = (Peer::login(target.portal(), IQN, 1), Peer::login(target.portal(), IQN, 2));
+    peer.is_ready(0);
+    assert_eq!(peer.command_in(0, &[0x16, 0, 0, 0, 0, 0], 0).status, 0);
+    for (options, sense) in
+        [("read_only = true\nserial = 'S'", Some((7, 0x27, 0))), ("write_through = true", None)]
+    {
+        configure(&folder, &[lun("a.vhdx", options)]);
+        assert_eq!(ctl(&target, &["reload"])["changed"][0], format!("{IQN}/0"));
+        assert!(peer.is_ready(0));
+        assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).sense_code(), sense);
+        assert_eq!(page(&mut peer, 0, 0x80) == b"S", sense.is_some());
+        other.is_ready(0);
+        assert_eq!(other.read_blocks(0, 0, 1, 512).status, 0x18, "RESERVE(6) stays");
+    }
+}
+
+#[test]
 fn duplicate_identifiers_are_refused() {
     let folder = Folder::new();
     let first = lun("a.raw", &format!("naa = '{NAA}'\nt10_id = 'ONE'\nserial = 'S'"));

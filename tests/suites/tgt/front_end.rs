@@ -4,11 +4,11 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, chown};
 use std::os::unix::net::UnixListener;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use lunkeep_tests::process::{PATIENCE, run, wait_for_end_of};
+use lunkeep_tests::process::{Outcome, PATIENCE, run, wait_for_end_of};
 use lunkeep_tests::report::skip;
-use lunkeep_tests::wire::Peer;
+use lunkeep_tests::wire::{Peer, rw10};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
@@ -63,9 +63,7 @@ fn fence_ends_only_with_a_new_blank_file() {
         rig.serve("disk");
         is_fenced(&rig)
     };
-    let restore =
-        || File::options().write(true).open(rig.disk("disk")).unwrap().write_all_at(b"x", 5 << 20).unwrap();
-    assert!(stays_fenced(&restore));
+    assert!(stays_fenced(&|| fill(&rig.disk("disk"))));
     assert!(!stays_fenced(&|| drop(rig.disk("disk"))));
     reserve(&rig);
     // Moving the image away keeps the fence, because the old file may come back.
@@ -78,32 +76,151 @@ fn fence_ends_only_with_a_new_blank_file() {
 /// A loop device that is detached when it is dropped.
 struct Loop(String);
 
+impl Loop {
+    fn attach(file: &Path) -> Option<Self> {
+        let attach = || run(foreign::command("losetup").args(["--find", "--show"]).arg(file), PATIENCE);
+        let attached = foreign::available(&["losetup"]).then(attach).filter(Outcome::success);
+        attached.map(|attached| Self(attached.stdout.trim().into()))
+    }
+}
+
 impl Drop for Loop {
     fn drop(&mut self) {
         run(foreign::command("losetup").args(["-d", &self.0]), PATIENCE);
     }
 }
 
+/// Puts data on the disk `path`, so that it is not taken for a new one.
+fn fill(path: &Path) {
+    File::options().write(true).open(path).unwrap().write_all_at(b"x", 5 << 20).unwrap();
+}
+
+/// Expects a refusal because of reservations under another name, and returns the paths in its advice.
+fn advice(rig: &Rig, line: &str) -> Vec<String> {
+    let outcome = rig.adm(line);
+    assert!(outcome.code() == Some(22) && outcome.stderr.contains("another name"), "{outcome}");
+    let (_, advice) = outcome.stderr.split_once("rename ").unwrap();
+    advice.split([' ', ';', '\n']).filter(|word| word.starts_with('/')).map(String::from).collect()
+}
+
 #[test]
-fn block_device_keeps_fence_across_kill() {
-    if !foreign::available(&["losetup"]) {
-        return;
-    }
+fn block_device_keeps_fence_under_any_name() {
     let mut rig = Rig::ours();
-    let attached =
-        run(foreign::command("losetup").args(["--find", "--show"]).arg(rig.disk("disk")), PATIENCE);
-    if !attached.success() {
-        return skip("", "cannot attach a loop device");
-    }
-    let device = Loop(attached.stdout.trim().into());
-    std::os::unix::fs::symlink(&device.0, rig.folder.file("volume")).unwrap();
+    let disk = rig.disk("disk");
+    fill(&disk);
+    fs::copy(&disk, rig.folder.file("copy")).unwrap();
+    let files = [disk.clone(), disk, rig.folder.file("copy"), rig.disk("blank")];
+    let [Some(first), Some(second), Some(copy), Some(blank)] = files.map(|file| Loop::attach(&file)) else {
+        return skip("", "cannot attach loop devices");
+    };
+    std::os::unix::fs::symlink(&first.0, rig.folder.file("volume")).unwrap();
     rig.serve("@volume");
-    rig.ok("-m lu -o update -t 1 -l 1 --params scsi_sn=1");
+    rig.ok("-m lu -o update -t 1 -l 1 --params scsi_sn=1,readonly=1");
+    rig.ok("-m lu -o update -t 1 -l 1 --params readonly=0");
     assert!(rig.ok("-m target -o show").contains(&format!("path: {}\n", rig.folder.name("volume"))));
     reserve(&rig);
-    rig.start();
-    rig.serve(&device.0);
+    fs::remove_file(rig.folder.file("volume")).unwrap();
+    for device in [&first, &second] {
+        rig.start();
+        assert!(rig.serve(&device.0).contains("keeps its persistent reservations"));
+        assert!(is_fenced(&rig));
+    }
+
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    let add = format!("-m lu -o new -t 1 -l 1 -b {}", copy.0);
+    let paths = advice(&rig, &add);
+    fs::rename(&paths[0], &paths[1]).unwrap();
+    rig.ok(&add);
     assert!(is_fenced(&rig));
+    rig.start();
+    assert_eq!(rig.serve(&blank.0), "");
+    assert!(!is_fenced(&rig));
+}
+
+#[test]
+fn moved_or_copied_file_does_not_lift_fence() {
+    let mut rig = Rig::ours();
+    fill(&rig.disk("disk"));
+    rig.serve("disk");
+    rig.ok("-m lu -o update -t 1 -l 1 --params scsi_id=abc");
+    reserve(&rig);
+    rig.start();
+    rig.ok(&format!("-m target -o new -t 1 -T {TARGET}"));
+    rig.ok("-m target -o bind -t 1 -I ALL");
+    fs::create_dir(rig.folder.file("new.d")).unwrap();
+    fs::rename(rig.folder.file("disk"), rig.folder.file("new.d/moved")).unwrap();
+    fs::copy(rig.folder.file("new.d/moved"), rig.folder.file("new.d/copy")).unwrap();
+
+    // The file is known under any number, and a copy by the number or the identifier that it takes.
+    let moved = advice(&rig, "-m lu -o new -t 1 -l 2 -b new.d/moved");
+    let copied = advice(&rig, "-m lu -o new -t 1 -l 1 -b new.d/copy");
+    rig.ok("-m lu -o new -t 1 -l 3 -b new.d/copy");
+    advice(&rig, "-m lu -o update -t 1 -l 3 --params scsi_id=ABC");
+    rig.ok("-m lu -o delete -t 1 -l 3");
+
+    // Declaring the copy another disk leaves the fence of the first.
+    fs::remove_file(&copied[2]).unwrap();
+    rig.ok("-m lu -o new -t 1 -l 1 -b new.d/copy");
+    assert!(!is_fenced(&rig));
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    assert_eq!(
+        rig.folder.file("state/index").read_dir().unwrap().count(),
+        2,
+        "the first file and its scsi_id"
+    );
+    fs::rename(&moved[0], &moved[1]).unwrap();
+    rig.ok("-m lu -o new -t 1 -l 1 -b new.d/moved");
+    assert!(is_fenced(&rig));
+}
+
+#[test]
+fn update_keeps_commands_and_state() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    let update = |params: &str| rig.ok(&format!("-m lu -o update -t 1 -l 1 --params {params}"));
+    let (mut peer, mut other) = (node(&rig, "a"), node(&rig, "b"));
+    let write = |peer: &mut Peer| {
+        peer.is_ready(1);
+        peer.write_blocks(1, 9, &[7; 512], 512).sense_code()
+    };
+    assert_eq!(peer.command_in(1, &[0x16, 0, 0, 0, 0, 0], 0).status, 0);
+
+    // A write that waits for its data outlasts the updates.
+    let command = peer.command_frame(1, &rw10(0x2a, 0, 1), 0xa1, 512);
+    peer.send(&command);
+    let r2t = peer.expect(0x31);
+    for params in ["vendor_id=other,scsi_sn=7,scsi_id=1,removable=1", "readonly=1", "readonly=0"] {
+        update(params);
+    }
+    peer.give(&r2t, &[5; 512]);
+    assert_eq!(peer.expect(0x21).word_at(0) & 0xffff, 0);
+    assert_eq!(peer.command_in(1, &[0; 6], 0).sense_code().unwrap().0, 6);
+    let inquiry = peer.command_in(1, &[0x12, 0, 0, 0, 36, 0], 36).data;
+    assert_eq!((inquiry[1], &inquiry[8..16]), (0x80, &b"other   "[..]));
+    assert_eq!(write(&mut peer), None);
+    assert_eq!(peer.read_blocks(1, 0, 1, 512).data, [5; 512]);
+    other.is_ready(1);
+    assert_eq!(other.read_blocks(1, 0, 1, 512).status, 0x18, "RESERVE(6) stays");
+
+    update("readonly=1");
+    assert_eq!(write(&mut peer), Some((7, 0x27, 0)));
+    let mut page = peer.command_in(1, &[0x1a, 8, 0x0a, 0, 255, 0], 255).data;
+    assert_eq!(page[2] & 0x80, 0x80, "WP");
+    update("readonly=0");
+    peer.is_ready(1);
+    page[..5].copy_from_slice(&[0, 0, 0, 0, 0x0a]);
+    page[8] |= 8; // SWP
+    assert_eq!(peer.command_out(1, &[0x15, 0x10, 0, 0, 16, 0], &page).status, 0);
+    update("vendor_id=third,mode_page=8:0:18:0x10:0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0");
+    assert_eq!(write(&mut peer), Some((7, 0x27, 2)));
+    assert!(!has_write_cache(&mut peer, 1));
+
+    update("online=0");
+    update("vendor_id=fourth");
+    assert_eq!(write(&mut peer), Some((2, 0x3a, 0)));
+    update("online=1,removable=0");
+    assert!(peer.is_ready(1));
 }
 
 #[test]
@@ -160,6 +277,7 @@ fn failed_update_leaves_lun_served() {
         ("-m lu -o update -t 1 -l 1 --params scsi_id=abc", "invalid request"),
         ("-m lu -o update -t 1 -l 1 --params readonly=1,lbppbe=0", "lbppbe=0 is not supported"),
         ("-m lu -o update -t 1 -l 1 --params thin_provisioning=0", "isn't supported"),
+        ("-m lu -o update -t 1 -l 1 --params online=0", "only a removable LUN"),
         ("-m lu -o new -t 1 -l 3 -b disk", "invalid request"),
         ("-m lu -o new -t 1 -l 3 -b disk --bstype null", "bstype null"),
         ("-m lu -o new -t 1 -l 3 -b disk --blocksize 2048", "512 or 4096"),
@@ -172,12 +290,10 @@ fn failed_update_leaves_lun_served() {
     assert_eq!(rig.ok("-m target -o show"), before);
     let mut peer = node(&rig, "a");
     assert!(peer.is_ready(2) && has_write_cache(&mut peer, 1) && !has_write_cache(&mut peer, 2));
-    assert_eq!(peer.command_in(1, &[0x16, 0, 0, 0, 0, 0], 0).status, 0);
-    rig.refused("-m lu -o update -t 1 -l 1 --params removable=1", "RESERVE(6)");
-    assert_eq!(peer.command_in(1, &[0x17, 0, 0, 0, 0, 0], 0).status, 0);
     fs::rename(disk, rig.folder.file("moved")).unwrap();
     rig.disk("disk");
-    rig.refused("-m lu -o update -t 1 -l 1 --params removable=1", "deleted or replaced");
+    rig.refused("-m lu -o update -t 1 -l 1 --params readonly=1", "replaced");
+    assert!(peer.is_ready(1));
 }
 
 #[test]
@@ -218,7 +334,8 @@ fn missing_state_directory_does_not_drop_fence() {
     rig.serve("disk");
     reserve(&rig);
     rename("disk.lunkeep", "away");
-    rig.refused("-m lu -o update -t 1 -l 1 --params vendor_id=other", "would drop its reservations");
+    rig.ok("-m lu -o update -t 1 -l 1 --params vendor_id=other");
+    assert!(is_fenced(&rig));
     rename("away", "disk.lunkeep");
 
     rig.ok("-m lu -o delete -t 1 -l 1");

@@ -113,8 +113,7 @@ pub struct Doors<'a> {
 impl Facts {
     /// Describes `prepared`, served on `portals` (each with its bound address). `interfaces` are the host's
     /// addresses.
-    #[must_use]
-    pub fn new(
+    pub(crate) fn of(
         prepared: &Prepared,
         discovery: &Authentication,
         portals: &[(PortalSpec, SocketAddr)],
@@ -223,7 +222,7 @@ fn lun_facts(target: &str, number: u16, lun: &PreparedLun, addresses: &[String])
         thin: geometry.thin,
         read_only: geometry.read_only,
         created: lun.created,
-        serial: lun.serial.clone(),
+        serial: lun.properties().serial,
         naa: lun.reported_naa(),
         state: lun.folder.path().into(),
     }

@@ -3,7 +3,6 @@
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{ArgMatches, Args, FromArgMatches};
 use lunkeep_common::login::chap::ChapAlgorithm;
@@ -26,7 +25,7 @@ use crate::settings::secret;
 use crate::settings::token::Token;
 use crate::store::known_disks::KnownDisks;
 use crate::volume::lun::Prepared;
-use crate::volume::server_config::{login_policy, server_config};
+use crate::volume::server_config::server_setup;
 
 // No doc comment: clap would take it for the description of `serve`.
 #[derive(Clone, Debug, Default, Args)]
@@ -81,17 +80,6 @@ pub(crate) struct IoArgs {
     /// Each `--disk` with all its options.
     #[arg(skip)]
     disks: Vec<LunSettings>,
-
-    /// The ping interval and timeout of `tgtd`.
-    #[arg(skip)]
-    pub(crate) ping: Option<(Duration, Duration)>,
-
-    /// Set by `tgtd`: see [`ServeSpec::fallback_state`].
-    #[arg(skip)]
-    pub(crate) fallback_state: Option<PathBuf>,
-
-    #[arg(skip)]
-    pub(crate) is_tgtd: bool,
 }
 
 impl IoArgs {
@@ -120,11 +108,6 @@ impl IoArgs {
         if !self.chap_algorithms.is_empty() {
             spec.chap_algorithms = self.chap_algorithms.iter().copied().collect();
         }
-        if let Some(ping) = self.ping {
-            (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = ping;
-        }
-        spec.fallback_state.clone_from(&self.fallback_state);
-        spec.is_tgtd = self.is_tgtd;
         spec.engine = self.io_engine.unwrap_or(spec.engine);
         spec.memory_budget = self.memory_budget.unwrap_or(spec.memory_budget);
         let (flags, client) = (self.ceph.config(), &mut spec.ceph.client);
@@ -161,21 +144,7 @@ pub(super) async fn start(
         tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
     }
     let targets = || spec.targets.iter().zip(&prepared.targets);
-    let policies = targets().map(|(wanted, target)| {
-        Ok((target.name.clone(), login_policy(&wanted.access, &wanted.login, &spec.settings)?))
-    });
-    let policies = policies.collect::<Result<_, String>>()?;
-    let (config, discovery) = (server_config(spec, prepared), spec.discovery_sources.clone());
-    let server = Server::start_restricted(
-        config,
-        spec.io_config()?,
-        policies,
-        discovery,
-        spec.single_path.clone(),
-        spec.chap_algorithms.clone(),
-        known,
-    )
-    .await;
+    let server = Server::launch(server_setup(spec, prepared, known)?).await;
     let server = server.map_err(|error| super::explain(&error))?;
     for (wanted, target) in targets() {
         for (number, lun) in wanted.images().filter(|(number, _)| target.luns.contains_key(number)) {

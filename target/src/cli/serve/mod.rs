@@ -32,6 +32,7 @@ use crate::http::registry;
 use crate::http::web::WebListener;
 use crate::iscsi::access::Others;
 use crate::limits::LOGOUT_SECONDS;
+use crate::manager::configuration::Reader;
 use crate::manager::membership::Group;
 use crate::manager::state::Manager;
 use crate::server::{ShutdownReport, StartError};
@@ -57,15 +58,33 @@ const NEXT_WAIT_REPORT: Duration = Duration::from_secs(10);
 
 /// Runs `serve`.
 pub fn run(args: &ServeArgs) -> Exit {
-    run_with_io(args, &IoArgs::default())
+    launch(Launch::of(args.clone(), IoArgs::default()))
 }
 
-pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
+/// How to run a server, for `serve` and `tgtd`.
+pub(super) struct Launch {
+    log: String,
+    /// The configuration file, which SIGHUP rereads and changes are saved to.
+    config: Option<PathBuf>,
+    check: bool,
+    json: bool,
+    /// Reads the settings, at the start and at each reload.
+    pub(super) read: Reader,
+}
+
+impl Launch {
+    pub(super) fn of(args: ServeArgs, io_args: IoArgs) -> Self {
+        let (log, config, check, json) = (args.log.clone(), args.config.clone(), args.check, args.json);
+        Self { log, config, check, json, read: Box::new(move || read(&args, &io_args)) }
+    }
+}
+
+pub(super) fn launch(args: Launch) -> Exit {
     if let Err(error) = log::start(&args.log) {
         output::error(error);
         return Exit::Usage;
     }
-    let mut spec = match read(args, io_args) {
+    let mut spec = match (args.read)() {
         Ok(read) => read,
         Err(error) => {
             output::error_lines(error);
@@ -99,7 +118,7 @@ pub(super) fn run_with_io(args: &ServeArgs, io_args: &IoArgs) -> Exit {
             return Exit::Failure;
         }
     };
-    let exit = runtime.block_on(serve(&Arc::new(spec), group, args, io_args));
+    let exit = runtime.block_on(serve(&Arc::new(spec), group, args));
     // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
@@ -118,7 +137,7 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     Ok(spec)
 }
 
-async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: &ServeArgs, io_args: &IoArgs) -> Exit {
+async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exit {
     let mut signals = match Signals::new(args.config.is_none()) {
         Ok(signals) => signals,
         Err(error) => {
@@ -195,12 +214,10 @@ async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: &ServeArgs, io
     });
     let doors = Doors { socket: at, web: web.as_ref().map(WebListener::address) };
     announce(spec, &prepared, &server.portals(), doors, args.json);
-    let reader = (args.clone(), io_args.clone());
-    let reader = Box::new(move || read(&reader.0, &reader.1));
     let manager =
-        Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), reader);
+        Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), args.read);
     *manager.failed() = failed;
-    let manager = Arc::new(manager.saving_to(args.config.clone()).in_group(group));
+    let manager = Arc::new(manager.saving_to(args.config).in_group(group));
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
     }
@@ -332,7 +349,7 @@ async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -
 fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: Doors<'_>, json: bool) {
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
-    let mut facts = Facts::new(prepared, &spec.discovery, &portals, &addresses::of_host(), doors);
+    let mut facts = Facts::of(prepared, &spec.discovery, &portals, &addresses::of_host(), doors);
     // `prepared` has only initiator names, so take rules with source addresses from the settings.
     for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {
         if access.others == Others::Deny && access.entries.keys().any(|selector| !selector.from.is_empty()) {

@@ -15,12 +15,11 @@ use super::access::{Account, Rules};
 use super::api::Api;
 use super::args::{Backing, Request, TargetOp};
 use super::error::{Error, Result};
+use super::keys;
 use super::luns::{self, Unit};
 use super::show::{self, ShownTarget};
 use super::wire::Reply;
-use super::{keys, replaced};
-use crate::manager::{health, model};
-use crate::store::{LunFolder, StateLocation};
+use crate::manager::health;
 
 /// The only address that may log in to an offline target. No TCP connection comes from it.
 const NO_ADDRESS: &str = "255.255.255.255";
@@ -55,8 +54,6 @@ pub(super) struct Target {
     /// While it is offline, its address filter from before.
     pub(super) offline: Option<Vec<String>>,
     pub(super) units: BTreeMap<u16, Unit>,
-    /// A LUN that is being updated, which `show` must list although the server may not have it just now.
-    pub(super) reopening: Option<model::Lun>,
 }
 
 #[derive(Default)]
@@ -81,7 +78,8 @@ impl Records {
 
 pub(super) struct Admin {
     pub(super) api: Api,
-    fallback_state: Option<PathBuf>,
+    /// The state directory.
+    state: PathBuf,
     nop: Nop,
     debug: bool,
     records: Mutex<Records>,
@@ -100,8 +98,8 @@ impl Drop for Turn<'_> {
 }
 
 impl Admin {
-    pub(super) fn new(api: Api, fallback_state: Option<PathBuf>, nop: Nop, debug: bool) -> Self {
-        Self { api, fallback_state, nop, debug, records: Mutex::default(), idle: Condvar::new() }
+    pub(super) fn new(api: Api, state: PathBuf, nop: Nop, debug: bool) -> Self {
+        Self { api, state, nop, debug, records: Mutex::default(), idle: Condvar::new() }
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
@@ -248,7 +246,9 @@ impl Admin {
                 if !force && !api.wait_for_close(LOGOUT_WAIT, |connection| connection.is_to(name))? {
                     return Err(Error::TargetActive);
                 }
+                let units = self.records().target(tid)?.units.clone();
                 api.post("/v1/targets/remove", &json!({ "name": name, "within": 0 }))?;
+                units.values().for_each(Unit::forget);
             }
             TargetOp::Show => {
                 reply.stdout = vec![
@@ -275,7 +275,8 @@ impl Admin {
             TargetOp::DeleteLun(number) => {
                 let number = existing(number)?.lun.number;
                 luns::remove(api, name, number)?;
-                self.records().target(tid)?.units.remove(&number);
+                let unit = self.records().target(tid)?.units.remove(&number);
+                unit.iter().for_each(Unit::forget);
             }
             TargetOp::ShowConnections => reply.stdout = show::connections(name, &api.connections()?),
             TargetOp::CloseConnection { session, connection } => self.close(name, session, connection)?,
@@ -324,40 +325,18 @@ impl Admin {
         backing: Backing,
         directory: Option<&Path>,
     ) -> Result<Option<String>> {
-        let unit = Unit::new(tid, number, backing, directory)?;
-        let path = &unit.settings.path;
-        let state = StateLocation::BesideImage.or_fallback(path, self.fallback_state.as_deref());
-        let failed = |error| Error::invalid(format_args!("{}: {error}", path.display()));
-        replaced::refuse_renamed(path, &state, self.fallback_state.as_deref()).map_err(failed)?;
-        let note = replaced::prepare(path, &state).map_err(failed)?;
-        unit.add(&self.api, name)?;
+        let mut unit = Unit::new(tid, number, backing, directory, &self.state)?;
+        let note = unit.add(&self.api, name)?;
         self.records().target(tid)?.units.insert(unit.number, unit);
         Ok(note)
     }
 
     fn update_lun(&self, tid: u32, name: &str, served: &health::Lun, params: &str) -> Result<()> {
-        let old = self.records().target(tid)?.units.get(&served.lun.number).cloned();
-        let old = old.filter(|unit| unit.is(&served.lun)).ok_or(Error::Missing("logical unit"))?;
-        let new = old.with(params, served)?;
-        if new == old {
-            return Ok(());
-        }
-        let path = &old.settings.path;
-        let state = StateLocation::BesideImage.or_fallback(path, self.fallback_state.as_deref());
-        if served.lun.registrations > 0 && !matches!(LunFolder::peek_reservations(&state, path), Ok(Some(_)))
-        {
-            return Err(Error::LunActive(
-                "its state directory is missing or damaged, so the update would drop its reservations",
-            ));
-        }
-        self.records().target(tid)?.reopening = Some(served.lun.clone());
-        let replaced = old.replace(&self.api, name, &new, served);
-        let mut records = self.records();
-        let target = records.target(tid)?;
-        target.reopening = None;
-        replaced?;
-        target.units.insert(new.number, new);
-        Ok(())
+        let unit = self.records().target(tid)?.units.get(&served.lun.number).cloned();
+        let mut unit = unit.filter(|unit| unit.is(&served.lun)).ok_or(Error::Missing("logical unit"))?;
+        let updated = unit.update(&self.api, name, params, served);
+        self.records().target(tid)?.units.insert(unit.number, unit);
+        updated
     }
 
     fn close(&self, target: &str, session: u64, id: u64) -> Result<()> {

@@ -33,8 +33,6 @@ pub(super) enum Error {
     OutgoingExists,
     #[error("this target is still active")]
     TargetActive,
-    #[error("this logical unit is still active: {0}")]
-    LunActive(&'static str),
 }
 
 impl Error {

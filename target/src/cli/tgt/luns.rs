@@ -1,6 +1,7 @@
 //! tgt's logical units, as LUNs of the control API.
 
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::fmt::Display;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use lunkeep_common::scsi::Lun as WireLun;
@@ -10,8 +11,9 @@ use serde_json::json;
 use super::api::Api;
 use super::args::{Backing, number};
 use super::error::{Error, Result};
+use super::fences::{Name, Store};
 use crate::image::Format;
-use crate::manager::model::{AddLun, NewLun};
+use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
 use crate::manager::{health, model};
 use crate::settings::identity::TgtIdentity;
 use crate::settings::io::Cache;
@@ -31,13 +33,22 @@ pub(super) struct Unit {
     pub(super) settings: LunSettings,
     /// The path under which the server lists it.
     real_path: PathBuf,
-    /// Device and inode of the backing store.
-    file: (u64, u64),
+    store: Store,
+    /// The names that the index has for it. A LUN that was opened read-only has none, since it lifts no fence.
+    names: Vec<Name>,
+    /// Whether a removable medium is loaded.
+    online: bool,
 }
 
 impl Unit {
-    /// `directory` is where a relative path starts.
-    pub(super) fn new(tid: u32, lun: u64, backing: Backing, directory: Option<&Path>) -> Result<Self> {
+    /// `directory` is where a relative path starts, and `state` is tgtd's state directory.
+    pub(super) fn new(
+        tid: u32,
+        lun: u64,
+        backing: Backing,
+        directory: Option<&Path>,
+        state: &Path,
+    ) -> Result<Self> {
         let number = u16::try_from(lun).ok().filter(|number| *number <= WireLun::NUMBER_MAX);
         let number =
             number.ok_or_else(|| Error::invalid(format_args!("LUNs go up to {}", WireLun::NUMBER_MAX)))?;
@@ -71,7 +82,8 @@ impl Unit {
         // tgt serves what it cannot write as read-only.
         settings.read_only = rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let (real_path, identity) = (path.canonicalize().map_err(failed)?, TgtIdentity::new(tid, number));
-        Ok(Self { number, backing, identity, settings, real_path, file: (found.dev(), found.ino()) })
+        let store = Store::find(state, &path).map_err(failed)?;
+        Ok(Self { number, backing, identity, settings, real_path, store, names: Vec::new(), online: true })
     }
 
     /// Whether `served` is this LUN.
@@ -80,8 +92,8 @@ impl Unit {
     }
 
     /// This LUN with the comma-separated `params`. `served` is its present state.
-    pub(super) fn with(&self, params: &str, served: &health::Lun) -> Result<Self> {
-        let mut new = self.clone();
+    fn with(&self, params: &str, served: &health::Lun) -> Result<Self> {
+        let mut new = Self { online: served.lun.medium, ..self.clone() };
         for param in params.split(',').filter(|param| !param.is_empty()) {
             let (key, value) = param.split_once('=').unwrap_or((param, ""));
             let flag = || {
@@ -94,11 +106,11 @@ impl Unit {
                 _ if new.identity.set(key, value) => {}
                 "readonly" => new.settings.read_only = flag()?,
                 "removable" => new.settings.removable = flag()?,
+                "online" => new.online = flag()?,
                 "mode_page" if caching == Some("0x10") => new.settings.write_through = true,
                 "mode_page" if caching == Some("0x14") => new.settings.write_through = self.is_synchronous(),
                 // These can only be confirmed.
                 "thin_provisioning" if flag()? == served.lun.thin => {}
-                "online" if flag()? == served.lun.medium => {}
                 "sense_format" | "la_lba" if !flag()? => {}
                 "thin_provisioning" => {
                     return Err(Error::unsupported(
@@ -108,7 +120,9 @@ impl Unit {
                 _ => return Err(Error::Invalid(format!("the LUN parameter {param} is not supported"))),
             }
         }
-        new.identity.apply(&mut LunSettings::default()).map_err(Error::Invalid)?;
+        if !new.online && !new.settings.removable {
+            return Err(Error::unsupported("only a removable LUN can be offline"));
+        }
         Ok(new)
     }
 
@@ -116,38 +130,71 @@ impl Unit {
         self.backing.flags.as_ref().is_some_and(|flags| flags.contains("sync"))
     }
 
-    pub(super) fn add(&self, api: &Api, target: &str) -> Result<()> {
+    /// Its settings with the identity.
+    fn options(&self) -> Result<LunSettings> {
         let mut settings = self.settings.clone();
         self.identity.apply(&mut settings).map_err(Error::Invalid)?;
-        let (number, path) = (Some(self.number), Some(settings.path.clone()));
-        let lun = NewLun { number, path, same_as: None, options: (&settings).into() };
-        api.post("/v1/luns", &AddLun { target: Some(target.into()), force: false, lun })
+        Ok(settings)
     }
 
-    /// Serves `new` in place of this LUN, which takes closing and opening its backing store. On failure this
-    /// LUN is served again.
-    pub(super) fn replace(&self, api: &Api, target: &str, new: &Self, served: &health::Lun) -> Result<()> {
-        if served.lun.reserved && served.lun.holder.is_none() {
-            return Err(Error::LunActive("the update would end its RESERVE(6) reservation"));
-        }
-        let path = &self.settings.path;
-        if !path.metadata().is_ok_and(|found| (found.dev(), found.ino()) == self.file) {
-            return Err(Error::invalid(format_args!("{} was deleted or replaced", path.display())));
-        }
-        // Keep the limits that `ctl` has set.
-        let limited = |unit: &Self| {
-            let mut unit = unit.clone();
-            if let Some(io) = &served.io {
-                unit.settings.iops = io.iops.and_then(|limit| limit.try_into().ok());
-                unit.settings.bandwidth = io.bandwidth.and_then(|limit| limit.try_into().ok());
-            }
-            unit
+    fn failed(&self, error: impl Display) -> Error {
+        Error::invalid(format_args!("{}: {error}", self.settings.path.display()))
+    }
+
+    /// Serves it. Returns a note for the caller, if there is one.
+    pub(super) fn add(&mut self, api: &Api, target: &str) -> Result<Option<String>> {
+        let name = (!self.settings.read_only).then(|| Name::of_lun(target, self.number));
+        let (number, path) = (Some(self.number), Some(self.store.opened_as.clone()));
+        let lun = NewLun { number, path, same_as: None, options: (&self.options()?).into() };
+        let add = || {
+            let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
+            let note = note.map_err(|error| self.failed(error))?.flatten();
+            api.post("/v1/luns", &AddLun { target: Some(target.into()), force: false, lun }).map(|()| note)
         };
-        remove(api, target, self.number)?;
-        limited(new).add(api, target).map_err(|error| match limited(self).add(api, target) {
-            Ok(()) => error,
-            Err(again) => Error::invalid(format_args!("the LUN is no longer served: {error}; {again}")),
-        })
+        let note = self.store.while_linked(add).map_err(|error| self.failed(error))??;
+        if let Err(error) = name.iter().try_for_each(|name| self.store.record(name)) {
+            remove(api, target, self.number)?;
+            return Err(self.failed(error));
+        }
+        self.names.extend(name);
+        Ok(note)
+    }
+
+    /// Applies the comma-separated `params` in place. `served` is its present state.
+    pub(super) fn update(
+        &mut self,
+        api: &Api,
+        target: &str,
+        params: &str,
+        served: &health::Lun,
+    ) -> Result<()> {
+        let mut new = self.with(params, served)?;
+        let (before, after, lun) = (self.options()?, new.options()?, format!("{target}/{}", self.number));
+        let is_renamed = before.identity.naa != after.identity.naa && !self.names.is_empty();
+        let naa = after.identity.naa.as_ref().filter(|_| is_renamed);
+        let name = naa.map(|naa| Name::of_id(&new.identity.scsi_id, &naa.to_string()));
+        name.iter().try_for_each(|name| self.store.may_take(name)).map_err(|error| self.failed(error))?;
+        if new.online && !served.lun.medium {
+            api.post("/v1/luns/insert", &json!({ "lun": lun }))?;
+        }
+        if before != after {
+            api.post(
+                "/v1/luns/update",
+                &UpdateLun { lun: lun.clone(), options: Options::between(&before, &after) },
+            )?;
+        }
+        new.names.extend(name.clone());
+        *self = new;
+        name.iter().try_for_each(|name| self.store.record(name)).map_err(|error| self.failed(error))?;
+        if !self.online && served.lun.medium {
+            api.post("/v1/luns/eject", &json!({ "lun": lun }))?;
+        }
+        Ok(())
+    }
+
+    /// Call once it is no longer served.
+    pub(super) fn forget(&self) {
+        self.store.forget(&self.names);
     }
 }
 

@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use rustix::process::geteuid;
 
 use crate::settings::address;
+use crate::store::files::{HostFiles, can_make_files_in};
+use crate::store::lun_folder::make_folder;
 use crate::store::runtime;
 
 /// The directory with the sockets of the daemon on one control port.
@@ -52,9 +54,9 @@ impl RunDirectory {
     }
 }
 
-/// The state directory for images that cannot have their state beside them. All control ports share it, so
-/// that a device keeps its reservations whichever daemon serves it.
-pub(super) fn state_directory() -> Option<PathBuf> {
+/// Creates the directory for the index of fences, and for state that cannot be beside its image. All control ports
+/// share it, so that a disk keeps its reservations whichever daemon serves it.
+pub(super) fn state_directory() -> io::Result<PathBuf> {
     let default = || {
         if geteuid().is_root() {
             return Some("/var/lib/lunkeep-tgtd".into());
@@ -62,7 +64,14 @@ pub(super) fn state_directory() -> Option<PathBuf> {
         let home = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
         Some(home?.join("lunkeep-tgtd"))
     };
-    std::path::absolute(variable("LUNKEEP_TGTD_STATE").or_else(default)?).ok()
+    let failed =
+        |reason| io::Error::other(format!("{reason}; set LUNKEEP_TGTD_STATE to a writable directory"));
+    let path = variable("LUNKEEP_TGTD_STATE").or_else(default);
+    let path = path.ok_or_else(|| failed("there is no home directory for reservations".into()))?;
+    make_folder(&HostFiles, &path).map_err(|error| failed(error.to_string()))?;
+    can_make_files_in(&path)
+        .and_then(|()| path.canonicalize())
+        .map_err(|error| failed(runtime::within(&path, &error).to_string()))
 }
 
 fn variable(name: &str) -> Option<PathBuf> {

@@ -110,8 +110,7 @@ impl ShownTarget<'_> {
             lines.add(4, format!("IP Address: {}", connection.peer.ip().to_canonical()));
         }
         lines.add(1, "LUN information:");
-        let luns = target.reopening.iter().chain(self.luns.iter().map(|served| &served.lun));
-        let luns: BTreeMap<_, _> = luns.map(|lun| (lun.number, lun)).collect();
+        let luns: BTreeMap<_, _> = self.luns.iter().map(|served| (served.lun.number, &served.lun)).collect();
         if !luns.contains_key(&0) {
             self.lun(&mut lines, None);
         }

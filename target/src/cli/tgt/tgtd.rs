@@ -25,6 +25,7 @@ use super::wire::{self, Call, Reply};
 use crate::cli::{self, output, serve};
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::settings::address::Reachable;
+use crate::settings::model::ServeSpec;
 use crate::settings::spec::parse_listen;
 use crate::store::runtime::within;
 
@@ -170,7 +171,7 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
     // Scripts look for the daemon by this name.
     rustix::thread::set_name(c"tgtd")?;
     let _lock = lock(directory)?;
-    let state = state_directory();
+    let state = state_directory()?;
     let pid_file = args.pid_file.as_ref().map(std::path::absolute).transpose()?;
     let socket = directory.admin_socket();
     let listener = listen(directory).map_err(|error| within(&socket, &error))?;
@@ -187,16 +188,20 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
     let matches = cli::command().try_get_matches_from(flags).map_err(io::Error::other)?;
     let matches = matches.subcommand_matches("serve").unwrap_or(&matches);
     let serve_args = serve::ServeArgs::from_arg_matches(matches).map_err(io::Error::other)?;
-    let mut io_args = serve::IoArgs::of(matches).map_err(io::Error::other)?;
-    (io_args.ping, io_args.fallback_state) = (Some(nop.ping()), state.clone());
-    io_args.is_tgtd = true;
+    let mut launch = serve::Launch::of(serve_args, serve::IoArgs::of(matches).map_err(io::Error::other)?);
+    let (read, fallback_state) = (launch.read, Some(state.clone()));
+    launch.read = Box::new(move || {
+        let mut spec = ServeSpec { fallback_state: fallback_state.clone(), is_tgtd: true, ..read()? };
+        (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = nop.ping();
+        Ok(spec)
+    });
     let admin = Arc::new(Admin::new(Api::new(directory.control_socket()), state, nop, args.debug == 1));
     thread::Builder::new().name("tgtadm".into()).spawn(move || accept(&listener, &admin))?;
     if let Some(path) = &pid_file {
         fs::write(path, format!("{}\n", std::process::id())).map_err(|error| within(path, &error))?;
     }
     let _console = lunkeep_console::detach();
-    let exit = serve::run_with_io(&serve_args, &io_args);
+    let exit = serve::launch(launch);
     pid_file.iter().chain([&socket]).for_each(|path| drop(fs::remove_file(path)));
     Ok(exit.into())
 }

@@ -41,7 +41,8 @@ fn definitions() -> Map<String, Value> {
             AddFault, AddLun, AddTarget, Drain, Drained, Events, EventsAsked, Faults, FaultsRemoved, ForceAttention, ForceLun, FreezeSessions,
             GrowLun, History, HistoryAsked, InsertMedium, Logout, LunChanged, LunName, LunRemoved, Nothing, PowerCycle,
             RedirectTarget, Reload, Reloaded, RemoveFaults, RemoveTarget, Reservations, ReservationsAsked, Sessions,
-            SessionsHit, Snapshot, SnapshotLun, TargetChanged, TargetRedirected, Trace, TraceAsked, WhichSessions
+            SessionsHit, Snapshot, SnapshotLun, TargetChanged, TargetRedirected, Trace, TraceAsked, UpdateLun,
+            WhichSessions
         }
         refusal::{Body}
         save::{Save, Saved}

@@ -38,6 +38,17 @@ pub(crate) struct AddLun {
     pub(crate) lun: NewLun,
 }
 
+/// New options for a LUN that was added at run time and not saved. Only `read_only`, `removable`, `write_through`
+/// and the identifiers can change. An absent option stays, and null restores its default.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct UpdateLun {
+    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    pub(crate) lun: String,
+    #[serde(flatten)]
+    pub(crate) options: Options,
+}
+
 /// A target to add.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -88,6 +99,18 @@ pub(crate) struct Reload {
 pub(crate) struct Options(BTreeMap<String, Value>);
 
 impl Options {
+    /// The options that turn `old` into `new`.
+    pub(crate) fn between(old: &LunSettings, new: &LunSettings) -> Self {
+        let mut set = Self::from(new).0;
+        Self(old.differences(new).map(|option| (option.key.into(), set.remove(option.key).into())).collect())
+    }
+
+    /// These options, overridden by `changes`.
+    pub(crate) fn with(mut self, changes: Self) -> Self {
+        self.0.extend(changes.0);
+        self
+    }
+
     /// The options that are set, with their values as [`LunOption::set`] takes them.
     pub(crate) fn values(&self) -> impl Iterator<Item = (&'static LunOption, String)> {
         self.0.iter().filter_map(|(key, value)| {

@@ -20,7 +20,7 @@ fn spec(text: &str) -> ServeSpec {
 }
 
 fn between(old: &str, new: &str) -> Result<Plan, Vec<String>> {
-    Plan::between(&spec(old), &spec(new))
+    Plan::between(&spec(old), &spec(new), &|_, _| false)
 }
 
 /// The plan in short form: `-` removed, `~` changed, `+` added.
@@ -33,6 +33,22 @@ fn told(plan: &Plan) -> Vec<String> {
     all.extend(plan.added_targets.iter().map(|(name, _)| format!("+{}", short(name.to_string()))));
     all.extend(plan.added_luns.iter().map(|(lun, _)| format!("+{}", short(lun.to_string()))));
     all
+}
+
+#[test]
+fn options_change_in_place_unless_identifiers_move() {
+    let with = |a: &str, b: &str| {
+        spec(
+            &OLD.replace("a0.raw\"", &format!("a0.raw\", {a}"))
+                .replace("b1.raw\"", &format!("b1.raw\", {b}")),
+        )
+    };
+    let plan =
+        |a, b| Plan::between(&with("serial = '1'", "serial = '2'"), &with(a, b), &|_, _| true).unwrap();
+    let updated = plan("serial = '3', read_only = true", "serial = '2', block_size = 4096");
+    assert_eq!((told(&updated), updated.updated_luns.len()), (vec!["-b/1".into(), "+b/1".into()], 1));
+    let swapped = plan("serial = '2'", "serial = '1'");
+    assert_eq!((swapped.removed_luns.len(), swapped.updated_luns.len()), (3, 0));
 }
 
 #[test]

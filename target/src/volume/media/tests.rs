@@ -22,7 +22,8 @@ fn spec(folder: &Path, name: &str) -> LunSpec {
 }
 
 fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedLun> {
-    let opened = OpenLun::open(&spec(folder, name), &StateLocation::BesideImage, parents, "LUN 0", &[]);
+    let opened =
+        OpenLun::open_image(&spec(folder, name).into(), &StateLocation::BesideImage, parents, "LUN 0", &[]);
     opened.unwrap().lun().clone()
 }
 

@@ -44,7 +44,7 @@ fn identities_survive_reopening() {
     let facts = |prepared: &Prepared| {
         let target = &prepared.targets[0];
         let luns: Vec<_> =
-            target.luns.values().map(|lun| (lun.naa, lun.serial.clone(), lun.path.clone())).collect();
+            target.luns.values().map(|lun| (lun.naa, lun.properties().serial, lun.path.clone())).collect();
         (target.name.clone(), luns)
     };
     let first = open_all(&spec).unwrap();
@@ -264,7 +264,8 @@ fn new_image_with_locked_state_stays() {
     let lock = std::fs::File::create(state.join("lock")).unwrap();
     lock.lock().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
-    let open = || OpenLun::open(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]);
+    let open =
+        || OpenLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[]);
     assert!(matches!(open(), Err(PrepareError::Store(StoreError::InUse { .. }))));
     assert!(image.exists());
 }

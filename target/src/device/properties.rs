@@ -1,0 +1,70 @@
+//! The properties of a logical unit that the operator chooses, and can change while it is served.
+
+use lunkeep_common::scsi::Asc;
+
+use super::config::{Identity, LogicalUnitConfig};
+use super::identity::ChosenIdentity;
+use super::state::MediumState;
+use super::unit::LogicalUnit;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Properties {
+    pub(crate) identity: ChosenIdentity,
+    pub(crate) serial: String,
+    pub(crate) removable: bool,
+    /// The write cache is off, unless an initiator turns it on.
+    pub(crate) write_through: bool,
+}
+
+impl Properties {
+    /// Those that `config` gives a unit by itself.
+    pub(crate) fn of(config: &LogicalUnitConfig) -> Self {
+        Self {
+            identity: ChosenIdentity::default(),
+            serial: config.identity.serial.clone(),
+            removable: config.removable,
+            write_through: config.saved.as_ref().is_some_and(|saved| !saved.mode.write_cache),
+        }
+    }
+}
+
+impl LogicalUnit {
+    /// Reports the identifiers of `properties` in place of the `generated` ones, and sets RMB. Tasks,
+    /// reservations and mode parameters are not affected.
+    pub(crate) fn set_properties(&mut self, generated: &Identity, properties: &Properties) {
+        let mut identity = Identity { serial: properties.serial.clone(), ..generated.clone() };
+        properties.identity.apply(&mut identity);
+        let designators = properties.identity.designators(&identity);
+        let old = (&self.config.identity, &self.designators, self.config.removable);
+        if old == (&identity, &designators, properties.removable) {
+            return;
+        }
+        (self.config.identity, self.designators) = (identity, designators);
+        self.config.removable = properties.removable;
+        if !properties.removable {
+            self.state.preventing.clear();
+            // A fixed medium is never stopped.
+            if self.state.medium == MediumState::Stopped {
+                self.state.medium = MediumState::Ready;
+            }
+        }
+        self.establish_unit_attention(Asc::INQUIRY_DATA_CHANGED, None);
+    }
+
+    /// Sets the current and the saved value of WCE. The caller flushes the medium.
+    pub(crate) fn set_write_cache(&mut self, enabled: bool) {
+        self.state.saved.mode.write_cache = enabled;
+        if std::mem::replace(&mut self.state.mode.write_cache, enabled) != enabled {
+            self.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
+        }
+    }
+
+    /// Follows a medium that was reopened with another access. A read-only LUN ignores flushes, so the medium
+    /// must have been flushed and must refuse writes already.
+    pub(crate) fn set_read_only(&mut self, read_only: bool) {
+        if std::mem::replace(&mut self.config.medium.read_only, read_only) != read_only {
+            // WP is in the mode parameter header.
+            self.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Changes the options of a LUN in place. Its tasks, reservations and mode parameters stay.
+
+use std::sync::Arc;
+
+use super::model;
+use super::refusal::Refusal;
+use super::requests::lun_settings;
+use super::state::{Manager, Named};
+use crate::backend::file::ParentFolders;
+use crate::device::{MediumChange, Properties};
+use crate::image::Disk as _;
+use crate::lun::health::State;
+use crate::settings::lun::{Effect, LunSettings};
+use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::media;
+use crate::volume::seen::Seen;
+
+impl Manager {
+    pub(crate) async fn update_lun(
+        self: Arc<Self>,
+        request: model::UpdateLun,
+    ) -> Result<model::LunChanged, Refusal> {
+        let (named, _under_way) = self.begin(&request.lun)?;
+        let refused = |reason: &str| Refusal::conflict(format!("{}: {reason}", named.name()));
+        let old = self.configuration.additions().lun(&named.address(), &named.lun).flatten().cloned();
+        let old = old.ok_or_else(|| {
+            refused("its options are those of the configuration or of another LUN; change them there")
+        })?;
+        let options = model::Options::from(&old).with(request.options);
+        let new = model::NewLun { path: Some(old.path.clone()), options, ..model::NewLun::default() };
+        let new = lun_settings(&new)?.unwrap_or_default();
+        if let Some(option) = old.differences(&new).find(|option| option.effect != Effect::Update) {
+            return Err(Refusal::malformed(format!("`{}` cannot be updated", option.key)));
+        }
+        self.may_update(&named, &new).map_err(refused)?;
+        self.update(&named, &new).await?;
+        self.configuration.additions().add_lun(&named.address(), &named.lun, Some(new));
+        Ok(named.changed())
+    }
+
+    /// Checks that a LUN can get the `new` options without being removed. Does not block.
+    pub(super) fn may_update(&self, named: &Named, new: &LunSettings) -> Result<(), &'static str> {
+        let (lun, image) = (&named.lun, named.lun.image().spec.clone());
+        let changes_access = new.read_only != image.read_only;
+        let has_failed = || self.health_of(named).is_ok_and(|health| health.report().state == State::Failed);
+        let is_ejected = || self.server.may_load(&named.target, named.number).is_ok();
+        if gateway_of(lun).is_some() {
+            Err("the gateways of an RBD LUN share its options; remove the LUN and add it again")
+        } else if image.path != lun.path {
+            Err("another medium is loaded")
+        } else if !new.removable && is_ejected() {
+            Err("its medium is ejected")
+        } else if changes_access && !lun.folder.counts() {
+            // Its state may be a reader's copy, which lacks the fences.
+            Err("it was opened read-only; remove the LUN and add it again")
+        } else if changes_access && has_failed() {
+            // Reopening the image would clear the failure.
+            Err("it has failed")
+        } else if changes_access && !new.read_only && new.break_children {
+            Err("`break_children` applies only to a LUN that is added")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Applies the `new` options, which [`Self::may_update`] has accepted.
+    pub(super) async fn update(&self, named: &Named, new: &LunSettings) -> Result<(), Refusal> {
+        let (old, properties) = (named.lun.properties(), named.lun.properties_by(new));
+        self.refuse_taken(named, &properties)?;
+        let read_only = new.read_only;
+        if read_only != named.lun.image().spec.read_only {
+            let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
+            let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
+                media::set_read_only(lun, parents, read_only).map(|()| server.follow_access(&target, number))
+            };
+            let event = if read_only { "made read-only" } else { "made writable" };
+            self.change(named, MediumChange::Same, event, work).await?;
+        }
+        if properties == old {
+            return Ok(());
+        }
+        {
+            let _one_at_a_time = self.additions.lock().await;
+            self.refuse_taken(named, &properties)?;
+            self.server.set_properties(&named.target, named.number, (&old, &properties))?;
+            named.lun.set_properties(properties);
+        }
+        if new.write_through && !old.write_through {
+            // Initiators that see no write cache send no flush for their earlier writes.
+            let flush = |lun: &PreparedLun, _: &Arc<ParentFolders>| Ok(lun.disk.flush()?);
+            self.change(named, MediumChange::Same, "flushed", flush).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that no other LUN has an identifier of `properties`.
+    fn refuse_taken(&self, named: &Named, properties: &Properties) -> Result<(), Refusal> {
+        let mut others = self.served();
+        others.retain(|(_, other)| !Arc::ptr_eq(other, &named.lun));
+        let mut seen = Seen::configured(&others);
+        others.iter().for_each(|(place, other)| drop(seen.naa(place, other.naa)));
+        Ok(seen.properties(&named.name(), properties)?)
+    }
+}
