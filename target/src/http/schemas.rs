@@ -655,8 +655,32 @@ mod generate;
     must("text", Text, "Summary of the PDU"),
     must("time", Text, "When, in UTC"),
 ]};
+#[rustfmt::skip] pub(super) static UPDATE_LUN: Schema = Schema { name: "UpdateLun", about: "New options for a LUN that was added at run time and not saved. Only `read_only`, `removable`, `write_through` and the identifiers can change. An absent option stays, and null restores its default.", fields: &[
+    may("bandwidth", Number(u64::MAX), "Limit in bytes per second; absent or 0: none"),
+    may("block_size", Number(u32::MAX as u64), "Logical block size, 512 or 4096"),
+    may("break_children", Flag, "Serve the image writable although others are based on it, which makes them unusable"),
+    may("cache", Text, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
+    may("fixed", Flag, "Preallocate all blocks"),
+    may("format", Text, "`vhdx`, `vhd`, `raw` or `qcow2`; absent: the format it was last served with, else detected from name and content"),
+    may("from", Text, "Absolute path of the golden image from which a missing image is cloned"),
+    may("from_format", Text, "Format of the golden image; absent: detected from name and content"),
+    may("iops", Number(u64::MAX), "Limit in requests per second; absent or 0: none"),
+    must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
+    may("naa", Text, "NAA designator to report instead of the stored one: 32 or 16 hexadecimal digits"),
+    may("optional", Flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
+    may("product", Text, "Product identification, at most 16 characters"),
+    may("read_only", Flag, "Reject writes"),
+    may("removable", Flag, "The medium is removable"),
+    may("revision", Text, "Product revision level, at most 4 characters"),
+    may("second_naa", Text, "A further NAA designator; requires `naa`"),
+    may("serial", Text, "Serial number to use instead of the stored one"),
+    may("serial_width", Number(u32::MAX as u64), "Right-align the serial number in this many bytes"),
+    may("size", Number(u64::MAX), "Create the image with this size when it is missing"),
+    may("t10_id", Text, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
+    may("vendor", Text, "Vendor identification, at most 8 characters"),
+    may("write_through", Flag, "Report no write cache, and make each write durable before it is acknowledged"),
+]};
 #[rustfmt::skip] pub(super) static WHICH_SESSIONS: Schema = Schema { name: "WhichSessions", about: "Exactly one of `session` and `target`.", fields: &[
     may("session", Number(65535), "The session's handle (TSIH)"),
     may("target", Text, "Every session of this target"),
 ]};
-pub(super) static UPDATE_LUN: Schema = Schema { name: "UpdateLun", about: "", fields: &[] };

@@ -492,7 +492,8 @@ fn invalid_options_leave_lun_untouched() {
     refused("format = \"vhd\"", "a.vhdx");
     refused(&format!("serial = {steady}"), "have the same serial number");
     std::fs::rename(lab.folder.file("a.vhdx"), lab.folder.file("b.vhdx")).unwrap();
-    refused("serial = \"S-1\"", "replaced or removed");
+    refused("block_size = 512", "replaced or removed");
+    refused("read_only = true", "replaced or removed");
     std::fs::rename(lab.folder.file("b.vhdx"), lab.folder.file("a.vhdx")).unwrap();
     assert_eq!(sense(&mut peer, 0), None);
     drop(peer);
@@ -568,7 +569,7 @@ fn shared_lun_options_cannot_change() {
     ctl(&lab.target, &["target", "add", late]);
     ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &lun]);
     let before = ctl(&lab.target, &["status"])["targets"].clone();
-    lab.write(&ONE.replace("path", "serial = \"S-1\", path"), "");
+    lab.write(&ONE.replace("path", "block_size = 512, path"), "");
     for question in [&["reload", "--check"] as &[&str], &["reload"]] {
         let reason = ctl_refused(&lab.target, question);
         assert!(reason.contains(&format!("{late}/0")) && reason.contains("nothing was changed"), "{reason}");
@@ -629,7 +630,9 @@ fn unwritable_image_stays_read_only() {
 fn reload_resumes_after_partial_failure() {
     let text = |serials: [&str; 2], alias: &str| {
         let lun = |(name, serial): (&str, &str)| {
-            format!("{{ path = \"{name}.raw\", size = \"1M\", serial = \"{serial}\" }}")
+            // The format makes the reload remove and add the LUN.
+            let format = if serial.ends_with('2') { ", format = \"raw\"" } else { "" };
+            format!("{{ path = \"{name}.raw\", size = \"1M\", serial = \"{serial}\"{format} }}")
         };
         let luns: Vec<String> = ["a", "b"].into_iter().zip(serials).map(lun).collect();
         format!("alias = \"{alias}\"\nlun = [{}]", luns.join(", "))

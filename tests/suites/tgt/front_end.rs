@@ -261,7 +261,8 @@ fn ordinary_user_keeps_fence_in_foreign_directory() {
     assert!(rig.ok("-m target -o show").contains("Readonly: Yes"));
     rig.ok("-m lu -o delete -t 1 -l 1");
     fs::rename(rig.folder.file("closed"), rig.folder.file("moved")).unwrap();
-    rig.refused("-m lu -o new -t 1 -l 1 -b moved/disk", "under another name");
+    rig.ok("-m lu -o new -t 1 -l 1 -b moved/disk");
+    assert!(is_fenced(&rig));
 }
 
 #[test]

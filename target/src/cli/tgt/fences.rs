@@ -3,7 +3,7 @@
 //! tgt forgets reservations with the LUN, so a fenced node can write again after a restart. Here they stay in the
 //! backing store's state directory. To find that again, tgtd's own state directory has symbolic links:
 //!
-//! * `devices/KEY` leads to a block device while it is being opened. KEY derives from the device's identity, so the
+//! * `devices/KEY` leads to a block device while it is served. KEY derives from the device's identity, so the
 //!   server finds the same state whatever the device is called.
 //! * `names/KEY` leads to the path of a device that has no identity, so that an alias gets the same KEY.
 //! * `index/NAME` leads to the state that was last served under a name: the backing store's identity, the target
@@ -87,24 +87,26 @@ impl Store {
         self.root.join("index").join(file)
     }
 
-    /// Runs `open` while `opened_as` exists.
-    pub(super) fn while_linked<T>(&self, open: impl FnOnce() -> T) -> io::Result<T> {
+    /// Removes the links to other devices that are `stale`.
+    fn unlink_devices(&self, stale: impl Fn(&Path) -> bool) -> io::Result<()> {
+        let links = self.root.join("devices").read_dir().into_iter().flatten().flatten();
+        let links = links.map(|entry| entry.path()).filter(|link| *link != self.opened_as);
+        links.filter(|link| stale(link)).try_for_each(fs::remove_file)
+    }
+
+    /// Makes `opened_as` lead to it.
+    pub(super) fn link_device(&self) -> io::Result<()> {
         if !self.is_device() {
-            return Ok(open());
+            return Ok(());
         }
         // The server would take the state of any other link that leads to the device now.
         let node = self.path.canonicalize()?;
-        let links =
-            self.root.join("devices").read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-        links.filter(|link| link.read_link().is_ok_and(|to| to == node)).try_for_each(fs::remove_file)?;
+        self.unlink_devices(|link| link.read_link().is_ok_and(|to| to == node))?;
         if self.identity.is_none() {
             let name = self.root.join("names").join(self.opened_as.file_name().unwrap_or_default());
             set_link(&name, &self.path)?;
         }
-        set_link(&self.opened_as, &node)?;
-        let opened = open();
-        drop(fs::remove_file(&self.opened_as));
-        Ok(opened)
+        set_link(&self.opened_as, &node)
     }
 
     /// Checks that serving it as `name` lifts no fence, and sets the state of a replaced file aside. Returns a note
@@ -146,6 +148,9 @@ impl Store {
         if LunFolder::is_in_use(&other) || self.is_new()? {
             return Ok(());
         }
+        // With a link that a killed daemon left, the server would take the renamed state for a copy.
+        let state = StateLocation::Folder(self.root.clone());
+        self.unlink_devices(|link| state.folder_of(link) == other)?;
         Err(io::Error::other(format!(
             "{} has persistent reservations from a backing store with another name. If this is the same disk, rename \
              {} to {}; if it is another disk, delete {}",
@@ -175,8 +180,11 @@ impl Store {
         file.chain([&name.file]).try_for_each(|file| set_link(&self.link(file), &self.folder))
     }
 
-    /// Removes its links once it is no longer served, unless it has registrations.
+    /// Removes its links once it is no longer served. Those in the index stay if it has registrations.
     pub(super) fn forget(&self, names: &[Name]) {
+        if self.is_device() {
+            drop(fs::remove_file(&self.opened_as));
+        }
         if LunFolder::registered_in(&self.folder).is_none() {
             let links =
                 self.identity.iter().chain(names.iter().map(|name| &name.file)).map(|file| self.link(file));

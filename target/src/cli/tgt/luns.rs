@@ -146,12 +146,10 @@ impl Unit {
         let name = (!self.settings.read_only).then(|| Name::of_lun(target, self.number));
         let (number, path) = (Some(self.number), Some(self.store.opened_as.clone()));
         let lun = NewLun { number, path, same_as: None, options: (&self.options()?).into() };
-        let add = || {
-            let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
-            let note = note.map_err(|error| self.failed(error))?.flatten();
-            api.post("/v1/luns", &AddLun { target: Some(target.into()), force: false, lun }).map(|()| note)
-        };
-        let note = self.store.while_linked(add).map_err(|error| self.failed(error))??;
+        self.store.link_device().map_err(|error| self.failed(error))?;
+        let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
+        let note = note.map_err(|error| self.failed(error))?.flatten();
+        api.post("/v1/luns", &AddLun { target: Some(target.into()), force: false, lun })?;
         if let Err(error) = name.iter().try_for_each(|name| self.store.record(name)) {
             remove(api, target, self.number)?;
             return Err(self.failed(error));
