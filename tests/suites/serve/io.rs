@@ -189,11 +189,11 @@ fn reload_changes_io_without_reopen() {
     assert_eq!(error.contains("io_engine"), std::env::var_os("LUNKEEP_IO_ENGINE").is_none(), "{error}");
     assert_eq!(settings(&target), both);
 
-    // Another serial number makes the reload reopen the LUN.
+    // Naming the format makes the reload reopen the LUN.
     config(
         &folder,
         top,
-        &(lun("a.raw", "iops = 700") + &lun("b.raw", "cache = \"none\"\niops = 5\nserial = \"B\"")),
+        &(lun("a.raw", "iops = 700") + &lun("b.raw", "cache = \"none\"\niops = 5\nformat = \"raw\"")),
     );
     assert_eq!(ctl(&target, &["reload"])["added"], json!([format!("{IQN}/1")]));
     assert_eq!(settings(&target), both);
