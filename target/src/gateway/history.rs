@@ -20,7 +20,9 @@ use crate::store::record::{self, Fault};
 const BINDINGS_MAX: usize = 100_000;
 const LEN_MAX: usize = 80 << 20;
 const ATTEMPTS_MAX: u32 = 50;
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(28);
+/// Long enough for a pool that is just being created.
+const SECOND_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A disk that an initiator may have seen under a LUN number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -109,15 +111,34 @@ impl History {
         })
     }
 
-    /// The objects with their places, beginning with `home`.
-    fn load_all(&self) -> Result<Vec<(Client, Stored)>> {
+    /// The objects with their places, beginning with `home`, and the pools that did not respond.
+    fn load_all(&self, timeout: Duration) -> Result<(Vec<(Client, Stored)>, Vec<String>)> {
         let history = self.clone();
         let load = move |place: &Client| Ok((place.clone(), history.load(place)?));
-        search::everywhere(&Client::connect(&self.client, &self.home)?, load)
+        search::everywhere(&Client::connect(&self.client, &self.home)?, timeout, load)
     }
 
-    pub(crate) fn read(self) -> Result<Vec<Binding>> {
-        bounded(TIMEOUT, move || Ok(self.load_all()?.into_iter().flat_map(|(_, it)| it.bindings).collect()))
+    /// Skips pools that do not respond if the bindings of the others are `enough`, and fails otherwise.
+    pub(crate) fn read(self, enough: impl Fn(&[Binding]) -> bool + Send + 'static) -> Result<Vec<Binding>> {
+        bounded(TIMEOUT, move || {
+            let mut timeout = search::TIMEOUT;
+            loop {
+                let (found, silent) = self.load_all(timeout)?;
+                let known: Vec<_> = found.into_iter().flat_map(|(_, stored)| stored.bindings).collect();
+                match silent.first() {
+                    Some(_) if enough(&known) => return Ok(known),
+                    Some(_) if timeout < SECOND_SEARCH_TIMEOUT => timeout = SECOND_SEARCH_TIMEOUT,
+                    Some(pool) => {
+                        return Err(GatewayError::Refused(format!(
+                            "the pool {pool:?} does not respond, and may record other disks under new LUN numbers \
+                             of {}; repair the pool, or start without the new LUNs and use `ctl lun add --force`",
+                            self.target
+                        )));
+                    }
+                    None => return Ok(known),
+                }
+            }
+        })
     }
 
     /// Applies `change` to the bindings of each object, and tells it whether that is the one at `home`.
@@ -125,7 +146,7 @@ impl History {
     pub(crate) fn update(self, change: impl Fn(&mut Vec<Binding>, bool) + Send + 'static) -> Result<bool> {
         bounded(TIMEOUT, move || {
             let mut has_changed = false;
-            for (index, (place, stored)) in self.load_all()?.into_iter().enumerate() {
+            for (index, (place, stored)) in self.load_all(search::TIMEOUT)?.0.into_iter().enumerate() {
                 has_changed |= self.update_at(&place, stored, |bindings| change(bindings, index == 0))?;
             }
             Ok(has_changed)

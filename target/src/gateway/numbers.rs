@@ -12,7 +12,7 @@ use super::config::LunConfig;
 use super::error::{GatewayError, Result};
 use super::join::running;
 use super::link::StateObject;
-use super::search::everywhere;
+use super::search::{TIMEOUT, everywhere};
 use super::state::State;
 use crate::ceph::{Client, ImageName, Presence};
 
@@ -45,7 +45,8 @@ fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
 
 fn search(client: &Client, config: &LunConfig) -> Result<Entries> {
     let config = config.clone();
-    Ok(everywhere(client, move |place| entries(place, &config))?.into_iter().flatten().collect())
+    let (found, _) = everywhere(client, TIMEOUT, move |place| entries(place, &config))?;
+    Ok(found.into_iter().flatten().collect())
 }
 
 /// Refuses a LUN that would take the place of another disk. `state` is its own, if it has one.

@@ -8,13 +8,15 @@ use super::sync::spawn;
 use crate::ceph::Client;
 
 /// A pool that is unavailable must not stop LUNs that do not use it.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The results of `read` in the client's own namespace, which come first, and in the others where it succeeds.
+/// Also returns the pools that did not respond within `timeout`.
 pub(super) fn everywhere<T: Send + 'static>(
     client: &Client,
+    timeout: Duration,
     read: impl Fn(&Client) -> Result<T> + Clone + Send + 'static,
-) -> Result<Vec<T>> {
+) -> Result<(Vec<T>, Vec<String>)> {
     let (mut found, mut pools) = (vec![read(client)?], client.pools()?);
     let (sender, results) = mpsc::channel();
     for pool in pools.clone() {
@@ -27,7 +29,7 @@ pub(super) fn everywhere<T: Send + 'static>(
             drop(sender.send((pool, found)));
         })?;
     }
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + timeout;
     while !pools.is_empty() {
         let Ok((pool, more)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         else {
@@ -37,5 +39,5 @@ pub(super) fn everywhere<T: Send + 'static>(
         pools.retain(|other| *other != pool);
         found.extend(more);
     }
-    Ok(found)
+    Ok((found, pools))
 }

@@ -14,6 +14,7 @@ use crate::gateway::GatewayLun;
 use crate::gateway::history::Binding;
 use crate::settings::access::AccessRules;
 use crate::settings::model::ServeSpec;
+use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::numbers::{self, View};
@@ -32,16 +33,17 @@ impl Manager {
         self.inventory().get(target).map(|own| own.luns.clone()).unwrap_or_default()
     }
 
-    /// What the initiators of `target` may have seen. `paths` are images that it is about to get.
+    /// What the initiators of `target` may have seen. `paths` are images that it is about to get, in `view`.
     async fn read_history(
         &self,
         target: &IscsiName,
         mut paths: Vec<PathBuf>,
+        view: View,
     ) -> Result<Vec<Binding>, Refusal> {
         paths.extend(self.served_luns(target).values().map(|lun| lun.path.clone()));
-        let history = numbers::history(&self.configuration.active().ceph, target, paths);
-        let Some(history) = history else { return Ok(Vec::new()) };
-        blocking(move || history.read()).await.map_err(|refusal| unavailable(target, refusal))
+        let config = self.configuration.active();
+        let Some(history) = numbers::history(&config.ceph, target, paths) else { return Ok(Vec::new()) };
+        blocking(move || view.read(&config, history)).await.map_err(|refusal| unavailable(target, refusal))
     }
 
     /// Finds a disk whose number one of `luns` would take with `access`, and returns it with that LUN's image.
@@ -51,7 +53,9 @@ impl Manager {
         access: &AccessRules,
         luns: &Luns,
     ) -> Result<Option<(Binding, PathBuf)>, Refusal> {
-        let known = self.read_history(target, luns.values().map(|lun| lun.path.clone()).collect()).await?;
+        let recorded = luns.iter().filter(|(_, lun)| is_rbd(&lun.path)).map(|(number, _)| *number);
+        let paths = luns.values().map(|lun| lun.path.clone()).collect();
+        let known = self.read_history(target, paths, View::new(access, recorded)).await?;
         let mut earlier = View::new(access, luns.keys().copied()).predecessors(&known);
         Ok(luns.iter().find_map(|(number, new)| {
             let old = earlier.remove(number)?.into_iter().find(|old| !old.is(new.naa, new.block))?;
@@ -86,8 +90,8 @@ impl Manager {
         target: &IscsiName,
         disk: &DiskId,
     ) -> Result<BTreeSet<u16>, Refusal> {
-        let (access, known) =
-            (self.access(Some(target))?, self.read_history(target, vec![disk.path.clone()]).await?);
+        let access = self.access(Some(target))?;
+        let known = self.read_history(target, vec![disk.path.clone()], View::new(&access, [])).await?;
         let masked = access.entries.values().flat_map(|entry| &entry.grant.luns).flat_map(BTreeMap::values);
         let candidates = known.iter().map(|old| old.number).chain(masked.copied());
         let mut earlier = View::new(&access, candidates).predecessors(&known);

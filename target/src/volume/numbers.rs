@@ -18,6 +18,7 @@ use crate::iscsi::config::LunMap;
 use crate::settings::access::AccessRules;
 use crate::settings::ceph::CephSpec;
 use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::paths::is_rbd;
 
 /// A number under which an initiator sees a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,6 +95,17 @@ impl View {
         by_lun
     }
 
+    /// Reads `history`. With `single_path`, a number that is not recorded yet needs the answers of all pools,
+    /// unless a group keeps the whole record in its own. Blocks.
+    pub(crate) fn read(&self, config: &ServeSpec, history: History) -> Result<Vec<Binding>, GatewayError> {
+        let mut needed = self.mappings.clone();
+        needed.retain(|_| !config.single_path.is_empty() && !config.ceph.has_changed);
+        history.read(move |known| {
+            let recorded: HashSet<_> = known.iter().map(|old| (&old.initiator, old.number)).collect();
+            needed.iter().all(|new| recorded.contains(&(&new.initiator, new.number)))
+        })
+    }
+
     /// Removes from `known` what this view replaces, except for the `current` bindings.
     fn retire(&self, known: &mut Vec<Binding>, current: &HashSet<Binding>) {
         // What unnamed initiators have seen stays when one of them gets a name.
@@ -161,14 +173,15 @@ pub(crate) fn may_redirect(config: &ServeSpec) -> bool {
 
 /// The disks whose places the LUNs of a starting gateway's `target` take. Blocks.
 pub(crate) fn predecessors(
-    ceph: &CephSpec,
+    config: &ServeSpec,
     target: &TargetSpec,
 ) -> Result<BTreeMap<u16, Vec<Binding>>, GatewayError> {
-    let paths = target.images().map(|(_, image)| &image.path);
-    let Some(history) = target.name.as_ref().and_then(|name| history(ceph, name, paths)) else {
+    let paths = || target.images().map(|(_, image)| &image.path);
+    let Some(history) = target.name.as_ref().and_then(|name| history(&config.ceph, name, paths())) else {
         return Ok(BTreeMap::new());
     };
-    let mut known = history.read()?;
+    let recorded = target.images().filter(|(_, image)| is_rbd(&image.path)).map(|(number, _)| number);
+    let mut known = View::new(&target.access, recorded).read(config, history)?;
     known.retain(|old| !old.until_restart);
     Ok(View::new(&target.access, target.luns.keys().copied()).predecessors(&known))
 }

@@ -98,8 +98,7 @@ impl Opening {
         let hung =
             probe::unresponsive(spec.images().filter(|lun| lun.optional && !is_rbd(&lun.path)), &spec.state);
         #[cfg(feature = "cli")]
-        let mut histories =
-            parallel_map(spec.targets.iter().collect(), |it| numbers::predecessors(&spec.ceph, it));
+        let mut histories = parallel_map(spec.targets.iter().collect(), |it| numbers::predecessors(spec, it));
         for (at, target) in spec.targets.iter().enumerate() {
             for (_, number, source) in sources(target) {
                 let LunSource::Image(lun) = source else { continue };

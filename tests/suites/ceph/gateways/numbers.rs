@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use lunkeep_tests::ceph::Pool;
+use lunkeep_tests::ceph::{Cluster, Pool};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::Peer;
@@ -78,4 +78,30 @@ fn number_seen_on_another_gateway_is_not_reused() {
     }
     let added = group.ctl(0, &["lun", "add", &format!("{},size=4M", group.pool.image("other"))]);
     assert_eq!(added["lun"], format!("{}/1", group.iqn));
+}
+
+/// The pool that hangs could hold the disk that a redirected initiator knows under the number.
+#[test]
+fn new_number_needs_all_pools_with_single_path() {
+    if !full() {
+        return skip("", "waits for a pool without OSDs: tests/run --full");
+    }
+    let Some(cluster) = Cluster::start(&[]) else { return };
+    let mut group = Group::on(cluster.pool(), 0);
+    group.flags.push("--single-path=iqn.2026-11.org.example:guest".into());
+    group.add();
+    cluster.ceph(&["osd", "crush", "add-bucket", "empty", "root"]);
+    cluster.ceph(&["osd", "crush", "rule", "create-replicated", "empty", "empty", "osd"]);
+    cluster.ceph(&["osd", "pool", "create", "hung", "1", "1", "replicated", "empty"]);
+
+    // A recorded number is served as before.
+    group.take(0).stop();
+    group.start(0);
+    let new = format!("{},size=4M", group.pool.image("new"));
+    let add =
+        ["ctl", "--socket", group.gateway(0).document()["control"].as_str().unwrap(), "lun", "add", &new]
+            .map(str::to_owned);
+    let said = PROGRAMS.target(add).expect_failure();
+    assert!(said.contains("the pool \"hung\" does not respond"), "{said}");
+    group.ctl(0, &["lun", "add", "--force", "--number", "1", &new]);
 }
