@@ -5,6 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::error::{GatewayError, Result};
+use super::group;
 use super::join::join;
 use super::link::{Link, StateObject};
 use super::protocol::{self, Activity, Host, Local, PERIOD};
@@ -66,6 +67,7 @@ impl Host for Arc<Shared> {
             return Err(GatewayError::Refused(reason.into()));
         }
         numbers::check(&object.client, &self.config, Some(&object))?;
+        group::check_followed(&object.client, &self.config)?;
         let (link, state) = join(object, &self.config, &self.portals(), Some(previous), self.data_pool)?;
         self.report(format!("gateway {} has joined again", link.name));
         Ok((link, state))

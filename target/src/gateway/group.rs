@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::error::CephCause;
 use super::join::running;
-use super::{GatewayError, GatewayLun};
+use super::{GatewayError, GatewayLun, LunConfig};
 use crate::ceph::{Client, ClientConfig, ImageName};
 use crate::store::record::{self, Fault};
 
@@ -231,6 +231,19 @@ impl GroupStore {
         let json = serde_json::to_vec(report).map_err(refused)?;
         Ok(self.client.set_xattr(&self.object(), &format!("{REPORT_PREFIX}{gateway}"), &json)?)
     }
+}
+
+/// Refuses a gateway that has not reported its group's latest version. The others do not wait for one that they
+/// have evicted, so it must not return with the access rules or LUNs that it had before.
+pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> {
+    let Some(name) = config.group.as_ref().and_then(|name| name.parse().ok()) else { return Ok(()) };
+    let (version, reports) = GroupStore { client: client.at(&name)?, name }.poll()?;
+    if reports.get(config.member()).map_or(0, |own| own.applied.max(own.tried)) < version {
+        return Err(refused(format!(
+            "this gateway has not applied version {version} of the group's configuration yet"
+        )));
+    }
+    Ok(())
 }
 
 impl GatewayLun {

@@ -141,7 +141,7 @@ impl Manager {
         }
         drop(under_way);
         // A revocation stays in force.
-        self.share(Temporary::Access(Some(name)), std::future::ready(LOCAL)).await?;
+        changed.notes.extend(self.share(Temporary::Access(Some(name)), std::future::ready(LOCAL)).await?);
         Ok(changed)
     }
 

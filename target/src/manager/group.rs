@@ -279,7 +279,7 @@ impl Manager {
             // One that has no LUN open shows only by its reports.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 let note = |(name, _): (&String, _)| {
-                    format!("gateway {name} is down; it applies the change when it returns")
+                    format!("gateway {name} is down or paused; it applies the change when it returns")
                 };
                 return Ok(down.into_iter().map(note).collect());
             }
@@ -301,16 +301,17 @@ impl Manager {
         }
     }
 
-    /// Makes temporary changes part of the group's configuration. With `check`, only reads that.
+    /// Makes temporary changes part of the group's configuration. With `check`, only reads that. Returns the
+    /// changes, and notes on gateways that have not applied them.
     pub(super) async fn save_to_group(
         &self,
         changes: Vec<Temporary>,
         check: bool,
-    ) -> Result<Vec<String>, Refusal> {
+    ) -> Result<(Vec<String>, Vec<String>), Refusal> {
         let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
         if check || changes.is_empty() {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), Vec::new()));
         }
         let under_way = self
             .changes
@@ -326,8 +327,8 @@ impl Manager {
             self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
         changes.iter().for_each(|change| self.adopt(change, &new));
         drop(under_way);
-        self.await_gateways(group, version).await?;
-        Ok(changes.iter().map(ToString::to_string).collect())
+        let notes = self.await_gateways(group, version).await?;
+        Ok((changes.iter().map(ToString::to_string).collect(), notes))
     }
 
     /// In a group, stores a change that shows initiators new disks, since a redirection must find the same ones
@@ -336,15 +337,15 @@ impl Manager {
         &self,
         change: Temporary,
         undo: impl Future<Output = &'static str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<Vec<String>, Refusal> {
         if self.configuration.group.is_none() || !self.temporary().contains(&change) {
-            return Ok(());
+            return Ok(Vec::new());
         }
         match self.save_to_group(vec![change], false).await {
             Err(refusal) if !refusal.reason.contains(STORED) => {
                 Err(Refusal { reason: format!("{}\n{}", refusal.reason, undo.await), ..refusal })
             }
-            saved => saved.map(drop),
+            saved => saved.map(|(_, notes)| notes),
         }
     }
 

@@ -12,13 +12,14 @@ use super::claims::{self};
 use super::group::{LOCAL, UNDONE};
 use super::refusal::Refusal;
 use super::requests::{free_number, lun_settings, medium_spec};
-use super::state::{Manager, Named};
+use super::state::{DiskId, Manager, Named};
 use super::temporary::Temporary;
 use super::{health, model, rbd};
 use crate::backend::file::ParentFolders;
 use crate::device::{AccessState, MediumChange};
 use crate::image::Disk;
 use crate::server::{ChangeError, Remaining};
+use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunAddress;
 use crate::volume::error::{CloseError, VolumeError};
 use crate::volume::lun::{PreparedLun, gateway_of};
@@ -37,12 +38,16 @@ impl Manager {
         request: model::AddLun,
     ) -> Result<model::LunChanged, Refusal> {
         let target = self.target(request.target.as_deref())?;
-        let io = lun_settings(&request.lun)?.map(|lun| lun.io()).unwrap_or_default();
+        let image = lun_settings(&request.lun)?;
+        let io = image.as_ref().map(LunSettings::io).unwrap_or_default();
         let (number, change) = self.begin_addition(&target, &request.lun).await?;
+        if let Some(image) = image.as_ref().filter(|_| !request.force) {
+            self.refuse_number_early(&target, number, image).await?;
+        }
         let logins = self.logins(&target)?;
         let opened = self.open((&target, &logins), number, &request.lun, &BTreeMap::new()).await?;
         if !request.force
-            && let Err(refusal) = self.refuse_number(&target, number, opened.lun()).await
+            && let Err(refusal) = self.refuse_number(&target, number, DiskId::of(opened.lun())).await
         {
             opened.give_up();
             return Err(refusal);

@@ -13,7 +13,8 @@ use crate::gateway::GatewayError;
 use crate::gateway::group::{GroupStore, Report, Revision};
 use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
-use crate::settings::model::ServeSpec;
+use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::volume::{numbers, rbd};
 
 pub(super) const POLL: Duration = Duration::from_millis(250);
 /// Calls to OSDs have no timeout of their own.
@@ -61,6 +62,19 @@ fn has_shared_part(spec: &ServeSpec) -> bool {
     Stored::of(spec) != Stored::of(&empty)
 }
 
+/// Refuses a LUN of `target` that would take the number of another disk. Blocks.
+fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), String> {
+    let mut predecessors = numbers::predecessors(spec, target).map_err(|error| error.to_string())?;
+    for (number, image) in target.images() {
+        let (Some(name), Some(old)) = (&target.name, predecessors.remove(&number)) else { continue };
+        let naa = rbd::peek(&image.path, &spec.ceph);
+        if let Some(old) = old.iter().find(|old| !old.is(naa, image.block_size)) {
+            return Err(old.refusal(name, &image.path));
+        }
+    }
+    Ok(())
+}
+
 impl Group {
     /// Replaces the shared part of `spec` with its group's, if that has stored one. Changes nothing in Ceph. Blocks.
     pub(crate) fn join(spec: &mut ServeSpec) -> Result<Option<Self>, String> {
@@ -104,14 +118,17 @@ impl Group {
         let CephSpec { client, group, .. } =
             Stored::default().with_text(&text)?.load(file, allow_short_secrets)?.ceph;
         let name = group.ok_or_else(|| format!("{} has no key `group`", file.display()))?;
-        let store =
-            GroupStore::connect(&flags.clone().or(client), &name).map_err(|error| error.to_string())?;
+        let client = flags.clone().or(client);
+        let store = GroupStore::connect(&client, &name).map_err(|error| error.to_string())?;
         let current = store.read().ok();
         let stored = current.as_ref().and_then(|revision| stored_of(revision).ok()).unwrap_or_default();
-        let spec = stored.load(file, allow_short_secrets)?;
+        let mut spec = stored.load(file, allow_short_secrets)?;
         spec.check_rbd()?;
         let new = Stored::of(&spec)?;
         new.parse()?;
+        // Running gateways would remove the old LUNs, and then refuse the new ones.
+        spec.ceph = CephSpec { client, gateway: Some(String::new()), group: Some(name), has_changed: true };
+        spec.targets.iter().try_for_each(|target| check_numbers(&spec, target))?;
         let version = store.restore(current, new.text.clone(), new.encoded_secrets());
         version
             .map_err(|error| error.to_string())?

@@ -14,12 +14,13 @@ use super::refusal::Refusal;
 use super::state::{DiskId, Luns, Manager};
 use crate::image::{Access as Mode, Disk as _};
 use crate::settings::access::AccessRules;
+use crate::settings::lun::LunSettings;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
-use crate::store::LunFolder;
 use crate::store::claims::ImageId;
+use crate::store::{LunFolder, Naa};
 use crate::volume::lun::PreparedLun;
 use crate::volume::rbd;
 
@@ -111,18 +112,43 @@ impl Manager {
         Ok(())
     }
 
-    /// Checks that `lun` may be added under `number`.
+    /// Checks that `disk` may be added under `number`.
     pub(super) async fn refuse_number(
         &self,
         target: &IscsiName,
         number: u16,
-        lun: &PreparedLun,
+        disk: DiskId,
     ) -> Result<(), Refusal> {
         let advice = "Choose another number, or remove the old disk on the initiators and use --force";
-        let luns = Luns::from([(number, DiskId::of(lun))]);
+        let luns = Luns::from([(number, disk)]);
         self.refuse_swap(target, None, &luns)
             .map_err(|reason| Refusal::conflict(format!("{reason}. {advice}")))?;
         self.check_history(target, &self.access(Some(target))?, &luns, advice).await
+    }
+
+    /// The identity of the RBD image at `path`, if it has one.
+    async fn peek_rbd(&self, path: &Path) -> Result<Option<Naa>, Refusal> {
+        let (path, ceph) = (path.to_owned(), self.configuration.active().ceph.clone());
+        blocking(move || Ok(rbd::peek(&path, &ceph))).await
+    }
+
+    /// Checks the number of an RBD image that `new` would create, since a refusal could not remove it again.
+    pub(super) async fn refuse_number_early(
+        &self,
+        target: &IscsiName,
+        number: u16,
+        new: &LunSettings,
+    ) -> Result<(), Refusal> {
+        let may_create = is_rbd(&new.path) && (new.size.is_some() || new.from.is_some());
+        if !may_create || self.peek_rbd(&new.path).await?.is_some() {
+            return Ok(());
+        }
+        self.refuse_number(
+            target,
+            number,
+            DiskId { path: new.path.clone(), naa: None, file: None, block: None },
+        )
+        .await
     }
 
     /// The numbers under which initiators may have seen a disk other than the one at `path`.
@@ -134,8 +160,7 @@ impl Manager {
         let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name).unwrap_or_default();
         let mut new = DiskId { file: file_at(&path), path, naa: None, block: None };
         if is_rbd(&new.path) {
-            let (path, ceph) = (new.path.clone(), self.configuration.active().ceph.clone());
-            new.naa = blocking(move || Ok(rbd::peek(&path, &ceph))).await?;
+            new.naa = self.peek_rbd(&new.path).await?;
         }
         // The name of an RBD image may have gone to another.
         let is_same = |old: &DiskId| match is_rbd(&new.path) {

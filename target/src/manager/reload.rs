@@ -466,7 +466,8 @@ impl Manager {
         for (own, lun) in luns {
             let image = lun.image();
             let is_in = image.spec.path == path;
-            if !is_in && lun.path != path {
+            // A renamed RBD image has no claim to its old name.
+            if !is_in && (lun.path != path || is_rbd(&path)) {
                 continue;
             }
             let found = if is_in { Use::Medium(lun.clone()) } else { Use::State };

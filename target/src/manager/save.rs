@@ -57,6 +57,9 @@ pub(crate) struct Saved {
     pub(crate) file: PathBuf,
     /// The changes.
     pub(crate) saved: Vec<String>,
+    /// The gateways of a group that have not applied them yet.
+    #[serde(default)]
+    pub(crate) notes: Vec<String>,
 }
 
 /// Why changes were not saved.
@@ -108,8 +111,8 @@ impl Manager {
 
     pub(crate) async fn save(self: Arc<Self>, request: Save) -> Result<Saved, Refusal> {
         if let Some(group) = self.configuration.current().ceph.group {
-            let saved = self.save_to_group(self.selected(&request)?, request.check).await?;
-            return Ok(Saved { file: group.to_string().into(), saved });
+            let (saved, notes) = self.save_to_group(self.selected(&request)?, request.check).await?;
+            return Ok(Saved { file: group.to_string().into(), saved, notes });
         }
         let file = self.configuration.file.as_deref().ok_or_else(|| {
             Refusal::conflict(
@@ -118,7 +121,7 @@ impl Manager {
         })?;
         if request.check {
             Editor::open(file, self.configuration.active().allow_short_secrets).map_err(SaveError::from)?;
-            return Ok(Saved { file: absolute(file), saved: Vec::new() });
+            return Ok(Saved { file: absolute(file), saved: Vec::new(), notes: Vec::new() });
         }
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -128,7 +131,7 @@ impl Manager {
                 Ok(_under_way) if self.selected(&request)? == changes => {
                     self.write(file, &changes)?;
                     let saved = changes.iter().map(ToString::to_string).collect();
-                    return Ok(Saved { file: absolute(file), saved });
+                    return Ok(Saved { file: absolute(file), saved, notes: Vec::new() });
                 }
                 Ok(_) => {}
                 Err(NotNow::UnderWay(other)) => {

@@ -20,6 +20,7 @@ use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::absolute;
+use crate::settings::paths::is_rbd;
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
 use crate::store::{LunFolder, Naa, PortNumbers};
 
@@ -248,7 +249,8 @@ pub(crate) struct FailedLun {
 
 impl FailedLun {
     pub(crate) fn new(lun: &LunSettings, error: &PrepareError) -> Self {
-        Self { path: absolute(&lun.path), read_only: lun.read_only, reason: error.to_string() }
+        let path = if is_rbd(&lun.path) { lun.path.clone() } else { absolute(&lun.path) };
+        Self { path, read_only: lun.read_only, reason: error.to_string() }
     }
 }
 

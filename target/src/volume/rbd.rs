@@ -30,7 +30,7 @@ use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::{Authentication, LunSpec};
-use crate::store::{LunFolder, Naa, StateLocation};
+use crate::store::{LunFolder, Naa, StateLocation, StoreError};
 
 const PREFIX: &str = ImageName::PREFIX;
 /// Calls to OSDs have no timeout of their own.
@@ -228,7 +228,14 @@ fn join(
         joined => joined.map_err(|error| refused(spec, error))?,
     };
     let (naa, serial) = (lun.naa(), lun.serial());
-    let folder = LunFolder::without_image(directory, &spec.path, naa).inspect_err(|_| lun.leave())?;
+    let folder = match LunFolder::without_image(directory.clone(), &spec.path, naa) {
+        // Joining has excluded another user of this image, so the directory is that of a renamed one.
+        Err(StoreError::InUse { .. }) => {
+            LunFolder::without_image(format!("{}+{naa}", directory.display()).into(), &spec.path, naa)
+        }
+        folder => folder,
+    };
+    let folder = folder.inspect_err(|_| lun.leave())?;
     let disk = Arc::new(SwappableDisk::new(lun.disk()));
     let reservations = ReservationConfig {
         store: lun.store(),

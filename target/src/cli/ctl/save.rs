@@ -51,6 +51,7 @@ impl CtlContext {
             let all =
                 if saved.saved.len() > 1 { format!(": {}", saved.saved.join("; ")) } else { String::new() };
             output::note(format_args!("saved in {}{all}", saved.file.display()));
+            saved.notes.iter().for_each(output::note);
         } else if is_shared && self.send::<GroupConfiguration>(Method::GET, "/v1/group", None::<&()>).is_ok()
         {
             output::note("saved in the group's configuration");
@@ -89,9 +90,12 @@ impl CtlContext {
 }
 
 pub(super) fn all(context: &CtlContext) -> Result<(), Failure> {
-    context.post(ROUTE, &Save::default(), |Saved { file, saved }| match saved.as_slice() {
-        [] => "no changes to save".into(),
-        saved => format!("Saved in {}:\n  {}", file.display(), saved.join("\n  ")),
+    context.post(ROUTE, &Save::default(), |Saved { file, saved, notes }| {
+        notes.iter().for_each(output::note);
+        match saved.as_slice() {
+            [] => "no changes to save".into(),
+            saved => format!("Saved in {}:\n  {}", file.display(), saved.join("\n  ")),
+        }
     })
 }
 

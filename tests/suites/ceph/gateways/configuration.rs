@@ -9,6 +9,7 @@ use lunkeep_tests::process::{Outcome, PATIENCE, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::Peer;
+use rustix::process::Signal;
 
 use super::group::{PROGRAMS, iqn_of, wait_for};
 
@@ -307,6 +308,7 @@ fn numbers_keep_their_images_across_the_group() {
     assert!(
         site.ctl("b", &["lun", "add", "--number", "0", &new]).expect_failure().contains("may know LUN 0")
     );
+    assert!(!site.pool.rbd(&["ls", site.pool.name()]).contains('z'), "a refused LUN has left its image");
     assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/2"));
     assert!(site.ctl("a", &["group", "show"]).expect_success().contains("number = 2"));
     site.ctl("b", &["--save", "lun", "remove", "2"]).expect_success();
@@ -366,6 +368,10 @@ fn lost_configuration_is_not_replaced_by_an_old_file() {
         run(&mut site.command(PROGRAMS.target, "b", &(site.group() + &old)), PATIENCE).expect_failure();
     assert!(said.contains("group restore"), "{said}");
 
+    let renumbered = site.folder.write("renumbered.toml", shown.replace("/d0", "/d1"));
+    let restore = ["group", "restore", renumbered.to_str().unwrap(), "--ceph-conf", &site.pool.conf()];
+    assert!(PROGRAMS.target(restore).expect_failure().contains("may know LUN 0"));
+
     let three = "iqn.2026-11.org.example:three";
     let file = site.folder.write("restored.toml", shown.replace(ONE, three));
     PROGRAMS
@@ -402,6 +408,31 @@ fn renamed_image_stays_served() {
     assert_eq!(peer.write16(0, 0, &[1; 512], 512).status, 0);
     site.ctl("a", &clone).expect_success();
     assert_eq!(site.pool.export("new")[..512], [1; 512]);
+
+    // The old name is free, also when another gateway uses it.
+    let _b = site.start("b", "");
+    site.ctl("b", &["lun", "add", &format!("{},size=4M", site.pool.image("d0"))]).expect_success();
+    assert_eq!(lun_count(&a), 3);
+}
+
+#[test]
+fn paused_gateway_rejoins_with_new_rules() {
+    if !full() {
+        return skip("", "waits for missed heartbeats: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let (_a, mut b) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("b", ""));
+    site.ctl("a", &["gateway", "move", "0", "b"]).expect_success();
+    let mut revoked = site.login(&b, TWO, None).unwrap();
+    wait_for("the LUN is ready", || revoked.is_ready(0).then_some(()));
+    b.daemon().signal(Signal::STOP);
+    let said = site.ctl("a", &["--json", "access", "revoke", TWO, "--end-sessions"]).expect_success();
+    assert!(said.contains("gateway b is down or paused"), "{said}");
+    b.daemon().signal(Signal::CONT);
+    b.wait_for_log("has joined again");
+    let log = b.log();
+    assert!(log.find("configuration reloaded").unwrap() < log.find("has joined again").unwrap(), "{log}");
+    revoked.until_closed();
 }
 
 #[test]
