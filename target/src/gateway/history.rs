@@ -104,8 +104,8 @@ impl History {
                     format!("the object {object} has format version {found}; use a newer lunkeep-target")
                 }
                 Fault::Damaged(reason) => format!(
-                    "the object {object} is damaged: {reason}. Check the target's LUN numbers, and remove it \
-                     with `rados rm`"
+                    "the object {object} is damaged: {reason}. Remove it with `rados rm`, and run `ctl reload` on a \
+                     gateway to record the present numbers again"
                 ),
             })
         })

@@ -294,7 +294,10 @@ impl Manager {
                 let line = |(name, report): &(&String, &Report)| {
                     let error =
                         report.error.as_deref().map(|error| error.trim_end_matches("\nnothing was changed"));
-                    lunkeep_common::text::escape(format!("gateway {name}: {}", error.unwrap_or("no answer")))
+                    lunkeep_common::text::escape(format!(
+                        "gateway {name}: {}",
+                        error.unwrap_or("no answer").replace('\n', " ")
+                    ))
                 };
                 return Err(incomplete(waiting.iter().map(line).collect::<Vec<_>>().join("\n")));
             }

@@ -10,7 +10,6 @@ use lunkeep_common::name::IscsiName;
 use super::membership::blocking;
 use super::refusal::Refusal;
 use super::state::{DiskId, Luns, Manager};
-use crate::gateway::GatewayLun;
 use crate::gateway::history::Binding;
 use crate::settings::access::AccessRules;
 use crate::settings::model::ServeSpec;
@@ -121,17 +120,12 @@ impl Manager {
         recording.await.map_err(|refusal| unavailable(target, refusal))
     }
 
-    /// Must precede the removal of `luns`, which goes on if Ceph fails. A gateway that redirects has recorded
-    /// them already.
+    /// Must precede the removal of `luns`, which goes on if Ceph fails. It also makes up for a deleted record.
     pub(super) async fn record_removal(&self, target: &IscsiName, luns: Vec<u16>) {
         let (config, name, served) = (self.configuration.active(), target.clone(), self.served_luns(target));
-        let is_used =
-            |lun: &u16| served.get(lun).and_then(|it| gateway_of(it)).is_some_and(GatewayLun::has_initiators);
-        let (true, Ok(access)) =
-            (!numbers::may_redirect(&config) && luns.iter().any(is_used), self.access(Some(target)))
-        else {
-            return;
-        };
+        let mut removed = luns.iter().filter_map(|lun| gateway_of(served.get(lun)?));
+        let is_seen = removed.any(|lun| numbers::may_redirect(&config) || lun.has_initiators());
+        let (true, Ok(access)) = (is_seen, self.access(Some(target))) else { return };
         if let Err(refusal) =
             blocking(move || numbers::record(&config, (&name, &access), &served, &luns)).await
         {

@@ -111,7 +111,14 @@ impl Manager {
         let mut reloaded = self.put_in_force(request, &old, new, plan).await;
         drop(under_way);
         if let (Ok(report), false) = (&mut reloaded, request.check) {
+            let is_renamed = !renamed.is_empty();
             self.show_renames(renamed).await;
+            // For the new names, and to restore a record that was deleted.
+            if (is_renamed || group.is_none())
+                && let Err(refusal) = self.record_all(&self.configuration.active()).await
+            {
+                report.notes.push(refusal.reason);
+            }
             for address in self.failed_origins_first() {
                 match self.open_failed(&address).await {
                     Ok(_) => report.added.push(address.to_string()),

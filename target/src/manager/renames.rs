@@ -43,7 +43,6 @@ impl Manager {
     }
 
     pub(super) async fn show_renames(&self, renamed: Vec<(LunAddress, PathBuf)>) {
-        let is_empty = renamed.is_empty();
         for (address, path) in renamed {
             if let Ok(named) = self.named(&address.to_string()) {
                 let name = path.to_str().and_then(|path| path.parse().ok());
@@ -54,22 +53,18 @@ impl Manager {
                 drop(tokio::task::spawn_blocking(record).await);
             }
         }
-        if !is_empty {
-            // After a failure, errors show the old name.
-            drop(self.record_all(&self.configuration.active()).await);
-        }
     }
 
     /// Refuses a `golden` snapshot that is given by the outdated name of a served image.
     pub(super) async fn refuse_old_name(&self, golden: &Path) -> Result<(), Refusal> {
-        let Some((image, snapshot)) = snapshot_of(golden) else { return Ok(()) };
+        let Some((image, _)) = snapshot_of(golden) else { return Ok(()) };
         let path = PathBuf::from(image.to_string());
         for (address, lun) in self.inventoried() {
             let has_name = lun.image().spec.path == path;
             if has_name && !is_named(lun, &path).await? {
                 return Err(Refusal::conflict(format!(
                     "the image of LUN {address} is no longer named {image}; put its new name into the configuration, or \
-                     clone rbd:POOL/NEW-NAME@{snapshot}"
+                     clone rbd:POOL/NEW-NAME@SNAPSHOT"
                 )));
             }
         }

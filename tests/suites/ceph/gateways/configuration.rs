@@ -300,6 +300,12 @@ fn numbers_keep_their_images_across_the_group() {
         let said = site.apply("a", &text).expect_failure();
         assert!(said.contains("may know LUN") && said.contains("nothing was changed"), "{said}");
     }
+    // A reload and a removal each restore a deleted record.
+    let object = format!("lunkeep.numbers.{}", iqn_of(&site.pool));
+    let delete = || site.pool.run("rados", &["-p", site.pool.name(), "rm", &object]).expect_success();
+    delete();
+    site.ctl("a", &["reload"]).expect_success();
+    delete();
     site.ctl("a", &["--save", "lun", "remove", "0"]).expect_success();
 
     // A gateway that has never served the LUN knows of it too.
