@@ -30,7 +30,9 @@ impl Reservation {
         if needed > limit {
             return Err(CephError::new(format!(
                 "too few file descriptors are left for a Ceph client; raise the limit of open files from {limit} to \
-                 at least {needed} (LimitNOFILE, ulimit -n)"
+                 at least {} (LimitNOFILE, ulimit -n)",
+                // Opening a LUN starts further clients.
+                2 * needed
             )));
         }
         Ok(reservation)
