@@ -73,6 +73,9 @@ struct Stored {
     bindings: Vec<Binding>,
 }
 
+/// An object, and a client for its pool and namespace.
+type Placed = (Client, Stored);
+
 impl record::Record for Stored {
     const KIND: &'static str = "gateway numbers";
     const VERSION: u32 = 1;
@@ -112,7 +115,7 @@ impl History {
     }
 
     /// The objects with their places, beginning with `home`, and the pools that did not respond.
-    fn load_all(&self, timeout: Duration) -> Result<(Vec<(Client, Stored)>, Vec<String>)> {
+    fn load_all(&self, timeout: Duration) -> Result<(Vec<Placed>, Vec<String>)> {
         let history = self.clone();
         let load = move |place: &Client| Ok((place.clone(), history.load(place)?));
         search::everywhere(&Client::connect(&self.client, &self.home)?, timeout, load)
