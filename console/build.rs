@@ -1,7 +1,7 @@
 //! Finds the commit that the programs report with their version.
 //!
-//! `LUNKEEP_COMMIT` gives it, and an empty value gives none. Otherwise it is `HEAD` of the repository
-//! whose root is this workspace. A packaged or vendored crate has none.
+//! The commit comes from `LUNKEEP_COMMIT`, where an empty value means no commit. If the variable is unset, it
+//! is `HEAD` of the repository whose root is this workspace. A packaged or vendored crate has no commit.
 
 #![allow(clippy::print_stdout, reason = "a build script talks to Cargo on standard output")]
 

@@ -1,5 +1,5 @@
-//! `fencing URL` plays two nodes. Node 2 takes the LUN from node 1, whose writes then fail. It overwrites the
-//! first 4 KiB.
+//! `fencing URL` simulates two nodes. Node 2 takes the LUN from node 1, whose writes then fail. The example
+//! overwrites the first 4 KiB.
 #![allow(clippy::print_stdout, reason = "an example prints its results")]
 
 use lunkeep_initiator::Options;

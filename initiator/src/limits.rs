@@ -79,7 +79,8 @@ pub const REQUESTS_MAX: usize = 1024;
 /// Default bytes of unflushed writes that an exclusive claim keeps for replay.
 pub(crate) const REPLAY_BUFFER: u64 = 64 << 20;
 
-/// Bytes that each entry of the replay buffer counts besides its data, which bounds their number.
+/// Bytes charged for each entry of the replay buffer in addition to its data. This bounds the number of
+/// entries.
 pub(crate) const REPLAY_ENTRY_LEN: u64 = 128;
 
 /// Bytes that a replay writes between two flushes. A further loss repeats only the current batch.
@@ -288,8 +289,8 @@ pub const OPEN_PAUSE: Duration = Duration::from_millis(500);
 /// Timeout for claiming one LUN. This includes the fence, for which the target waits on its storage.
 pub const CLAIM_LIMIT: Duration = Duration::from_secs(30);
 
-/// Timeout for flushing and parking a LUN. After that it is left as it is, and the next owner contacts this
-/// node.
+/// Timeout for flushing and parking a LUN. After the timeout the LUN stays reserved, and the next owner asks
+/// this node to disown the claim.
 pub const PARK_LIMIT: Duration = Duration::from_secs(10);
 
 /// Timeout for a proxy node to accept a connection, identify itself or answer a read. Longer than healthy

@@ -107,7 +107,7 @@ pub struct ClaimKey {
 }
 
 impl ClaimKey {
-    /// The key with those of `flags` that apply to its kind.
+    /// Builds the key with the `flags` that apply to its kind.
     #[must_use]
     pub fn key_with(self, flags: KeyFlags) -> Key {
         let whole_disk = if flags.whole_disk { KeyFlags::WHOLE_DISK } else { 0 };

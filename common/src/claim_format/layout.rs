@@ -1,8 +1,8 @@
 //! The position of the claim record and the locks.
 //!
-//! They take [`Layout::RESERVED_LEN`] bytes: the record has the first block and the locks have the rest. The
-//! area is either the last MiB of the LUN ([`Layout::new`]) or the metadata area of a Lunkeep target
-//! ([`Layout::metadata`]).
+//! The claim record and the locks take [`Layout::RESERVED_LEN`] bytes: the record has the first block and the
+//! locks have the rest. The area is either the last MiB of the LUN ([`Layout::new`]) or the metadata area of
+//! a Lunkeep target ([`Layout::metadata`]).
 
 /// The division of a LUN into data, claim record and locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -61,7 +61,7 @@ fn secrets(line: &str) -> Vec<Range<usize>> {
 
 /// Finds the password in `rest`, the text after a scheme, which may extend beyond the URL.
 fn password(rest: &str) -> Option<Range<usize>> {
-    // Credentials that contain a slash. Text after another scheme belongs to the next URL.
+    // Handle credentials that contain a slash. Text after another `iscsi://` belongs to the next URL.
     let own = rest.split("iscsi://").next()?;
     let slashed = own.rsplit_once('@').filter(|(before, after)| before.contains('/') && after.contains('/'));
     if let Some(separator) = slashed.and_then(|(before, _)| before.find(['%', ':'])) {

@@ -289,7 +289,7 @@ impl Negotiation {
                 return Err(NegotiationError::FirstBurstTooLong { first, max });
             }
             // Only MaxBurstLength was negotiated, and it is below the default FirstBurstLength, so clamp
-            // that.
+            // FirstBurstLength.
             session.first_burst_length = max;
         }
         if session.error_recovery_level > 0 && session.data_sequence_in_order {
@@ -390,7 +390,8 @@ impl Negotiation {
             Form::Text { len_max } => {
                 (value.len() > len_max).then(|| format!("text of at most {len_max} bytes"))
             }
-            // The consumers of these values validate them, and SessionType has its own login status.
+            // These values are validated where they are used. An invalid SessionType has its own login
+            // status.
             Form::OneOf(_) | Form::Name | Form::Address => None,
         };
         if let Some(expected) = expected {

@@ -66,9 +66,9 @@ impl fmt::Display for ConnectionState {
 pub enum SessionState {
     /// Q1: the session does not exist.
     Free,
-    /// Q3: it has a connection.
+    /// Q3: the session has a connection.
     LoggedIn,
-    /// Q4: it has no connection, and is waiting for session continuation.
+    /// Q4: the session has no connection, and is waiting for session continuation.
     Failed,
 }
 

@@ -182,8 +182,9 @@ impl Framer {
 
     /// The buffer for the next read, limited to the preferred read size.
     ///
-    /// That is the rest of a large PDU in progress, a small read on a quiet connection or after a large PDU,
-    /// and otherwise the free part of a [`READ_CHUNK`] buffer, which is at least a quarter of it.
+    /// While a large PDU is arriving, the preferred size is the rest of that PDU. It is small on a quiet
+    /// connection and after a large PDU. Otherwise it is the free part of a [`READ_CHUNK`] buffer, at least a
+    /// quarter of the buffer.
     pub fn room(&mut self) -> Limit<&mut BytesMut> {
         let missing = self.placed.as_ref().map_or(0, Placed::missing);
         let limit = if missing > 0 { missing } else { self.prepare() };

@@ -210,9 +210,9 @@ fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
                 arguments.auth = Some(found.ok_or("auth must be md5, sha1, sha-256 or sha3-256")?.1);
             }
             "iser" => return Err(NO_ISER.into()),
-            // Ignoring it would drop a check against writing to the wrong disk.
+            // Ignoring this argument would drop a check against writing to the wrong disk.
             "force_usn" => return Err("force_usn is not supported; `info` shows the serial number".into()),
-            // It may be the rest of a password that contains an `&`.
+            // Hide the key, which may be the rest of a password that contains an `&`.
             _ if arguments.target_password.is_some() => arguments.unknown.push("...".into()),
             _ => arguments.unknown.push(key.into()),
         }

@@ -35,9 +35,9 @@ pub(crate) const PATH_TIMEOUT: u64 = 60;
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The default path timeout of a claim. An owner cannot distinguish a restarting target from a broken path,
-/// behind which a standby may have replaced it. With heartbeats it therefore waits just long enough for a
-/// restart.
+/// The default path timeout of a claim. An owner cannot tell a restarting target from a broken path, and with
+/// a broken path a standby may already have taken over. With heartbeats, the owner therefore waits just long
+/// enough for a restart.
 pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
@@ -149,7 +149,7 @@ impl Login {
         }
     }
 
-    /// A LUN over one session. `index` counts the sessions configured before it.
+    /// Configures a LUN that uses one session. `index` is the number of sessions configured before this one.
     pub(super) fn lun(&self, url: &Url, index: u16, path_timeout: Duration) -> Result<LunConfig, LoginError> {
         let (slot, engine) = self.session(url, index)?;
         let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
@@ -190,7 +190,7 @@ impl Login {
         Ok((LunConfig { slot: Some(slot), ..config }, node))
     }
 
-    /// One of several paths. A silent path is given up quickly in favour of the others.
+    /// Configures one of several paths. A silent path is abandoned quickly in favour of the others.
     pub(super) fn path(&self, url: &Url, index: u16) -> Result<PathConfig, LoginError> {
         let (slot, mut engine) = self.session(url, index)?;
         detect_failures_quickly(&mut engine);
@@ -292,14 +292,14 @@ fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: 
     format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
 }
 
-/// Takes a path slot. If its holder has no claim, waits for it, since a dropped claim keeps its slot until it
-/// has logged out.
+/// Takes a path slot. If the slot's holder has no claim, waits for the slot, since a dropped claim keeps its
+/// slot until it has logged out.
 async fn wait_for_slot(state: &StateFolder, slot: u16) -> Result<Slot, StateError> {
     let deadline = Instant::now() + SLOT_WAIT;
     while state.is_slot_idle(slot) && Instant::now() < deadline {
         sleep(SLOT_PAUSE).await;
     }
-    // The holder releases its two locks one after the other.
+    // The holder releases its two file locks one after the other, so the first attempt may fall between them.
     if let Ok(slot) = state.take_slot(Some(slot)) {
         return Ok(slot);
     }

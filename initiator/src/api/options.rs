@@ -24,10 +24,10 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Mode {
-    /// They can neither read nor write.
+    /// Other nodes can neither read nor write.
     #[default]
     Exclusive,
-    /// They can read. A former owner can therefore read its successor's data.
+    /// Other nodes can read. A former owner can therefore read its successor's data.
     OpenReads,
     /// Nodes of the same cluster can claim the LUN too. They must coordinate their writes, and
     /// [fence](Claim::fence) failed nodes.

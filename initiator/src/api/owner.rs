@@ -9,8 +9,8 @@ use crate::cluster::keys::{ClaimKey, Departure, Evidence, who};
 /// Another node's hold on a LUN, from [`Error::owner`](super::Error::owner) or
 /// [`Claim::peers`](super::Claim::peers).
 ///
-/// It stands for one claim, not for the node: fencing it has no effect on a later claim by the same node. The
-/// exception is the owner of a shared LUN as seen by an exclusive claim, which stands for all nodes that
+/// An `Owner` identifies one claim, not the node: fencing it has no effect on a later claim by the same node.
+/// The exception is the owner of a shared LUN as seen by an exclusive claim, which stands for all nodes that
 /// share it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner(pub(super) Key);

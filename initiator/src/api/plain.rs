@@ -1,8 +1,8 @@
 //! Opens a LUN without a claim, for the library and the command line alike.
 //!
-//! A claim that was given a path slot, as all were up to release 0.1.1, leaves its registration on that
-//! slot's port. A session that took the slot by default would inherit the reservation, so it moves to another
-//! slot.
+//! A claim that was given a path slot leaves its registration on that slot's port. Up to release 0.1.1 every
+//! claim had a slot. A session that got that slot by default would inherit the reservation, so it moves to
+//! another slot.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ pub(crate) enum PlainError {
 }
 
 impl Login {
-    /// Opens a LUN over one session. `index` counts the sessions opened before it. Also returns the session's
-    /// port, unless its slot was requested.
+    /// Opens a LUN over one session. `index` is the number of sessions opened before this one. Also returns
+    /// the session's port, unless the caller chose its slot.
     pub(crate) async fn open_lun(
         mut self,
         url: &Url,

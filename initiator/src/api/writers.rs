@@ -27,7 +27,7 @@ fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
 #[derive(Default)]
 pub(super) struct Writer {
     number: u64,
-    /// The handle that it was cloned from, which takes over its writes when it is dropped.
+    /// The handle that this one was cloned from. The parent inherits this handle's unflushed writes on drop.
     parent: Weak<Self>,
     table: Arc<Mutex<Table>>,
     flushes: Arc<FlushQueue>,
@@ -49,8 +49,8 @@ impl Writer {
         Box::pin(async move {
             let done = answer.await?;
             let mut table = lock(&writer.table);
-            // A loss was reported since the submission. The write may have completed before it, while this
-            // future was not polled.
+            // A loss was reported after this write was submitted. The write may have completed before the
+            // loss, while this future was not being polled.
             if table.losses != losses {
                 table.lost.insert(writer.number);
             }

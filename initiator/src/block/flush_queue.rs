@@ -25,8 +25,8 @@ struct State {
 }
 
 impl FlushQueue {
-    /// Returns the result of a flush that starts after this call. `start` submits one, unless another waiter
-    /// is first.
+    /// Returns the result of a flush that starts after this call. `start` submits the flush, unless another
+    /// waiter has already done so.
     pub(crate) fn flush(self: &Arc<Self>, start: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (queue, before) = (self.clone(), self.started.load(Ordering::SeqCst));
         Box::pin(async move {

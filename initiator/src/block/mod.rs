@@ -65,11 +65,11 @@ pub struct Extent {
 /// The allocation status of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExtentKind {
-    /// They may hold anything.
+    /// The blocks may hold any data.
     Data,
-    /// They read as zero and take no space (deallocated, with LBPRZ).
+    /// The blocks read as zero and take no space (deallocated, with LBPRZ).
     Hole,
-    /// They read as zero and have space allocated (anchored, with LBPRZ).
+    /// The blocks read as zero and have space allocated (anchored, with LBPRZ).
     Zero,
 }
 

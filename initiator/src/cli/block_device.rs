@@ -44,7 +44,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let result = match arguments.action {
         Action::Run => {
             let server = server.ok_or_else(|| Failure::usage(format!("{socket_variable} is not set")))?;
-            // It would be called `exe`.
+            // Started as /proc/self/exe, the process would otherwise be listed as `exe`.
             let _ = rustix::thread::set_name(c"lunkeep-device");
             let mut signals = Signals::listen()?;
             local::run(link, &server, arguments.timeout, signals.next()).await

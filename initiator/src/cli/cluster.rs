@@ -166,7 +166,7 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
                     ));
                 }
             }
-            // Other nodes are still stopping it.
+            // Other nodes are still stopping the group.
             (AdminCommand::Stop { .. }, Some(group)) if group.state != BLOCKED => {}
             (_, Some(_)) => return Ok(false),
             (_, None) => {}

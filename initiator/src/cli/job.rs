@@ -117,7 +117,7 @@ enum Stage {
     Ended(Option<Status>),
 }
 
-/// COMMAND and its descendants. Without a COMMAND, it is the wait for a signal.
+/// COMMAND and its descendants. Without a COMMAND, the job just waits for a signal.
 pub(super) struct Job {
     command: Option<Supervised>,
     stage: Stage,

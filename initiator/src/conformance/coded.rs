@@ -299,7 +299,8 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
     check(keys.len() == usize::from(COUNT), || format!("{} keys are listed", keys.len()))?;
     let Some(first) = ports.first_mut() else { return Ok(()) };
     good(first, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
-    // Half of the ports share the sender's key. Self-preemption removes those, and a second command the rest.
+    // Half of the ports share the sender's key. Self-preemption removes those ports, and a second command
+    // removes the others.
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A)).await?;
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A + 1)).await?;
     let (_, keys) = lab.keys().await?;

@@ -161,8 +161,8 @@ impl FailStop {
             // Even without writes: under a shared claim, data that was read can be lost too.
             if let Err(IoError { cause, .. }) = self.flush().await
                 && state.is_dirty()
-                // A device reports a loss without sending the flush, so a refusal by the target rules one
-                // out.
+                // A device reports a loss without sending the flush to the target. So if the target refused
+                // the flush, there was no loss.
                 && !matches!(cause, Cause::ReservationConflict | Cause::ReadOnly | Cause::NotSupported)
             {
                 return Err(IoError { request, outcome: Outcome::Unknown, cause });
@@ -175,7 +175,8 @@ impl FailStop {
     async fn complete<T>(&self, request: &'static str, result: Result<T, IoError>) -> Result<T, IoError> {
         match &result {
             Ok(_) => self.verify(request).await?,
-            // The EIO of another node's export, which sends no events.
+            // This is an EIO from another node's export. Such a device sends no loss events, so check for a
+            // loss.
             Err(IoError { cause: Cause::Device { sense: None, .. }, .. }) => {
                 self.state.warnings.fetch_add(1, SeqCst);
                 self.verify(request).await?;

@@ -58,7 +58,7 @@ impl Socket {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     fs::remove_file(path).map_err(failed)?;
                 }
-                // For example, a busy server's backlog is full. The socket may be live, so leave it.
+                // For example, a busy server's backlog is full. The socket may be live, so do not remove it.
                 Err(source) => return Err(failed(source)),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -88,7 +88,7 @@ pub(super) enum Command {
     Trim,
     WriteZeroes,
     BlockStatus,
-    /// Any other, CACHE and RESIZE among them.
+    /// Any other command, including CACHE and RESIZE.
     Unknown(u16),
 }
 

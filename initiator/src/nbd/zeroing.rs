@@ -23,7 +23,8 @@ struct Zeroing(Arc<dyn BlockDevice>);
 impl BlockDevice for Zeroing {
     fn geometry(&self) -> Geometry {
         let geometry = self.0.geometry();
-        // Otherwise a discard would allocate the blocks that it is meant to free.
+        // Offer discard only if unmapped blocks read as zero. Otherwise it would allocate the blocks that it
+        // is meant to free.
         Geometry { unmap: geometry.unmap && geometry.unmapped_reads_zero, ..geometry }
     }
 

@@ -47,7 +47,7 @@ impl Timeouts {
         Self { start: Duration::ZERO, stop: Duration::ZERO, monitor: Duration::ZERO };
 }
 
-/// What a command is run for.
+/// The purpose for which a command is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     /// The long-running process of a `run` resource.

@@ -17,7 +17,7 @@ use super::guard::{Guard, Guards, Listener, Record, Step, Stops};
 use super::policy::{Cleaned, Consequence, Moment};
 use super::settings::{self, GroupSettings, Start};
 
-/// The directory with a directory of records for each group.
+/// The directory that holds each group's directory of stop records.
 pub(super) fn directory(folder: &Path) -> PathBuf {
     folder.join("started")
 }
@@ -33,7 +33,7 @@ pub(super) fn record(
         launch: spec.launch(operation, words, environment),
         timeout: spec.timeout(operation),
     };
-    // Indirect ones too: a resource in between may have no record.
+    // Include indirect dependencies, since a resource in between may have no record.
     let mut needs: BTreeSet<usize> = spec.after.iter().copied().collect();
     for (place, resource) in group.resources.iter().enumerate().rev() {
         if needs.contains(&place) {
@@ -55,12 +55,12 @@ pub(super) fn record(
 /// One clean-up of a group.
 pub(super) struct Cleanup {
     pub(super) group: String,
-    /// Of the group's records.
+    /// The directory of the group's stop records.
     pub(super) directory: PathBuf,
     pub(super) guards: Guards,
     pub(super) listener: Listener,
-    /// The records of the configured resources, to look for those that have none on disk. Those that name a
-    /// boot count as started if the group has no record at all.
+    /// Records for the configured resources, used to probe resources that have no record on disk. If the
+    /// group has no record at all, those with `boot` set count as started.
     pub(super) configured: Vec<Record>,
     /// Use `configured` only if the directory has disappeared under a running group.
     pub(super) only_if_lost: bool,
@@ -127,7 +127,8 @@ fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf
     Ok(records)
 }
 
-/// A `stop` that timed out under an earlier configuration or release would otherwise do so at every retry.
+/// Raises the timeout in a stored record. A `stop` that timed out under an earlier configuration or release
+/// would otherwise time out at every retry.
 fn extend_timeout(directory: &Path, path: &Path, timeout: Duration) -> io::Result<()> {
     // The guard of an earlier daemon may be reading or removing the record.
     let lock = File::open(directory)?;
@@ -138,7 +139,7 @@ fn extend_timeout(directory: &Path, path: &Path, timeout: Duration) -> io::Resul
     record.write(path)
 }
 
-/// A record that is still there is a failed stop.
+/// Determines the result for each resource. A record that still exists means that its stop failed.
 fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> io::Result<Vec<Cleaned>> {
     let mut failed = Vec::new();
     for (path, record) in Record::list(directory)? {
@@ -158,21 +159,21 @@ fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> i
     Ok(stopped.chain(failed).collect())
 }
 
-/// What follows from a failed stop.
+/// The consequence of a failed stop.
 fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     match (record.agent, record.is_current()) {
         _ if record.process || is_abandoned => Consequence::None,
-        // A plain `monitor` may see the service of another node, and a plain `stop` may fail for what is not
-        // there.
+        // A plain `monitor` may see another node's service, and a plain `stop` may fail for a resource that
+        // is not running.
         (Agent::Commands, false) => Consequence::None,
         (_, true) => Consequence::Reset,
-        // The node would be reset again after every boot.
+        // The resource was not started in this boot, so a reset would repeat after every boot.
         (_, false) => Consequence::Block,
     }
 }
 
-/// Stops what was started for groups that this node may no longer run. Returns each group with what became of
-/// its resources.
+/// Stops what was started for groups that this node may no longer run. Returns each group with the results
+/// for its resources.
 pub(super) async fn former_groups(
     folder: &Path,
     is_current: impl Fn(&str) -> bool,

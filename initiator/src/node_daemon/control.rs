@@ -97,7 +97,7 @@ impl PendingCommand {
 pub(crate) struct ControlServer {
     pub(crate) status: watch::Receiver<Status>,
     pub(crate) journal: Arc<Journal>,
-    /// To the daemon.
+    /// Sends commands to the daemon.
     pub(crate) commands: mpsc::Sender<PendingCommand>,
 }
 
@@ -125,7 +125,7 @@ impl ControlServer {
         }
     }
 
-    /// Passes a command to the daemon, which accepts it before `end` or never.
+    /// Passes a command to the daemon, which must not accept it after `end`.
     async fn submit(&self, command: AdminCommand, client: OwnedFd, end: Instant) -> Result<Kept, String> {
         let (reply, mut answer) = oneshot::channel();
         let told = async {
@@ -136,7 +136,7 @@ impl ControlServer {
             return told.unwrap_or_else(|| Err("this node is shutting down".into()));
         }
         answer.close();
-        // The daemon may have accepted it just now.
+        // The daemon may have accepted the command just now.
         let stuck =
             |_| Err("this node is not responding, and the command was not accepted; try another node".into());
         answer.try_recv().unwrap_or_else(stuck)
@@ -259,7 +259,7 @@ mod tests {
         let server = tokio::spawn(ControlServer { status, journal, commands: orders }.serve(listener));
         let mut left = UnixStream::connect(&path).await.unwrap();
         left.write_all(request("left").as_bytes()).await.unwrap();
-        // The node has the order already when it is stopped, or busy.
+        // The client disconnects after the command has reached a daemon that is stopped or busy.
         let pending = ordered.recv().await.unwrap();
         drop(left);
         assert!(pending.accept().is_none());

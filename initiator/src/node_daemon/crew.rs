@@ -33,7 +33,7 @@ use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
 pub enum News {
     /// Its start has finished.
     Started(usize, Result<(), String>),
-    /// It has exited, or its monitor has failed.
+    /// The resource has exited, or its monitor has failed.
     Broke(usize, String),
     /// Its stop has finished.
     Stopped(usize, Result<(), String>),
@@ -66,7 +66,7 @@ pub struct Crew {
     ended: Option<CancellationToken>,
     /// The directory of stop records. Without it nothing is stopped after a kill.
     records: Option<PathBuf>,
-    /// The present guard may have resources to stop.
+    /// Whether the current guard may have resources to stop.
     has_records: bool,
     cleaned: (UnboundedSender<Vec<Cleaned>>, UnboundedReceiver<Vec<Cleaned>>),
     io: watch::Sender<IoState>,
@@ -113,14 +113,14 @@ impl Crew {
         }
     }
 
-    /// Stops what has a record or is found by a probe; [`News::Killed`] follows in the next life.
-    /// `environment` is for the probes.
+    /// Stops the resources that have a record or that a probe finds running. [`News::Killed`] follows with
+    /// the next generation ([`Crew::life`]). `environment` is for the probes.
     pub(super) fn clean(&mut self, environment: &[(String, String)], request: CleanupRequest) {
         let ended = self.end_with(self.cleanup(environment, request));
         self.report_killed(ended);
     }
 
-    /// The outcome of a clean-up. It is there before the [`News::Killed`] that follows.
+    /// The outcome of a clean-up. It is available before the [`News::Killed`] that follows.
     pub(super) fn poll_cleaned(&mut self) -> Option<Vec<Cleaned>> {
         self.cleaned.1.try_recv().ok()
     }
@@ -181,8 +181,8 @@ impl Crew {
         }
     }
 
-    /// Keeps an idle guard ready while the group is away, because starting one and moving it into its cgroup
-    /// takes longer than a claim.
+    /// Keeps an idle guard ready while the group is not on this node, because starting a guard and moving it
+    /// into its cgroup takes longer than a claim.
     pub fn rest(&mut self, now: Moment) {
         let until = now + GUARD_REST;
         if self.guard.is_none() && now >= self.rests_from {
@@ -213,7 +213,8 @@ impl Crew {
         let stop = CancellationToken::new();
         self.stops.insert(resource, stop.clone());
         let record = cleanup::record(&self.spec, resource, &self.environment);
-        // The name is this guard's own, so that one of an earlier daemon never stops what has started since.
+        // The file name includes this guard's ID, so that the guard of an earlier daemon never stops a
+        // resource that was started later.
         let record = self.records.as_ref().zip(record).map(|(directory, record)| {
             let path = directory.join(format!("{}.{}", spec.name, guard.id()));
             (path, Record { boot: Some(Record::this_boot()), ..record })
@@ -248,7 +249,7 @@ impl Crew {
         }
     }
 
-    /// Kills and stops everything; [`News::Killed`] follows in the next life.
+    /// Kills and stops all resources. [`News::Killed`] follows with the next generation ([`Crew::life`]).
     pub fn kill(&mut self) {
         let ended = self.end();
         self.report_killed(ended);
@@ -342,7 +343,7 @@ struct ResourceTask {
     process: Option<Run>,
     /// The running `start`, `stop` or `monitor` command.
     helper: Option<Run>,
-    /// That command is `start`.
+    /// Whether the running command is `start`.
     is_starting: bool,
     permanent_failure: Arc<AtomicBool>,
 }
@@ -371,8 +372,8 @@ impl ResourceTask {
         tell(News::Stopped(place, stopped));
     }
 
-    /// Whether a failed `stop` can be ignored: `start` has failed too, and either it could not run at all, or
-    /// a plain `stop` has nothing to undo and there is no `monitor` to ask.
+    /// Whether a failed `stop` can be ignored: `start` has failed too, and it could not be executed, failed
+    /// permanently, or has no `monitor` that could show leftovers.
     fn has_left_nothing(&self) -> bool {
         let unverifiable = self.start_not_run
             || self.spec.monitor.is_none()
@@ -392,13 +393,14 @@ impl ResourceTask {
             Start::Command(words) => {
                 self.is_starting = true;
                 let started = self.command(Operation::Start, &words).await;
-                // One that took too long may not be dead yet.
+                // A `start` that timed out may not be dead yet.
                 self.is_starting = self.helper.is_some();
                 started
             }
             Start::Process(words) => {
                 let mut process = self.launch(Operation::Run, &words);
-                // Stored first, so that a stop need not wait for the exec.
+                // Store the process before waiting for it to start, so that a stop need not wait for the
+                // exec.
                 self.process = Some(process.clone());
                 process.began().await.map_err(|exit| exit.to_string())?;
                 match timeout(limit, self.ready()).await {
@@ -490,7 +492,7 @@ impl ResourceTask {
         Ok(())
     }
 
-    /// Runs a command to its end, or kills it when its time is over.
+    /// Runs a command to completion, or kills it at its timeout.
     async fn command(&mut self, operation: Operation, words: &[String]) -> Result<(), String> {
         let (agent, limit) = (self.spec.agent, self.spec.timeout(operation));
         let run = self.launch(operation, words);

@@ -73,7 +73,7 @@ pub enum EndError {
 }
 
 impl EndError {
-    /// With `lasts`, the next start would fail in the same way.
+    /// `lasts` means that the error is permanent, so the next start would fail in the same way.
     pub(super) fn of(error: &impl std::fmt::Display, lasts: bool) -> Self {
         if lasts { Self::Wrong(error.to_string()) } else { Self::Local(error.to_string()) }
     }
@@ -186,7 +186,8 @@ pub(crate) async fn serve(
     let (member, mut events) =
         Member::start(member_config(&cluster, node, place.secret.clone(), memory, coordinators))
             .map_err(|error| local(&error))?;
-    // A clone would close its original's sessions, and on the same host kill the processes in its cgroups.
+    // A cloned node would close the original's sessions, and on the same host kill the processes in the
+    // original's cgroups.
     member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
     // Kills the processes that an earlier daemon has left, before anything starts.
     let cgroups = Cgroups::open(&folder);
@@ -195,7 +196,8 @@ pub(crate) async fn serve(
         Err(reason) => format!("no cgroups ({reason})"),
     };
     let guards = Guards::new(cgroups.ok()).map_err(|error| local(&error))?;
-    // Before any group starts: a renamed one has the same addresses and mounts.
+    // Clean up removed groups before any group starts, since a renamed group uses the same addresses and
+    // mounts.
     let may_run = |name: &str| cluster.group(name).is_some_and(|group| group.nodes.contains(&node));
     for (group, outcome) in
         cleanup::former_groups(&folder, may_run, &guards, |group| output(&journal, group)).await
@@ -228,7 +230,7 @@ pub(crate) async fn serve(
     let exporter = Exporter::bind(cluster.metrics(node)).await.map_err(EndError::Local)?;
     let _relay = listen(&place, &slots).await?;
     slots.iter_mut().filter(|slot| slot.storage.is_some()).for_each(|slot| slot.group.clean());
-    // Last, so that a start that fails does not leave it armed.
+    // Open the watchdog last, so that a failed start does not leave it armed.
     let watchdog =
         cluster.watchdog.as_ref().map(|path| Watchdog::arm(path).map_err(|error| at(path, &error)));
     let watchdog = watchdog.transpose()?;
@@ -296,7 +298,7 @@ impl Daemon {
         loop {
             tokio::select! {
                 event = events.recv() => {
-                    // One decision serves all that happened together.
+                    // Handle all pending events before replanning once.
                     let mut next = event.ok();
                     while let Some(event) = next {
                         match event {
@@ -349,7 +351,7 @@ impl Daemon {
         })
     }
 
-    /// Fails if this node blocks a group and has no quorum that would store that.
+    /// Fails if this node blocks a group and lacks quorum, so that no majority stores the block.
     fn report_blocks_at_exit(&self) -> Result<(), EndError> {
         let mut groups = self.cluster.groups.iter().map(|group| &group.name);
         match groups.find(|group| self.view.is_none() && self.wishes.block(group, self.me) == Block::Active) {
@@ -578,7 +580,7 @@ impl Daemon {
             if group.overtakes(self.wishes.place(&spec.name)) {
                 overtaken.push(spec.name.clone());
             }
-            // Before any start, which needs this lease.
+            // Renew the lease first, since starting a resource needs it.
             if !group.is_away() {
                 crew.lease(group.lease());
                 crew.observe_claim(now, group.confirmed_at());

@@ -81,7 +81,7 @@ struct Writer {
 struct Inner {
     recent: VecDeque<Entry>,
     subscribers: Vec<Subscriber>,
-    /// By group: since when lines of its programs are counted, and how many there were.
+    /// For each group: the start of the current rate-limit window for program output, and the lines in it.
     output: HashMap<String, (Instant, u32)>,
     /// Events so far, by kind, group and resource.
     counts: HashMap<(EventKind, String, Option<String>), u64>,
@@ -119,7 +119,7 @@ impl Journal {
     /// Opens the log at `path` for appending.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn open(path: &Path, node: &str) -> io::Result<Self> {
         let file = append(path)?;
         let len = file.metadata()?.len();
@@ -298,7 +298,7 @@ fn is_torn(path: &Path) -> bool {
         file.seek(SeekFrom::End(-1))?;
         file.read_exact(&mut last)
     });
-    // An empty one has no last byte.
+    // An empty file has no last byte.
     read.is_ok() && last != [b'\n']
 }
 

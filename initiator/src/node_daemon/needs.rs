@@ -87,7 +87,7 @@ fn writable(folder: &Path) -> Result<(), EndError> {
         Some((above, Err(error))) => {
             let here = above.display();
             let told = format!("{here}: the node's state directory cannot be written: {error}");
-            // Other errors may pass, for example after a remount.
+            // Other errors may be temporary, and end with a remount for example.
             Err(EndError::of(&told, error == Errno::ACCESS))
         }
         _ => Ok(()),

@@ -54,7 +54,7 @@ pub(crate) fn parse(metadata: &str) -> Result<Document<'_>, String> {
         .map_err(|error| format!("its agent's metadata is not valid XML: {error}"))
 }
 
-/// Of an action that is listed several times, for several roles or depths, the longest timeout counts.
+/// If an action is listed several times, for several roles or depths, its longest timeout counts.
 pub(crate) fn timeouts(metadata: &Document<'_>) -> Timeouts {
     let of = |name| {
         let actions = metadata.descendants().filter(|node| node.has_tag_name("action"));
@@ -107,7 +107,7 @@ impl Output {
 }
 
 fn run(launch: &Launch, timeout: Duration) -> io::Result<Output> {
-    // Files, because a process that the agent leaves behind would keep a pipe open.
+    // Capture the output in files, because a process that the agent leaves behind would keep a pipe open.
     let files = [tempfile::tempfile()?, tempfile::tempfile()?];
     let (stdout, stderr) = (files[0].try_clone()?, files[1].try_clone()?);
     let mut child = launch.spawn(|command| {

@@ -1,9 +1,9 @@
-//! The folder for the sockets of a node's LUNs. The node's next daemon finds it again, and clears what a
-//! killed one has left.
+//! The directory for the NBD sockets of a node's LUNs. Its path is stable, so the node's next daemon can
+//! remove what a killed daemon has left.
 //!
-//! It is `nbd` in the state folder. Where that name is too long for the path of a Unix socket, or holds what
-//! would have to be escaped in the URI of one, it is in the folder for temporary files, under a name that
-//! follows from that of the state folder.
+//! The directory is `nbd` in the state directory. If that path is too long for a Unix socket, or has
+//! characters that a URI would have to escape, a directory in the temporary directory is used instead. Its
+//! name is derived from the state directory's path.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -25,20 +25,20 @@ pub(super) enum SocketsError {
     /// The path exists but is not a directory of this user.
     #[error("{}: the directory for LUN sockets belongs to another user; remove it, or set TMPDIR", .0.display())]
     Foreign(PathBuf),
-    /// No name will do.
+    /// No candidate path is usable for a Unix socket.
     #[error("{}: the path of the socket directory is too long or has special characters; set TMPDIR", .0.display())]
     Name(PathBuf),
 }
 
-/// The folder, for this user alone. It goes when this is dropped.
+/// The directory, which is private to this user and is removed on drop.
 #[derive(Debug)]
 pub(super) struct Sockets {
     path: PathBuf,
 }
 
 impl Sockets {
-    /// Makes the folder of the node that keeps its state in `state`, empty. No other daemon of that node may
-    /// run.
+    /// Creates an empty socket directory for the node whose state directory is `state`. No other daemon of
+    /// that node may be running.
     pub(super) fn make(state: &Path, temporary: &Path) -> Result<Self, SocketsError> {
         let at = |path: &Path| {
             let path = path.to_owned();
@@ -59,7 +59,7 @@ impl Sockets {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(at(&path)(error)),
         }
-        // Fails when somebody else was faster.
+        // Fails if another process has created the directory first.
         DirBuilder::new().mode(0o700).create(&path).map_err(at(&path))?;
         Ok(Self { path })
     }
@@ -71,12 +71,12 @@ impl Sockets {
 
 impl Drop for Sockets {
     fn drop(&mut self) {
-        // What stays is cleared by the next one.
+        // The next daemon removes anything that is left.
         drop(fs::remove_dir_all(&self.path));
     }
 }
 
-/// Whether sockets in a folder of this name can be bound, and named in a URI as they are.
+/// Whether sockets in this directory can be bound, and named in a URI without escaping.
 fn is_usable(path: &Path) -> bool {
     let plain = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.".contains(c));
     path.as_os_str().len() <= SOCKETS_PATH_MAX && path.to_str().is_some_and(plain)
@@ -88,7 +88,7 @@ mod tests {
     use crate::nbd::Socket;
 
     #[test]
-    fn the_next_daemon_finds_the_folder_and_clears_what_a_killed_one_left() {
+    fn restart_clears_stale_sockets() {
         let (state, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let long = state.path().join("x".repeat(SOCKETS_PATH_MAX));
         let strange = state.path().join("a b");
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_name_has_room_for_sockets() {
+    fn longest_directory_path_fits_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let len = SOCKETS_PATH_MAX - folder.path().as_os_str().len() - "//nbd".len();
         let state = folder.path().join("x".repeat(len));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_else_put_there_is_left_alone() {
+    fn foreign_path_is_left_alone() {
         let folder = tempfile::tempdir().unwrap();
         let (state, elsewhere) = (folder.path().join("state"), folder.path().join("elsewhere"));
         [&state, &elsewhere].into_iter().for_each(|path| fs::create_dir(path).unwrap());

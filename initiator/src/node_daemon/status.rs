@@ -1,4 +1,5 @@
-//! The output of `cluster status`. All nodes with quorum give the same, except for their own name.
+//! The output of `cluster status`. It is the same on all nodes with quorum, except for the reporting node's
+//! name.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +44,7 @@ pub struct NodeStatus {
     pub drained: bool,
     /// Its configuration matches that of the reporting node.
     pub same_configuration: bool,
-    /// It keeps the resources of each group in a cgroup.
+    /// Whether the node keeps the resources of each group in a cgroup.
     pub cgroups: bool,
 }
 
@@ -55,9 +56,10 @@ pub struct GroupStatus {
     /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` after `cluster stop`, or
     /// [`UNKNOWN`].
     pub state: String,
-    /// The node that holds or blocks it; of several, the most advanced. [`GroupStatus::holders`] has all.
+    /// The node that holds or blocks the group. If there are several, it is the one in the most advanced
+    /// phase; [`GroupStatus::holders`] lists all.
     pub node: Option<String>,
-    /// The node through which that one reaches the LUNs, if it does not reach them directly.
+    /// The node through which `node` reaches the LUNs, if it does not reach them directly.
     pub through: Option<String>,
     /// Epoch of the claim.
     pub epoch: Option<u32>,
@@ -172,7 +174,7 @@ impl GroupStatus {
             situation.wishes.block(&group.name, node) == Block::Active
                 && share(&node).is_none_or(|share| share.epoch.is_none())
         };
-        // A node that is stopping the group after a takeover reports the truth.
+        // A node that reports stopping the group after a takeover is up to date, so its report is not stale.
         let is_stale = |node: NodeId| {
             absent.is_superseded(&group.name, node)
                 && share(&node).is_some_and(|share| share.phase != Phase::Stopping)

@@ -38,7 +38,7 @@ impl Watchdog {
         self.is_failing = sent.is_err();
     }
 
-    /// The "magic close".
+    /// Disarms the device with the API's "magic close".
     pub(super) fn disarm(mut self) {
         if let Err(error) = self.device.write_all(b"V") {
             tracing::error!("cannot disarm the watchdog device: {error}");

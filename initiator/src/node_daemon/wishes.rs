@@ -24,7 +24,7 @@ type Asked = (Wishes, Option<Done>);
 pub(super) struct Keeper(UnboundedSender<Asked>, JoinHandle<()>);
 
 impl Keeper {
-    /// Also returns the stored state.
+    /// Opens the state file, and returns it with the stored state.
     ///
     /// # Errors
     /// As for [`read`].
@@ -68,7 +68,7 @@ pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
              another node is running, which has a copy; otherwise those groups start again",
             path.display()
         );
-        // Invalid JSON is permanent; an I/O error may pass.
+        // Invalid JSON is permanent, while an I/O error may be temporary.
         EndError::of(&told, matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof))
     })
 }

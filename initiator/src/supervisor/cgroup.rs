@@ -41,7 +41,7 @@ impl Cgroups {
             && is_prefix(&prefix)
         {
             let left = of(&prefix);
-            // All are killed before one is waited for.
+            // Kill all cgroups before waiting for any.
             left.iter().for_each(Cgroup::kill);
             left.iter().for_each(Cgroup::end);
         }
@@ -56,7 +56,7 @@ impl Cgroups {
         let run = getrandom::u32().map_err(|error| format!("cannot get random bytes: {error}"))?;
         let prefix = own.join(format!("lunkeep-{run:08x}-"));
         let prefix = prefix.to_str().ok_or_else(|| at(&own, &"the name is not valid UTF-8"))?.to_owned();
-        // Recorded before the first cgroup exists.
+        // Record the prefix before the first cgroup exists.
         fs::write(&memo, &prefix).map_err(|error| at(&memo, &error))?;
         let cgroups = Self { prefix, next: Arc::default() };
         let first = cgroups.create("trial").map_err(|error| at(&own, &error))?;
@@ -77,7 +77,8 @@ impl Cgroups {
     pub(crate) fn have(&self, process: Pid) -> bool {
         let cgroups = Process::new(process.as_raw_nonzero().get()).and_then(|process| process.cgroups());
         let own = cgroups.as_ref().ok().and_then(unified).unwrap_or_default();
-        // As seen from the root of version 2, which need not be where it is mounted.
+        // /proc gives paths relative to the root of the version 2 hierarchy, which need not be the mounted
+        // root, so compare only the name.
         let name = Path::new(&self.prefix).file_name().and_then(OsStr::to_str);
         name.is_some_and(|name| own.split('/').any(|part| part.starts_with(name)))
     }

@@ -1,4 +1,5 @@
-//! The owner's side of a supervisor's death: its tree passes to the owner, which must tell it from its other children.
+//! Handles a supervisor's death in its owner. The owner inherits the supervisor's descendants, and must
+//! distinguish them from its other children.
 //!
 //! Being a subreaper is a property of the process, so the list of known children is global too.
 
@@ -18,7 +19,7 @@ fn known() -> MutexGuard<'static, Vec<Pid>> {
 
 /// Makes this process a subreaper. Its present children are spared, such as those of a shell that it replaced.
 pub(crate) fn adopt_orphans() -> io::Result<()> {
-    // Most processes have none, and need not search /proc.
+    // Most processes have no children, and need not search /proc.
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok() {
         let mut known = known();
         let present = tree::below(getpid(), &known)?;

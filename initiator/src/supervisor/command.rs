@@ -33,7 +33,8 @@ pub(crate) struct Program {
     pub(crate) arguments: Vec<OsString>,
     /// Added to the owner's environment.
     pub(crate) environment: Vec<(String, OsString)>,
-    /// Stay in the owner's process group, which may read the terminal and gets its signals.
+    /// Whether to stay in the owner's process group, so that the program can read the terminal and gets its
+    /// signals.
     pub(crate) foreground: bool,
 }
 
@@ -137,7 +138,7 @@ impl Supervised {
 
     /// Continues the supervisor in case it was stopped.
     fn resume(&self) {
-        // It is not reaped before the cleanup, so the ID is still its own.
+        // The supervisor is not reaped before the cleanup, so its PID cannot have been reused.
         if self.cleanup.is_none() {
             let _ = kill_process(self.supervisor, Signal::CONT);
         }
@@ -190,8 +191,9 @@ fn spawn_supervisor(foreground: bool) -> io::Result<(Pid, UnixStream)> {
     Ok((Pid::from_child(&child), UnixStream::from_std(ours)?))
 }
 
-/// A shell that kills the program when its input ends without a line. Owner and supervisor have the same
-/// executable and similar names, so a kill by name hits both, and then only this is left.
+/// A shell that kills the program if its standard input closes before it has read a line. The owner and the
+/// supervisor have the same executable and similar names, so a kill by name hits both and leaves only this
+/// shell.
 struct Backstop(Child);
 
 impl Backstop {

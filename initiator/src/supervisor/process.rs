@@ -32,7 +32,8 @@ pub(crate) fn own_program(subcommand: &str) -> Command {
 
 /// Catches the signals that a service manager or a terminal sends to every process.
 pub(crate) fn ignore_signals() -> io::Result<Vec<unix::Signal>> {
-    // A signal that is ignored already, as under nohup(1), must stay so: children inherit that, but no handler.
+    // A signal that is already ignored, as under nohup(1), must stay ignored: children inherit an ignored
+    // signal, but not a handler.
     let ignored = Process::myself().and_then(|process| process.status()).map_or(0, |status| status.sigign);
     let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup(), SignalKind::quit()];
     kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0).map(signal).collect()
@@ -75,7 +76,8 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
         match schedule.due(now()) {
             Some(Action::Terminate) => tree::terminate(program),
             Some(Action::Kill) => {
-                // Faster than a search of /proc. The ID cannot be reused before the program is reaped.
+                // Signal the program directly, which is faster than a search of /proc. Its ID cannot be
+                // reused before it is reaped.
                 if status.is_none() {
                     let _ = kill_process_group(program, Signal::KILL);
                 }

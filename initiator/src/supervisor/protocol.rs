@@ -14,8 +14,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Start<P> {
     pub(crate) program: P,
-    /// The grace time for descendants that remain when the program exits by itself. `None` keeps them: they
-    /// pass to the owner.
+    /// The grace time for descendants that remain when the program exits by itself. With `None` they keep
+    /// running, as children of the owner.
     pub(crate) leftovers: Option<Duration>,
     pub(crate) lease: Lease,
 }
@@ -32,7 +32,7 @@ pub(crate) enum Request {
     Kill,
 }
 
-/// When the supervisor signals the tree by itself, as readings of [`now`].
+/// The times at which the supervisor signals the tree unless the lease is renewed, as readings of [`now`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) terminate_at: Duration,

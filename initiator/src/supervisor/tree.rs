@@ -12,14 +12,15 @@ use rustix::process::{
     Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
 };
 
-/// Makes this process the parent of every descendant that loses its own.
+/// Makes this process the parent of every orphaned descendant.
 pub(crate) fn become_subreaper() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
 /// Sends SIGTERM once to every descendant of this process, and SIGCONT so that a stopped one can handle it.
 pub(super) fn terminate(program: Pid) {
-    // Listed first: a command that a signal handler starts to clean up must not be terminated.
+    // List the processes before signalling, so that a cleanup command started by a signal handler is not
+    // terminated.
     let found = search(getpid(), &[]);
     let in_group = |process: &Found| process.group == program.as_raw_nonzero().get();
     let has_group = found.as_ref().map_or(true, |found| found.iter().any(in_group));
@@ -111,7 +112,8 @@ pub(crate) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
     }
 }
 
-/// Whether all threads of a process have exited. It is also shown as a zombie when only its main thread has.
+/// Whether all threads of a process have exited. A process also shows as a zombie when only its main thread
+/// has exited.
 const fn has_ended(state: char, threads: i64) -> bool {
     matches!(state, 'Z' | 'X') && threads <= 1
 }

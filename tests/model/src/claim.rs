@@ -215,7 +215,7 @@ struct Task {
     access: Access,
     /// Its session still exists, so the response can be delivered.
     answerable: bool,
-    /// It has passed the reservation check, but PREEMPT AND ABORT cannot find it yet.
+    /// The write has passed the reservation check, but PREEMPT AND ABORT cannot find it yet.
     hidden: bool,
 }
 

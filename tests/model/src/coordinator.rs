@@ -11,7 +11,7 @@
 use stateright::{Model, Property};
 
 const NODES: usize = 3;
-/// Two nodes never both win against each other.
+/// Two nodes that suspect each other never both win.
 pub const ONE_SIDE: &str = "one side wins";
 /// Reachability: one node wins while another loses.
 pub const CONTESTED: &str = "a contested race is won";

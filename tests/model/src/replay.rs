@@ -74,14 +74,14 @@ enum Stage {
 struct Command {
     request: Request,
     stage: Stage,
-    /// It was in flight when a loss was reported.
+    /// Whether the command was in flight when a loss was reported.
     suspect: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     value: u8,
-    /// It has not been written again since the last loss.
+    /// Whether the data has not been written again since the last loss.
     stale: bool,
     /// The flush in flight was sent after its acknowledgement.
     covered: bool,

@@ -214,13 +214,13 @@ struct Ballot {
     /// Each member's restart count, in two bits per node.
     lives: u8,
     proposer: usize,
-    /// It is, or was, a view.
+    /// Whether the ballot is, or was, a view.
     agreed: bool,
     /// The coordinator tiebreak has started.
     asked: bool,
     /// Bitmap of the coordinators that it has won.
     won: u8,
-    /// The proposer's last view before it.
+    /// The proposer's last view before this ballot.
     view: Option<u8>,
 }
 

@@ -57,7 +57,7 @@ pub enum InitiatorStep {
     Redirect {
         /// The new address.
         address: TargetAddress,
-        /// Whether it applies to later logins too.
+        /// Whether the redirection applies to later logins too.
         permanent: bool,
     },
     /// Close the connection.

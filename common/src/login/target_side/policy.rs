@@ -46,7 +46,7 @@ pub trait TargetPolicy {
     /// Returns the reason for refusing the login, which determines its status code.
     fn admit(&self, identity: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal>;
 
-    /// The offer for an admitted login, instead of the one that it was created with.
+    /// The offer to use for an admitted login, in place of the offer that the login was created with.
     fn offer(&self, _identity: &LoginIdentity<'_>) -> Option<ValidOffer> {
         None
     }

@@ -56,7 +56,8 @@ impl Cache {
 
     /// Records a possible loss of the cache. Returns whether any writes were unflushed.
     ///
-    /// They stay unflushed: any that survived are still in the volatile cache, and can be lost again.
+    /// The writes still count as unflushed: any that survived are still in the volatile cache, and can be
+    /// lost again.
     pub(super) fn handle_loss(&mut self) -> bool {
         let loses = self.unflushed().is_some();
         self.lost |= loses;

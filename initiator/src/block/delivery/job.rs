@@ -118,7 +118,7 @@ impl Job {
             Some(index) => index,
             None => {
                 let (at, piece) = self.begin(shape)?;
-                // It already executed once, before the device restarted.
+                // This COMPARE AND WRITE already executed once, before the device restarted.
                 let doubtful = self.found_done && matches!(piece, Piece::CompareAndWrite { .. });
                 self.flights.push(Flight {
                     at,

@@ -259,8 +259,8 @@ impl Delivery {
         }
     }
 
-    /// Aborts a request that its caller has dropped. It keeps blocking overlapping writes until it is known
-    /// not to be in flight.
+    /// Aborts a request that its caller has dropped. The request keeps blocking overlapping writes until it
+    /// is known not to be in flight.
     pub fn abandon(&mut self, id: RequestId, now: Instant) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return self.cache.handle_dropped(id);
@@ -272,7 +272,7 @@ impl Delivery {
     }
 
     /// Reports a new session, and the `shape` that its probe found. The session must have the same initiator
-    /// port and target portal group as the previous one, so that none of that one's tasks remain.
+    /// port and target portal group as the previous one, so that no tasks of the previous session remain.
     pub fn handle_up(&mut self, shape: Shape, now: Instant) {
         (self.shape, self.unsure) = (shape, false);
         self.link = Link::Up;

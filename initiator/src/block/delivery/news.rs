@@ -10,9 +10,9 @@ use crate::block::io::{Event, Io, is_restart};
 
 impl Delivery {
     /// Handles sense data that did not come with a request's command. Only [unit attentions and deferred
-    /// errors](Sense::is_news) have an effect. If it came with another command, `sent` is
-    /// [`Delivery::last_command`] at the time that command was sent: after a reset, the commands up to it are
-    /// aborted and retried.
+    /// errors](Sense::is_news) have an effect. If the sense data came with another command, `sent` is the
+    /// value of [`Delivery::last_command`] when that command was sent. After a reset, the commands up to
+    /// `sent` are aborted and retried.
     pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
         if sense.deferred {
             self.handle_deferred_error(sense);

@@ -172,9 +172,9 @@ impl Probe {
         }
     }
 
-    /// A probe that ends with `assumed` if READ CAPACITY gets RESERVATION CONFLICT. LIO refuses it to all but
-    /// the holder of an Exclusive Access reservation, and a claim needs a session to become the holder or to
-    /// learn that it is not.
+    /// A probe that ends with `assumed` if READ CAPACITY gets RESERVATION CONFLICT. Under an Exclusive Access
+    /// reservation, LIO allows that command only to the holder. But a claim needs a session before it can
+    /// become the holder, or find out who is.
     pub(crate) fn assuming(assumed: Option<Shape>) -> Self {
         Self { assumed, ..Self::new() }
     }
@@ -206,8 +206,9 @@ impl Probe {
         &self.found.identity
     }
 
-    /// The designator that best tells the device from others. It differs from [`Self::identity`] if the first
-    /// NAA is a locally assigned one, which tgt derives from the target's and the LUN's numbers alone.
+    /// The designator that identifies the device most reliably. It differs from [`Self::identity`] if the
+    /// first NAA designator is locally assigned, since tgt derives those from the target and LUN numbers
+    /// alone.
     pub(crate) fn designator(&self) -> &str {
         &self.found.designator
     }

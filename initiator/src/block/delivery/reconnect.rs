@@ -130,7 +130,8 @@ impl Reconnect {
         self.turn = portal;
     }
 
-    /// Reports an unreachable portal. If the last session used it, that session's end was not an eviction.
+    /// Reports an unreachable portal. If the last session used this portal, the end of that session does not
+    /// count as an eviction.
     pub const fn handle_absence(&mut self, portal: usize) {
         if portal == self.last {
             self.short_sessions = 0;

@@ -13,8 +13,8 @@
 //!   over its result, even if its response was lost.
 //! * Before a replay, and even with an empty buffer, the [`Witnesses`] must be intact.
 //!
-//! Those reads, the replay and the flushes that bound the buffer run as internal jobs, with the retries of
-//! ordinary ones.
+//! The witness reads, the replay and the flushes that bound the buffer run as internal jobs, which are
+//! retried like ordinary jobs.
 
 use std::time::Instant;
 
@@ -34,11 +34,12 @@ use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 /// How a claim protects unflushed data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimKind {
-    /// It keeps up to `replay_buffer` bytes for replay. With `checks_content` it resumes after MEDIUM MAY HAVE
-    /// CHANGED only if the content is the same.
+    /// An exclusive claim, which keeps up to `replay_buffer` bytes for replay. With `checks_content` it
+    /// resumes after MEDIUM MAY HAVE CHANGED only if the content is the same.
     Exclusive { replay_buffer: u64, checks_content: bool },
-    /// A replay could overwrite another node's newer write. A read below `data_end`, where the locks begin,
-    /// may return that node's unflushed data, and so counts as unflushed too.
+    /// A shared claim, which never replays, since a replay could overwrite another node's newer write. User
+    /// data ends and the locks begin at `data_end`. A read of user data may return another node's unflushed
+    /// write, and so is tracked like an unflushed write.
     Shared { data_end: u64 },
 }
 
@@ -250,7 +251,7 @@ impl Delivery {
             (_, Ok(_)) => return,
             (_, Err(cause)) => cause,
         };
-        // These are tried again, unless the claim ends.
+        // After these errors the job is retried, unless the claim ends.
         if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
             return;
         }

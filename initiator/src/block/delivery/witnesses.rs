@@ -15,7 +15,7 @@ use crate::limits::{WITNESSES_MAX, WITNESSES_PER_FLUSH};
 struct Witness {
     range: Range<u64>,
     checksum: u32,
-    /// It must be read before callers' requests continue.
+    /// Whether the block must be read back and verified before callers' requests continue.
     unverified: bool,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Witnesses {
 impl Witnesses {
     /// Notes the first `block` of an acknowledged write. `position` is `None` if the write is durable.
     pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
-        // Zeroes are likely to be in a backup too.
+        // A block of zeroes would probably match a restored backup too, so it is useless as a witness.
         if block.iter().all(|&byte| byte == 0) {
             return;
         }

@@ -254,7 +254,7 @@ impl Lun {
 
     /// Rejects new requests, waits for the outstanding ones, and logs out unless the session has other LUNs.
     pub async fn close(&self) {
-        // No reply means that it is already closed.
+        // No reply means that the LUN is already closed.
         self.call(Message::Close).await;
     }
 
@@ -267,7 +267,7 @@ impl Lun {
         self.0.shared.replay_transitions.load(Ordering::SeqCst)
     }
 
-    /// The value for [`LunConfig::identity`] that best tells this logical unit from others.
+    /// The value for [`LunConfig::identity`] that identifies this logical unit most reliably.
     pub(crate) fn designator(&self) -> &str {
         &self.0.shared.designator
     }

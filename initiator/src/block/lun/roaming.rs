@@ -119,7 +119,8 @@ impl Roaming {
         if portals.len() < 2 || self.target_port().is_none() || getrandom::fill(&mut isid[1..]).is_err() {
             return;
         }
-        // Another ISID, because a login with the claim's would end its session (RFC 7143 §6.3.5).
+        // Use a different ISID, because a login with the claim's ISID would end the claim's session (RFC 7143
+        // §6.3.5).
         let mut scout = engine.clone();
         scout.identity.isid = Isid(isid);
         let scout = Initiator::new(scout);
@@ -163,8 +164,8 @@ impl Roaming {
         let any = groups.iter().any(|group| group.state == AccessState::Optimized);
         let (true, Ok(own)) = (any, self.lun.run(&page).await) else { return false };
         for (index, portal) in portals.iter().enumerate() {
-            // INQUIRY alone: any other command could consume a unit attention on targets that keep them per
-            // initiator name.
+            // Send only INQUIRY: any other command could consume a unit attention on targets that keep them
+            // per initiator name.
             let asked = async {
                 let session = scout.login(portal, target).await?;
                 let found = session.lun(self.lun.0.shared.lun).run(&page).await;

@@ -278,8 +278,8 @@ impl Task {
         } else if open
             .any(|lun| lun == number || lun.number().is_some_and(|own| Some(own) == number.number()))
         {
-            // Only one of two handles would get the unit attentions. A LUN below 256 has two encodings (SAM-5
-            // §4.7.7).
+            // Refuse a second handle for a LUN, since only one would get its unit attentions. A LUN below 256
+            // has two encodings (SAM-5 §4.7.7).
             Some(OpenError::LunInUse { lun: number })
         } else {
             self.wire.is_none().then(|| self.last.clone().into())

@@ -27,7 +27,7 @@ pub(super) struct Unit {
     pub(super) core: Delivery,
     /// The content identifier that a Lunkeep target reported last.
     content_id: Option<u64>,
-    /// It was opened with a policy, as a claim is.
+    /// Whether the unit was opened with a policy, as a claim is.
     has_policy: bool,
     /// A probe has found it on the current session.
     pub(super) up: bool,
@@ -108,7 +108,7 @@ impl Unit {
         (unit, Lun(Arc::new(handle)))
     }
 
-    /// What the next probe must find.
+    /// The properties that the next probe must find unchanged.
     pub(super) fn wanted(&self) -> Wanted {
         let assumed = self.has_policy.then(|| self.core.shape().clone());
         Wanted { unit: self.id, lun: self.number, identity: Some(self.shared.designator.clone()), assumed }

@@ -99,7 +99,7 @@ pub(super) struct Wanted {
 /// A unit attention or deferred error, with the unit that reported it.
 pub(super) type UnitSense = (UnitId, Sense);
 
-/// What a reconnect must find.
+/// The properties that must be unchanged after a reconnect.
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
     pub(super) group: Option<PortalGroupTag>,

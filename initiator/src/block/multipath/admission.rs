@@ -41,9 +41,9 @@ pub(super) enum AdmissionError {
 /// What a path needs before it can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Admission {
-    /// Nothing: it can be used as it is.
+    /// The path can be used as it is.
     Free,
-    /// It must be registered with this key first.
+    /// The path must first be registered with this key.
     Register(Key),
 }
 

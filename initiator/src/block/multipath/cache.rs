@@ -17,7 +17,8 @@ struct PathState {
     last: u64,
     /// Another path reported a restart, so this session may have ended unnoticed.
     suspect: bool,
-    /// Number of restarts for which it is known whether they ended this path's last session.
+    /// The number of restarts for which it is known whether they ended this path's last session. Later
+    /// restarts are still unresolved.
     resolved: u64,
     /// The path has failed permanently.
     dead: bool,

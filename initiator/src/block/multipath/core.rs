@@ -131,7 +131,7 @@ struct Request {
     deadline: Option<Instant>,
     /// Number of times it was rerouted.
     reroutes: u32,
-    /// An earlier path may have executed part of it.
+    /// Whether an earlier path may have executed part of the request.
     begun: bool,
     /// For a flush: the sequence number of the last write completed before submission.
     covers: u64,
@@ -475,7 +475,8 @@ impl Core {
         match (suspect.next(), suspect.next()) {
             // Use the pinned path even while it is down: it holds the request until it reconnects.
             (Some((path, _)), None) => return Some(path),
-            // Pinned to two paths: a new session on one would not end the old write on the other.
+            // The request is pinned to two paths. A new session on one path would not end the old write on
+            // the other.
             (Some(_), Some(_)) => return None,
             (None, _) => {}
         }

@@ -97,7 +97,7 @@ impl Driver {
         order.sort_by_key(|(_, probe)| **probe == Probe::Pending);
         for ((path, reason), probe) in order {
             if *probe == Probe::Pending && identity.is_some() {
-                // Open it in the background, so that it does not delay startup.
+                // Open the path in the background, so that it does not delay startup.
                 warn!(path = %path.name(), "path not usable yet: no response");
                 *reason = Some("no response".to_owned());
                 continue;

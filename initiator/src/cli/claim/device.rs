@@ -1,5 +1,5 @@
-//! The block device of `claim --device`. Other processes provide and flush it, because this one must stay
-//! able to serve its requests and to exit.
+//! The block device of `claim --device`. Helper processes provide and flush the device, because this process
+//! must remain able to serve the device's requests and to exit.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,8 @@ fn failure(link: &Path, what: impl std::fmt::Display) -> Failure {
 }
 
 impl Device {
-    /// Returns when the device is ready. It fails if this process does not respond for `silence` seconds.
+    /// Returns when the device is ready. The device fails its I/O if this process does not respond for
+    /// `silence` seconds.
     pub(super) async fn attach(link: &Path, socket: &Path, silence: u64) -> Result<Self, Failure> {
         let link = std::path::absolute(link).map_err(|error| failure(link, error))?;
         let mut device = Self { link, socket: socket.to_owned(), process: None, aborting: None };
@@ -67,7 +68,7 @@ impl Device {
     pub(super) fn abort(&mut self) {
         if let Some(process) = self.process.take() {
             let _ = kill_process_group(process.group, Signal::KILL);
-            // If it cannot be started, `detach` does the same later.
+            // If the helper cannot be started, `detach` aborts the device later.
             self.aborting = self.helper("abort", &[]).ok();
         }
     }
@@ -88,7 +89,7 @@ impl Device {
 
     fn helper(&self, action: &str, flags: &[&str]) -> Result<Helper, Failure> {
         let mut command = own_program("device");
-        // Its own process group: Ctrl-C must not end it before the flush.
+        // Use a separate process group, so that Ctrl-C does not end the helper before the flush.
         command.arg(action).arg(&self.link).args(flags).env("NBD_SOCKET", &self.socket).process_group(0);
         let mut child = children::spawn(&mut command).map_err(|error| failure(&self.link, error))?;
         let group = Pid::from_child(&child);

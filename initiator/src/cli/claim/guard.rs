@@ -260,7 +260,8 @@ impl Disk<'_> {
         let mut device_events = self.lun.events();
         loop {
             tokio::select! {
-                // The reason for a dead session precedes the end of `unconfirmed`.
+                // Poll in order, so that the reason for a dead session is seen before `unconfirmed`
+                // completes.
                 biased;
                 () = self.writes_lost.cancelled() => return End::WritesLost,
                 failure = failed(&mut self.device) => return End::Device(failure),

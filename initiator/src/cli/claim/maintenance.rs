@@ -25,7 +25,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let result = timeout(limit, task).await;
     let result = result.unwrap_or_else(|_| Err(unanswered("the target did not respond in time")));
     if lun.status().borrow().phase == Phase::Owned {
-        // The task failed half way. A parked LUN is available to the other nodes.
+        // The maintenance failed halfway. Park the LUN, so that other nodes can claim it.
         drop(timeout(ENDING, lun.park()).await);
     }
     drop(timeout(ENDING, lun.close()).await);

@@ -14,7 +14,7 @@ pub(super) struct Reporter {
     pub(super) json: bool,
 }
 
-/// A key as JSON, and what it stands for.
+/// A reservation key and its decoded fields as JSON.
 pub(super) fn key(key: Key, claim: Option<ClaimKey>) -> Value {
     let text = key.to_string();
     match claim {

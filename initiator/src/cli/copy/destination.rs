@@ -12,11 +12,11 @@ use crate::block::{BlockDevice, FileDevice};
 /// What happens to the file's existing contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Content {
-    /// They are discarded.
+    /// The contents are discarded.
     Replace,
-    /// They are kept outside the copied range.
+    /// The contents are kept outside the copied range.
     Keep,
-    /// They are the result of an interrupted run of the same copy.
+    /// The contents are from an interrupted run of the same copy.
     Resumed,
 }
 

@@ -169,7 +169,7 @@ async fn claim(lun: &Claimed, folder: &Path) -> Result<u32, Failure> {
                 departure = watch_holder(folder, holder).await;
                 print_event(format_args!("notices"));
             }
-            // Other nodes are claiming it.
+            // Other nodes are claiming the LUN.
             Err(ClaimError::Failed(ClaimFailure::Busy { .. } | ClaimFailure::LostRace { .. })) => {
                 sleep(PAUSE).await;
             }

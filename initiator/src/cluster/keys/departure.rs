@@ -21,7 +21,8 @@ pub enum Evidence {
         /// The total number of coordinators.
         of: u16,
     },
-    /// The key's node has disowned it, or the taker already holds the group's first LUN.
+    /// The key's node has declared that it no longer uses the key, or the claiming node already holds the
+    /// group's first LUN.
     Cluster {
         /// The reason, for the log.
         reason: String,

@@ -42,8 +42,8 @@ fn checksum(name: &IscsiName) -> u32 {
     crc32c::crc32c(name.as_str().as_bytes())
 }
 
-/// Whether an operator parked the LUN with `lunkeep-initiator claim`, which derives its node ID from its
-/// name.
+/// Whether an operator parked the LUN with `lunkeep-initiator claim`. That command derives its node ID from
+/// its initiator name.
 pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
     let AnyTransportId::Iscsi(port) = port else { return false };
     let (TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) = port;

@@ -42,7 +42,7 @@ struct State {
     geometry: Geometry,
     /// The device behind the current route.
     device: Option<Arc<dyn BlockDevice>>,
-    /// That device's events, until they are forwarded.
+    /// The events of `device`, until they are forwarded.
     device_events: Option<broadcast::Receiver<Event>>,
     /// Cancelled when the route is abandoned, to drop its outstanding requests.
     route_cancelled: CancellationToken,
@@ -116,14 +116,14 @@ impl Redirected {
     /// See [`Owner::path_is_back`].
     pub fn path_is_back(&self) {
         if matches!(self.way(), Way::Through(_)) {
-            // The helper has replayed what an earlier restart lost. Once that is flushed, the restart does
-            // not count as a loss on return.
+            // Flush the writes that the helper replayed after an earlier restart, so that the restart does
+            // not count as a loss when I/O returns to the direct path.
             drop(self.submit(Io::Flush));
         }
         self.shared.with(|owner, _| owner.path_is_back());
     }
 
-    /// Forwards the events of the current path's device. Each completion does that too.
+    /// Forwards the events of the current path's device. This also happens at each completion.
     pub(crate) fn forward_events(&self) {
         self.shared.with(|_, _| {});
     }

@@ -19,7 +19,7 @@ pub enum Question {
     Status,
     /// The status, and again after each change.
     Watch,
-    /// The last events of this node, and with `follow` those to come.
+    /// This node's recent events, and with `follow` also new ones.
     Events {
         /// Also send new events.
         follow: bool,
@@ -32,29 +32,29 @@ pub enum Question {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Order {
-    /// Move a group to a node, where it stays for as long as that is able.
+    /// Move a group to a node, where it stays as long as that node can run it.
     Move {
         /// The group.
         group: String,
         /// The node.
         node: String,
     },
-    /// Take a group down.
+    /// Stop a group.
     Stop {
         /// The group.
         group: String,
     },
-    /// Let a group be where the configuration puts it, and forget its failures.
+    /// Return a group to its configured placement, and clear its failures.
     Start {
         /// The group.
         group: String,
     },
-    /// Move everything from a node, and start nothing there.
+    /// Move all groups off a node, and start none there.
     Drain {
         /// The node.
         node: String,
     },
-    /// Let a node take part again.
+    /// Allow a drained node to run groups again.
     Undrain {
         /// The node.
         node: String,

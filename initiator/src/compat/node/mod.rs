@@ -197,7 +197,7 @@ pub mod journal {
         /// The resource that it is about.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub resource: Option<String>,
-        /// Text for people.
+        /// A human-readable description.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         pub detail: String,
     }

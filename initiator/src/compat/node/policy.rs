@@ -56,7 +56,7 @@ pub struct Notice {
     pub kind: Kind,
     /// Index of the resource concerned.
     pub resource: Option<usize>,
-    /// Text for people.
+    /// A human-readable description.
     pub detail: String,
 }
 
@@ -91,7 +91,7 @@ impl Wishes {
 }
 
 impl Absent {
-    /// Takes in the members' reports, and the `last` report of each node.
+    /// Updates the state from the members' reports and the `last` report of each node.
     pub fn learn<'a>(
         &mut self,
         cluster: &ClusterSpec,
@@ -172,7 +172,7 @@ impl Group {
     }
 }
 
-/// For the cluster simulation, which plays the daemon's part in clean-ups.
+/// For the cluster simulation, which runs clean-ups in place of the daemon.
 impl Group {
     forward! {
         &mut Self;
@@ -184,7 +184,7 @@ impl Group {
         fn publish_block(wishes: &mut Wishes) -> bool;
     }
 
-    /// Returns a clean-up to begin, as the resources that it gives up on.
+    /// Returns a clean-up to begin, as the set of resources whose `stop` is not retried again.
     pub fn poll_cleanup(&mut self) -> Option<BTreeSet<String>> {
         self.machine.poll_cleanup().map(|request| request.abandon)
     }

@@ -21,9 +21,9 @@ pub use crate::node_daemon::settings::{Failback, Isolated, PathLost, Portals, St
 pub struct ClusterSpec {
     /// Its name.
     pub name: String,
-    /// What its reservation keys begin with.
+    /// Prefix of the cluster's reservation keys.
     pub tag: NonZeroU16,
-    /// The folder below which each node has one; `None`: that of the user.
+    /// Parent of the nodes' state directories; `None` selects the user's default.
     pub state: Option<PathBuf>,
     /// Time between two heartbeats.
     pub heartbeat: Duration,
@@ -31,15 +31,15 @@ pub struct ClusterSpec {
     pub misses: u32,
     /// Without a lease resources are killed after this time.
     pub self_fence: Duration,
-    /// How long after its start a node leaves groups to nodes that are preferred and not there yet.
+    /// How long a newly started node waits for preferred nodes.
     pub join_wait: Duration,
     /// File that holds the shared secret of the nodes.
     pub secret_file: Option<PathBuf>,
     /// The nodes.
     pub nodes: BTreeMap<NodeId, NodeSpec>,
-    /// LUNs that decide between halves.
+    /// LUNs that break ties between two halves of the cluster.
     pub coordinators: Vec<LunSpec>,
-    /// What they run, in the order of the file.
+    /// The resource groups, in the order of the file.
     pub groups: Vec<GroupSpec>,
 }
 
@@ -50,13 +50,13 @@ impl ClusterSpec {
         self.nodes.iter().find(|(_, node)| node.name == name).map(|(id, _)| *id)
     }
 
-    /// What a node is called; its number, when it is none of the cluster.
+    /// The node's name, or `node N` if it is not configured.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
     }
 
-    /// A number that differs, most likely, when the nodes or groups do: all nodes should have the same.
+    /// A checksum of the settings that must be the same on all nodes.
     #[must_use]
     pub fn checksum(&self) -> u32 {
         self.settings().checksum()
@@ -74,45 +74,45 @@ impl ClusterSpec {
 pub struct NodeSpec {
     /// Its name.
     pub name: String,
-    /// Where it hears the others, in the order of the networks.
+    /// The node's heartbeat addresses, in the order of the networks.
     pub addresses: Vec<SocketAddr>,
-    /// Its weight in decisions.
+    /// The node's votes for quorum.
     pub votes: u16,
-    /// The iSCSI name with which it logs in; `None`: one that its state folder has.
+    /// The node's initiator name; `None` selects the generated name in its state directory.
     pub initiator: Option<IscsiName>,
 }
 
-/// What moves as one: LUNs, and resources that use them.
+/// LUNs and resources that move between nodes together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSpec {
     /// Its name.
     pub name: String,
-    /// Who may run it, the preferred first.
+    /// The nodes that may run the group, in order of preference.
     pub nodes: Vec<NodeId>,
-    /// How many of them run it at a time. With more than one, they share its LUNs.
+    /// How many nodes run the group at a time. With more than one, they share its LUNs.
     pub nodes_at_once: u32,
-    /// When it returns to a node that is preferred.
+    /// When the group returns to a preferred node.
     pub failback: Failback,
-    /// What a node does with it without a majority.
+    /// What a node without quorum does with the group.
     pub isolated: Isolated,
-    /// Failures within [`GroupSpec::restart_window`] that are answered by a restart in place.
+    /// Failures within [`GroupSpec::restart_window`] that are retried on the same node.
     pub restarts: u32,
     /// See [`GroupSpec::restarts`].
     pub restart_window: Duration,
-    /// How long a node on which it failed leaves it alone, at first.
+    /// Initial delay before the group is retried on a node where it has failed.
     pub retry_after: Duration,
-    /// How long its owner may be without a path to a LUN while another node has one.
+    /// How long the group's owner may lack a path to a LUN while another node has one.
     pub path_wait: Duration,
-    /// What comes then.
+    /// What happens when `path_wait` has passed.
     pub path_lost: PathLost,
-    /// What it owns. They are claimed in this order; the first decides who gets the others.
+    /// The group's LUNs. They are claimed in this order, and the owner of the first takes the others.
     pub luns: Vec<LunSpec>,
-    /// What it runs, each after those that it needs.
+    /// The group's resources, each after its dependencies.
     pub resources: Vec<ResourceSpec>,
 }
 
 impl GroupSpec {
-    /// Whether several nodes run it at a time.
+    /// Whether several nodes run the group at a time.
     #[must_use]
     pub const fn is_shared(&self) -> bool {
         self.nodes_at_once > 1
@@ -124,38 +124,38 @@ impl GroupSpec {
 pub struct LunSpec {
     /// Its name in the environment of resources.
     pub name: String,
-    /// Where it is.
+    /// The LUN's URL.
     pub url: Url,
     /// File with the CHAP secret of the URL's user.
     pub secret_file: Option<PathBuf>,
 }
 
 impl LunSpec {
-    /// Its name as a part of those of environment variables.
+    /// The suffix of the LUN's environment variables.
     #[must_use]
     pub fn variable(&self) -> String {
         self.settings().variable()
     }
 }
 
-/// Something that runs.
+/// A resource of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResourceSpec {
     /// Its name.
     pub name: String,
-    /// How it comes.
+    /// How the resource is started.
     pub start: Start,
-    /// What takes it down; a process that has none gets SIGTERM.
+    /// The command that stops the resource. Without it, a process gets SIGTERM.
     pub stop: Option<Vec<String>>,
-    /// What fails when it is not there.
+    /// A command that fails if the resource is not running.
     pub monitor: Option<Vec<String>>,
-    /// Places in [`GroupSpec::resources`] of those that it needs; all are lower than its own.
+    /// Indices of the resource's dependencies in [`GroupSpec::resources`], all lower than its own.
     pub after: Vec<usize>,
-    /// For [`Start::Command`] to end.
+    /// Timeout of [`Start::Command`].
     pub start_timeout: Duration,
-    /// For it to go.
+    /// Timeout for stopping the resource.
     pub stop_timeout: Duration,
-    /// Time between two calls of `monitor`, and for one to end.
+    /// Time between two calls of `monitor`, and the timeout of each call.
     pub interval: Duration,
 }
 

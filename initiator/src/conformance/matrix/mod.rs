@@ -23,11 +23,11 @@ const REGISTRANT_KEY: u64 = 0x1032_5476_98ba_dc0b;
 /// The sender's relation to the reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// It made the reservation.
+    /// The sender made the reservation.
     Holder,
-    /// It is registered. With an all registrants type, that makes it a holder too.
+    /// The sender is registered. With an all registrants type, that makes it a holder too.
     Registrant,
-    /// It is not registered.
+    /// The sender is not registered.
     Unregistered,
 }
 

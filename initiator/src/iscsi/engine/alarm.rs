@@ -12,7 +12,7 @@ use tokio::time::{Sleep, sleep_until};
 #[derive(Debug, Default)]
 pub(crate) struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// It was set and has not fired since.
+    /// Whether the timer is set and has not fired yet.
     armed: bool,
 }
 

@@ -8,8 +8,9 @@
 //! | `slot-N.idle`, `port-ISID.idle` | Empty; locked by the same process while it has no claim on that port |
 //!
 //! Both kinds of port have an ISID of type 10b, "random" (RFC 7143 §11.12.5), which is used for every target
-//! portal group. A path slot's consists of the random bytes and the slot number. A claim port's is derived
-//! from the LUN and the claimant, so a restarted claim gets its registration back and nothing else does.
+//! portal group. The ISID of a path slot consists of the random bytes and the slot number. A claim port's is
+//! derived from the LUN and the claimant, so a restarted claim gets its registration back and nothing else
+//! does.
 //!
 //! The file locks keep two processes from logging in as the same port, which would close the other's session
 //! (RFC 7143 §6.3.5). The directory must therefore be on a file system with working locks.
@@ -297,7 +298,8 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Tests with a shared lock, so that two tests do not see each other. A missing file is an error.
+/// Checks the lock by taking it shared, so that concurrent checks do not see each other as holders. A missing
+/// file is an error.
 fn is_locked(path: &Path) -> io::Result<bool> {
     match File::open(path)?.try_lock_shared() {
         Ok(()) => Ok(false),

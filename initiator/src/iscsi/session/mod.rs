@@ -126,7 +126,7 @@ pub enum Event {
     Command {
         /// The ticket from [`FullFeature::submit`].
         ticket: Ticket,
-        /// Its status with data, or why there is none.
+        /// The command's status and data, or the reason why it has no status.
         result: Result<Completion, TaskFailure>,
     },
     /// A task management function was answered.

@@ -153,7 +153,8 @@ impl FullFeature {
     pub(super) fn probe_if_due(&mut self, now: Instant) {
         if self.probe_time().is_some_and(|at| at <= now) {
             let tag = self.ping(self.main_cid(), now);
-            // No silence preceded this ping, and the target must have as much time as without pacing.
+            // Unlike a keepalive ping, this probe follows no silent period. Add that period, so that the
+            // target has as much time to respond as without pacing.
             if let Some(exchange) = self.exchanges.get_mut(&tag) {
                 exchange.deadline += self.timing.silence;
             }

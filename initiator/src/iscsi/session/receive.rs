@@ -338,7 +338,8 @@ impl FullFeature {
                     }
                 }
             }
-            // Parameter1 names the dropped connection. Another one is lost now, and this one when it closes.
+            // Parameter1 names the dropped connection. If that is another connection, treat it as lost now.
+            // The current connection is lost when it closes.
             AsyncEvent::ConnectionDropped if self.keeps_tasks() => {
                 let dropped = Cid(message.parameter1);
                 if dropped != cid && self.link(dropped).is_some() {

@@ -305,7 +305,7 @@ impl FullFeature {
         let Some(task) = self.tasks.get_mut(&itt) else { return Ok(()) };
         let end = task.response.as_ref().map(|(response, _)| response.exp_data_sn);
         if let Some((from, count)) = task.data_in.missing(end) {
-            // Request each gap once. The recovery timer repeats it.
+            // Request each gap once. The recovery timer repeats the request.
             if task.snacked != Some(from) {
                 task.snacked = Some(from);
                 self.push_urgent(cid, snack(SnackKind::DataOrR2t, itt, from.0, count));

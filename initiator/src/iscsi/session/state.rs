@@ -27,7 +27,8 @@ impl FullFeature {
             let removal = self.exchanges.values().find(|exchange| removes(&exchange.kind));
             return match removal {
                 Some(removal) if self.link(removal.cid).is_some() => ConnectionState::InCleanup,
-                // The removal's own connection was lost too, so it will be repeated on the next one.
+                // The connection that carried the removal was lost too, so the removal will be repeated on
+                // the next connection.
                 Some(_) => ConnectionState::CleanupWait,
                 None if self.lost.iter().any(|&(lost, _)| lost == cid) => ConnectionState::CleanupWait,
                 None => ConnectionState::Free,

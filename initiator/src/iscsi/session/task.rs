@@ -37,9 +37,9 @@ pub(super) struct Task {
     pub(super) reported_missing: bool,
     /// When the command was last sent.
     pub(super) sent_at: Instant,
-    /// The connection that it is allegiant to, once it was sent.
+    /// The connection to which the task is allegiant, once its command was sent.
     pub(super) cid: Cid,
-    /// Its connection was lost, and it waits for another.
+    /// Whether the task's connection was lost, so that it waits for another connection.
     pub(super) lost: bool,
     /// The first DataSN of the gap that was last requested by SNACK.
     pub(super) snacked: Option<DataSn>,
@@ -102,8 +102,8 @@ impl Task {
         self.bursts.clear();
     }
 
-    /// Accepts an R2T, or returns false for a duplicate. With `recovers`, it may follow a lost R2T, and
-    /// replaces the previous one.
+    /// Accepts an R2T, or returns false for a duplicate. With `recovers` (error recovery), an earlier R2T may
+    /// have been lost, and the new R2T replaces any previous one.
     pub(super) fn solicit(
         &mut self,
         r2t: &R2t,

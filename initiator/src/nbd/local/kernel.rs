@@ -72,12 +72,12 @@ pub(super) fn attach(
     Ok((Path::new("/dev").join(format!("nbd{index}")), relay))
 }
 
-/// Disconnects the device if it is still connected for `id`, which fails the requests in flight. It is not
-/// opened, because that can wait for them.
+/// Disconnects the device if it is still connected for `id`, which fails the requests in flight. The device
+/// is not opened, because an open can wait for those requests.
 pub(super) fn detach(index: u32, id: &str) -> io::Result<()> {
     let (family, index) = (Family::find("nbd")?, attribute(ATTR_INDEX, &index.to_ne_bytes()));
-    // This changes nothing. It rejects a device that is disconnected already, and so may be freed and reused
-    // at any moment.
+    // An empty reconfiguration changes nothing, but fails if the device is already disconnected. Such a
+    // device may be freed and reused at any moment, so it must be left alone.
     match family.call(CMD_RECONFIGURE, &[index.clone(), string(ATTR_BACKEND_IDENTIFIER, id)].concat()) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
         checked => checked.and_then(|_| family.call(CMD_DISCONNECT, &index)).map(drop),

@@ -5,9 +5,9 @@
 //! link ──> /dev/loopN ──> nbdfuse, a child      ──> server      otherwise
 //! ```
 //!
-//! [`run`] has a process of its own, apart from the server's. All I/O passes through its process group, so
-//! SIGKILL to that group, followed by [`abort`] or [`stop`], fails every pending and later request, even if
-//! the server is frozen. For the same reason that process never waits for the device.
+//! [`run`] runs in a separate process from the server. All I/O passes through its process group, so SIGKILL
+//! to that group, followed by [`abort`] or [`stop`], fails every pending and later request, even if the
+//! server is frozen. For the same reason that process never waits for the device.
 //!
 //! The kernel device stays allocated until then, so a link that a killed process left never leads to another
 //! disk. Each [`run`] gets a new device with an empty page cache.
@@ -117,7 +117,7 @@ fn greeting(server: &Path) -> Vec<u8> {
 /// The state of the process that provides a device.
 enum Provider {
     Nobody,
-    /// It is connected to a different server than expected.
+    /// The device is connected to a different server than expected.
     Other,
     Ready(BufReader<UnixStream>),
 }

@@ -35,7 +35,8 @@ impl Daemon {
     /// Returns the stored state with the command applied, or the reason for rejecting it.
     fn apply_command(&self, order: &AdminCommand) -> Result<Wishes, String> {
         if self.snapshots.borrow().view().is_none() {
-            // It could later override a newer command that the majority has accepted.
+            // A command accepted without quorum could later override a newer command that the majority has
+            // accepted.
             return Err(format!(
                 "{} has no quorum, and the command was not accepted; use a node that has quorum, or stop this node to stop its groups",
                 self.cluster.name_of(self.me)

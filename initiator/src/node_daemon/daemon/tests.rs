@@ -1,4 +1,4 @@
-//! Starts that must not happen.
+//! Tests of conditions under which the daemon must refuse to start.
 
 use super::*;
 use crate::node_daemon::settings;

@@ -1,4 +1,5 @@
-//! The last work of a guard: it stops the resources that still have a [`Record`], each before those that it needs.
+//! The guard's cleanup at exit: it stops the resources that still have a [`Record`], each before its
+//! dependencies.
 //!
 //! Nothing here waits for the daemon, which may be stopped or dead.
 
@@ -20,7 +21,7 @@ use crate::node_daemon::agent::{Agent, LAST_SIGNAL, NOT_EXECUTABLE, Operation};
 
 /// A report must fit one atomic write to a pipe (4096 bytes, pipe(7)), also if JSON escapes every character.
 const TEXT_MAX: usize = 500;
-/// For the last lines of a command that has exited.
+/// How long to wait for the last output of a command that has exited.
 const OUTPUT_WAIT: Duration = Duration::from_millis(100);
 
 /// Stops the resources with these records, which are in one directory, and removes the records of those that are gone.
@@ -37,7 +38,7 @@ fn try_stop(paths: &BTreeMap<PathBuf, Option<Record>>) -> io::Result<()> {
         if !paths.keys().any(|path| path.exists()) {
             return Ok(());
         }
-        // The guard of an earlier daemon may still be at it.
+        // The guard of an earlier daemon may still be stopping these resources.
         let lock = File::open(directory)?;
         lock.lock()?;
         for path in paths.keys() {
@@ -55,11 +56,12 @@ fn try_stop(paths: &BTreeMap<PathBuf, Option<Record>>) -> io::Result<()> {
     result
 }
 
-/// Independent resources stop at the same time, so that a slow unmount does not hold up an address. A failure holds up nothing.
+/// Independent resources stop concurrently, so that a slow unmount does not delay the removal of an address.
+/// A failed stop does not hold up the others.
 async fn stop_in_order(mut records: BTreeMap<PathBuf, Record>) -> io::Result<()> {
     for record in records.values().filter(|record| record.is_current()) {
         if let Some(abort) = &record.abort {
-            // Its output is logged, and the stops are tried in any case.
+            // Ignore a failed `abort`: its output is logged, and the stops are tried anyway.
             drop(execute(record, Operation::Stop, abort).await);
         }
     }
@@ -90,14 +92,14 @@ async fn settle(path: PathBuf, record: Record) -> PathBuf {
     path
 }
 
-/// `None`: there was nothing to stop.
+/// Returns `None` if there was nothing to stop.
 async fn stop_one(record: &Record) -> Option<Result<(), String>> {
     let result = match execute(record, Operation::Stop, &record.stop).await {
         Ok(Exit::NotStarted(_)) if !record.is_current() => return None,
         Ok(exit) => exit.judge(record.agent, Operation::Stop),
         Err(reason) => Err(reason),
     };
-    // Unlike an agent, a plain command may fail just because the kill has done its work.
+    // Unlike an agent, a plain `stop` may fail merely because the kill has already ended the resource.
     if result.is_err() && record.agent == Agent::Commands && is_stopped(record).await {
         return Some(Ok(()));
     }
@@ -116,7 +118,7 @@ async fn is_stopped(record: &Record) -> bool {
     }
 }
 
-/// Runs a command under a warden, and kills it when its time is over.
+/// Runs a command under a warden, and kills it at its timeout.
 async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<Exit, String> {
     let (asks, asked) = mpsc::unbounded_channel();
     let (says, mut said) = mpsc::channel(4);
@@ -150,7 +152,7 @@ fn cut(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
-/// To the daemon if it can take it at once, and to the log otherwise.
+/// Sends the report to the daemon if that does not block, and to the log otherwise.
 fn report(report: &Report) {
     let mut line = serde_json::to_vec(report).unwrap_or_default();
     line.push(b'\n');

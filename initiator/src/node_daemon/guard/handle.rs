@@ -217,7 +217,7 @@ impl Guard {
         self.stops().await
     }
 
-    /// Has a guard that has started nothing stop the resources with these records.
+    /// Makes an idle guard stop the resources with these records.
     pub(crate) async fn adopt(self, records: Vec<PathBuf>) -> Stops {
         self.ask(Ask::Adopt(records));
         self.stops().await
@@ -239,7 +239,7 @@ impl Guard {
                     cgroup.kill();
                 }
                 let pid = shared.pid;
-                // Keep it from starting more. It may have exited already.
+                // Stop the guard so that it starts no more processes. It may have exited already.
                 let _ = kill_process(pid, Signal::STOP);
                 kill_below(pid);
                 let _ = kill_process(pid, Signal::KILL);
@@ -290,12 +290,12 @@ impl Run {
         }
     }
 
-    /// Sends SIGTERM to it and its descendants. It has ended when all of them have.
+    /// Sends SIGTERM to the program and its descendants. The program has ended when all of them have exited.
     pub fn terminate(&self) {
         self.guard.ask(Ask::Terminate(self.run));
     }
 
-    /// Kills it and its descendants.
+    /// Kills the program and its descendants.
     pub fn kill(&self) {
         self.guard.ask(Ask::Kill(self.run));
     }

@@ -29,9 +29,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The records of the resources that a guard stops at its exit.
 #[derive(Default)]
 struct Records {
-    /// Each with a copy, if this guard has started its resource.
+    /// All record files, each with a copy of its content if this guard started the resource.
     all: BTreeMap<PathBuf, Option<Record>>,
-    /// Those whose `start` command has not ended, by its number.
+    /// The records of resources whose `start` command is still running, by the program's number.
     starting: BTreeMap<u32, PathBuf>,
 }
 
@@ -41,7 +41,7 @@ struct Records {
 /// # Errors
 /// Fails if the setup or the connection to the daemon fails.
 pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
-    // It is started as /proc/self/exe, and would otherwise be listed as `exe`.
+    // The guard is started as /proc/self/exe, and would otherwise be listed as `exe`.
     set_name(c"lunkeep-guard")?;
     let cgroup = cgroup.map(Cgroup::at);
     // Children must inherit the cgroup.
@@ -60,11 +60,11 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
         let _ = cgroup.leave();
         cgroup.kill();
     }
-    // Children may have moved to other cgroups. Kill them before waiting for this one, which a hung LUN can
-    // keep populated.
+    // Children may have moved to other cgroups. Kill them before waiting for this cgroup, which a hung LUN
+    // can keep populated.
     if !kill_children_within(KILL_WAIT) {
-        // A `start` that is blocked in the kernel may still take effect, so it is undone only once it is
-        // dead. Failed stops are retried then.
+        // A `start` that is blocked in the kernel may still take effect, so its resource is stopped only once
+        // the command is dead. Failed stops are retried at that point.
         let mut started = records.all.clone();
         started.retain(|path, _| !records.starting.values().any(|starting| starting == path));
         cleanup::stop(&started);

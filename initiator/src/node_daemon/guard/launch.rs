@@ -40,8 +40,8 @@ impl Launch {
         prepare(&mut command);
         let mut spawn = || command.spawn().map_err(|error| about(&subject, &error));
         let Some(user) = user.filter(|user| user.uid.as_raw() != geteuid().as_raw()) else { return spawn() };
-        // `Command::uid` drops supplementary groups. Linux keeps credentials per thread (setuid(2), "C library/kernel differences"), so a
-        // short-lived thread takes the user's and passes them on.
+        // `Command::uid` drops supplementary groups. Linux keeps credentials per thread (setuid(2), "C
+        // library/kernel differences"), so a short-lived thread switches to the user and spawns the program.
         let as_user = || {
             become_user(&user)
                 .map_err(|error| about(&format!("cannot switch to user {}", user.name), &error))?;

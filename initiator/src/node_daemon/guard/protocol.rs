@@ -17,26 +17,27 @@ pub(super) enum Ask {
     Lease(Moment),
     /// Start a program.
     Run {
-        /// Its number from now on.
+        /// The number that identifies the program in later messages.
         run: u32,
         launch: Launch,
-        /// What it leaves behind when it ends is killed.
+        /// Whether to kill the program's remaining descendants when it exits.
         whole: bool,
-        /// Written before the program starts. The guard stops its resource at its own exit, unless the file is gone by then.
+        /// A stop record to write before the program starts. When the guard exits, it stops the resource
+        /// unless the file has been removed.
         record: Option<Box<(PathBuf, Record)>>,
     },
     /// Stop the resources with these records, and exit.
     Adopt(Vec<PathBuf>),
-    /// Send SIGTERM to a program and its descendants. It has ended when all of them have.
+    /// Send SIGTERM to a program and its descendants. The program has ended when all of them have exited.
     Terminate(u32),
     /// Kill a program and its descendants.
     Kill(u32),
 }
 
-/// From the guard.
+/// A message from the guard to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
-    /// It has heard of the lease until then.
+    /// Acknowledges a lease that lasts until this time.
     Leased(Moment),
     /// A program runs.
     Began(u32),
@@ -46,7 +47,7 @@ pub(super) enum Answer {
     Output(u32, String),
 }
 
-/// From a guard that is exiting, on its standard output.
+/// A message that an exiting guard writes to its standard output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Report {
     /// A command wrote a line.
@@ -58,21 +59,21 @@ pub(super) enum Report {
 /// How a program ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exit {
-    /// By itself, with this code.
+    /// The program exited with this code.
     Code(i32),
-    /// By a signal.
+    /// The program was killed by this signal.
     Signal(i32),
-    /// It was not started.
+    /// The program could not be started.
     NotStarted(String),
-    /// Its guard is gone, and everything with it.
+    /// The guard has died, together with all its programs.
     Guard,
 }
 
 impl Exit {
-    /// Nothing, or what was wrong.
+    /// Converts the exit to a result.
     ///
     /// # Errors
-    /// For a person.
+    /// Returns a message if the program did not succeed.
     pub fn good(&self) -> Result<(), String> {
         if *self == Self::Code(0) { Ok(()) } else { Err(self.to_string()) }
     }

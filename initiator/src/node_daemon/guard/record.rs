@@ -21,16 +21,17 @@ static BOOT: LazyLock<String> =
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) resource: String,
-    /// The resources that stop after it, also those that it needs indirectly.
+    /// The resources that stop after this one: its direct and indirect dependencies.
     pub(crate) after: Vec<String>,
     pub(crate) agent: Agent,
-    /// It is a `run` resource, which is gone once its process is.
+    /// Whether this is a `run` resource, which has stopped once its process has exited.
     pub(crate) process: bool,
-    /// The boot in which it was started. `None`: it is only to be probed.
+    /// The ID of the boot in which the resource was started. `None` if it only needs to be probed.
     pub(crate) boot: Option<String>,
     pub(crate) stop: Step,
     pub(crate) probe: Option<Step>,
-    /// Runs before any `stop` of the group, and ends what those would otherwise wait for.
+    /// A command that runs before any `stop` of the group. It fails the requests that the stops would
+    /// otherwise wait for.
     #[serde(default)]
     pub(crate) abort: Option<Step>,
 }
@@ -52,7 +53,7 @@ impl Record {
         self.boot.as_ref() == Some(&BOOT)
     }
 
-    /// Only the owner may read it: an environment can hold passwords.
+    /// Writes the record, readable only by its owner, since the environment can hold passwords.
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
         let write = || {
             DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
@@ -62,7 +63,8 @@ impl Record {
         write().map_err(|error| at(path, &error))
     }
 
-    /// `None` if there is none. A torn one is removed: its resource was not started, or the machine has lost power.
+    /// Returns `None` if there is no record. A torn record is removed, because its resource was not started
+    /// or the machine has lost power.
     pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
         match fs::read(path).map(|bytes| serde_json::from_slice(&bytes)) {
             Ok(Ok(record)) => Ok(Some(record)),

@@ -67,7 +67,8 @@ pub(super) async fn watch(
     Err(io::Error::other("the subreaper of a program exited before the program"))
 }
 
-/// Passes the daemon's requests on. The guard enforces the group's lease, and the daemon the grace time.
+/// Forwards the daemon's requests to the supervisor. The guard enforces the group's lease, and the daemon
+/// enforces the grace time.
 async fn relay(mut writer: OwnedWriteHalf, mut asked: mpsc::UnboundedReceiver<Ask>) -> io::Result<()> {
     while let Some(ask) = asked.recv().await {
         match ask {

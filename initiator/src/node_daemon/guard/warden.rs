@@ -1,6 +1,7 @@
 //! The supervisor process of one program of a group, called the warden.
 //!
-//! It writes the stop record and loads the program, because it may wait for a disk and the guard must not.
+//! The warden writes the stop record and loads the program, because both may wait for a disk, which the guard
+//! must never do.
 
 use std::io::{self, PipeReader, Read as _};
 use std::os::fd::OwnedFd;

@@ -1,4 +1,4 @@
-//! Machines on which a node could not start.
+//! Tests of the checks before a node starts.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -18,7 +18,7 @@ fn cluster(address: &str) -> (ClusterSettings, NodeId) {
 }
 
 #[test]
-fn what_is_missing_is_named_and_nothing_is_made() {
+fn check_names_problems_and_creates_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path().join("lab/a");
     let told = |address: &str, elsewhere| {
@@ -33,7 +33,7 @@ fn what_is_missing_is_named_and_nothing_is_made() {
     drop(taken);
     assert_eq!(check(&own, node, &state, false).unwrap(), []);
     assert_eq!(told(&address, false), "");
-    // TEST-NET-1 (RFC 5737) is no host's.
+    // No host has an address in TEST-NET-1 (RFC 5737).
     assert!(told("192.0.2.1:7410", false).contains("does not exist on this host"));
     assert_eq!(told("192.0.2.1:7410", true), "", "it may be that of another machine");
     assert!(!folder.path().join("lab").exists());
@@ -47,7 +47,7 @@ fn what_is_missing_is_named_and_nothing_is_made() {
 }
 
 #[test]
-fn orders_that_cannot_be_read_are_not_taken_for_none() {
+fn unreadable_stored_commands_are_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, node) = cluster("127.0.0.1:7410");
     let told = || check(&cluster, node, folder.path(), false);
@@ -64,7 +64,7 @@ fn orders_that_cannot_be_read_are_not_taken_for_none() {
 }
 
 #[test]
-fn a_state_folder_in_which_the_node_could_not_start_is_refused() {
+fn unusable_state_directory_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let told = |address: &str, state: &Path| {
         let (cluster, node) = cluster(address);
@@ -78,7 +78,8 @@ fn a_state_folder_in_which_the_node_could_not_start_is_refused() {
     assert!(told("127.0.0.1:7410", &spoiled).contains("identity.json: "));
     std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o555)).unwrap();
     let as_nobody = || {
-        // This thread alone. Who is not root needs it not: root may write everywhere.
+        // Root can write everywhere, so drop privileges for this thread. For other users the call fails
+        // harmlessly.
         let _ = set_thread_uid(Uid::from_raw(65534));
         let state = folder.path().join("lab/a");
         assert!(told("127.0.0.1:7410", &state).contains("cannot be written: Permission denied"));

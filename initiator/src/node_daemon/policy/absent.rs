@@ -1,5 +1,5 @@
-//! What is known of nodes whose reports are missing or outdated. An isolated node keeps running a group while
-//! the target confirms its claim.
+//! Tracks nodes whose reports are missing or outdated. Such a node may still run a group, since an isolated
+//! node continues while the target confirms its claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +18,13 @@ pub struct Absent {
 }
 
 impl Absent {
-    /// Takes in the members' reports, and the `last` report of each node.
+    /// Updates the state from the members' reports and the `last` report of each node.
     ///
-    /// An absent node is without a group
+    /// An absent node is known not to run a group:
     ///
-    /// * if a member has had a later claim since, which the target gives only to one;
-    /// * if the node did not have it, and was not going to: it was leaving, or knew that the group is stopped.
+    /// * if a member has claimed the group since, because the target grants a claim to only one node;
+    /// * if the node did not hold the group and was not about to, because it was leaving or knew that the
+    ///   group is stopped.
     pub(crate) fn update<'a>(
         &mut self,
         cluster: &ClusterSettings,
@@ -34,7 +35,7 @@ impl Absent {
         for GroupSettings { name, nodes, nodes_at_once, .. } in &cluster.groups {
             let without = self.without.entry(name.clone()).or_default();
             if !quorate {
-                // The missing nodes may have quorum meanwhile.
+                // The missing nodes may have quorum in the meantime, and may start the group.
                 without.clear();
                 continue;
             }
@@ -65,7 +66,8 @@ impl Absent {
         }
     }
 
-    /// Whether the node's report of the group predates a takeover, as one from before a reinstallation does.
+    /// Whether the node's report of the group predates a takeover, for example a report from before a
+    /// reinstallation.
     pub(crate) fn is_superseded(&self, group: &str, node: NodeId) -> bool {
         self.superseded.get(group).is_some_and(|nodes| nodes.contains_key(&node))
     }
@@ -74,7 +76,7 @@ impl Absent {
     #[must_use]
     pub fn may_have(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
         match situation.members.get(&node) {
-            // It may not have received the latest command yet.
+            // The node may not have received the latest command yet.
             Some(report) => {
                 // A node without this group in its configuration drops the commands for it.
                 report.groups.contains_key(group) && !report.wishes.agrees(&situation.wishes, group, node)

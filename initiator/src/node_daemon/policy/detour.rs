@@ -51,7 +51,7 @@ impl Detour {
         Next::Redirect
     }
 
-    /// I/O has resumed, through that node or with `None` directly.
+    /// Records that I/O has resumed through the node `through`, or with `None` directly.
     pub(super) fn redirected(&mut self, through: Option<NodeId>) {
         self.through = through;
         self.confirmed();

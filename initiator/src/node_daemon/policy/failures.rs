@@ -8,7 +8,7 @@ use super::Moment;
 use crate::limits::{RESTART_PAUSE_MAX, RESTART_PAUSE_MIN, RETRY_AFTER_MAX};
 use crate::node_daemon::settings::GroupSettings;
 
-/// What follows from a failure.
+/// The reaction to a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Retry on this node, not before this time.

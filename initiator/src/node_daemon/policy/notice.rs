@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// docs/cluster.md lists them.
+/// The kind of an event; docs/cluster.md lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum EventKind {
@@ -57,7 +57,7 @@ pub(crate) enum EventKind {
 }
 
 impl EventKind {
-    /// The kind of release 0.1.1 that includes this one.
+    /// The event kind under which release 0.1.1 would report this event.
     pub(crate) const fn general(self) -> Self {
         match self {
             Self::WritesLost => Self::Lost,

@@ -19,7 +19,7 @@ pub struct Situation {
     pub members: BTreeMap<NodeId, Report>,
     /// Operators' commands and blocks.
     pub wishes: Wishes,
-    /// The disks of this node's groups that are not away, by the checksums of their identities.
+    /// The disks that this node's groups are using or claiming, by the checksums of their identities.
     pub in_use: BTreeSet<u32>,
 }
 
@@ -45,8 +45,8 @@ pub struct Placement {
 /// | some nodes are able | the one that comes first in the configuration |
 /// | it is on a node that is being drained, and no other is able | that node |
 ///
-/// A shared group belongs to the first eligible nodes, with those that already hold it first.
-/// A node that blocks it still counts as one of them.
+/// A shared group belongs to the first eligible nodes, and nodes that already hold it come first. A node that
+/// blocks the group still counts as one of those nodes.
 pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
     let Situation { members, wishes, .. } = situation;
     let known = |node: NodeId| -> Option<(Standing, &Share)> {
@@ -71,7 +71,7 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
     };
     let blockers: Vec<NodeId> = wishes.blockers(&group.name).collect();
     if group.is_shared() {
-        // Holders keep it, to avoid needless moves.
+        // Current holders keep the group, to avoid needless moves.
         let mut chosen: Vec<NodeId> = group.nodes.iter().copied().filter(|node| able(*node)).collect();
         chosen.retain(|node| holds(*node) || !blockers.contains(node));
         chosen.sort_by_key(|node| !holds(*node));

@@ -55,11 +55,11 @@ impl Report {
 /// Whether a node accepts groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
-    /// It does.
+    /// The node accepts groups.
     #[default]
     #[serde(rename = "r")]
     Ready,
-    /// It is shutting down, and its groups move or stop.
+    /// The node is shutting down, and its groups move or stop.
     #[serde(rename = "l")]
     Leaving,
 }
@@ -79,7 +79,7 @@ pub struct Share {
     /// The claim that keeps the node from claiming.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub wants: Option<Held>,
-    /// A claim of this node that it does not use any more, in answer to another's `wants`.
+    /// A claim that this node no longer uses, published in response to another node's `wants`.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub disowns: Option<Held>,
     /// Each resource, while the claim is held.
@@ -102,8 +102,8 @@ impl Share {
     }
 }
 
-/// A claim on a disk. Those of one node on several disks can have the same key: each disk counts its own
-/// epochs.
+/// A claim on a disk. A node's claims on different disks can have the same key, since each disk counts its
+/// own epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     /// The reservation key.
@@ -166,11 +166,11 @@ impl Phase {
 /// Whether a node could run a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fitness {
-    /// It could.
+    /// The node can run the group.
     #[default]
     #[serde(rename = "y")]
     Able,
-    /// It does not reach the LUN.
+    /// The node cannot reach the LUN.
     #[serde(rename = "p")]
     NoPath,
     /// The group failed there, and is banned for a time.

@@ -1,5 +1,5 @@
-//! The resources of a group: each starts when those that it needs run, and stops when nothing needs it any
-//! more.
+//! Orders the resources of a group: each starts once its dependencies run, and stops once no other resource
+//! depends on it.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub enum ResourceState {
     /// Running.
     #[serde(rename = "r")]
     Running,
-    /// It failed, and what is left of it was not stopped yet.
+    /// The resource has failed, and its remains have not been stopped yet.
     #[serde(rename = "b")]
     Broken,
     /// Its stop is in progress.
@@ -66,7 +66,7 @@ pub(super) enum Gate {
 #[derive(Clone, Debug)]
 pub(super) struct Resources {
     slots: Vec<Slot>,
-    /// The indices of those with `needs_quorum`.
+    /// The indices of the resources with `needs_quorum`.
     pub(super) gated: Vec<usize>,
     pub(super) gate: Gate,
 }
@@ -91,7 +91,7 @@ impl Resources {
         }
     }
 
-    /// It is not started before this moment.
+    /// Keeps the resource from starting before `until`.
     pub(super) fn hold_back(&mut self, resource: usize, until: Moment) {
         if let Some(slot) = self.slots.get_mut(resource) {
             slot.not_before = until;

@@ -72,9 +72,9 @@ fn short_report_omits_error_texts() {
 }
 
 #[test]
-fn all_nodes_give_a_group_to_the_same_one() {
+fn all_nodes_choose_the_same_owner() {
     let cluster = cluster("");
-    // Nodes a, b, c; where an operator wants it; who is to run it.
+    // Each row: the states of nodes a, b and c, the operator's placement, and the expected owner.
     let table = [
         ("...", Place::Anywhere, Some(1)),
         ("-..", Place::Anywhere, Some(2)),
@@ -180,7 +180,7 @@ fn latest_command_wins_in_any_merge_order() {
     assert!(a.merge(&b) && !b.merge(&a));
     assert_eq!(a, both);
     assert_eq!((a.place("g"), a.pardons("g"), a.drained(node(3))), (Place::On(2), 1, true));
-    // Said later, by the node that would lose a tie.
+    // This command is later, so it wins although its node would lose a tie.
     a.set_place("g", Place::Nowhere, node(1));
     assert!(b.merge(&a));
     assert_eq!(b.place("g"), Place::Nowhere);
@@ -198,7 +198,7 @@ fn later_view_overrides_isolated_commands() {
     others.set_place("g", Place::Nowhere, Voice { node: node(1), view: after });
     assert!(!others.merge(&cut_off) && cut_off.merge(&others));
     assert_eq!(cut_off.place("g"), Place::Nowhere);
-    // Rounds begin again when all nodes have lost what they knew of them.
+    // View numbers restart when all nodes have lost their state. A command from such a view must still apply.
     cut_off.set_place("g", Place::On(2), Voice { node: node(3), view: 1 });
     assert!(others.merge(&cut_off));
 }
@@ -233,7 +233,7 @@ fn bans_double() {
         now += Duration::from_secs(expected);
         assert!(!failures.banned(now));
     }
-    // Failures that lie far apart are no reason to give up, and a good time makes up for the past.
+    // Failures that are far apart cause no ban, and a long time online resets the count.
     for _ in 0..10 {
         now += group.restart_window;
         assert_eq!(failures.record(now, group), Verdict::Restart(now));
@@ -272,7 +272,7 @@ fn largest_report_fits() {
         report.wishes.set_origin(node(number), Origin::of(&InitiatorPort { name, isid }));
     }
     let bytes = report.bytes();
-    // The versions of orders, and how often they were forgiven, grow by a digit now and then.
+    // Allow for command versions and pardon counters that have grown by a digit.
     let orders = 2 * (crate::limits::GROUPS_MAX + crate::limits::NODES_MAX);
     let longest = bytes.len() + 9 * orders;
     assert!(longest <= crate::limits::PEER_STATE_LEN_MAX, "{longest} bytes");
@@ -307,7 +307,7 @@ fn resources_follow_dependency_order() {
     group.started(now, 2, Ok(()));
     assert_eq!(group.share(now).phase, Phase::Online);
 
-    // What one needs fails: it goes first, and both come again.
+    // When a dependency fails, the dependent resource stops first, and then both start again.
     group.broke(now, 1, "gone");
     assert_eq!(actions(&mut group), [Action::Stop { resource: 2 }]);
     group.stopped(now, 2, Ok(()));
@@ -317,7 +317,7 @@ fn resources_follow_dependency_order() {
     group.started(now, 1, Ok(()));
     assert_eq!(actions(&mut group), [Action::Start { resource: 2 }]);
 
-    // Down before the last has come: its start is stopped too.
+    // Draining the node while the last resource is starting stops that resource too.
     let mut drained = situation("...");
     drained.wishes.set_drained(node(1), true, node(1));
     group.plan(now, &drained);
@@ -346,7 +346,7 @@ fn failed_dependency_cancels_a_start() {
     actions(&mut group);
     group.broke(now, 0, "gone");
     assert_eq!(actions(&mut group), [Action::Stop { resource: 1 }]);
-    // It failed for want of the other one, which counts already.
+    // Resource 1 failed only because its dependency did, so this does not count as a second failure.
     group.started(now, 1, Err("there are no files".into()));
     group.stopped(now, 1, Ok(()));
     assert_eq!(actions(&mut group), [Action::Stop { resource: 0 }]);
@@ -354,7 +354,7 @@ fn failed_dependency_cancels_a_start() {
     assert_eq!(actions(&mut group), [Action::Start { resource: 0 }]);
 }
 
-/// A group whose resource could not be stopped: it is killed, and starts again then.
+/// A group whose resource could not be stopped, so that the group is being killed and will then restart.
 fn killed_to_start_again(now: Duration) -> Group {
     let cluster = cluster(r#"resource = [{ name = "r", start = "true", stop = "false" }]"#);
     let mut group = planned(&cluster, now);
@@ -423,11 +423,11 @@ fn only_absent_or_disowned_claims_are_preempted() {
     let mut group = planned(&cluster, now);
     group.refused(now, &Refusal::Held(held(theirs)));
     assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
-    // Its node is a member and says nothing: another try later, without force.
+    // The key's node is a member and has not disowned the claim, so retry later without preempting.
     group.plan(now, &situation("..."));
     assert_eq!(actions(&mut group), []);
     assert_eq!(group.share(now).wants, Some(held(theirs)));
-    // It says that it does not use that of another disk, and then that it does not use it.
+    // Disowning the same key on another disk has no effect. Disowning it on this disk allows the preemption.
     for (disk, expected) in [(8, None), (7, Some(Action::Claim { over: Some(theirs) }))] {
         let mut answered = situation("...");
         let share = answered.members.get_mut(&node(2)).unwrap().groups.get_mut("g").unwrap();
@@ -435,7 +435,7 @@ fn only_absent_or_disowned_claims_are_preempted() {
         group.plan(now, &answered);
         assert_eq!(actions(&mut group), Vec::from_iter(expected));
     }
-    // It is gone.
+    // The key's node has left the cluster.
     group.refused(now, &Refusal::Held(held(theirs)));
     group.plan(now, &situation(".-."));
     assert_eq!(actions(&mut group), [Action::Claim { over: Some(theirs) }]);
@@ -551,7 +551,7 @@ fn group_is_unknown_while_a_node_may_hold_it() {
         absent.update(&cluster, situation, |_| Some(last));
         Status::build(&cluster, node(1), Some(1), situation, absent).groups[0].state.clone()
     };
-    // What node b has said before it was silent.
+    // Each case is node b's last report before it went silent, and the expected state.
     for (last, expected) in
         [(&had, "unknown"), (&report(Share::default()), "unknown"), (&ended, "offline"), (&told, "offline")]
     {
@@ -566,7 +566,7 @@ fn group_is_unknown_while_a_node_may_hold_it() {
         assert_eq!(state(&mut absent, &had, &succeeded), "online");
         assert_eq!(state(&mut absent, &had, &situation(".-.")), expected, "after epoch {epoch}");
     }
-    // Meanwhile it may have been in a majority.
+    // While this node lacked quorum, the absent node may have been in a majority.
     state(&mut absent, &had, &Situation { quorate: false, ..situation(".--") });
     assert_eq!(state(&mut absent, &had, &situation(".-.")), "unknown");
 

@@ -10,7 +10,7 @@ use crate::cluster::membership::round;
 use crate::limits::{FORMER_ORIGINS_MAX, NODES_MAX};
 use crate::node_daemon::settings::ClusterSettings;
 
-/// Where a group is to be.
+/// A group's placement, as set by an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Place {
     /// Where the placement rule puts it.
@@ -30,7 +30,7 @@ pub enum Place {
 pub(crate) enum Block {
     #[serde(rename = "c")]
     Cleared,
-    /// An operator has lifted it. The node clears the entry once its resources have stopped.
+    /// An operator has lifted the block. The node clears the entry once its resources have stopped.
     #[serde(rename = "w")]
     Waived,
     #[serde(rename = "a")]
@@ -53,7 +53,7 @@ impl From<NodeId> for Voice {
 }
 
 impl Voice {
-    /// The lowest version of its updates.
+    /// The lowest version that an update from this origin can have.
     ///
     /// A node that has just been isolated still accepts commands that the others never receive. Commands from
     /// later views must override those, however many there were, so each view begins with a gap in the
@@ -112,7 +112,7 @@ pub struct Wishes {
 }
 
 impl Wishes {
-    /// Where a group is to be.
+    /// The group's placement, as set by an operator.
     #[must_use]
     pub fn place(&self, group: &str) -> Place {
         self.places.get(group).map_or(Place::Anywhere, |entry| entry.value)
@@ -216,7 +216,7 @@ impl Wishes {
         self.write_block(group, node, block, by, None)
     }
 
-    /// Sets the block of `me`, which is in this boot. Returns whether the entry has changed.
+    /// Raises the block of `me`, and records the current boot. Returns whether the entry has changed.
     pub(crate) fn raise_block(&mut self, group: &str, me: NodeId, boot: u32) -> bool {
         self.write_block(group, me, Block::Active, me, Some(boot))
     }
@@ -291,7 +291,8 @@ impl Wishes {
         });
         let known = |node: &u16| NodeId::new(*node).is_some_and(|node| cluster.nodes.contains_key(&node));
         self.drained.retain(|node, _| known(node));
-        // A node that was removed may still hold a LUN: it is dead, or its group would have moved.
+        // A node that was removed from the configuration may have died while holding a LUN, so keep its
+        // origin unless there are too many.
         if self.origins.len() > NODES_MAX {
             self.origins.retain(|node, _| known(node));
             self.former_origins.retain(|node, _| known(node));

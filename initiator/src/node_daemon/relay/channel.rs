@@ -96,7 +96,8 @@ pub(super) async fn secure(mut stream: TcpStream, secret: &Secret, side: Side) -
     let cipher = if theirs.starts_with(NOISE_MARK) {
         Cipher::Noise(handshake(&mut stream, secret, side, &[owner, helper].concat()).await?)
     } else if side == Side::Owner {
-        // It would neither replay lost writes nor report a revert, and reads would return stale data.
+        // An old helper would neither replay lost writes nor report a revert, so reads could return stale
+        // data.
         return Err(io::Error::other("it runs release 0.1.1 or older, which cannot forward safely"));
     } else {
         Cipher::Legacy(Box::new(legacy::Keys::new(secret, side, &owner, &helper)))

@@ -94,8 +94,8 @@ async fn read_message<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Res
 /// device that forwards I/O to it. `content_id` is that of the owner's claim.
 ///
 /// # Errors
-/// Fails if the helper is unreachable or refuses. After [`Refusal::Unheard`] it may hold the LUN all the
-/// same.
+/// Fails if the helper is unreachable or refuses. After [`Refusal::Unheard`] the helper may nevertheless hold
+/// the LUN.
 pub(crate) async fn ask(
     addresses: &[SocketAddr],
     secret: &Secret,
@@ -128,7 +128,7 @@ pub(crate) async fn ask(
         Ok(Ok(Reply::Granted { key, quiet, content_id: found })) => {
             let remote = timeout(HELP_SILENCE, Remote::connect(stream, geometry)).await;
             let remote = remote.map_err(|error| unheard(&error))?.map_err(|error| unheard(&error))?;
-            // After the handshake, so that the helper sees a clean disconnect and parks the LUN.
+            // Check only after the handshake, so that the helper sees a clean disconnect and parks the LUN.
             check_content(content_id, found)?;
             Ok((Continued { key: Key(key), quiet: Duration::from_millis(quiet) }, Arc::new(remote)))
         }
@@ -139,7 +139,8 @@ pub(crate) async fn ask(
     }
 }
 
-/// Refuses to continue a claim on other content. Consecutive epochs do not show a revert or a restore.
+/// Refuses to continue a claim if the LUN's content was replaced. Consecutive epochs do not rule out a revert
+/// or a restore.
 pub(super) fn check_content(expected: Option<u64>, found: Option<u64>) -> Result<(), Refusal> {
     match expected.zip(found) {
         Some((expected, found)) if expected != found => {

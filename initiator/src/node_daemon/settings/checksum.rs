@@ -1,9 +1,9 @@
 //! The checksum by which nodes compare their configurations: CRC-32C of a canonical text.
 //!
-//! Nodes of different releases compare it, so the text is a wire format. It is what releases 0.1.0 and 0.1.1
-//! derived with `Debug`, including their type names and defaults. A new setting that must be the same on all
-//! nodes is appended at the end, and only where it differs from its default. Structs are destructured in
-//! full, so that a new field forces that decision.
+//! Nodes of different releases compare the checksum, so the text is a wire format. It is the text that
+//! releases 0.1.0 and 0.1.1 derived with `Debug`, including their type names and defaults. A new setting that
+//! must be the same on all nodes is appended at the end, and only where it differs from its default. Structs
+//! are destructured in full, so that a new field forces that decision.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -92,7 +92,7 @@ pub(crate) struct GroupSettings {
     /// Failures within `restart_window` that are retried on the same node.
     pub(crate) restarts: u32,
     pub(crate) restart_window: Duration,
-    /// Initial delay before a retry on a node that has given the group up.
+    /// Initial delay before the group is retried on a node where it has failed.
     pub(crate) retry_after: Duration,
     /// How long the owner may lack a path to a LUN while another node has one.
     pub(crate) path_wait: Duration,
@@ -121,9 +121,9 @@ pub enum Failback {
 /// What a node without quorum does with a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolated {
-    /// Keeps it running while the target confirms the claim.
+    /// The node keeps the group running while the target confirms the claim.
     Run,
-    /// Stops it. The successor waits until that must have happened.
+    /// The node stops the group. The successor waits long enough to be sure of that.
     Stop,
 }
 
@@ -181,9 +181,9 @@ pub(crate) struct ResourceSettings {
 /// What happens to the group when a resource cannot be stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopFailure {
-    /// No other node starts it.
+    /// No other node starts the group.
     Block,
-    /// Another node starts it, although the resource may still be active.
+    /// Another node starts the group, although the resource may still be active.
     Move,
 }
 

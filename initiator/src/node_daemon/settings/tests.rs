@@ -173,7 +173,7 @@ fn errors_give_position_and_advice() {
 }
 
 #[test]
-fn an_iqn_in_a_url_is_the_chap_user() {
+fn iqn_can_be_chap_user_in_url() {
     let lun =
         LUN.replace("10.0.0.9", "iqn.2026-11.org:node1@10.0.0.9").replace(" }", ", secret_file = \"chap\" }");
     let cluster = good(&format!("[[group]]\nname = \"g\"\n{lun}\n"));

@@ -25,7 +25,8 @@ use crate::node_daemon::relay::{Asked, Plea, Reply, say};
 pub(super) struct ProxyClaim {
     /// The owner.
     to: NodeId,
-    /// The key of the owner's previous claim, and that of this node's claim which succeeds it.
+    /// `over` is the key of the owner's previous claim, and `key` that of this node's claim, which succeeds
+    /// it.
     over: Key,
     key: Key,
     /// Distinguishes this redirection from later ones.
@@ -118,8 +119,8 @@ impl Task {
         Ok((claimed, key.ok_or_else(|| refused("it has lost the claim again"))?))
     }
 
-    /// Returns the claim that this node already holds for the same request. The owner never received that
-    /// response, or it would name the new key, so no I/O was sent under it.
+    /// Returns the claim that this node already holds for the same request. The owner never received the
+    /// earlier response, or this request would name the new key. So no I/O was sent under that claim.
     fn existing_proxy_claim(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
         let unit = self.units.get_mut(plea.lun)?;
         let claimed = unit.claimed.clone()?;

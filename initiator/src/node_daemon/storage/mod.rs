@@ -64,7 +64,8 @@ struct Unit {
     claimed: Option<Claimed>,
     /// The identity found at the first login, which the nodes compare.
     identity: Option<String>,
-    /// Required at later logins. A different disk at the same address may belong to another group.
+    /// The designator that later logins must find, since a different disk at the same address may belong to
+    /// another group.
     designator: Option<String>,
     /// The content identifier of the claim under which the group started.
     content_id: Option<u64>,
@@ -256,7 +257,7 @@ impl Task {
         let (identity, portals) = (unit.designator.clone(), unit.portals.clone());
         let listener = tokio::spawn(async move {
             if let Some(old) = old {
-                // Bounded, because its outstanding requests no longer matter.
+                // Limit the wait, because the old session's outstanding requests no longer matter.
                 drop(timeout(PARK_LIMIT, old.close()).await);
             }
             sleep(after).await;

@@ -116,7 +116,8 @@ impl Task {
         let Some(unit) = self.units.get_mut(number) else { return };
         let quiet = unit.quiet();
         let Some(device) = unit.device.clone() else { return };
-        // The session may have been replaced meanwhile. The device must get that failure too.
+        // The session may have been replaced in the meantime. That must be reported to the device as a
+        // failure too.
         let claimed = unit.claimed.clone().ok_or_else(|| Refusal::Unreachable("no session".into()));
         let key =
             |epoch| ClaimKey::of(over).map(|last| ClaimKey { node, kind: KeyKind::Exclusive, epoch, ..last });

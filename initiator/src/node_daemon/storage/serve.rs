@@ -133,7 +133,7 @@ impl Unit {
             (self.claimed.clone(), self.suspended, self.spec.url.target.to_string());
         async move {
             if let Some(device) = device.as_ref().filter(|device| device.way() != Way::Direct) {
-                // Its requests may be waiting for a route, and their callers are gone.
+                // The device's requests may be waiting for a route, and their callers are gone.
                 device.end("this node has released the claim");
             }
             if let Some((end, server)) = server {

@@ -1,6 +1,7 @@
 //! Detects a LUN that was restored while its I/O moved to another route.
 //!
-//! Each route has a claim of its own, whose [`Witnesses`] end with it. These span all routes.
+//! Each route has its own claim, whose [`Witnesses`] end with that claim. The witnesses in this module span
+//! all routes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,7 +38,7 @@ impl WriteHistory {
         let requests: Vec<Io> = self.lock().witnesses.requests().collect();
         let reads: Vec<_> = requests.into_iter().map(|io| (route.submit(io.clone()), io)).collect();
         for (read, io) in reads {
-            // An error proves nothing.
+            // A failed read says nothing about the content, so ignore it.
             if let (Ok(data), Io::Read { offset, .. }) = (read.await, io)
                 && !self.lock().witnesses.verify(offset, &data)
             {

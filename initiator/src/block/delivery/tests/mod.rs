@@ -123,7 +123,7 @@ fn flush_is_truthful_after_restarts() {
 }
 
 #[test]
-fn flush_is_truthful_after_deferred_errors() {
+fn flush_reports_loss_after_deferred_errors() {
     let (_, _, done) = assert_invariants(LOSSES);
     assert!(done > 10_000, "{done} done: the worlds are too quiet");
 }

@@ -73,7 +73,7 @@ impl Promises {
 
 fn simulate(seed: u64, faults: Faults, without: Without) -> (World, Vec<&'static str>) {
     let mut world = World::new(seed, faults, without, 120);
-    // A third of the worlds are always at the limit.
+    // A third of the runs have a tiny replay buffer, which is always full.
     world.claim(if seed.is_multiple_of(3) { 4 * REPLAY_ENTRY_LEN } else { 1 << 20 });
     world.run();
     let mut violations = world.promises.take().unwrap().violations;
@@ -228,7 +228,7 @@ fn restored_backup_fails_every_request() {
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
         let sense = Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
         assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense }));
-        // A revalidation that was under way does not undo it.
+        // A revalidation that was already under way must not clear the failure.
         claim.core.go_on(None);
         assert!(claim.run(write(2, 3)).is_empty());
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
@@ -242,7 +242,7 @@ fn restored_backup_fails_every_request() {
 }
 
 #[test]
-fn failed_write_and_bad_block_are_no_witnesses() {
+fn restore_check_skips_failed_writes_and_bad_blocks() {
     let mut claim = Claim::dirty();
     claim.run(write(1, 1));
     claim.run(Io::Flush);

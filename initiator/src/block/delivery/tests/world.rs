@@ -382,7 +382,7 @@ impl World {
                 force_unit_access: self.random.below(2) == 0,
             },
             _ => {
-                // With replay, also on blocks that have unflushed writes.
+                // With replay enabled, also target blocks that have unflushed writes.
                 let block = if self.promises.is_some() { first } else { 11 };
                 let expected = Bytes::copy_from_slice(&self.device.now[block].0.to_be_bytes());
                 let data = tags(1);

@@ -142,7 +142,7 @@ impl Task {
         let (path, now) = (wire.info.portal.to_string(), now());
         info!(%error, "session lost");
         let loss = wire.loss(&error);
-        // A renewal is no reason to change the path.
+        // A deliberate session renewal is not a path failure, so stay on the same portal.
         let renewed =
             self.roaming.is_some() && matches!(error, Error::Lost { cause: LostCause::Renewed, .. });
         let next = wire.successor.or(renewed.then_some(wire.portal));

@@ -51,7 +51,8 @@ fn restart_loss_fails_one_flush() {
 
 #[test]
 fn flush_waits_for_disconnected_writer() {
-    /// What happens to the written path, whether the flush still waits, and whether it reports a loss.
+    /// An event on the path that was written to, whether the flush then still waits, and whether it reports a
+    /// loss.
     type Case = (fn(&mut Core), bool, bool);
     let cases: [Case; 4] = [
         (|core| core.handle_up(0, Access::Optimized), false, false),

@@ -108,7 +108,7 @@ async fn reset(lun: &Lun) {
 fn failed(lun: &Lun, error: &Error) -> Answer {
     match error {
         Error::Lost { .. } => Answer::Unknown,
-        // Another node's reset may have ended it without a status.
+        // Another node's reset may have ended the command without a status.
         Error::Task { .. } => {
             lun.renew();
             Answer::Unknown

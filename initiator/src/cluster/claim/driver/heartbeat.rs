@@ -1,9 +1,9 @@
 //! Shows standbys that the owner is alive: REGISTER from its key to the same key increments PRGENERATION
 //! (SPC-4 §6.15.2).
 //!
-//! The command cannot register a fenced node again. It runs beside the claim's own commands, so it continues
-//! during a long flush or fence. A failure is ignored: RESERVATION CONFLICT is normal while the key changes,
-//! and the [`Lun`] reports unit attentions to the claim.
+//! The heartbeat command cannot register a fenced node again. It runs concurrently with the claim's own
+//! commands, so it continues during a long flush or fence. A failure is ignored: RESERVATION CONFLICT is
+//! normal while the key changes, and the [`Lun`] reports unit attentions to the claim.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Recognises this node's claims on ports other than the session's.
 //!
-//! A restarted claim normally gets the same port, and with it its registration. That fails if the earlier
-//! claim used a path slot or another URL, ran beside a second one, or is still logging out. The state
-//! directory's file locks distinguish such an abandoned claim from a running one, which is never fenced.
+//! A restarted claim normally gets the same port, and with it its registration. It gets a different port if
+//! the earlier claim used a path slot or another URL, ran beside a second one, or is still logging out. The
+//! state directory's file locks distinguish such an abandoned claim from a running one, which is never
+//! fenced.
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};

@@ -1,7 +1,8 @@
 //! Detects whether a LUN's last MiB is in use.
 //!
-//! Zeroes there prove nothing, since they may be a file system's free space. The size is therefore read from
-//! the format at the start of the LUN. Formats that record no size (LUKS, ZFS) count as unknown.
+//! Zeroes in the last MiB do not show that it is unused, since they may be a file system's free space. The
+//! size is therefore read from the format at the start of the LUN. Formats that record no size (LUKS, ZFS)
+//! count as unknown.
 
 use std::ops::Range;
 

@@ -9,7 +9,7 @@ use super::registrations::look;
 use crate::block::{BlockDevice as _, Cause, Geometry, Io, IoError, Lun, Outcome};
 use crate::cluster::claim::{Answer, DiskLayout, Layout, RecordSite};
 
-/// The layout of the claim that is held, or else the expected layout of the next one.
+/// The layout of the current claim or, without a claim, the expected layout of the next one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Space {
     pub(super) location: Location,
@@ -45,7 +45,7 @@ impl Space {
         Self { location, held: false, content_id: None }
     }
 
-    /// The layout of the claim that is held. Without one, this waits or fails as `request` would.
+    /// The layout of the current claim. Without a claim, this waits or fails as `request` would.
     pub(super) async fn held(
         lun: &Lun,
         space: &watch::Receiver<Self>,

@@ -59,7 +59,7 @@ pub(super) struct Task {
     status: watch::Sender<Status>,
     /// The command in flight.
     running: Slot<(CommandId, Option<Answer>)>,
-    /// That command's purpose and start time.
+    /// The purpose and start time of the command in flight.
     began: (&'static str, Instant),
     steps: Arc<Mutex<Vec<Step>>>,
     /// A new session is up, but the machine is notified only after the running command has ended.
@@ -67,7 +67,7 @@ pub(super) struct Task {
     /// The drain of earlier requests, which must finish before claiming or parking.
     draining: Slot<()>,
     claiming: Option<(Attempt, Reply<u32>)>,
-    /// There was an earlier attempt, so a shared claim needs a new incarnation.
+    /// Whether there was an earlier attempt, in which case a shared claim needs a new incarnation.
     claimed_before: bool,
     /// Requests are queued for the first claim, and none has been sent.
     early: bool,
@@ -162,8 +162,8 @@ impl Task {
             tokio::select! {
                 biased;
                 (id, answer) = next(&mut self.running) => {
-                    // Handle unit attentions before the response that carried them. Otherwise one from before
-                    // the claim could end the claim.
+                    // Handle unit attentions before the response that carried them. Otherwise a unit
+                    // attention that predates the claim could end it.
                     while let Ok(notice) = notice.try_recv() {
                         self.handle_suspension(notice);
                     }
@@ -310,7 +310,7 @@ impl Task {
         }
     }
 
-    /// Starts the first queued fence that the machine accepts, and fails those before it.
+    /// Starts the first queued fence that the machine accepts, and fails the rejected fences ahead of it.
     fn fence(&mut self) {
         while let Some((departure, _)) = self.fences.front() {
             let Err(phase) = self.machine.fence(departure) else { return };

@@ -81,7 +81,7 @@ impl Machine {
             }
             (Step::Win, Answer::Conflict) => self.send(Step::Refused, Command::ReadFullStatus),
             (Step::Refused, Answer::Status(status)) => match self.view(&status) {
-                // A command of this node that was delayed on another path has won.
+                // One of this node's own commands, delayed on another path, has won the reservation.
                 view if view.is_held_elsewhere() => self.another_round(),
                 view => self.withdraw(Failure::LostRace { now: view.holder_key() }),
             },
@@ -199,7 +199,8 @@ impl Machine {
         let stranger = self.blocking_foreign_key(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
-            // Another node has used the LUN since. Shared claims have no epoch that would show it.
+            // Another node has used the LUN in the meantime. A shared claim has no epoch that would show
+            // this.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }
@@ -225,7 +226,7 @@ impl Machine {
 
     /// The unparked registrations of other clusters and other software, which do not coordinate with us.
     fn strangers(&self, view: &View) -> impl Iterator<Item = Key> {
-        // A forced claim removes them all: a foreign key may only look parked.
+        // A forced claim removes parked keys too, since a foreign key may only happen to look parked.
         let left =
             |key| !self.is_forced() && view.claim(key).is_some_and(|known| known.kind == KeyKind::Parked);
         view.keys.iter().copied().filter(move |&key| self.config.known(key).is_none() && !left(key))
@@ -296,7 +297,7 @@ impl Machine {
 
     fn may_take(&self, view: &View, key: Key) -> bool {
         let Attempt { proof, directly, .. } = self.attempt;
-        // An earlier run or attempt of this node holds it through another target port.
+        // An earlier run or attempt of this node holds the reservation through another target port.
         if view.is_held_elsewhere()
             && self.known(view, key).is_some_and(|known| known.node == self.config.node)
         {
@@ -318,7 +319,8 @@ impl Machine {
         let Some(epoch) = epoch else { return self.withdraw(Failure::NoEpochLeft) };
         let key = self.key_of(kind, epoch);
         if kind == KeyKind::Shared && self.key.is_some_and(|own| same_claim(own, key)) {
-            // This attempt has registered before. If the key is gone it was fenced, and must not come back.
+            // This attempt has registered before. If its key is gone, the node was fenced and must not
+            // register again.
             return if self.attempt.registered && self.key == Some(key) {
                 self.registered();
             } else {
@@ -402,7 +404,8 @@ impl Machine {
     }
 
     /// Removes foreign and parked registrations from a shared LUN. Nodes park instead of unregistering,
-    /// because the reservation would end if all left at once. Our registration now keeps it.
+    /// because the reservation would end if all left at once. Our own registration now keeps the reservation
+    /// alive.
     fn clean_shared_keys(&mut self, view: &View) {
         if let Some(stranger) = self.blocking_foreign_key(view) {
             return self.withdraw(Failure::Busy { holder: Some(stranger) });
@@ -411,8 +414,8 @@ impl Machine {
             let shares = self.config.known(*key).is_some_and(|known| known.kind == KeyKind::Shared);
             shares && KeyFlags::of(*key).whole_disk != self.flags.whole_disk
         };
-        // A last-MiB key that this node left at another port is removed below. If it counted, two nodes with
-        // leftovers of different layouts would block each other for good.
+        // Ignore a last-MiB key that this node left at another port; it is removed below. Otherwise two nodes
+        // with leftover keys of different layouts would block each other forever.
         let is_leftover =
             |key: &Key| self.flags.whole_disk && self.left_elsewhere(view).any(|own| own == *key);
         if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
@@ -459,8 +462,9 @@ impl Machine {
         self.attempt.block = block;
         self.adopt_site();
         let Some(own) = self.key else { return self.another_round() };
-        // A record with our key may be from an earlier claim, if other software held the LUN in between.
-        // One that an earlier round of this attempt wrote may have a higher epoch than this round's key.
+        // The key alone does not identify our record. If other software held the LUN in between, a record
+        // with our key may be from an earlier claim. A record from an earlier round of this attempt may have
+        // a higher epoch than this round's key.
         let is_ours =
             |last: &ClaimRecord| Some(last.key) == self.attempt.recorded && last.epoch == self.epoch;
         let behind = last.filter(|last| last.epoch >= self.epoch && !is_ours(last));

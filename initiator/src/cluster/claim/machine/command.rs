@@ -9,8 +9,8 @@ use super::view::Registrations;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
-/// A command to send. None uses immediate delivery, so the target orders it after all earlier commands of the
-/// session.
+/// A command to send. No command uses immediate delivery, so the target orders each after all earlier
+/// commands of the session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// TEST UNIT READY.

@@ -112,10 +112,10 @@ pub enum Failure {
 /// Why a claim ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
-    /// Another node took it.
+    /// Another node took the LUN.
     #[error("another node has taken it{}", by.map_or_else(String::new, |by| format!(": {}", who(by))))]
     Preempted {
-        /// That node's key, if known.
+        /// The key of the node that took the LUN, if known.
         by: Option<Key>,
     },
     /// The reservation was lost, cleared or changed in type, or the LUN's content was replaced.

@@ -113,7 +113,8 @@ impl Machine {
         let unverified = &mut self.path.unverified;
         let mut elsewhere = view.elsewhere().filter(|&(_, other)| other == key).map(|(at, _)| at).peekable();
         let is_elsewhere = elsewhere.peek().is_some();
-        // Registering cannot make a nexus the single holder, so holding the reservation verifies it.
+        // Registering cannot make a nexus the single holder, so a nexus that holds the reservation counts as
+        // verified.
         let verified_here = here == Some(key)
             && (!unverified.contains(&port) || view.is_ours() && view.holder_key() == Some(key));
         let alive = verified_here || elsewhere.any(|at| !unverified.contains(&at));

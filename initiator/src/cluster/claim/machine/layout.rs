@@ -57,9 +57,9 @@ pub enum Basis {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastMib {
-    /// It contains a claim record or locks.
+    /// Whether the last MiB contains a claim record or locks.
     pub has_metadata: bool,
-    /// A clause that describes any other use of it.
+    /// A description of any other use of the last MiB, for error messages.
     pub occupant: Option<String>,
     /// The start of the LUN is blank, or has a known format that ends before the last MiB.
     pub content_fits: bool,
@@ -97,7 +97,7 @@ impl LastMib {
 
 /// The keys of claims that hold a LUN.
 struct Holders {
-    /// They belong to nodes that are sharing it now.
+    /// Whether the keys belong to nodes that currently share the LUN.
     sharing: bool,
     whole_disk: bool,
     of_cluster: bool,

@@ -306,8 +306,8 @@ impl Machine {
         self.gate.clone()
     }
 
-    /// Sets the incarnation of the next shared claim. Each needs its own, or a fence aimed at the previous
-    /// key would hit it too. Ignored while there is a claim.
+    /// Sets the incarnation of the next shared claim. Each claim needs a new incarnation, or a fence aimed at
+    /// the previous key would hit the new claim too. Ignored while there is a claim.
     pub const fn set_incarnation(&mut self, next: u32) {
         if let (Phase::Idle | Phase::Lost, Mode::Shared { incarnation }) = (self.phase, &mut self.config.mode)
         {
@@ -378,7 +378,8 @@ impl Machine {
     /// Starts parking the claim, and emits [`Event::Drain`].
     ///
     /// With a successor, the reservation is moved to its port if the target supports REGISTER AND MOVE.
-    /// Otherwise the next owner preempts the parked key. Either way it calls [`Machine::acquire`].
+    /// Otherwise the next owner preempts the parked key. Either way the next owner calls
+    /// [`Machine::acquire`].
     ///
     /// # Errors
     /// Returns the current phase unless it is [`Phase::Owned`].

@@ -18,7 +18,8 @@ pub(crate) const DEFAULT_CLUSTER: NonZeroU16 = NonZeroU16::new(0x1ee7).unwrap();
 pub enum Registrations {
     /// The response to READ FULL STATUS.
     Each(FullStatus),
-    /// Too many for READ FULL STATUS. All of them hold the reservation, so their ports do not matter.
+    /// There are too many registrations for READ FULL STATUS. All of them hold the reservation, so their
+    /// ports do not matter.
     All {
         /// Type of the reservation.
         kind: ReservationType,
@@ -80,7 +81,7 @@ struct OwnNexuses {
     here: Option<Key>,
     /// Other relative target ports, with their keys.
     elsewhere: Vec<(u16, Key)>,
-    /// One of those other nexuses holds the reservation.
+    /// Whether the reservation is held through another nexus of this initiator port.
     holds_elsewhere: bool,
 }
 
@@ -198,8 +199,8 @@ impl View {
         Self { namesake, offered, ..self }
     }
 
-    /// Whether a cluster may take the LUN whatever its tag: a `claim` command with the default tag and node
-    /// number has parked it, for example after formatting it.
+    /// Whether any cluster may take the LUN, whatever its tag. This is so if a `claim` command with the
+    /// default tag and node number has parked the LUN, for example after formatting it.
     pub(super) const fn is_offered(&self) -> bool {
         self.offered
     }

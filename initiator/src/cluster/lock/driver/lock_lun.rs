@@ -10,8 +10,8 @@ use crate::cluster::claim::driver::Claimed;
 use crate::cluster::keys::{ClaimKey, Departure, KeyFlags, same_claim};
 use crate::cluster::lock::{Answer, Area};
 
-/// Keeps the locks for one LUN on another, where resizing the first cannot move them. A holder is fenced on
-/// both LUNs before its locks are freed.
+/// Stores the locks for a data LUN on a separate LUN, so that resizing the data LUN cannot move them. A
+/// holder is fenced on both LUNs before its locks are freed.
 ///
 /// Both claims must be shared, with the same cluster tag, node and incarnation. Every node must use the same
 /// lock LUN.

@@ -175,8 +175,8 @@ impl Lock {
 
     /// Converts the lock to exclusive mode. Returns false, leaving it shared, if there are other holders.
     ///
-    /// It does not wait for them, because two waiting upgraders would deadlock. To wait, release the lock and
-    /// acquire it again.
+    /// It does not wait for other holders, because two waiting upgraders would deadlock. To wait, release the
+    /// lock and acquire it again.
     pub async fn upgrade(&self) -> bool {
         let (reply, answer) = oneshot::channel();
         drop(self.sender.send(Message::Convert(self.id, Mode::Exclusive, Some(reply))));

@@ -57,8 +57,8 @@ pub enum Standing {
         mode: Mode,
         /// Liveness probe: set by a waiter, cleared by the owner.
         asked: bool,
-        /// Number of probes acknowledged, modulo 4. With many waiters, one may set `asked` again before the
-        /// others see it cleared; they see this counter change instead.
+        /// Number of probes acknowledged, modulo 4. With many waiters, one waiter may set `asked` again
+        /// before the others see it cleared. Those waiters see this counter change instead.
         answers: u8,
     },
     /// The owner is queued behind the preceding entries.

@@ -227,8 +227,8 @@ impl BucketState {
     fn check_blockers(&mut self, context: &Context, events: &mut VecDeque<Event>) {
         let Some(bucket) = self.editor.bucket() else { return };
         let blockers = |entry: &Entry| self.blockers.contains(&entry.owner);
-        // Cap the interval. While this node was paused or disconnected, the owner may have responded unseen,
-        // or been unable to reach the LUN too.
+        // Cap the interval that counts as silence. While this node was paused or disconnected, it may have
+        // missed the owner's response, or the owner may have been cut off too.
         let seen = context.now.saturating_sub(self.last_check).min(context.pace.look_max * 2);
         self.last_check = context.now;
         self.asked.retain(|_, (question, _)| blockers(question) && bucket.entries.contains(question));

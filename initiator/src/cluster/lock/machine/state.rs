@@ -275,8 +275,8 @@ impl Machine {
             }
             Purpose::Bell => self.on_bell(&answer),
             Purpose::Ring => {
-                // A miscompare means that another node rang, which is as good. A lost ring is repeated with
-                // the next probe.
+                // Ringing rewrites the bell block to alert other nodes. A miscompare means that another node
+                // rang, which has the same effect. A lost write is repeated with the next probe.
                 let read = matches!(answer, Answer::Data(_));
                 let Some(mut editor) = self.ringing.take() else { return };
                 if read && editor.answer(&answer).is_ok() {

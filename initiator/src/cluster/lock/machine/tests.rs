@@ -589,7 +589,7 @@ fn try_lock_refuses_local_conflict() {
         let alone = cluster.acquire(0, "a", Exclusive, false);
         let shared = cluster.acquire(0, "a", Shared, false);
         assert!(refused(&cluster, alone, 0) && cluster.granted(0, shared), "{:?}", cluster.events);
-        // Nor does it queue behind a local waiter, whichever node blocks that waiter.
+        // A try-lock does not queue behind a local waiter either, whichever node blocks that waiter.
         let there = cluster.acquire(1, "b", Exclusive, true);
         for (name, by) in [("a", 0), ("b", 1)] {
             let patient = cluster.acquire(0, name, Exclusive, true);

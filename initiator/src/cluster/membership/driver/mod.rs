@@ -156,8 +156,8 @@ impl Member {
         Ok((Self { config: of, incarnation, requests: Arc::new(requests), snapshots }, first))
     }
 
-    /// The incarnation with which the node started. A node that had lost state joins with a higher one, which
-    /// its [`View`] shows.
+    /// The incarnation with which the node started. A node that had lost its state joins with a higher
+    /// incarnation, as shown in its [`View`].
     #[must_use]
     pub const fn incarnation(&self) -> Incarnation {
         self.incarnation
@@ -205,7 +205,8 @@ impl Member {
     pub fn vouch(&self, until: Duration) {
         self.requests.send_if_modified(|requests| {
             let before = requests.keepalive_until.replace(until);
-            // The thread reads it before each heartbeat, so it needs waking only if it has stopped sending.
+            // The thread reads the deadline before each heartbeat, so it needs waking only if it has stopped
+            // sending.
             before.is_some_and(|before| before <= now())
         });
     }

@@ -1,6 +1,7 @@
 //! The protocol by which nodes agree on a view.
 //!
-//! 1. A node that wants other members than the view has proposes them, by accepting a new [`Ballot`] itself.
+//! 1. A node that wants a different set of members than the current view proposes that set, by accepting a
+//!    new [`Ballot`] itself.
 //! 2. Each listed node accepts it if it reaches all listed nodes and does not prefer another set. A node
 //!    supports one ballot at a time, and only moves to higher epochs.
 //! 3. The ballot becomes a view once all its members have accepted it, if they have more than half of the
@@ -228,7 +229,7 @@ impl Machine {
         }
         let others = self.ballot.members.keys().filter(|&&node| node != self.config.node);
         let same = others.filter_map(|node| self.peers.get(node)).filter(|peer| self.is_supported_by(peer));
-        // A peer that has installed it has seen all members accept.
+        // A peer that has installed the ballot as its view has seen all members accept it.
         let mut installed = same.clone().filter_map(|peer| match peer.report.as_ref()?.ballot.status {
             BallotStatus::Agreed(grounds) => Some(grounds),
             BallotStatus::Accepted | BallotStatus::Withdrawn => None,
@@ -293,7 +294,8 @@ impl Machine {
         }
         let of = u16::from(self.config.coordinators);
         if matches!(self.ballot.status, BallotStatus::Agreed(_)) {
-            // The race only recorded the view. Retry later if a coordinator missed it.
+            // The view was already agreed, and this race only stored it on the coordinators. Retry later if a
+            // coordinator missed it.
             self.record_at = (verdict.won < of).then(|| self.now + self.config.timing.limit() * 5);
         } else if self.ballot.status == BallotStatus::Accepted && 2 * verdict.won > of {
             self.install(Grounds::Coordinators { won: verdict.won, of });

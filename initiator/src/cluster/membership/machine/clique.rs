@@ -8,9 +8,9 @@ use crate::cluster::keys::NodeId;
 /// A node's priority for staying in the set. The first field weighs most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Priority {
-    /// It is in the current view. A partly connected newcomer must not displace a member.
+    /// Whether the node is in the current view. A partly connected newcomer must not displace a member.
     pub(super) member: bool,
-    /// It was heard recently. This ranks a failing node low even before it is suspected.
+    /// Whether the node was heard recently. This ranks a failing node low even before it is suspected.
     pub(super) recent_contact: bool,
 }
 

@@ -53,8 +53,8 @@ pub struct Config {
     pub nodes: BTreeMap<NodeId, u16>,
     /// The number of networks that connect all nodes.
     pub networks: u8,
-    /// The number of coordinator LUNs: 0, 1, 3 or 5. Half of the votes has quorum only with them, so a
-    /// two-node cluster needs at least one.
+    /// The number of coordinator LUNs: 0, 1, 3 or 5. A partition with exactly half of the votes needs them
+    /// for quorum, so a two-node cluster needs at least one.
     pub coordinators: u8,
     /// The failure detector's timers.
     pub timing: Timing,

@@ -1,9 +1,9 @@
 //! Coordinators: small LUNs that break the tie between two halves of a cluster.
 //!
-//! The first block of each holds a [`Record`] of the nodes that last won it, and their epoch. A proposer
-//! replaces it with COMPARE AND WRITE, which it may do only with a higher epoch and at least one node in
-//! common with the record. So only one half wins, and the other can win later only if a node of the first has
-//! joined it, which ends the first half's view. The winner needs a majority of the coordinators.
+//! The first block of each coordinator holds a [`Record`] of the nodes that last won it, and their epoch. A
+//! proposer replaces it with COMPARE AND WRITE, which it may do only with a higher epoch and at least one
+//! node in common with the record. So only one half wins, and the other can win later only if a node of the
+//! first has joined it, which ends the first half's view. The winner needs a majority of the coordinators.
 //!
 //! If the proposer's last view is newer than the record and overlaps it, that view counts instead: the
 //! overlapping nodes accepted it, and the coordinator merely missed the update.

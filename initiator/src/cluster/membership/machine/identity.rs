@@ -11,11 +11,11 @@
 //!
 //! Peers of 0.1.0 and 0.1.1 ignore probes, but send their records in every heartbeat.
 //!
-//! **Epochs.** A node without state does not know which ballots it accepted. Majorities stay exclusive all
-//! the same, because a starting node outwaits its predecessor's leases. Coordinators, however, order ties by
-//! epoch. Where ties are possible, the node therefore votes only after it has learned the highest epoch from
-//! peers with half of the votes, which overlap every majority, or has found the coordinators unused. Until
-//! then it stores zero rounds.
+//! **Epochs.** A node without state does not know which ballots it accepted. Majorities are still exclusive,
+//! because a starting node waits until the leases of its previous incarnation have expired. Coordinators,
+//! however, order ties by epoch. Where ties are possible, the node therefore votes only after it has learned
+//! the highest epoch from peers with half of the votes, which overlap every majority, or has found the
+//! coordinators unused. Until then it stores zero rounds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -86,7 +86,7 @@ impl Machine {
             return false;
         }
         let watch = check.watch(now, timing);
-        // A process that displaced this one is not linked yet, but certainly recent.
+        // A process that has displaced this one is not linked yet, but its record is certainly recent.
         if let Some(heard) = record.filter(|heard| heard.linked || watch.is_some() || check.has_passed()) {
             let record = (heard.incarnation, heard.echo);
             let started = watch.map_or(now, |watch| watch.started);

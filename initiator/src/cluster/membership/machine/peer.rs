@@ -26,7 +26,7 @@ pub(super) struct Peer {
     fragments: Fragments,
     /// Its configuration differs from ours, so it is never linked.
     pub(super) differs: bool,
-    /// When our state was last sent to it.
+    /// When our state was last sent to the peer.
     pub(super) state_sent_at: Option<Duration>,
     /// When a probe from it was last answered.
     pub(super) replied: Option<Duration>,
@@ -69,7 +69,8 @@ impl Peer {
                 && before.ballot == report.ballot
                 && links(before) == links(&report)
         });
-        // A reinstalled peer of 0.1.1 may reuse its incarnation, and with it the numbers of its states.
+        // A reinstalled peer of release 0.1.1 may reuse its incarnation and its state numbers, so forget its
+        // state.
         if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
             (self.state, self.fragments) = (0, Fragments::default());
         }

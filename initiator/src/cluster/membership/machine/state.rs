@@ -60,7 +60,7 @@ pub struct PeerStatus {
     pub linked: bool,
     /// Its nodes, votes, coordinators or timers differ from ours, so it cannot be a member.
     pub differs: bool,
-    /// It has announced that it is leaving.
+    /// Whether the peer has announced that it is leaving.
     pub leaving: bool,
     /// The time since its last datagram on each network.
     pub heard: Vec<Option<Duration>>,
@@ -94,7 +94,8 @@ pub struct Machine {
     pub(super) stored: Option<Durable>,
     /// The desired content of the state file.
     to_store: Durable,
-    /// A write is in progress. Only one may be, or an older record could overwrite a newer one.
+    /// Whether a write is in progress. Writes must not overlap, or an older record could overwrite a newer
+    /// one.
     storing: bool,
     /// Since when agreement has been waiting for the state file.
     store_needed_since: Option<Duration>,
@@ -135,7 +136,7 @@ impl Machine {
     /// or has lost its storage.
     ///
     /// # Errors
-    /// What is wrong with the configuration.
+    /// Fails if the configuration is invalid.
     pub fn new(
         config: Config,
         secret: Secret,
@@ -147,7 +148,8 @@ impl Machine {
     }
 
     fn start(config: Config, secret: Secret, before: Durable, now: Duration) -> Self {
-        // Even a node without state may have had a predecessor.
+        // Even a node without stored state may have had an earlier incarnation, whose lease must expire
+        // first.
         let predecessor_lease = now + config.timing.release();
         let survey_at = (before.rounds == 0 && config.can_tie()).then_some(predecessor_lease);
         let rounds = if survey_at.is_some() { 0 } else { before.rounds + EPOCHS_AHEAD };
@@ -202,7 +204,8 @@ impl Machine {
         }
     }
 
-    /// Restarts in place above the incarnation that a peer knows. The stored rounds are evidently stale too.
+    /// Restarts the machine in place, with a higher incarnation than the one that a peer knows. If a peer
+    /// knows a later incarnation, the stored rounds must be stale too.
     pub(super) fn reincarnate(&mut self, known: Incarnation) {
         let rounds = if self.config.can_tie() { 0 } else { self.to_store.rounds };
         let before = Durable { incarnation: known.0, rounds };

@@ -14,7 +14,8 @@
 //! Ethernet frame even with [`NODES_MAX`] nodes.
 //!
 //! The stamp is the sender's time in microseconds, and rises strictly within an incarnation. Peers echo its
-//! low half, which gives the sender the age of their knowledge despite delay or replay.
+//! low half, so the sender knows how recent each peer's information is, even if datagrams are delayed or
+//! replayed.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,7 @@ pub(super) type Members = BTreeMap<NodeId, Incarnation>;
 pub(super) enum BallotStatus {
     /// Accepted, but not yet known to be accepted by all members.
     Accepted,
-    /// It has become a view.
+    /// The ballot has become a view.
     Agreed(Grounds),
     /// No longer supported; the sender is about to accept another ballot.
     Withdrawn,

@@ -274,8 +274,8 @@ impl Owner {
         self.action = Some(Action::Ask { helper, over: self.claim });
     }
 
-    /// Handles a LUN held by another node. That may be a helper whose response was lost, so those are retried
-    /// first.
+    /// Handles a LUN that another node holds. The holder may be a helper whose response was lost, so such
+    /// helpers are retried first.
     fn taken(&mut self, reason: &str) {
         let next = self.unheard.iter_mut().find(|(_, left)| **left > 0);
         match next {

@@ -1,7 +1,7 @@
 //! The released loaders of the node's configuration.
 //!
-//! They accept the keys of release 0.1.1 and reject later ones. Keys for which [`ClusterSpec`] has no field,
-//! such as `params` and `user`, are checked but not returned.
+//! These loaders accept the keys of release 0.1.1 and reject later ones. Keys for which [`ClusterSpec`] has
+//! no field, such as `params` and `user`, are checked but not returned.
 
 pub mod tables;
 

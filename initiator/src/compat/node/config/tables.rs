@@ -82,25 +82,25 @@ pub struct File {
     pub cluster: At<String>,
     /// Tag of its reservation keys.
     pub tag: Option<At<u16>>,
-    /// Folder for what a node keeps.
+    /// Parent of the nodes' state directories.
     pub state: Option<At<String>>,
     /// Time between two heartbeats.
     pub heartbeat: Option<At<String>>,
     /// Heartbeats that may be missed.
     pub misses: Option<At<u32>>,
-    /// After how long without a lease resources are killed.
+    /// Time without a lease after which resources are killed.
     pub self_fence: Option<At<String>>,
-    /// How long a start waits for nodes that are preferred.
+    /// How long a newly started node waits for preferred nodes.
     pub join_wait: Option<At<String>>,
-    /// File with what the nodes share.
+    /// The file with the cluster's shared secret.
     pub secret_file: Option<At<String>>,
     /// The nodes.
     #[serde(default)]
     pub node: Vec<Node>,
-    /// LUNs that decide between halves.
+    /// LUNs that break ties between two halves of the cluster.
     #[serde(default)]
     pub coordinator: Vec<Lun>,
-    /// What they run.
+    /// The resource groups.
     #[serde(default)]
     pub group: Vec<Group>,
 }
@@ -113,9 +113,9 @@ pub struct Node {
     pub name: At<String>,
     /// Its number.
     pub id: Option<At<u16>>,
-    /// Where it hears the others, one address for each network.
+    /// The node's heartbeat addresses, one for each network.
     pub addresses: At<Vec<At<String>>>,
-    /// Its weight in decisions.
+    /// The node's votes for quorum.
     pub votes: Option<At<u16>>,
     /// Its iSCSI name.
     pub initiator: Option<At<String>>,
@@ -127,28 +127,28 @@ pub struct Node {
 pub struct Group {
     /// Its name.
     pub name: At<String>,
-    /// Who may run it, the preferred first.
+    /// The nodes that may run the group, in order of preference.
     pub nodes: Option<At<Vec<At<String>>>>,
-    /// How many of them run it at a time.
+    /// How many nodes run the group at a time.
     pub nodes_at_once: Option<At<u32>>,
-    /// When it returns to a node that is preferred.
+    /// When the group returns to a preferred node.
     pub failback: Option<At<String>>,
-    /// What a node does with it without a majority.
+    /// What a node without quorum does with the group.
     pub isolated: Option<At<String>>,
-    /// Restarts in place before another node gets it.
+    /// Restarts on the same node before the group moves to another.
     pub restarts: Option<At<u32>>,
-    /// The time in which they are counted.
+    /// The period in which restarts are counted.
     pub restart_window: Option<At<String>>,
-    /// How long a node on which it failed leaves it alone.
+    /// Delay before the group is retried on a node where it has failed.
     pub retry_after: Option<At<String>>,
-    /// How long its owner may be without a path to the LUN.
+    /// How long the group's owner may lack a path to the LUN.
     pub path_wait: Option<At<String>>,
-    /// What comes then.
+    /// What happens when `path_wait` has passed.
     pub path_lost: Option<At<String>>,
-    /// What it owns.
+    /// The group's LUNs.
     #[serde(default)]
     pub lun: Vec<Lun>,
-    /// What it runs.
+    /// The group's resources.
     #[serde(default)]
     pub resource: Vec<Resource>,
 }
@@ -173,20 +173,20 @@ pub struct Lun {
 pub struct Resource {
     /// Its name.
     pub name: At<String>,
-    /// A process that stays.
+    /// A long-running process.
     pub run: Option<At<Words>>,
-    /// A command that ends when the resource is there.
+    /// A command that exits once the resource is up.
     pub start: Option<At<Words>>,
-    /// A command that takes it down.
+    /// A command that stops the resource.
     pub stop: Option<At<Words>>,
-    /// A command that fails when the resource is not there.
+    /// A command that fails if the resource is not running.
     pub monitor: Option<At<Words>>,
-    /// Resources that must be there before it.
+    /// Resources that must be running before this one starts.
     #[serde(default)]
     pub after: Vec<At<String>>,
-    /// For `start` to end.
+    /// Timeout of `start`.
     pub start_timeout: Option<At<String>>,
-    /// For it to go.
+    /// Timeout for stopping the resource.
     pub stop_timeout: Option<At<String>>,
     /// Time between two calls of `monitor`.
     pub interval: Option<At<String>>,

@@ -183,7 +183,7 @@ fn two_connections(peer: &Peer) -> EstablishedLogin {
 }
 
 #[test]
-fn a_refused_logout_is_an_error() {
+fn refused_logout_is_an_error() {
     let mut peer = Peer::new();
     peer.session.logout(peer.now);
     let logout = logout_request(&mut peer);

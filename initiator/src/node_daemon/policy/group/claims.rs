@@ -40,7 +40,8 @@ impl Group {
         }
     }
 
-    /// After the start of a whole cluster groups wait for the nodes that are preferred.
+    /// Whether to wait for a preferred node. This applies only shortly after startup, when the whole cluster
+    /// may be starting.
     fn expects_better(&self, now: Moment, situation: &Situation) -> bool {
         let young = self.born.is_none_or(|born| now.saturating_sub(born) < self.join_wait);
         if self.spec.is_shared() {
@@ -49,9 +50,10 @@ impl Group {
         let mut before_me = self.spec.nodes.iter().take_while(|node| **node != self.me);
         young
             && before_me.any(|node| match situation.members.get(node) {
-                // One that was there and is gone has failed, and is not waited for.
+                // A node that was a member and has disappeared has failed, so do not wait for it.
                 None => !self.met.contains(node),
-                // One that has just started has no session yet, and one that has lost it has failed.
+                // A node that has just started has no session yet, so wait for it. A node that has lost its
+                // session has failed.
                 Some(_) => !self.seen_able.contains(node),
             })
     }

@@ -1,12 +1,13 @@
 //! Probes at start-up, and failed stops.
 //!
-//! A node claims a group only when nothing of it is left there. A resource that cannot be stopped may still
-//! be active, so its node also blocks the group for all others. It publishes that in two ways:
+//! A node claims a group only when none of the group's resources are left running on it. A resource that
+//! cannot be stopped may still be active, so its node also blocks the group for all other nodes. The node
+//! publishes the block in two ways:
 //!
 //! * as a [`Block`] in the [`Wishes`], which every node stores, so that it outlasts any daemon;
 //! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), which nodes of earlier releases wait for.
 //!
-//! The stop records on the blocked node are the truth. That node corrects its entry after each clean-up.
+//! The stop records on the blocked node are authoritative. That node corrects its entry after each clean-up.
 //! The records can be lost with the state directory, so the entry names the boot in which it was raised. A
 //! daemon that inherits a block from the present boot clears it only after it has stopped the resources.
 
@@ -29,14 +30,14 @@ pub(crate) struct Cleaned {
     pub(crate) consequence: Consequence,
 }
 
-/// The effect of a failed stop. Each includes those before it.
+/// The effect of a failed stop. Each variant includes the effects of the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Consequence {
-    /// It is only logged.
+    /// The failure is only logged.
     None,
     /// The group stays off this node.
     Ban,
-    /// It stays off the other nodes too, unless the resource opts out.
+    /// The group stays off the other nodes too, unless the resource opts out.
     Block,
     /// A watchdog device resets the node.
     Reset,
@@ -65,7 +66,7 @@ pub(crate) struct CleanupRequest {
 pub(super) struct Leftovers {
     /// Checksum of the ID of this boot.
     boot: u32,
-    /// This daemon has raised the node's block, or has requested the clean-up that covers it.
+    /// Whether this daemon has raised the node's block, or has requested the clean-up that covers it.
     owns_block: bool,
     /// A clean-up is requested or running while the group is away.
     pub(super) cleaning: bool,
@@ -74,13 +75,13 @@ pub(super) struct Leftovers {
     /// See [`Group::poll_cleanup`].
     request: Option<CleanupRequest>,
     failed: Option<FailedStop>,
-    /// The operator has cleared the group's failures since that stop.
+    /// Whether the operator has cleared the group's failures since the stop failed.
     pardoned: bool,
     /// The operator has lifted this node's block. The group still stays off this node.
     waived: bool,
-    /// The stop has not been retried since then.
+    /// Whether the stop has not been retried since the block was lifted.
     newly_waived: bool,
-    /// The nodes that blocked the group at the last look, for events.
+    /// The nodes that blocked the group at the last check, so that changes can be logged.
     blockers: BTreeSet<NodeId>,
     killing_since: Option<Moment>,
 }
@@ -114,7 +115,8 @@ impl Leftovers {
     }
 }
 
-/// A `run` process never blocks: the kill ends it, and the group stays on the node until it has.
+/// Whether a failed stop of this resource can block its group. A `run` process never does: the kill ends it,
+/// and the group stays on the node until then.
 pub(crate) fn can_block(resource: &ResourceSettings) -> bool {
     resource.on_stop_failure == StopFailure::Block && matches!(resource.start, Start::Command(_))
 }
@@ -126,7 +128,8 @@ impl Group {
         self
     }
 
-    /// Requests a clean-up of a group that is away. It is not claimed before [`Group::killed`].
+    /// Requests a clean-up of a group that is not on this node. The group is not claimed before
+    /// [`Group::killed`].
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
         let waived = self.leftovers.waived;
@@ -302,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn pardon_expires_with_its_failure() {
+    fn clearing_a_failure_does_not_clear_the_next() {
         let (mut group, now) = (group(), Moment::ZERO);
         let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
         group.cleaned(now, &failure);

@@ -94,7 +94,7 @@ impl Group {
         self.emit(EventKind::Refused, None, detail);
     }
 
-    /// An initiator outside the cluster holds a LUN.
+    /// Handles a LUN that an initiator outside the cluster holds.
     fn kept_out(&mut self, now: Moment, who: &str, mode: &str) -> String {
         self.claim_at = now + STRANGER_PAUSE;
         let command = |lun: &LunSettings| {
@@ -146,7 +146,8 @@ impl Group {
         self.fenced.remove(&node);
     }
 
-    /// This node holds the LUNs for another one, or has stopped doing so.
+    /// Records that this node holds the LUNs on behalf of another node, or with `None` that it no longer
+    /// does.
     pub(crate) fn lent(&mut self, to: Option<NodeId>) {
         self.detour.lent(to);
     }
@@ -172,7 +173,7 @@ impl Group {
         let holds = matches!(self.stage, Stage::Up | Stage::Down | Stage::Killing { again: true });
         if holds {
             self.claim_at = now + CLAIM_PAUSE;
-            // Resources whose disk was taken away fail, and are not to blame for it.
+            // Resources fail when their disk is taken away, so do not count those failures.
             self.failures = self.proven.clone();
             (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, Moment::ZERO));
             self.emit(event, None, self.names.substitute(reason));

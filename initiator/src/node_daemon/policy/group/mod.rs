@@ -53,30 +53,31 @@ pub enum Action {
         /// The key of a node that no longer uses its claim.
         over: Option<Key>,
     },
-    /// Start a resource: `Group::started`.
+    /// Start a resource, and report the result to `Group::started`.
     Start {
         /// Its index.
         resource: usize,
     },
-    /// Stop a resource, also one whose start is under way: `Group::stopped`.
+    /// Stop a resource, even if it is still starting, and report the result to `Group::stopped`.
     Stop {
         /// Its index.
         resource: usize,
     },
-    /// Kill every process of the group, and stop its resources: `Group::killed`. Earlier actions need no
-    /// result.
+    /// Kill every process of the group and stop its resources, then call `Group::killed`. Results of earlier
+    /// actions are no longer needed.
     Kill {
         /// The claim holds, and the resources start again.
         again: bool,
     },
-    /// Park the LUNs that are still claimed: `Group::released`.
+    /// Park the LUNs that are still claimed, then call `Group::released`.
     Release,
-    /// Redirect I/O through a node that reaches the LUNs: `Group::redirected` or `Group::not_redirected`.
+    /// Redirect I/O through a node that reaches the LUNs, then call `Group::redirected` or
+    /// `Group::not_redirected`.
     Redirect {
         /// The node.
         helper: NodeId,
     },
-    /// Stop forwarding I/O for another node: `Group::lent`.
+    /// Stop forwarding I/O for another node, then call `Group::lent`.
     Recall,
     /// Fence a node from the shared LUNs, and free its locks.
     Fence {
@@ -88,11 +89,11 @@ pub enum Action {
 /// Why the LUNs were not claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Another key holds one.
+    /// Another key holds one of the LUNs.
     Held(Held),
-    /// Another cluster with the same tag has one.
+    /// Another cluster with the same tag holds one of the LUNs.
     Namesake(String),
-    /// The target has lost the reservations of one.
+    /// The target has lost the reservations of one of the LUNs.
     Forgotten,
     /// Another node was faster.
     Raced,
@@ -100,7 +101,7 @@ pub enum Refusal {
     Unreachable(String),
     /// The target returned an error; its storage may have stalled.
     Failed(String),
-    /// It cannot be claimed at all: the target lacks a required feature, or the LUN holds foreign data.
+    /// The LUN cannot be claimed at all: the target lacks a required feature, or the LUN holds foreign data.
     Unfit(String),
 }
 
@@ -137,7 +138,7 @@ pub(crate) struct Group {
     proven: Failures,
     pardons: Option<u32>,
     trouble: Option<String>,
-    /// There is a session to every LUN.
+    /// Whether there is a session to every LUN.
     path: bool,
     /// Why there is no session.
     no_path: Option<String>,
@@ -159,21 +160,21 @@ pub(crate) struct Group {
     disowns: Option<Held>,
     /// The key with which the group was last held elsewhere.
     seen: Option<Key>,
-    /// The node that had it then.
+    /// The node that held the group with the key `seen`.
     last: Option<NodeId>,
-    /// The same, until this node has claimed the group.
+    /// As `last`, but cleared once this node has claimed the group.
     predecessor: Option<NodeId>,
-    /// Since when other nodes are missing.
+    /// The time since which each absent node has been missing.
     absent: BTreeMap<NodeId, Moment>,
     /// Nodes that were members since this one has started.
     met: BTreeSet<NodeId>,
-    /// Those of them that had a path to the LUNs.
+    /// The nodes in `met` that have had a path to the LUNs.
     seen_able: BTreeSet<NodeId>,
     /// Absent nodes that were fenced from a shared group.
     fenced: BTreeSet<NodeId>,
     claim_at: Moment,
     online: Option<Moment>,
-    /// A node that is preferred to this one, and since when it is able.
+    /// A node that is preferred to this one, and the time since which it has been eligible.
     better: Option<(NodeId, Moment)>,
     actions: VecDeque<Action>,
     notices: VecDeque<GroupEvent>,
@@ -244,7 +245,8 @@ impl Group {
             () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Fitness::Failed,
             // For a holder without a path, `stuck` decides.
             () if !self.path && !phase.holds() => Fitness::NoPath,
-            // A clean-up may yet end in a block, so no healthy node must hand the group over meanwhile.
+            // A clean-up may still end in a block, so a healthy node must not hand the group to this node in
+            // the meantime.
             () if self.leftovers.cleaning => Fitness::NoPath,
             () => Fitness::Able,
         };

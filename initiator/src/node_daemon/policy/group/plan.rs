@@ -103,8 +103,8 @@ impl Group {
         others.filter_map(|(node, report)| Some((*node, report.groups.get(&self.spec.name)?))).collect()
     }
 
-    /// Whether another node has claimed the group after this one, which has no path and so cannot learn that
-    /// from the target.
+    /// Whether another node has claimed the group since this node did. Without a path, this node cannot learn
+    /// that from the target.
     fn is_succeeded(&self, situation: &Situation) -> bool {
         let later = |share: &Share| share.phase.holds() && share.epoch > self.epoch;
         let others = self.others(situation);

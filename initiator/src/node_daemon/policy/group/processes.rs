@@ -65,7 +65,7 @@ impl Group {
         self.advance(now);
     }
 
-    /// A resource is gone, or could not be stopped: then all of the group is killed.
+    /// Handles the result of a stop. If it failed, the whole group is killed.
     pub(crate) fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
         if self.resources.state(resource) != ResourceState::Stopping {
             return;

@@ -1,5 +1,5 @@
-//! Resources with `needs_quorum`, such as a floating address. The target cannot fence them, so time separates
-//! two nodes' instances:
+//! Resources with `needs_quorum`, such as a floating address. The target cannot fence them, so timeouts keep
+//! them from running on two nodes at once:
 //!
 //! ```text
 //! old node    view expires ── GRACE ── stop ─┤        or: daemon freezes ── keepalive ── its watchdog stops them ─┤
@@ -36,7 +36,8 @@ impl QuorumTimes {
     pub(super) fn of(cluster: &ClusterSettings) -> Self {
         let view_lease = cluster.heartbeat * cluster.misses.saturating_sub(1);
         let keepalive = view_lease.max(KEEPALIVE_MIN);
-        // The others count from the last heartbeat, which may be one interval older than the last keepalive.
+        // The other nodes count from the last heartbeat, which may be one interval older than the last
+        // keepalive.
         let lag = keepalive - view_lease + cluster.heartbeat;
         Self { keepalive, delay: lag.max(GRACE) + FENCE_SLACK }
     }

@@ -105,7 +105,7 @@ fn restarted_daemon_keeps_the_block_until_it_has_cleaned_up() {
 }
 
 #[test]
-fn inherited_block_needs_a_stop_unless_the_node_has_rebooted() {
+fn inherited_block_needs_stop_or_reboot() {
     let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
     raised.raise_block("g", node(1), crc32c::crc32c(b"first"));
     for (boot, expected) in [("first", Block::Active), ("second", Block::Cleared)] {
@@ -166,7 +166,7 @@ fn late_waiver_does_not_lift_a_newer_block() {
 
 #[test]
 fn blocked_group_stays_where_it_runs_and_gets_no_replacement() {
-    // Node a blocks it, and an operator wants it on c.
+    // Node a blocks the group, and an operator has moved it to c.
     for (keys, nodes, expected) in [
         ("", "-..", ""),
         ("", "-o.", "b"),

@@ -43,14 +43,14 @@ fn isolated() -> Situation {
 }
 
 #[test]
-fn it_starts_only_after_an_absent_node_has_had_time_to_stop_it() {
+fn start_waits_until_absent_node_has_stopped() {
     let mut group = claimed(".-.");
     assert_eq!(step(&mut group, 699, &situation("o-.")), []);
     assert_eq!(step(&mut group, 700, &situation("o-.")), [START_ADDRESS]);
 }
 
 #[test]
-fn it_waits_for_a_member_that_still_reports_it() {
+fn start_waits_for_member_running_the_resource() {
     let mut group = claimed("...");
     let (running, stopped) = (ResourceState::Running, ResourceState::Stopped);
     for (phase, address, expected) in [
@@ -67,7 +67,7 @@ fn it_waits_for_a_member_that_still_reports_it() {
 }
 
 #[test]
-fn it_outlasts_a_view_change_but_not_the_loss_of_quorum() {
+fn resource_survives_view_change_but_not_quorum_loss() {
     let mut group = online();
     assert_eq!(step(&mut group, 100, &isolated()), []);
     assert_eq!(step(&mut group, 110, &situation("o.-")), []);
@@ -78,7 +78,7 @@ fn it_outlasts_a_view_change_but_not_the_loss_of_quorum() {
 }
 
 #[test]
-fn while_it_runs_the_watchdog_waits_no_longer_than_the_other_nodes() {
+fn running_resource_shortens_watchdog_lease() {
     assert_eq!(claimed("...").lease(), ms(3000));
     assert_eq!(online().lease(), ms(800));
 }

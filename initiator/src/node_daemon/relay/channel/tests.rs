@@ -87,7 +87,8 @@ async fn traffic_is_encrypted_unless_a_peer_is_old() {
     }
 }
 
-/// Returns what the owner and the helper receive through a connection that alters it.
+/// Returns the data that the owner and the helper receive through a connection that corrupts the bytes at
+/// `flips`.
 async fn tampered(flips: [Option<usize>; 2]) -> (Vec<u8>, Vec<u8>) {
     let ((owner, helper, _), secret) = (tapped(flips).await, secret());
     tokio::join!(
@@ -97,7 +98,7 @@ async fn tampered(flips: [Option<usize>; 2]) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn removing_the_mark_does_not_downgrade() {
+async fn altered_greeting_does_not_downgrade() {
     let mark = Some(MAGIC.len());
     for flips in [[mark, mark], [mark, None], [None, mark]] {
         assert_eq!(tampered(flips).await, (Vec::new(), Vec::new()), "{flips:?}");

@@ -190,7 +190,7 @@ impl Resolver<'_> {
         name: &At<String>,
         resource: &mut ResourceSettings,
     ) -> [Vec<String>; 3] {
-        // Pacemaker writes the class in front.
+        // Accept Pacemaker's notation, which has the class as a prefix.
         let text =
             name.get_ref().strip_prefix("ocf:").filter(|rest| rest.contains(':')).unwrap_or(name.get_ref());
         let parts =
