@@ -50,7 +50,7 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
     // A write that timed out could still land after a fence.
     ("rados_osd_op_timeout", "0"),
     ("rados_mon_op_timeout", "5"),
-    // Ends the attempt that `connect` has abandoned. librados makes up to ten.
+    // Ends the connection attempt that `connect` has abandoned. librados makes up to ten attempts.
     ("client_mount_timeout", "5"),
     // The server bounds its requests. This throttle would hold shared state behind data that waits for one
     // slow OSD.
@@ -82,14 +82,14 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// What has become of the image with a given identifier.
+/// The current status of the image with a given identifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
     Listed,
     InTrash,
-    /// It is the source of a migration that is not committed yet.
+    /// The image is the source of a migration that is not committed yet.
     Migrated,
-    /// Also while `rbd rm` is running.
+    /// The image was removed, or `rbd rm` is still removing it.
     Removed,
 }
 

@@ -66,8 +66,9 @@ impl Client {
         removed.map(drop).map_err(|errno| errno.during(format_args!("remove {address} from the blocklist")))
     }
 
-    /// Tests whether the monitors would blocklist another client for this one. They check the permission
-    /// before they reject the invalid address, so the OSD map does not change.
+    /// Tests whether this client is permitted to blocklist other clients. The request names an invalid
+    /// address. The monitors check the permission before they reject that address, so the OSD map does not
+    /// change.
     pub(crate) fn check_blocklisting(&self) -> Result<()> {
         let command = r#"{"prefix": "osd blocklist", "blocklistop": "add", "addr": "invalid/0"}"#;
         match self.ask_monitors(|io| io.monitor_command(command, &[])) {

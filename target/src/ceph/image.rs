@@ -185,8 +185,8 @@ impl Image {
 
     /// Takes the lock and refuses to hand it to other clients.
     ///
-    /// If another client has it, librbd waits for that client's reply, and breaks the lock without a fence
-    /// once its watch has expired.
+    /// If another client has the lock, librbd waits for that client's reply, and breaks the lock without a
+    /// fence once its watch has expired.
     pub(crate) fn acquire_lock(&self) -> Result<()> {
         self.rbd.acquire_lock().map_err(|errno| match errno.0 {
             libc::EROFS | libc::EBUSY if !self.geometry.read_only => {

@@ -61,7 +61,7 @@ impl Probe {
         std::iter::once(first).chain(rest.chunks(len(unit.get()))).all(has_data)
     }
 
-    /// Whether a read should have its probe sent at once, because it will need one.
+    /// Whether to send the probe together with a read, because the read's result will need confirming.
     pub(crate) fn accompanies_reads(&self) -> bool {
         self.locked && self.image.uncached_stripe_unit().is_none()
     }

@@ -1,8 +1,8 @@
 //! The identifiers that an operator chooses for a LUN in place of the generated ones, and the designators that
 //! result.
 //!
-//! They change only what initiators see. State, reservations and LUN numbers stay tied to [`Identity::naa`], so
-//! another disk that is given the same identifiers is still known to be another disk.
+//! Chosen identifiers change only what initiators see. State, reservations and LUN numbers stay tied to
+//! [`Identity::naa`], so another disk that is given the same identifiers is still known to be another disk.
 
 use std::fmt;
 use std::str::FromStr;
@@ -136,7 +136,8 @@ impl ChosenIdentity {
     /// `None` while it is unknown.
     pub(crate) fn unique(&self, serial: Option<&str>) -> Vec<String> {
         let mut all: Vec<_> = self.naas().map(|naa| format!("NAA designator {naa}")).collect();
-        // With both designators chosen nothing is derived from it. tgt's serial numbers repeat.
+        // If both designators are chosen, none is derived from the serial number, which then need not be
+        // unique. tgt's serial numbers repeat.
         if self.naa.is_none() || self.t10_id.is_none() {
             all.extend(serial.map(|serial| format!("serial number {serial:?}")));
         }

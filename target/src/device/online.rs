@@ -111,7 +111,7 @@ impl LogicalUnit {
         let interrupted = self.tasks.withdraw(ids);
         let Interrupted { refused, finishing } = self.interrupted_by(interrupted);
         if finishing.is_empty() {
-            // They have no tasks left to abort.
+            // These nexuses have no tasks left to abort.
             ids.iter().for_each(|&id| drop(self.detach(id)));
         }
         Interrupted { refused, finishing }

@@ -65,7 +65,7 @@ impl LunConfig {
     }
 
     /// The settings to compare with `state`. Until a group first changes its configuration, its gateways
-    /// compare all settings, and so can serve beside others.
+    /// compare all settings, so they can share a LUN with gateways outside the group.
     pub(super) fn adapted_to(&self, state: &Lun) -> Self {
         if self.is_named_by(state) { self.in_group() } else { self.clone() }
     }

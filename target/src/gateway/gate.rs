@@ -256,7 +256,7 @@ impl Backend for Gate {
         data: Vec<Bytes>,
         fua: bool,
     ) -> Request<Option<u64>> {
-        // After a match the OSDs have accepted the write.
+        // If the comparison matched, the OSDs have accepted the write.
         self.submit(
             false,
             |image| image.compare_and_write(offset, expected, data, fua),

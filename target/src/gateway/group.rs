@@ -1,8 +1,9 @@
 //! The configuration that a group of gateways shares, in Ceph. Every call may block for as long as Ceph does.
 //!
-//! Its text is in the object `lunkeep.group.NAME`, which is replaced by compare-and-swap. Every client of the
-//! pool can read that, so the secrets are in the monitors' key store, for which `profile rbd` gives no access.
-//! Each version that changes them has a new key, written before the object that names it.
+//! The configuration's text is in the object `lunkeep.group.NAME`, which is replaced by compare-and-swap.
+//! Every client of the pool can read that, so the secrets are in the monitors' key store, for which `profile
+//! rbd` gives no access. Each version that changes them has a new key, written before the object that names
+//! it.
 //!
 //! The object `lunkeep.founded.NAME` tells a lost configuration from a new group. Otherwise the next gateway to
 //! start would store its own outdated file, and admit initiators that were revoked since.
@@ -144,7 +145,7 @@ impl GroupStore {
                 )));
             }
             match self.secrets("get", key, "") {
-                // A newer version has replaced them.
+                // A newer version has replaced these secrets, so read again.
                 Err(GatewayError::Ceph { cause: CephCause::NotFound, .. }) => continue,
                 secrets => revision.secrets = Some(secrets?),
             }

@@ -34,7 +34,8 @@ pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<(
         other => other,
     };
     if !origin::is_recorded(config, &image)? {
-        // Neither a full pool nor a read-only LUN whose image cannot be changed is a reason not to serve.
+        // Serve the LUN even if marking fails, for example because the pool is full or the image is
+        // read-only.
         if let Err(error) = lock_is_free.and_then(|()| origin::record(config, &image)) {
             tracing::warn!(image = %config.image, %error, "cannot mark the image as served; a migration would go unnoticed");
         }
@@ -72,7 +73,7 @@ pub(super) fn close(shared: &Shared, link: &Link) {
         && !shared.config.read_only
         && !link.lost.is_cancelled()
     {
-        // The next owner breaks a lock that stays.
+        // Ignore errors: the next owner breaks a leftover lock.
         drop(image.release_lock());
     }
 }

@@ -66,8 +66,8 @@ impl StateObject {
         let bytes = record::encode(state, 0).map_err(|error| self.damaged(error))?;
         let swapped = self.client.replace(&self.name, expected, state.version, &bytes, attributes)?;
         if swapped {
-            // Only a hint to poll now: a gateway whose watch has timed out is in no list of a notification's
-            // replies.
+            // The notification is only a hint to poll now. Its replies cannot be relied on, since they omit
+            // gateways whose watch has timed out.
             self.client.notify(&self.name);
         }
         Ok(swapped)
@@ -138,7 +138,7 @@ pub(super) struct Link {
     pub(super) name: String,
     pub(super) id: u64,
     pub(super) data_pool: DataPool,
-    /// It has opened the image as the owner.
+    /// Whether this client has opened the image as the owner.
     pub(super) has_owned: AtomicBool,
     /// See [`Member::is_lost`].
     pub(super) lost: CancellationToken,

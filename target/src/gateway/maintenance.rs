@@ -53,7 +53,7 @@ impl GatewayLun {
             recovery::record_revert(&open.link.object.client, &self.shared.image_id, snapshot)?;
             open.link.update(change).map(drop)
         };
-        // First, since a record that fails may have been written.
+        // Set the flag first, since a record whose write reports failure may still have been stored.
         gate.is_reverting.store(true, Ordering::SeqCst);
         let reverted: Result<(), GatewayError> = record(Some(snapshot))
             .and_then(|()| Ok(open.image.roll_back(snapshot)?))

@@ -193,13 +193,13 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
         state.to_blocklist.extend(current.to_blocklist.iter().cloned());
         state.lock_holders.extend(current.lock_holders.iter().cloned());
     }
-    // Gateways that wait for the state remember numbers that it no longer has. None has counted faster than
-    // once in a microsecond.
+    // Waiting gateways remember version numbers that the state no longer has, so continue above them. The
+    // time in microseconds suffices, since versions never rise faster than that.
     let now =
         std::time::UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0));
     state.version = now.max(state.version.max(version.unwrap_or(0)).saturating_add(1));
     lose_reservations(&mut state)?;
-    // Ends the claims that are held.
+    // A new content identifier ends all current claims.
     state.content_id = getrandom::u64().map_err(refused)?;
     objects.fill_claims(&claims)?;
     if version.is_none() {
@@ -299,7 +299,8 @@ pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Re
         unlisted
             .extend(Some(objects.presence()?).filter(|it| *it != Presence::Listed).map(|it| (objects, it)));
     }
-    // After the presences: a migration creates its target before its source goes.
+    // Look for migration targets after checking the sources: a migration creates its target before it removes
+    // its source.
     let heirs = if unlisted.is_empty() { BTreeMap::new() } else { heirs(&client)? };
     let decide = |(objects, presence): (Objects, Presence)| {
         let kept = match (presence, heirs.get(&objects.location)) {

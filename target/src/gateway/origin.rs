@@ -33,7 +33,7 @@ pub(super) fn record(config: &LunConfig, image: &Image) -> Result<()> {
 }
 
 /// Opens the image for reading, if it may be served. A missing one is created only after all checks. Also
-/// returns whether it was.
+/// returns whether the image was created.
 pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Result<(Image, bool)> {
     let open = || client.open_image(&config.image.image, block_len, true);
     let image = match open() {

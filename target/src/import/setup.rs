@@ -41,9 +41,9 @@ pub(super) struct Target {
 pub(super) struct Initiator {
     pub(super) name: Option<String>,
     pub(super) from: Vec<String>,
-    /// The target's LUNs by the number under which it sees them; `None`: all.
+    /// The target's LUNs, by the number under which the initiator sees them; `None` for all LUNs.
     pub(super) luns: Option<BTreeMap<u16, u16>>,
-    /// Numbers as it sees them.
+    /// The read-only LUNs, by the numbers that the initiator sees.
     pub(super) read_only: BTreeSet<u16>,
     pub(super) chap: Chap,
 }
@@ -63,7 +63,7 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new(user: &str, secret: &str) -> Result<Self, String> {
-        // A secret file would not give these back unchanged.
+        // Such secrets would not survive a round trip through a secret file.
         if secret.trim().is_empty() || secret.contains(char::is_control) || secret.starts_with('\u{feff}') {
             return Err(format!("the secret of {user:?} is blank or has a control character"));
         }

@@ -59,7 +59,8 @@ fn create(path: &Path, mode: u32, text: &str) -> io::Result<()> {
 pub(super) fn render(setup: &Setup, name: &str) -> (String, BTreeMap<Account, PathBuf>) {
     let mut writer = Writer { name, secrets: BTreeMap::new(), images: BTreeMap::new() };
     let mut root = DocumentMut::new();
-    // Block devices and targets without a LUN have no other place for it.
+    // Set a state directory, since block devices and targets without a LUN cannot keep their state beside an
+    // image.
     root["state"] = value(format!("{name}.state"));
     for (key, text) in &setup.ceph {
         root[key] = value(text);

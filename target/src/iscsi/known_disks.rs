@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 4096;
 pub(super) fn disk_of(unit: &Unit) -> u64 {
     let naa = unit.config.device.identity.naa.iter();
     let naa = naa.fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte));
-    // With another block size, the same addresses are other places.
+    // Include the block size, since the same block addresses mean different data with another size.
     naa ^ u64::from(unit.backend.geometry().logical_block ^ 512)
 }
 

@@ -150,7 +150,7 @@ impl Change<'_> {
         progress
     }
 
-    /// Exchanges its scopes for `narrower` ones, which they cover.
+    /// Replaces this change's scopes with `narrower` ones, which the current scopes must cover.
     pub(crate) fn narrow(&self, narrower: Vec<Scope>) {
         let mut state = self.changes.state();
         if let Some(own) = state.under_way.iter_mut().find(|own| own.id == self.id && own.taken.is_none()) {

@@ -88,7 +88,7 @@ impl std::fmt::Debug for Configuration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
     pub(crate) targets: BTreeSet<IscsiName>,
-    /// Each with its settings, unless it is `same_as` another.
+    /// Each LUN has its settings, unless it is `same_as` another LUN.
     pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
 }
 

@@ -121,7 +121,7 @@ impl Manager {
                 drop(timeout(pause, versions.changed()).await);
             }
         };
-        // A task of its own, since a change may block.
+        // Watch in a separate task, since applying a change may block.
         tokio::spawn(group.clone().watch(sender));
         following.await
     }
@@ -249,7 +249,7 @@ impl Manager {
         new: &Stored,
         force: bool,
     ) -> Result<u64, Refusal> {
-        // Every gateway must be able to start with it.
+        // Parse the new configuration first, since every gateway must be able to start with it.
         new.parse().map_err(Refusal::conflict)?;
         self.restrict_luns(group).await?;
         let version = group.publish(current, new, force).await?;
@@ -276,7 +276,7 @@ impl Manager {
             };
             let behind = reports.iter().filter(|(_, report)| report.applied < version);
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));
-            // One that has no LUN open shows only by its reports.
+            // A gateway without an open LUN is visible only through its reports, so allow time for those.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 let note = |(name, _): (&String, _)| {
                     format!("gateway {name} is down or paused; it applies the change when it returns")
@@ -377,7 +377,7 @@ impl Manager {
                 let added = self.configuration.additions().lun(lun, &served).flatten().cloned();
                 let added =
                     added.ok_or_else(|| Refusal::conflict(format!("a group cannot share LUN {lun}")))?;
-                // An image that goes missing is then an error, not a new disk.
+                // A missing image is then an error, and is not created again.
                 spec.put_lun(
                     lun,
                     Some(

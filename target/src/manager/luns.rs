@@ -262,7 +262,7 @@ impl Manager {
         };
         match adding.await {
             Ok(()) => {
-                // Sessions that are logged in have a new disk.
+                // Logged-in sessions now see a new disk, so store the known disks.
                 self.server.known_disks_savers().save_one().await;
                 Ok(lun)
             }

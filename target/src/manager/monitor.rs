@@ -209,7 +209,7 @@ fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
         lun.disk.exchange(DETACH_TIMEOUT, |disk| match health.finding().block {
             Block::Everything if is_intact => (None, disk.close()),
             Block::Everything => (None, Ok(())),
-            // It was reopened meanwhile.
+            // The LUN was reopened in the meantime.
             _ => (Some(disk), Ok(())),
         })
     };

@@ -189,7 +189,7 @@ impl Manager {
                 // The name may belong to another image by now.
                 _ if is_rbd(&path) => rbd::peek(&path, &config.ceph),
                 Some((_, lun)) => Some(lun.naa),
-                // Opening reports an error.
+                // Ignore errors here: opening the LUN reports them.
                 None => LunFolder::peek(&self.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
             };
             Some((

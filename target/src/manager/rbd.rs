@@ -95,10 +95,11 @@ impl Manager {
             )));
         }
         if let Some(first) = having.first() {
-            // It may have the snapshot too.
+            // Refuse while any LUN of the target is not open, since that LUN may have the snapshot too.
             self.unopened(&first.target).next().map_or(Ok(()), Err)?;
         }
-        // The LUNs before an interrupted one were reverted, and may have been written since.
+        // The LUNs before an interrupted one were already reverted and may have been written since, so skip
+        // them.
         let is_interrupted =
             |named: &Named| gateway_of(&named.lun).and_then(GatewayLun::reverting).as_deref() == Some(name);
         let done = having.iter().position(is_interrupted).unwrap_or(0);

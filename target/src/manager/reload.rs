@@ -49,7 +49,7 @@ const NO_ANSWER: &str = "the storage of a new or changed image does not respond"
 enum Use {
     /// The image is its medium.
     Medium(Arc<PreparedLun>),
-    /// It holds only the image's state directory; another medium is loaded.
+    /// The LUN holds only the image's state directory, because another medium is loaded.
     State,
 }
 
@@ -347,10 +347,10 @@ impl Manager {
             let own = LunAddress { target: name.clone(), number };
             let place = own.to_string();
             match self.in_use(image, plan, (name, number)) {
-                // `ctl` has added it, and it stays open.
+                // `ctl` has added the LUN, and it stays open.
                 Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
                 Ok(None | Some(Use::State)) => {
-                    // A LUN that works is not given up for one that does not.
+                    // Never replace a working LUN with an optional one that fails to open.
                     let optional = image.optional && self.named(&place).is_err();
                     new.push((own, LunSettings { optional, ..image.clone() }));
                 }
@@ -520,13 +520,13 @@ impl Manager {
         };
         for lun in &plan.removed_luns {
             self.failed().remove(lun);
-            // `ctl` may already have removed it.
+            // `ctl` may already have removed the LUN.
             let Ok(named) = self.named(&lun.to_string()) else { continue };
             let (was, comes_again) = (self.has(lun, old), self.has(lun, &wanted));
             if fails(lun, self.end_lun(named).await.map(drop)) {
                 let stays = self.named(&lun.to_string()).is_ok();
-                // After a failed removal another image can take its place, but not the same one, which is
-                // still open or may lack the last writes.
+                // After a failed removal, a different image can take the LUN's place. The same image cannot,
+                // because it is still open or may lack the last writes.
                 if stays || comes_again {
                     plan.added_luns.retain(|(added, _)| added != lun);
                     new.put_lun(lun, old.lun(lun).filter(|_| stays).cloned());
@@ -578,7 +578,7 @@ impl Manager {
         }
         give_up(opened);
         for change in &plan.io {
-            // Not if the LUN could not be added, or `ctl` has removed or replaced it.
+            // Skip the change if the LUN could not be added, or `ctl` has removed or replaced it.
             if self.has(&change.lun, &wanted)
                 && fails(&change.lun, self.change_io(change).await)
                 && let (Ok(named), Some(image)) =

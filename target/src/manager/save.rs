@@ -196,7 +196,7 @@ impl Manager {
                 Temporary::Limits(_) | Temporary::Redirect(_) | Temporary::Access(_) | Temporary::Login(_)
             )
         };
-        // Settings depend on no image.
+        // Changes to settings do not depend on any image.
         if !changes.iter().all(is_setting) {
             let names = self.real_names(&after, &in_force).map_err(SaveError::Unresolved)?;
             self.check_images(changes, &after, &names)

@@ -55,7 +55,7 @@ impl Manager {
     pub(crate) async fn flush(&self) {
         let (mut units, busy) = (self.units(), self.busy.clone());
         units.retain(|(lun, _)| !lun.disk.geometry().read_only);
-        // A failure recurs when the image is closed, and is reported then.
+        // Ignore a failed flush here: it fails again when the image is closed, and is reported then.
         let flush = move || parallel_map(units, |(lun, _)| drop(busy.during(&lun, || lun.disk.flush())));
         drop(tokio::task::spawn_blocking(flush).await);
     }
@@ -75,7 +75,7 @@ impl Manager {
     fn units(&self) -> Vec<(Arc<PreparedLun>, Arc<Health>)> {
         let mut seen = HashSet::new();
         let once = self.inventoried().into_iter().filter(|(_, lun)| seen.insert(Arc::as_ptr(lun)));
-        // A LUN that is being removed has left the engine, and must be closed all the same.
+        // A LUN that is being removed has already left the engine, but must still be closed.
         once.map(|(at, lun)| (lun, self.server.health(&at.target, at.number).unwrap_or_default())).collect()
     }
 }

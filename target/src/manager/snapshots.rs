@@ -145,7 +145,7 @@ impl Group {
     /// Writes back most of the cached data, so that no LUN waits for another's while its I/O is paused.
     fn flush(&self) {
         let luns = self.members.iter().map(|member| &member.named.lun).collect();
-        // A failure recurs in the transaction.
+        // Ignore a failed flush here: it fails again in the transaction.
         parallel_map(luns, |lun| drop(lun.disk.flush()));
     }
 
@@ -215,7 +215,7 @@ impl Manager {
     fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), Refusal> {
         let target = self.target(target)?;
         let touched = self.touched(&target);
-        // Before the change begins, so that the wait blocks no other.
+        // Check for hung LUNs before the change begins, so that this wait blocks no other change.
         let hung = self.hung(&target);
         let change = self.changes.begin(touched.clone())?;
         if self.touched(&target) != touched {
@@ -436,7 +436,8 @@ impl Manager {
         request: model::RevertSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
-        // A snapshot of files never includes an RBD LUN.
+        // A snapshot of image files never includes an RBD LUN, so a name without files must be an RBD
+        // snapshot.
         if let Some(name) = request.name.as_ref().filter(|name| group.entries(name).next().is_none()) {
             let all = self.writable_luns(&group.target);
             let is_alone = all.len() + self.unopened(&group.target).count() == 1;
@@ -469,9 +470,10 @@ impl Manager {
         model::DeleteSnapshot { target, name }: model::DeleteSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (group, change) = self.begin_group(target.as_deref())?;
-        // It may have the snapshot too.
+        // Refuse while any LUN of the target is not open, since that LUN may have the snapshot too.
         self.unopened(&group.target).next().map_or(Ok(()), Err)?;
-        // A snapshot of files never includes an RBD LUN.
+        // A snapshot of image files never includes an RBD LUN, so a name without files must be an RBD
+        // snapshot.
         if group.entries(&name).next().is_none() {
             let luns = rbd::delete_snapshot(self.writable_luns(&group.target), &name).await?;
             if !luns.is_empty() {

@@ -350,7 +350,8 @@ pub(super) struct DiskId {
     pub(super) path: PathBuf,
     /// `None` for an image that has no identity yet, or whose identity was not read.
     pub(super) naa: Option<Naa>,
-    /// A file inherits the NAA of the one that it replaces. `None` if it is not known.
+    /// The image file's identity, or `None` if unknown. The NAA is not enough, since a file inherits the NAA
+    /// of the file that it replaces.
     pub(super) file: Option<ImageId>,
     /// The logical block size, if it is known.
     pub(super) block: Option<u32>,

@@ -79,7 +79,8 @@ impl AccessRules {
         }
         Self {
             sources: pick(&self.sources, &old.sources, &new.sources),
-            // As a whole: merging two removals of users could leave none, and turn authentication off.
+            // Take the authentication as a whole: merging two removals of users could leave none, and turn
+            // authentication off.
             authentication: pick(&self.authentication, &old.authentication, &new.authentication),
             entries,
             others: pick(&self.others, &old.others, &new.others),

@@ -19,7 +19,8 @@ pub(crate) struct CephSpec {
     pub(crate) gateway: Option<String>,
     /// Where the gateways keep one configuration for all.
     pub(crate) group: Option<ImageName>,
-    /// That configuration is no longer the first, which gateways outside the group may have too.
+    /// Whether the group's configuration has changed since its first version. Gateways outside the group can
+    /// match only the first version.
     pub(crate) has_changed: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The settings that the gateways of a group share: targets, discovery and `single_path`.
 //!
-//! They are stored in the syntax of the configuration file. A secret is stored apart, and the text names it in
-//! `secret_env`.
+//! The shared settings are stored in the syntax of the configuration file. A secret is stored apart, and the
+//! text names it in `secret_env`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -46,7 +46,7 @@ pub(crate) struct LoginKeys {
 }
 
 fn preset(name: Option<&str>, server: &Offer) -> Result<Offer, String> {
-    // Both start from the defaults of RFC 7143.
+    // Both presets start from the defaults of RFC 7143.
     let tgt = Offer {
         header_digest: DigestPolicy::Refuse,
         data_digest: DigestPolicy::Refuse,

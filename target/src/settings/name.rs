@@ -24,7 +24,7 @@ pub(crate) fn note(name: &IscsiName) -> Option<String> {
     Some(format!("{error}. The target is served, but some initiators may refuse its name"))
 }
 
-/// A target's name as discovery reports it. An initiator may compare one that is not standard bytewise.
+/// A target's name as discovery reports it. An initiator may compare a non-standard name byte by byte.
 pub(crate) fn shown(name: &IscsiName) -> &str {
     if name.is_standard() { name.as_str() } else { name.as_given() }
 }

@@ -171,7 +171,7 @@ impl LunFolder {
         random: [u8; 8],
     ) -> Result<Settled<'a>, StoreError> {
         if let StateLocation::Folder(folder) = location {
-            // Create it first: the names inside depend on its canonical path.
+            // Create the directory first: the names inside depend on its canonical path.
             make_folder(files, folder)?;
         }
         let mut place = StatePaths::find(location, image)?;

@@ -50,7 +50,7 @@ pub(crate) fn remember(image: &Path) {
 
 /// Finds an unmounted mount point above the canonical path `image`.
 pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
-    // The variable is that of mount(8).
+    // mount(8) uses the same environment variable.
     let fstab = std::env::var_os("LIBMOUNT_FSTAB").map_or_else(|| "/etc/fstab".into(), PathBuf::from);
     let listed = points_in(&String::from_utf8_lossy(&fs::read(&fstab).unwrap_or_default()));
     let directory = runtime::existing().ok().flatten();

@@ -207,7 +207,7 @@ pub(crate) fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<V
         let sha256 = hex(&Sha256::digest(body));
         serde_json::to_vec(&Header { kind: R::KIND.into(), version: R::VERSION, sha256 })
     };
-    // Plus two newlines.
+    // The record also has two newlines.
     let len = header(&body)?.len() + body.len() + 2;
     body.resize(body.len() + min_len.saturating_sub(len), b' ');
     body.push(b'\n');

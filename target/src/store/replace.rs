@@ -213,7 +213,8 @@ pub(super) fn open_record(path: &Path) -> io::Result<File> {
         ErrorKind::NotFound => File::open(other),
         _ => Err(error),
     };
-    // The third attempt: another process may have finished its replacement between the first two.
+    // Try a third time, since another process may have finished its replacement between the first two
+    // attempts.
     File::open(path).or_else(|e| or_open(e, &record_backup(path))).or_else(|e| or_open(e, path))
 }
 

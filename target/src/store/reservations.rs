@@ -189,7 +189,7 @@ impl<F: Files> RecordFile<F> {
     /// effect.
     fn restore_previous(&mut self) {
         if self.damaged {
-            // An empty record would be worse than a damaged one.
+            // Leave the damaged record: an empty one would admit fenced initiators.
             return;
         }
         let old = self.kept.clone().unwrap_or_else(|| Kept::new(self.naa, 0, &Record::default()));

@@ -1,7 +1,7 @@
 //! The snapshot catalog of one image: `IMAGE.lunkeep-snapshots`.
 //!
-//! It is stored next to the image, not in the state directory, because the snapshot files are too, and
-//! because it is needed when a crash has left no file under the image's name.
+//! The catalog is stored next to the image, not in the state directory, because the snapshot files are too,
+//! and because it is needed when a crash has left no file under the image's name.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -75,7 +75,7 @@ pub(crate) fn create(
     displaced::refuse_earlier_clone(parent, id, path)?;
     dependents::record(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
-        // If the name was taken, the record may belong to that image.
+        // If another image has taken the name, the record may belong to that image, so keep it.
         if !path.exists() {
             dependents::unrecord(parent, id, path);
         }
@@ -243,7 +243,8 @@ impl Current<'_> {
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
         let old = self.file.key().map_err(at(self.path))?;
-        // Locked until the rollback is over: what another process wrote to it would be lost.
+        // Keep the new file locked until any rollback is over, since another process's writes to it would be
+        // lost.
         let mut held = None;
         let work = |swap: &mut Swap| {
             let (size, new) = held.insert(child(swap).map_err(io::Error::other)?);

@@ -161,8 +161,8 @@ impl Source {
         else {
             return Ok(false);
         };
-        // File systems refuse with many different errors, and the copy reports any real one. A part may have
-        // been cloned.
+        // Ignore the error: file systems refuse reflinks with many different codes, and the fallback copy
+        // reports any real failure. Part of the file may have been cloned, so reset its length.
         let is_cloned = rustix::fs::ioctl_ficlone(&destination, &source).is_ok();
         to.set_len(if is_cloned { options.size } else { 0 })?;
         Ok(is_cloned)

@@ -190,14 +190,15 @@ impl Dependents {
                 let link = host_children::link_at(&place, format).ok().flatten();
                 linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place.clone(), link)));
             }
-            // After a snapshot of the child, that snapshot has the link.
+            // If the child has a snapshot, the link to this parent is in the snapshot's file.
             linked.contains_key(&place)
                 || linked.keys().any(|file| snapshots::name_of(&place, file).is_some())
         };
         missing.retain(|record| !record.places.iter().any(&mut is_found));
         let key = file_at(&parent)?;
-        // A copy has the same identity, but is not the file that the child opens. A child that finds no parent
-        // was separated from it by a rename. During a merge the parent has the identity of its child.
+        // Keep only real children. A copy of the parent has the same identity, but is not the file that the
+        // child opens. A child that finds no parent still counts, since a rename may have separated them. The
+        // parent itself is excluded, since during a merge it has its child's identity.
         linked.retain(|child, link| {
             parent_of(child, link).is_none_or(|opened| leads_to(&opened, key)) && !leads_to(child, key)
         });
@@ -336,8 +337,8 @@ pub(crate) fn forget_missing(
         .collect()
 }
 
-/// Gives the recovered image in `file` a new identity, so that its children refuse it. Writes to a VHD would
-/// not do that.
+/// Gives the recovered image in `file` a new identity, so that its children refuse to open. Writes alone do
+/// not change a VHD's identity.
 pub(crate) fn break_children(file: &Arc<HostFile>, format: Format) -> io::Result<()> {
     let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
         (file.clone(), Arc::new(HostEnvironment));

@@ -56,7 +56,7 @@ pub enum ImageError {
         /// The file.
         path: PathBuf,
     },
-    /// It could not be created.
+    /// The image could not be created.
     #[error("cannot create {}: {source}", path.display())]
     Create {
         /// The file.
@@ -126,8 +126,8 @@ pub fn open(
     open_file(&as_before(lun, before, &file)?, file, access, parents)
 }
 
-/// Checks that the locked `file` may be served as `lun`. With `break_children` its dependents are no obstacle,
-/// and the result tells whether it has any.
+/// Checks that the locked `file` may be served as `lun`. With `break_children`, an image with dependents is
+/// accepted, and the result says whether it has any.
 pub(crate) fn admit(
     lun: &LunSpec,
     file: &Arc<HostFile>,
@@ -146,7 +146,7 @@ pub(crate) fn admit(
         Some(hazard @ Hazard::NoFlushes) => {
             return Err(HostFileError::Io { path: lun.path.clone(), source: io::Error::other(hazard) }.into());
         }
-        // That is safe while only one host uses the image.
+        // Only warn, since the hazard is harmless while only one host uses the image.
         Some(hazard) => tracing::warn!(image = %lun.path.display(), "{hazard}"),
         None => {}
     }
@@ -249,7 +249,7 @@ pub fn open_file(
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
-    // Before the format's recovery, which changes the file and removes the sidecar.
+    // Start tracking before the format's recovery, which changes the file and removes the sidecar.
     let is_tracked = access == Access::ReadWrite;
     if is_tracked {
         file.track_cache(|| format.is_recoverable(&content, &*environment));
@@ -326,7 +326,7 @@ pub(crate) fn refuse_unrecovered_backing(
         return Ok(());
     }
     let content: Arc<dyn BlockFile> = file.clone();
-    // Opening the overlay reports a broken chain.
+    // Ignore a broken chain here: opening the overlay reports it.
     let (ancestors, _) = chain::ancestors(format, &content, lineage);
     let Some(backing) = ancestors.iter().find(|member| member.info.format != Format::Qcow2) else {
         return Ok(());

@@ -47,7 +47,7 @@ pub(crate) fn exchange<T>(
     lun: &PreparedLun,
     work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, VolumeError>,
 ) -> Result<T, VolumeError> {
-    // A failure recurs in `work`, which reports it.
+    // Ignore a failed flush here: it fails again in `work`, which reports it.
     drop(lun.disk.flush());
     lun.disk.exchange(DRAIN_TIMEOUT, work).map_err(VolumeError::from)
 }
@@ -220,7 +220,7 @@ impl Fences {
     /// Checks that no initiator fenced from the image in `spec` could write to it as the medium of `lun`.
     /// Call with the image locked, so that no registration can be added.
     fn check(&self, lun: &PreparedLun, spec: &LunSpec) -> Result<(), VolumeError> {
-        // The reservations of the LUN's own image are in force.
+        // The LUN's own image needs no check, because its reservations are already enforced.
         if spec.read_only || spec.path == lun.path {
             return Ok(());
         }

@@ -251,11 +251,12 @@ impl Opening {
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
-        // State that is kept elsewhere shows by itself that the image existed.
+        // State beside the image disappears with it, so other traces must show that the image existed. A
+        // separate state directory needs none.
         let needs_traces =
             *state == StateLocation::BesideImage && (settings.size.is_some() || golden.is_some());
         let state = LunFolder::settle(state, given, access, random)?;
-        // Record it now: with an identity the LUN is no longer new, even if this start fails.
+        // Record the sector size now: with an identity the LUN is no longer new, even if this start fails.
         if before.is_none() && image.format == Format::Raw && image.file.is_device() {
             state.keep_sector_size(disk.geometry().logical_block)?;
         }
@@ -403,8 +404,8 @@ impl OpenLun {
             Ok(lun) => Ok(Self::New(Arc::new(lun), opening.made)),
             Err(error) => {
                 opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));
-                // The process that holds the state serves the image. Not every file system would show its
-                // lock on it.
+                // If the state is in use, another process serves the image, so do not remove it. Not every
+                // file system would show that process's lock on the image.
                 if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
                     opening.made.iter().for_each(Made::remove);
                 }

@@ -17,7 +17,7 @@ use crate::store::snapshots::Catalog;
 /// How long the other LUNs wait at a start. A claim with heartbeats ends after 10 seconds without its target.
 const START_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What opening a LUN needs of its file system. A frozen one can still be read.
+/// The operation that opening a LUN needs from its file system. A frozen file system can still be read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Probe {
     /// Create a file in this directory.

@@ -113,7 +113,7 @@ impl Logins {
 /// Checks that Ceph is reachable and has the RBD images among `luns`, unless they are to be created. Changes
 /// nothing. Blocks.
 pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &CephSpec) -> Vec<PrepareError> {
-    // `image_of` has reported the malformed ones.
+    // `image_of` has already reported malformed names.
     let images = luns.filter(|lun| is_rbd(&lun.path)).filter_map(|lun| {
         Some((lun.image(), image_of(&lun.image()).ok()?, lun.from.as_deref().and_then(snapshot_of)))
     });

@@ -69,7 +69,7 @@ fn is_committed(image: &Path, pending: &Pending) -> io::Result<bool> {
             }
         },
     };
-    // A power cut must not change the outcome after one image has acted on it.
+    // Make the outcome durable, so that a power cut cannot change it after one image has acted on it.
     HostFile::sync_folder_of(&coordinator).map(|()| outcome)
 }
 
@@ -130,7 +130,7 @@ fn undo(image: &Path, pending: &Pending, idle: Option<Idle<'_>>) -> io::Result<(
         }
         file.allow_companion(path == image);
         file.drop_companion();
-        // Not a rename over it, which can destroy both files on SMB.
+        // Remove the file first, because renaming over it can destroy both files on SMB.
         fs::remove_file(&path)?;
     }
     rename_new(&backup, &path)

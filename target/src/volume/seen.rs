@@ -97,7 +97,7 @@ impl Seen {
 
     fn identifier(&mut self, place: &str, what: String) -> Result<(), PrepareError> {
         match self.identifiers.insert(what.clone(), place.into()) {
-            // A LUN may choose the designator that it has stored.
+            // A LUN's chosen designator may equal its own stored one, which is no conflict.
             Some(first) if first != place => {
                 Err(PrepareError::SameIdentity { first, second: place.into(), what })
             }

@@ -50,7 +50,8 @@ pub(crate) fn may_write(
 
 /// Whether `path` is an ancestor of the LUN's image.
 fn descends_from(lun: &PreparedLun, parents: &Arc<ParentFolders>, path: &Path) -> bool {
-    // Reading the files would block on every hung LUN. Only during a merge are some of them unknown.
+    // Use the open files, since reading from disk would block on a hung LUN. The list is incomplete only
+    // during a merge.
     let open = lun.files(parents);
     if open.len() == lun.disk.chain_depth() {
         return open.iter().skip(1).any(|ancestor| ancestor.path() == path);

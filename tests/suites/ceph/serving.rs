@@ -274,7 +274,7 @@ fn lun_masks_must_match_in_group() {
     assert_refused(b.run(&["serve", "serve.toml"]), "conflicts with gateway a");
     a.configure(&tables("luns = [0, 1]"));
     assert_refused(a.ctl(&["reload"]), "must be equal on all gateways");
-    // Other releases compare it.
+    // Other releases compare this attribute, so its value must not change.
     let object = format!("lunkeep.lun.{}", pool.rbd_json(&["info", &pool.spec("d")])["id"].as_str().unwrap());
     let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
     assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());

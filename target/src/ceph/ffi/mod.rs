@@ -1,8 +1,8 @@
 //! A safe interface to librados and librbd.
 //!
-//! Handles own what they point to and keep their parents alive: an image its I/O context, and that its
-//! cluster. Both libraries are thread-safe, except for the configuration of a handle, which is changed here
-//! only through `&mut` or before the handle is shared.
+//! Handles own what they point to and keep their parents alive: an image keeps its I/O context alive, and an
+//! I/O context its cluster. Both libraries are thread-safe, except for the configuration of a handle, which
+//! is changed here only through `&mut` or before the handle is shared.
 
 #![expect(unsafe_code, reason = "librados and librbd are C libraries")]
 

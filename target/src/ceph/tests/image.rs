@@ -155,7 +155,7 @@ fn image_resize_and_snapshots() {
     assert_eq!(image.geometry().size, 999_936);
     image.acquire_lock().unwrap();
     write(&image, 0, &[1; 512]);
-    // More than fit into the first buffer that lists them.
+    // Create more snapshots than fit in the initial listing buffer.
     let names: Vec<_> = (0..17).map(|n| format!("s{n}")).collect();
     names.iter().for_each(|name| image.create_snapshot(name).unwrap());
     assert!(image.create_snapshot("s0").unwrap_err().to_string().contains("exists already"));

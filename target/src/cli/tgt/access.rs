@@ -141,7 +141,8 @@ impl Rules {
 fn network(text: &str) -> Result<String> {
     let bare = text.replace(['[', ']'], "");
     let network: crate::iscsi::sources::Network = bare.parse().map_err(Error::invalid)?;
-    // tgt matches nobody with such a network; clearing the bits would admit more than tgt did.
+    // In tgt, a network with host bits set matches no address. Clearing those bits would admit more
+    // initiators than tgt did.
     if bare.parse::<IpAddr>().is_err() && bare.parse::<IpNet>().is_ok_and(|net| net != net.trunc()) {
         return Err(Error::invalid(format_args!(
             "{text} has host bits set; write the network or the address"

@@ -307,7 +307,7 @@ impl Admin {
                 self.api.post("/v1/access", &json!({ "target": served.name, "allow_from": filter }))?;
                 self.records().target(tid)?.offline = offline;
                 if value == "offline" {
-                    // tgt holds back the commands of an offline target, so no I/O may go on.
+                    // tgt holds back the commands of an offline target, so end its sessions to stop all I/O.
                     self.api.post("/v1/sessions/logout", &json!({ "target": served.name, "within": 0 }))?;
                 }
                 Ok(())

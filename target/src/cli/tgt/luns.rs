@@ -57,7 +57,8 @@ impl Unit {
         settings.block_size = match &backing.block_size {
             Some(text) => lun::block_size(&self::number::<u32>(text).unwrap_or(0).to_string())
                 .map_err(Error::unsupported)?,
-            // Also for a device with larger sectors, or a file that had them before.
+            // The default is 512 even for a device with larger sectors, or a file that was served with larger
+            // blocks before.
             None => Some(512),
         };
         match backing.kind.as_deref() {
@@ -79,7 +80,7 @@ impl Unit {
         if !found.is_file() && !found.file_type().is_block_device() {
             return Err(Error::invalid(format_args!("{} is not a file or block device", path.display())));
         }
-        // tgt serves what it cannot write as read-only.
+        // Like tgt, serve a backing store that is not writable as read-only.
         settings.read_only = rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let (real_path, identity) = (path.canonicalize().map_err(failed)?, TgtIdentity::new(tid, number));
         let store = Store::find(state, &path).map_err(failed)?;
@@ -109,7 +110,7 @@ impl Unit {
                 "online" => new.online = flag()?,
                 "mode_page" if caching == Some("0x10") => new.settings.write_through = true,
                 "mode_page" if caching == Some("0x14") => new.settings.write_through = self.is_synchronous(),
-                // These can only be confirmed.
+                // These parameters cannot be changed, so only their current values are accepted.
                 "thin_provisioning" if flag()? == served.lun.thin => {}
                 "sense_format" | "la_lba" if !flag()? => {}
                 "thin_provisioning" => {

@@ -83,7 +83,7 @@ pub(super) struct ShownTarget<'a> {
     pub(super) tid: u32,
     pub(super) target: &'a Target,
     pub(super) luns: &'a [health::Lun],
-    /// Those of all targets.
+    /// The connections of all targets.
     pub(super) connections: &'a [Connection],
 }
 

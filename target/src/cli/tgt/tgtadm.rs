@@ -49,7 +49,7 @@ fn call(port: u16, arguments: &[OsString], debug: bool) -> io::Result<Reply> {
     if debug {
         output::named("tgtadm", format_args!("connecting to {}", socket.display()));
     }
-    // The parser has refused what is not UTF-8.
+    // The parser has already rejected arguments that are not UTF-8.
     let arguments = arguments.iter().map(|word| word.to_string_lossy().into()).collect();
     let directory = std::env::current_dir().ok().filter(|path| path.to_str().is_some());
     let exchange = || {

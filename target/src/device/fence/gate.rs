@@ -362,7 +362,7 @@ impl Reservations {
         let Some(fencing) = &self.fencing else { return true };
         let out = match request {
             Request::Out(out) => out,
-            // It has already taken effect on another gateway.
+            // The change has already taken effect on another gateway.
             Request::Follow(_) => return decided.abort.is_empty(),
             Request::Reserve | Request::Release => return false,
         };

@@ -430,7 +430,7 @@ impl LogicalUnit {
         let for_gateways = attentions.clone();
         self.reservations.recording =
             Some(Recording { command, next, attentions, cleared, persists: persist.is_some() });
-        // Treat it as a write in flight. It may still change access, so an abort must wait for it.
+        // Treat the command as a write in flight. It may still change access, so an abort must wait for it.
         let phase =
             Phase::Medium { changes_medium: true, touches: 0..0, then: Then::Complete, aborted: false };
         self.tasks.insert(task, id, rule, phase);
@@ -485,7 +485,7 @@ impl LogicalUnit {
         for waiting in std::mem::take(&mut self.reservations.waiting) {
             let Origin { task, id, .. } = waiting.origin;
             if !self.tasks.is_queued(task) {
-                // It was aborted meanwhile.
+                // The command was aborted in the meantime.
                 continue;
             }
             let started = if blocked.contains(&id) { Err(Box::new(waiting)) } else { self.start(waiting) };

@@ -42,7 +42,7 @@ pub(crate) struct Coordinator<H: Host> {
     /// The addresses of this process's earlier instances, whose blocklist entries are still needed.
     former_clients: Vec<String>,
     next_check: Backoff,
-    /// These delay requests to monitors that did not answer.
+    /// Backoffs that delay further requests to monitors that did not respond.
     next_move: Backoff,
     next_removal: Backoff,
 }
@@ -233,7 +233,7 @@ impl<H: Host + Clone> Coordinator<H> {
         if silent.is_empty() && self.state.owner.is_some() {
             return Ok(());
         }
-        // A drained gateway is better than none.
+        // If no gateway is eligible, take the LUN here even if this gateway is drained.
         let successor = self.placement(attributes).successor().unwrap_or(self.link.name()).to_owned();
         self.modify(|state, _| {
             silent.iter().for_each(|id| state.evict(*id));

@@ -36,7 +36,7 @@ pub(crate) async fn wait_for_members(
         link.rados().sleep(pause).await;
         pause = POLL_MAX.min(pause * 2);
     }
-    // Also for members that another gateway has evicted.
+    // This also blocklists members that another gateway has evicted.
     blocklist_evicted(link, &mut state, |_| None).await
 }
 

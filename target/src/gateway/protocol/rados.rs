@@ -21,19 +21,19 @@ pub(crate) struct Heartbeat {
     pub(crate) instance: u64,
     /// The number of periods since it joined.
     pub(crate) count: u64,
-    /// It enforces this reservation record, and the writes that the record excludes have completed.
+    /// The reservation record that the gateway enforces. The writes that this record excludes have completed.
     pub(crate) applied: u64,
     /// The same for the number of resets and CLEAR TASK SETs.
     #[serde(default)]
     pub(crate) aborts: u64,
-    /// It accepts logins, can open the image and is not shutting down.
+    /// Whether the gateway accepts logins, can open the image and is not shutting down.
     pub(crate) ready: bool,
     /// Checksums of the names of the initiators that are logged in.
     pub(crate) initiators: BTreeSet<u32>,
 }
 
-/// The attribute that a gateway sets as it joins. It is not among the state's settings, because release 0.1.1
-/// refuses a group that has a setting which it lacks.
+/// The attribute that a gateway sets as it joins. It is kept outside the state's settings, because release
+/// 0.1.1 refuses to join a group that has an unknown setting.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Masks {
     pub(crate) instance: u64,
@@ -100,7 +100,7 @@ pub(crate) trait Member {
 pub(crate) type StateOf<M> = State<<<M as Member>::Rados as Rados>::Lun>;
 
 fn check<M: Member>(link: &M, state: &StateOf<M>) -> Result<()> {
-    // A state that was created again repeats the identifiers.
+    // Compare the address too, since a state that was recreated reuses instance IDs.
     let is_own = |instance: &Instance| instance.id == link.id() && instance.address == link.rados().address();
     let member = state.instances().any(|(_, instance)| is_own(instance));
     if member && !link.is_lost() { Ok(()) } else { Err(GatewayError::NotMember) }
@@ -176,8 +176,8 @@ pub(super) async fn blocklist_evicted<M: Member>(
     for address in &addresses {
         link.blocklist(address, BLOCKLIST_TIME).await?;
     }
-    // Replacing a short entry is left to the administrator: a gateway that was paused before its removal
-    // could later remove the lasting one.
+    // Replacing a short-lived blocklist entry is left to the administrator. A gateway that was paused just
+    // before it removed the short entry could later remove the long-lived one instead.
     for address in addresses.intersection(&state.lock_holders) {
         if link.blocklisted_for(address).await? < linger(address).unwrap_or(LASTING_ENTRY_MIN) {
             return Err(GatewayError::ShortBlocklistEntry(address.clone()));

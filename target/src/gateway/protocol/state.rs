@@ -26,7 +26,7 @@ pub(crate) struct State<D> {
     pub(crate) owner: Option<Owner>,
     /// The gateway that `ctl gateway move` named last.
     pub(crate) preferred: Option<String>,
-    /// That move has not happened yet.
+    /// Whether the requested move is still pending.
     pub(crate) move_requested: bool,
     /// Evicted clients that may not be blocklisted yet. Until this is empty no gateway starts serving and no
     /// fence completes.

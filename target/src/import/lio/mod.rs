@@ -208,7 +208,7 @@ impl Reader<'_> {
                     target.alias = Some(value).filter(|alias| !alias.is_empty());
                     continue;
                 }
-                // The kernel declares the latter in place of the former.
+                // The kernel declares the value of MaxXmitDataSegmentLength as its MaxRecvDataSegmentLength.
                 "MaxRecvDataSegmentLength" => continue,
                 "MaxXmitDataSegmentLength" => {
                     login::set(&mut target.login, "MaxRecvDataSegmentLength", &value)
@@ -297,7 +297,7 @@ impl Reader<'_> {
         }
     }
 
-    /// What a login needs, or `None` if none can succeed.
+    /// The credentials that a login needs, or `None` if no login can succeed.
     fn authentication(&mut self, chap: Chap, policy: Policy, place: &str) -> Option<Chap> {
         let is_usable = policy.offered && !chap.users.is_empty();
         match (policy.required, is_usable) {

@@ -38,7 +38,7 @@ fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<L
     let mut lun =
         LunSettings { format: Some(Format::Raw), read_only: object.readonly.0, ..LunSettings::of(path) };
     let is_block = object.plugin == "block";
-    // 0: that of the device.
+    // Zero selects the device's own block size.
     let block = attribute("block_size", if is_block { 0 } else { 512 })?;
     if block != 0 {
         lun.block_size = block_size(&block.to_string()).map_err(|reason| format!("{reason}, not {block}"))?;

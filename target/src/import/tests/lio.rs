@@ -156,7 +156,8 @@ proptest! {
             for offered in (0..4).map(|at| secret(true, at)).chain([None]) {
                 let before = luns.clone().filter(|_| !required || own.is_some() && own == offered);
                 let after = view(&setup.targets[0], &name(at), offered.as_deref());
-                // With its own credentials it has what it had, and with others no more.
+                // With its own credentials, an initiator keeps exactly the access that it had. With other
+                // credentials, it gains none.
                 prop_assert!(after == before || after.is_none() && offered != own, "{} {:?}: {:?}", at, offered, after);
             }
         }

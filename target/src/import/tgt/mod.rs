@@ -14,7 +14,7 @@ use self::syntax::{Block, Setting};
 use super::setup::{Account, Chap, Initiator, Others, Setup, Target};
 use super::{Report, Selection, login};
 
-/// Such a line is refused: whoever wrote it may rely on it.
+/// Such a line is refused, because its author may rely on it having an effect.
 const IGNORED: &str = "is not known here, and tgt-admin ignores it; correct or remove it";
 
 /// `tgt-admin` passes names and secrets to a shell without quotes.
@@ -204,7 +204,7 @@ impl Reader<'_> {
     }
 }
 
-/// What a shell makes of `word`, if that is certain.
+/// The value of `word` after shell parsing, or `None` if that cannot be determined.
 fn shell_word(word: &str) -> Option<&str> {
     let within = |quote| word.strip_prefix(quote)?.strip_suffix(quote);
     let text = match (within('\''), within('"')) {

@@ -56,7 +56,7 @@ impl Stores<'_> {
             .all("backing-store")
             .map(|line| (&line.value, Block { place: line.place.clone(), ..Block::default() }))
             .collect();
-        // In the order of their paths, which decides their numbers.
+        // The stores are sorted by path, which determines their LUN numbers.
         let mut stores: BTreeMap<_, _> = plain.iter().map(|(path, block)| (*path, block)).collect();
         let mut direct: Vec<_> = target.all("direct-store").map(|line| &line.place).collect();
         for ((kind, path), block) in &target.blocks {

@@ -281,7 +281,7 @@ impl Watch {
     ) -> bool {
         let [older, newer] = history.lengths.unwrap_or([len; 2]);
         let least = match self.role {
-            // Its last block may be partial, and what lies beyond the disk does not matter.
+            // A raw image's last block may be partial, and data beyond the end of the disk does not matter.
             Role::Image { is_raw: true, size, .. } => older.min(newer).clamp(size.saturating_sub(4095), size),
             _ => older.min(newer),
         };

@@ -148,7 +148,8 @@ impl Editor {
         };
         let Some(table) = table else { return };
         let (before, after) = (&old.authentication, &new.authentication);
-        // The order of users is part of the settings, so only those that need not move stay.
+        // The order of users is part of the settings, so keep only the entries that are already in the right
+        // order.
         let mut wanted = after.users().iter().peekable();
         let stay: Vec<_> = before.users().iter().map(|user| wanted.next_if_eq(&user).is_some()).collect();
         let mut removed = retain(table, "chap", &stay);
@@ -244,7 +245,7 @@ impl Editor {
 
 pub(super) fn path_value(config: &Path, path: &Path) -> Value {
     let relative = folder_of(config).canonicalize().ok().and_then(|folder| path.strip_prefix(folder).ok());
-    // A name such as `rbd:a` would mean something else.
+    // A relative path such as `rbd:a` would be taken for an RBD image.
     let relative = relative.filter(|relative| !relative.to_string_lossy().contains([':', '~', '=']));
     relative.unwrap_or(path).to_string_lossy().as_ref().into()
 }

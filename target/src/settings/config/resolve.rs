@@ -450,7 +450,7 @@ impl Resolver<'_> {
         if path.get_ref().is_empty() {
             self.problem(path.span(), "the path is empty", "write the path of the image");
         }
-        // In this order no ordinary image is accessed: its file system may hang.
+        // Test the name first, so that no ordinary image is accessed: its file system may hang.
         let is_file = |text: &str| !is_rbd(text.as_ref()) || self.folder.join(text).exists();
         let resolved =
             |text: &str| if !text.is_empty() && is_file(text) { self.folder.join(text) } else { text.into() };

@@ -23,7 +23,7 @@ const PREFIX: &str = "saved-";
 /// Removes its new files when it is dropped, unless they are kept.
 pub(crate) struct SecretFiles<'a> {
     config: &'a Path,
-    /// What the file says so far.
+    /// The settings that the file contains before this edit.
     before: &'a ServeSpec,
     folder: PathBuf,
     new: Vec<(PathBuf, Credential)>,
@@ -66,7 +66,7 @@ impl<'a> SecretFiles<'a> {
             for (path, credential) in &self.new {
                 let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
                 let [_, verbatim] = credential.secret.forms();
-                // Reading drops one line end.
+                // Reading the file strips one line ending.
                 file.write_all(verbatim)?;
                 file.write_all(b"\n")?;
                 file.sync_all()?;

@@ -180,10 +180,10 @@ impl StatePaths<'_> {
     fn take(&self, files: &impl Files, found: &Found, random: [u8; 8]) -> Result<LunIdentity, StoreError> {
         let _held = lock(&found.folder, &self.image)?;
         if self.load(files)?.as_ref() != Some(found) {
-            // Another process moved it before we locked it.
+            // Another process moved the state before we locked it.
             return Err(StoreError::InUse { image: self.image.clone(), lock: found.folder.join(LOCK) });
         }
-        // After an interrupted move, it may still point here.
+        // After an interrupted move, the old directory may still point here.
         remove_pointer_durably(files, &found.folder)?;
         // Update the source first: after a power cut, devices may be renumbered, so it must already have the
         // device's stable name. Older copies are stale from here on.

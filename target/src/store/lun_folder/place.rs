@@ -180,8 +180,8 @@ impl<'a> StatePaths<'a> {
         let mut found = Vec::new();
         for start in folders {
             let lookup = match follow(files, &start) {
-                // Safe to skip: by its name it belongs to another LUN, or else the state is still reported as
-                // missing.
+                // This directory is safe to skip. Either its name shows that it belongs to another LUN, or
+                // the state will be reported as missing anyway.
                 Err(error) if naa.is_some() || !named.contains(&start) => {
                     tracing::warn!(
                         "{error}. Skipping it in the search for the state of {}",
@@ -197,7 +197,7 @@ impl<'a> StatePaths<'a> {
                 None => is_same(Path::new(&identity.image), &self.image),
             };
             let lookup = lookup.filter(|lookup| lookup.identity.as_ref().is_some_and(is_it));
-            // Attribute it to the pointer that named the LUN.
+            // Attribute the result to the pointer that named the LUN.
             let start = away.map_or(start, |away| away.start.clone());
             found.extend(lookup.map(|lookup| Lookup { start, ..lookup }));
         }
@@ -250,7 +250,7 @@ impl<'a> StatePaths<'a> {
     }
 
     /// Whether the LUN has since been served with another copy of the state. An older pointer does not imply
-    /// that: it was restored from a backup with the image.
+    /// this, since it may have been restored from a backup with the image.
     fn is_stale(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
         let [before, last] = found.starts;
         Ok(self

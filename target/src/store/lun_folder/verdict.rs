@@ -15,7 +15,7 @@
 
 use crate::store::identity::Naa;
 
-/// What was found at one location.
+/// The state found at one location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     /// A pointer to this LUN's state, which is missing. Version 1 pointers do not name the LUN.
@@ -24,7 +24,7 @@ pub(super) enum Finding {
     State(Naa, Owner),
 }
 
-/// Which image some state belongs to.
+/// The image that a state directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
     /// This image, even if it was served from another path.

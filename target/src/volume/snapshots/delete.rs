@@ -260,7 +260,7 @@ impl Deletion<'_> {
             let backup = backup.and_then(|backup| disk.step().map(|_| backup).map_err(VolumeError::Reported));
             let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
             drop((served, disk));
-            // Dropping it unlocks the snapshot.
+            // Dropping this closure unlocks the snapshot.
             let install = move |swap: &mut new_file::Swap| {
                 swap.install(&self.plan.snapshot)?;
                 drop(snapshot);

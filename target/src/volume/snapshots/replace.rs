@@ -44,7 +44,7 @@ pub(crate) fn revert(
     media::replace(lun, parents, |current, open| {
         let backup = participant.pending.backup(current.path);
         let snapshot = snapshot.map_or_else(|| current.parent(), Ok)?;
-        // Claims survive a revert that one of the LUNs refuses.
+        // End the claims only once all LUNs are ready, so that they survive a revert which one LUN refuses.
         let proceed = || participant.wait_for_all().and_then(|()| end_claims());
         let open = |file, size| {
             let new = open(file, size)?;
@@ -59,7 +59,7 @@ pub(crate) fn revert(
 fn commit(participant: &Participant, new: OpenImage) -> Result<OpenImage, VolumeError> {
     match participant.commit() {
         Err(reason) if participant.doubt().is_none() => {
-            // It is discarded; closing removes its sidecar.
+            // The new image is discarded, and closing it removes its sidecar.
             drop(new.disk.close());
             Err(reason)
         }

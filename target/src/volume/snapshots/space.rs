@@ -77,7 +77,7 @@ pub(crate) struct Need {
 pub(crate) fn check(needs: &[Need]) -> Result<(), Shortage> {
     let mut devices: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
     for Need { parent, bytes } in needs.iter().filter(|need| need.bytes > 0) {
-        // Opening the file reports an error.
+        // Ignore errors here: opening the file reports them.
         let device = parent.metadata().map_or(0, |found| found.dev());
         devices.entry(device).or_insert((parent, MARGIN)).1 += bytes;
     }

@@ -112,7 +112,7 @@ pub(crate) struct Participant {
 }
 
 impl Participant {
-    /// Waits until all LUNs have called this. Either all call it, once, or none.
+    /// Waits until all LUNs have called this. Either every participant calls it exactly once, or none does.
     pub(crate) fn wait_for_all(&self) -> Result<(), VolumeError> {
         self.arrive(false)
     }
@@ -136,7 +136,7 @@ impl Participant {
         state.arrivals += 1;
         let all = state.arrivals.next_multiple_of(transaction.members);
         if commits && state.arrivals == all {
-            // Under the lock, so that no timeout can abort it meanwhile.
+            // Commit under the lock, so that a timeout cannot abort the transaction at the same time.
             state.outcome.get_or_insert_with(|| transaction.record_commit());
         }
         transaction.changed.notify_all();

@@ -129,7 +129,7 @@ fn change_reaches_every_gateway() {
         site.login(gateway, ONE, Some(SECRETS[0])).unwrap().logout();
     }
     assert!(site.apply("a", &shown).expect_failure().contains("was made from version 1"));
-    // Its own file still allows the initiator.
+    // The gateway's own configuration file still allows the initiator.
     site.ctl("a", &["reload"]).expect_success();
     assert!(site.login(&a, TWO, Some(SECRETS[0])).is_none());
 
@@ -193,7 +193,7 @@ fn luns_and_masks_change_online() {
         assert_eq!(peer.write16(1, 0, &[1; 512], 512).sense_code(), Some((5, 0x25, 0)));
         peer.logout();
     }
-    // Each gateway can open it again only after the other has closed it.
+    // Each gateway can reopen the image only after the other has closed it.
     edit(&|text| text.replace("number = 1\n", "number = 1\nread_only = true\n")).expect_success();
     for gateway in &gateways {
         assert_eq!(PROGRAMS.ctl(gateway, &["status"])["targets"][0]["luns"][1]["read_only"], true);
@@ -402,7 +402,7 @@ fn renamed_image_stays_served() {
     site.ctl("a", &["lun", "snapshot", "0", "--name", "gold"]).expect_success();
     site.pool.rbd(&["rename", &site.pool.spec("d0"), &site.pool.spec("new")]);
 
-    // Neither a start nor a clone takes the old name for the image.
+    // Neither a start nor a clone may treat the old name as the image.
     let said = run(&mut site.command(PROGRAMS.target, "b", &site.group()), PATIENCE).expect_failure();
     assert!(said.contains("is no longer named"), "{said}");
     assert_eq!(site.pool.rbd(&["ls", site.pool.name()]).trim(), "new");

@@ -72,7 +72,7 @@ fn restore_blocklists_a_paused_owner() {
     let mut group = Group::on(pool, 1);
     let (image, file) = (group.pool.image(IMAGE), group.folder.name("exported"));
     state(&group, &["export", &image, &file]).expect_success();
-    // The file does not name the next client.
+    // Restart the gateway, so that the exported file does not name its new client.
     group.take(0).stop();
     group.start(0);
     let address = group.state()["gateways"]["a"]["instance"]["address"].as_str().unwrap().to_owned();

@@ -119,7 +119,8 @@ fn short_blocklist_entry_is_no_fence() {
     let address = |group: &Group, at: usize| {
         group.state()["gateways"][NAMES[at]]["instance"]["address"].as_str().unwrap().to_owned()
     };
-    // An owner that runs shuts its client down, after which an hour is enough.
+    // A running owner shuts its client down once it is blocklisted, so the default entry of one hour is
+    // enough.
     let first = address(&group, owner);
     group.pool.ceph(&["osd", "blocklist", "add", &first]);
     wait_for("the owner is evicted", || {

@@ -12,9 +12,9 @@ pub(crate) enum Outcome {
     Good,
     Conflict,
     Check(u16),
-    /// It failed, and changed nothing.
+    /// The command failed, and changed nothing.
     Failed,
-    /// It was aborted, so its effect is unknown.
+    /// The command was aborted, so its effect is unknown.
     Unknown,
 }
 
