@@ -275,8 +275,8 @@ impl Options {
         Ok(Standby { claimed, timeout: self.standby_timeout, path_timeout })
     }
 
-    /// One attempt, with the time limit of a request: `Claimed` itself waits for an unreachable target
-    /// indefinitely.
+    /// Tries once to claim the LUN, within the request timeout. Without that limit, `Claimed` would wait
+    /// indefinitely for an unreachable target.
     async fn claim_from(&self, owner: Option<Owner>) -> Result<Claim, Error> {
         let (claimed, path_timeout) = self.open_claimed(self.claim.heartbeat).await?;
         let attempt = async {

@@ -118,7 +118,7 @@ pub(super) fn open(
             );
             return Err(failed(detail));
         }
-        // Warn too if the unflushed writes cannot be examined, as without permission.
+        // An error, such as missing permission, leaves open whether there are unflushed writes, so warn too.
         (Access::ReadOnly, Ok(true) | Err(_)) => output::note(format_args!(
             "{}: the `serve` that had it open was killed; unflushed writes are not visible until the image is served \
              or modified again",

@@ -45,7 +45,7 @@ pub enum Basis {
     Requested,
     /// Last-MiB keys of this cluster have held the LUN until now.
     OwnKeys,
-    /// As `OwnKeys`, and other nodes are sharing the LUN.
+    /// Other nodes of this cluster still share the LUN with last-MiB keys.
     Sharers,
     /// A key that looks like another cluster's last-MiB claim holds the LUN.
     OtherKeys,

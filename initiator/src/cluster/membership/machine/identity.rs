@@ -151,7 +151,8 @@ impl Machine {
         false
     }
 
-    /// Handles the result of a survey, in which each unused coordinator counts as won.
+    /// Ends the recovery if a majority of the coordinator disks is unused, which `verdict.won` counts here.
+    /// Otherwise schedules another survey.
     pub(super) fn surveyed(&mut self, verdict: Verdict) {
         if 2 * verdict.won > u16::from(self.config.coordinators) {
             self.finish_recovery();
