@@ -138,6 +138,46 @@ fn block_device_keeps_fence_under_any_name() {
 }
 
 #[test]
+fn loop_device_and_its_file_share_a_fence() {
+    let rig = Rig::ours();
+    let disk = rig.disk("disk");
+    fill(&disk);
+    let Some(device) = Loop::attach(&disk) else { return skip("", "cannot attach loop devices") };
+    rig.serve("disk");
+    reserve(&rig);
+    for other in [&device.0, "disk"] {
+        let add = |number: u16| format!("-m lu -o new -t 1 -l {number} -b {other}");
+        assert!(rig.adm(&add(2)).expect_failure().contains("cannot both be LUNs"));
+        rig.ok("-m lu -o delete -t 1 -l 1");
+        let paths = advice(&rig, &add(2));
+        fs::rename(&paths[0], &paths[1]).unwrap();
+        rig.ok(&add(1));
+        assert!(is_fenced(&rig));
+    }
+}
+
+#[test]
+fn advice_deletes_state_that_is_in_the_way() {
+    let rig = Rig::ours();
+    for name in ["disk", "other"] {
+        fill(&rig.disk(name));
+    }
+    rig.serve("other");
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    rig.ok("-m lu -o new -t 1 -l 1 -b disk");
+    reserve(&rig);
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    fs::rename(rig.folder.file("disk"), rig.folder.file("other")).unwrap();
+    let add = "-m lu -o new -t 1 -l 1 -b other";
+    let paths = advice(&rig, add);
+    assert!(rig.adm(add).stderr.contains(&format!("delete {} and then rename", paths[1])));
+    fs::remove_dir_all(&paths[1]).unwrap();
+    fs::rename(&paths[0], &paths[1]).unwrap();
+    rig.ok(add);
+    assert!(is_fenced(&rig));
+}
+
+#[test]
 fn moved_or_copied_file_does_not_lift_fence() {
     let mut rig = Rig::ours();
     fill(&rig.disk("disk"));

@@ -2,7 +2,7 @@
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
 
@@ -13,8 +13,25 @@ const UNIQUE: [&str; 4] = ["dm/uuid", "md/uuid", "wwid", "device/wwid"];
 
 /// Describes what the device `node` stores its data on. `None` if the kernel does not say.
 pub(super) fn identify(node: &Metadata) -> Option<String> {
+    in_sysfs(&sysfs_path(node)?)
+}
+
+/// What [`identify`] gives for a loop device over the whole of `file`.
+pub(super) fn loop_over(file: &Metadata) -> String {
+    format!("{} from byte 0", file_name(ImageId::of(file), file.dev()))
+}
+
+/// The backing file of `node`, if that is a loop device or one of its partitions.
+pub(super) fn backing_file(node: &Metadata) -> Option<PathBuf> {
+    let device = sysfs_path(node)?;
+    let name =
+        device.ancestors().take(2).find_map(|it| fs::read_to_string(it.join("loop/backing_file")).ok())?;
+    Some(name.trim_end_matches('\n').into())
+}
+
+fn sysfs_path(node: &Metadata) -> Option<PathBuf> {
     let (major, minor) = (major(node.rdev()), minor(node.rdev()));
-    in_sysfs(&Path::new("/sys/dev/block").join(format!("{major}:{minor}")).canonicalize().ok()?)
+    Path::new("/sys/dev/block").join(format!("{major}:{minor}")).canonicalize().ok()
 }
 
 /// Tells a file from all others. Without a creation time, inode numbers repeat between file systems.

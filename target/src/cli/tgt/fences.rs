@@ -69,8 +69,7 @@ impl Store {
         let (opened_as, identity) = if metadata.is_file() {
             (path.canonicalize()?, Some(devices::file_name(ImageId::of(&metadata), metadata.dev())))
         } else {
-            let identity =
-                devices::identify(&metadata).map(|text| format!("device-{}", hash(text.as_bytes())));
+            let identity = devices::identify(&metadata).map(|text| device_key(&text));
             let key = identity.clone().unwrap_or_else(|| key_by_name(root, path, metadata.rdev()));
             (root.join("devices").join(key), identity)
         };
@@ -113,17 +112,23 @@ impl Store {
     /// if it comes with registrations.
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
         let own = LunFolder::registered_in(&self.folder);
+        let overlapping = self.overlapping_state()?;
+        if overlapping.as_deref().is_some_and(LunFolder::is_in_use) {
+            return Err(io::Error::other("a loop device and its backing file cannot both be LUNs"));
+        }
+        let mut other =
+            overlapping.as_deref().and_then(LunFolder::registered_in).filter(|it| Some(it) != own.as_ref());
         if !self.is_device() {
-            let indexed = self.identity.as_ref().and_then(|identity| self.other_state(identity));
+            let indexed = || self.identity.as_ref().and_then(|identity| self.other_state(identity));
             let named = || own.is_none().then(|| replaced::state_by_other_name(&self.opened_as)).flatten();
-            if let Some(other) = indexed.or_else(named) {
-                return Err(io::Error::other(format!(
-                    "it has persistent reservations under another name. To keep them, rename {0} to {1}; to discard \
-                     them, delete {0}",
-                    other.display(),
-                    self.folder.display()
-                )));
-            }
+            other = other.or_else(indexed).or_else(named);
+        }
+        if let Some(other) = other {
+            return Err(io::Error::other(format!(
+                "it has persistent reservations under another name. To keep them, {}; to discard them, delete {}",
+                self.advise_rename(&other),
+                other.display()
+            )));
         }
         self.may_take(name)?;
         if own.is_none() {
@@ -152,13 +157,34 @@ impl Store {
         let state = StateLocation::Folder(self.root.clone());
         self.unlink_devices(|link| state.folder_of(link) == other)?;
         Err(io::Error::other(format!(
-            "{} has persistent reservations from a backing store with another name. If this is the same disk, rename \
-             {} to {}; if it is another disk, delete {}",
+            "{} has persistent reservations from a backing store with another name. If this is the same disk, {}; \
+             if it is another disk, delete {}",
             name.text,
-            other.display(),
-            self.folder.display(),
+            self.advise_rename(&other),
             self.link(&name.file).display()
         )))
+    }
+
+    /// The state directory of a loop device's backing file, or of a loop device over this file.
+    fn overlapping_state(&self) -> io::Result<Option<PathBuf>> {
+        let metadata = self.path.metadata()?;
+        if self.is_device() {
+            let backing =
+                devices::backing_file(&metadata).and_then(|file| Self::find(&self.root, &file).ok());
+            return Ok(backing.map(|store| store.folder));
+        }
+        let device = self.root.join("devices").join(device_key(&devices::loop_over(&metadata)));
+        Ok(Some(StateLocation::Folder(self.root.clone()).folder_of(&device)))
+    }
+
+    /// Says how to give this store the state `other`.
+    fn advise_rename(&self, other: &Path) -> String {
+        // If this fails, so does the rename, with its own message.
+        drop(self.folder.parent().map(|parent| make_folder(&HostFiles, parent)));
+        let (from, to) = (other.display(), self.folder.display());
+        // `mv` would put it inside a directory that exists, where it has no effect.
+        let first = if self.folder.exists() { format!("delete {to} and then ") } else { String::new() };
+        format!("{first}rename {from} to {to}")
     }
 
     /// The state with registrations that the link `file` leads to, unless that is this store's.
@@ -204,6 +230,10 @@ fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
     let mut known = names.read_dir().into_iter().flatten().flatten();
     let alias = known.find(|name| name.path().metadata().is_ok_and(|found| found.rdev() == node));
     alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own)
+}
+
+fn device_key(identity: &str) -> String {
+    format!("device-{}", hash(identity.as_bytes()))
 }
 
 fn hash(text: &[u8]) -> String {
