@@ -5,7 +5,7 @@
 //! rbd` gives no access. Each version that changes them has a new key, written before the object that names
 //! it.
 //!
-//! The object `lunkeep.founded.NAME` tells a lost configuration from a new group. Otherwise the next gateway to
+//! The object `lunkeep.founded.NAME` shows that a missing configuration was lost. Otherwise the next gateway to
 //! start would store its own outdated file, and admit initiators that were revoked since.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -144,7 +144,7 @@ impl History {
         })
     }
 
-    /// Applies `change` to the bindings of each object, and tells it whether that is the one at `home`.
+    /// Applies `change` to the bindings of each object. Its second argument is true for the object at `home`.
     /// Returns whether anything has changed.
     pub(crate) fn update(self, change: impl Fn(&mut Vec<Binding>, bool) + Send + 'static) -> Result<bool> {
         bounded(TIMEOUT, move || {

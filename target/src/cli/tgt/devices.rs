@@ -34,7 +34,7 @@ fn sysfs_path(node: &Metadata) -> Option<PathBuf> {
     Path::new("/sys/dev/block").join(format!("{major}:{minor}")).canonicalize().ok()
 }
 
-/// Tells a file from all others. Without a creation time, inode numbers repeat between file systems.
+/// A unique name for a file. Without a creation time, inode numbers repeat between file systems.
 pub(super) fn file_name(ImageId { inode, born }: ImageId, file_system: u64) -> String {
     format!("file-{inode}-{}", born.unwrap_or(file_system))
 }
