@@ -102,6 +102,9 @@ impl State {
                 Ok(_) => {
                     self.flushed.fetch_max(covers, SeqCst);
                     self.cleared.fetch_max(warnings, SeqCst);
+                    // The content may have been replaced while the flush waited for a session.
+                    self.count_warnings();
+                    self.check("flush", Outcome::Unknown)?;
                 }
                 Err(IoError { cause: Cause::CacheLost, .. }) => self.lost.cancel(),
                 Err(error) if is_storage_error(&error.cause) && self.is_dirty() => self.lost.cancel(),
@@ -228,6 +231,8 @@ impl BlockDevice for FailStop {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Waker};
+
     use lunkeep_common::scsi::Sense;
 
     use super::*;
@@ -262,6 +267,19 @@ mod tests {
             export.submit(Io::Flush).await.unwrap_err();
             assert_stopped(&device, &export).await;
         }
+    }
+
+    #[tokio::test]
+    async fn flush_fails_if_the_content_is_replaced_meanwhile() {
+        let (device, export) = dirty().await;
+        device.hold();
+        let mut flush = export.submit(Io::Flush);
+        assert!(flush.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        tokio::task::yield_now().await;
+        assert_eq!(device.log().last().unwrap(), "flush");
+        device.announce(Event::WriteLost { sense: Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED) });
+        device.release(1);
+        assert!(matches!(flush.await.unwrap_err().cause, Cause::CacheLost));
     }
 
     #[tokio::test]
