@@ -52,9 +52,14 @@ pub(super) fn start(
                 if drained { TaskManagementResult::FunctionComplete } else { TaskManagementResult::Rejected }
             }
         };
-        session.lock().task_management_done(cid, itt, response);
+        let closing = sessions_to_close(&shared, &session, function, response);
+        {
+            // Under the lock, so that the initiator cannot go on in a session that is about to close.
+            let mut state = session.lock();
+            state.task_management_done(cid, itt, response);
+            closing.iter().for_each(|other| other.cancel.cancel());
+        }
         session.wake();
-        after_response(&shared, &session, function, response);
     });
 }
 
@@ -175,19 +180,19 @@ pub(super) async fn drained_fully(shared: &Arc<Shared>, draining: Draining) {
     }
 }
 
-/// Closes all sessions of the target after a successful TARGET COLD RESET (RFC 7143 §11.5.1).
-fn after_response(
-    shared: &Arc<Shared>,
-    session: &Arc<SessionHandle>,
+/// A successful TARGET COLD RESET closes all sessions of the target (RFC 7143 §11.5.1).
+fn sessions_to_close(
+    shared: &Shared,
+    session: &SessionHandle,
     function: TaskManagementFunction,
     response: TaskManagementResult,
-) {
-    if function == TaskManagementFunction::TargetColdReset
-        && response == TaskManagementResult::FunctionComplete
+) -> Vec<Arc<SessionHandle>> {
+    if function != TaskManagementFunction::TargetColdReset
+        || response != TaskManagementResult::FunctionComplete
     {
-        let target = |session: &SessionHandle| session.target.as_ref().map(|port| port.name.clone());
-        let own = target(session);
-        let same_target = shared.sessions.all().into_iter().filter(|other| target(other) == own);
-        same_target.for_each(|other| other.cancel.cancel());
+        return Vec::new();
     }
+    let target = |session: &SessionHandle| session.target.as_ref().map(|port| port.name.clone());
+    let own = target(session);
+    shared.sessions.all().into_iter().filter(|other| target(other) == own).collect()
 }
