@@ -530,6 +530,7 @@ mod generate;
 ]};
 #[rustfmt::skip] pub(super) static SAVED: Schema = Schema { name: "Saved", about: "What was written to the configuration file.", fields: &[
     must("file", Text, "The file"),
+    must("notes", List(&Text), "The gateways of a group that have not applied them yet"),
     must("saved", List(&Text), "The changes"),
 ]};
 #[rustfmt::skip] pub(super) static SESSION: Schema = Schema { name: "Session", about: "A session.", fields: &[

@@ -58,7 +58,6 @@ pub(crate) struct Saved {
     /// The changes.
     pub(crate) saved: Vec<String>,
     /// The gateways of a group that have not applied them yet.
-    #[serde(default)]
     pub(crate) notes: Vec<String>,
 }
 

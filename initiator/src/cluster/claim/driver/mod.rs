@@ -96,6 +96,7 @@ impl Claimed {
     }
 
     /// See [`Lun::designator`].
+    #[cfg(feature = "node")]
     pub(crate) fn designator(&self) -> &str {
         self.lun.designator()
     }
