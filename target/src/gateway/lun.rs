@@ -142,6 +142,11 @@ impl GatewayLun {
         self.shared.local.has_initiators.load(Ordering::Relaxed)
     }
 
+    /// Whether an evicted gateway may still be able to write.
+    pub(crate) fn is_fencing(&self) -> bool {
+        !self.shared.state().to_blocklist.is_empty()
+    }
+
     /// Whether this server has just created the image.
     pub(crate) const fn created(&self) -> bool {
         self.created

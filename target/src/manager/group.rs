@@ -19,12 +19,13 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use super::temporary::Temporary;
+use crate::gateway::GatewayLun;
 use crate::gateway::group::{GroupStore, Report, Revision};
 use crate::settings::group::{Stored, VERSION_LINE};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
-use crate::volume::lun::gateway_of;
+use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
 
 /// Part of the error for a change that is stored, but not in force on all gateways.
@@ -276,6 +277,15 @@ impl Manager {
             };
             let behind = reports.iter().filter(|(_, report)| report.applied < version);
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));
+            // A paused gateway keeps its old rules, so it must be blocklisted before the change is answered.
+            let is_fencing =
+                |(_, lun): &(_, Arc<PreparedLun>)| gateway_of(lun).is_some_and(GatewayLun::is_fencing);
+            if waiting.is_empty() && !down.is_empty() && self.inventoried().iter().any(is_fencing) {
+                if since.elapsed() > APPLY_TIMEOUT {
+                    return Err(incomplete("a gateway that does not respond is not blocklisted yet".into()));
+                }
+                continue;
+            }
             // A gateway without an open LUN is visible only through its reports, so allow time for those.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 let note = |(name, _): (&String, _)| {
@@ -346,7 +356,7 @@ impl Manager {
         }
         match self.save_to_group(vec![change], false).await {
             Err(refusal) if !refusal.reason.contains(STORED) => {
-                Err(Refusal { reason: format!("{}\n{}", refusal.reason, undo.await), ..refusal })
+                Err(Refusal { reason: format!("{}; {}", refusal.reason, undo.await), ..refusal })
             }
             saved => saved.map(|(_, notes)| notes),
         }
