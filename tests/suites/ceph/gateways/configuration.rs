@@ -396,7 +396,8 @@ fn renamed_image_stays_served() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }
     let Some(site) = Site::new() else { return };
-    let a = site.start("a", &site.target(""));
+    // The peer answers no pings while the tools run.
+    let a = site.start("a", &site.target("[limits]\nping_interval = 300"));
     let mut peer = site.login(&a, ONE, None).unwrap();
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
     site.ctl("a", &["lun", "snapshot", "0", "--name", "gold"]).expect_success();
