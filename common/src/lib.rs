@@ -18,6 +18,8 @@ pub mod config;
 pub mod limits;
 pub mod login;
 pub mod name;
+#[doc(hidden)]
+pub mod nbd_wire;
 pub mod pdu;
 pub mod scsi;
 pub mod serial;

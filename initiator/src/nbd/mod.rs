@@ -8,7 +8,6 @@
 //! client       NBD client, for a device that another node serves
 //! local        an export as a block device of this machine
 //! negotiation  option handling (no I/O)
-//! wire         encoding of requests and replies (no I/O)
 //! errno        device errors as NBD error codes (no I/O)
 //! ```
 //!
@@ -42,8 +41,9 @@ mod server;
 mod socket;
 #[cfg(test)]
 mod tests;
-mod wire;
 mod zeroing;
+
+use lunkeep_common::nbd_wire as wire;
 
 pub use client::Remote;
 pub use connection::{ConnectionError, serve_connection};

@@ -47,6 +47,7 @@ const UNLISTED: &[(&str, usize)] = &[
     ("lock_driver", 7),
     ("membership_driver", 7),
     ("nbd", 7),
+    ("nbd_wire", 1),
     ("node_daemon", 12),
     ("random", 0),
     ("redirect", 3),

@@ -1,86 +1,89 @@
 //! The NBD wire format: constants, headers and replies. All integers are big-endian (proto.md, "Protocol
-//! phases").
+//! phases"). The initiator's server and the target's client share it; it is not part of the stable API.
+
+#![allow(missing_docs, reason = "the constants have the names of proto.md")]
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// First bytes of a server, "NBDMAGIC".
-pub(super) const NBDMAGIC: u64 = 0x4e42_444d_4147_4943;
+pub const NBDMAGIC: u64 = 0x4e42_444d_4147_4943;
 /// "IHAVEOPT": follows NBDMAGIC in the greeting, and precedes each option.
-pub(super) const IHAVEOPT: u64 = 0x4948_4156_454f_5054;
+pub const IHAVEOPT: u64 = 0x4948_4156_454f_5054;
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 const REQUEST: u32 = 0x2560_9513;
 const SIMPLE_REPLY: u32 = 0x6744_6698;
 const STRUCTURED_REPLY: u32 = 0x668e_33ef;
 
 /// Handshake flags of the server and, with the same numbers, of the client ("Flag fields").
-pub(super) mod handshake {
-    pub(in super::super) const FIXED_NEWSTYLE: u16 = 1;
-    pub(in super::super) const NO_ZEROES: u16 = 1 << 1;
+pub mod handshake {
+    pub const FIXED_NEWSTYLE: u16 = 1;
+    pub const NO_ZEROES: u16 = 1 << 1;
 }
 
 /// Transmission flags ("Transmission flags").
-pub(super) mod transmission {
-    pub(in super::super) const HAS_FLAGS: u16 = 1;
-    pub(in super::super) const READ_ONLY: u16 = 1 << 1;
-    pub(in super::super) const SEND_FLUSH: u16 = 1 << 2;
-    pub(in super::super) const SEND_FUA: u16 = 1 << 3;
-    pub(in super::super) const SEND_TRIM: u16 = 1 << 5;
-    pub(in super::super) const SEND_WRITE_ZEROES: u16 = 1 << 6;
-    pub(in super::super) const SEND_DF: u16 = 1 << 7;
-    pub(in super::super) const CAN_MULTI_CONN: u16 = 1 << 8;
+pub mod transmission {
+    pub const HAS_FLAGS: u16 = 1;
+    pub const READ_ONLY: u16 = 1 << 1;
+    pub const SEND_FLUSH: u16 = 1 << 2;
+    pub const SEND_FUA: u16 = 1 << 3;
+    pub const SEND_TRIM: u16 = 1 << 5;
+    pub const SEND_WRITE_ZEROES: u16 = 1 << 6;
+    pub const SEND_DF: u16 = 1 << 7;
+    pub const CAN_MULTI_CONN: u16 = 1 << 8;
 }
 
 /// Supported options ("Option types").
-pub(super) mod option {
-    pub(in super::super) const EXPORT_NAME: u32 = 1;
-    pub(in super::super) const ABORT: u32 = 2;
-    pub(in super::super) const LIST: u32 = 3;
-    pub(in super::super) const INFO: u32 = 6;
-    pub(in super::super) const GO: u32 = 7;
-    pub(in super::super) const STRUCTURED_REPLY: u32 = 8;
-    pub(in super::super) const LIST_META_CONTEXT: u32 = 9;
-    pub(in super::super) const SET_META_CONTEXT: u32 = 10;
+pub mod option {
+    pub const EXPORT_NAME: u32 = 1;
+    pub const ABORT: u32 = 2;
+    pub const LIST: u32 = 3;
+    pub const INFO: u32 = 6;
+    pub const GO: u32 = 7;
+    pub const STRUCTURED_REPLY: u32 = 8;
+    pub const LIST_META_CONTEXT: u32 = 9;
+    pub const SET_META_CONTEXT: u32 = 10;
 }
 
 /// Replies to options ("Option reply types").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
-pub(super) enum OptionReply {
+pub enum OptionReply {
     Ack = 1,
     Server = 2,
     Info = 3,
     MetaContext = 4,
     ErrUnsupported = (1 << 31) + 1,
     ErrInvalid = (1 << 31) + 3,
+    ErrTlsRequired = (1 << 31) + 5,
     ErrUnknown = (1 << 31) + 6,
     ErrTooBig = (1 << 31) + 9,
 }
 
 /// Information types of NBD_OPT_INFO and NBD_OPT_GO.
-pub(super) mod info {
-    pub(in super::super) const EXPORT: u16 = 0;
-    pub(in super::super) const NAME: u16 = 1;
-    pub(in super::super) const DESCRIPTION: u16 = 2;
-    pub(in super::super) const BLOCK_SIZE: u16 = 3;
+pub mod info {
+    pub const EXPORT: u16 = 0;
+    pub const NAME: u16 = 1;
+    pub const DESCRIPTION: u16 = 2;
+    pub const BLOCK_SIZE: u16 = 3;
 }
 
 /// Flags of requests ("Command flags").
-pub(super) mod command {
-    pub(in super::super) const FUA: u16 = 1;
-    pub(in super::super) const NO_HOLE: u16 = 1 << 1;
-    pub(in super::super) const DF: u16 = 1 << 2;
-    pub(in super::super) const REQ_ONE: u16 = 1 << 3;
+pub mod command {
+    pub const FUA: u16 = 1;
+    pub const NO_HOLE: u16 = 1 << 1;
+    pub const DF: u16 = 1 << 2;
+    pub const REQ_ONE: u16 = 1 << 3;
 }
 
 /// State flags of the metadata context base:allocation.
-pub(super) mod allocation {
-    pub(in super::super) const HOLE: u32 = 1;
-    pub(in super::super) const ZERO: u32 = 1 << 1;
+pub mod allocation {
+    pub const HOLE: u32 = 1;
+    pub const ZERO: u32 = 1 << 1;
 }
 
 /// Request types ("Request types").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Command {
+pub enum Command {
     Read,
     Write,
     Disconnect,
@@ -122,21 +125,21 @@ impl Command {
 
 /// The header of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Request {
-    pub(super) flags: u16,
-    pub(super) command: Command,
+pub struct Request {
+    pub flags: u16,
+    pub command: Command,
     /// The client's identifier for the request, echoed in the reply.
-    pub(super) cookie: u64,
-    pub(super) offset: u64,
-    pub(super) len: u32,
+    pub cookie: u64,
+    pub offset: u64,
+    pub len: u32,
 }
 
 /// Length of a request header.
-pub(super) const REQUEST_LEN: usize = 28;
+pub const REQUEST_LEN: usize = 28;
 
 impl Request {
     /// Decodes a header. Returns `None` on a bad magic number, which means that the stream is out of sync.
-    pub(super) fn decode(bytes: &[u8; REQUEST_LEN]) -> Option<Self> {
+    pub fn decode(bytes: &[u8; REQUEST_LEN]) -> Option<Self> {
         let mut fields = Fields(bytes);
         if fields.u32()? != REQUEST {
             return None;
@@ -151,7 +154,7 @@ impl Request {
     }
 
     /// The header as a client sends it; the data of a write follows.
-    pub(super) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(REQUEST_LEN);
         out.put_u32(REQUEST);
         out.put_u16(self.flags);
@@ -164,17 +167,37 @@ impl Request {
 }
 
 /// Length of an option header.
-pub(super) const OPTION_LEN: usize = 16;
+pub const OPTION_LEN: usize = 16;
 
 /// Option and length of its data; `None` without the magic number.
-pub(super) fn option_header(bytes: &[u8; OPTION_LEN]) -> Option<(u32, u32)> {
+pub fn option_header(bytes: &[u8; OPTION_LEN]) -> Option<(u32, u32)> {
     let mut fields = Fields(bytes);
     (fields.u64()? == IHAVEOPT).then_some(())?;
     Some((fields.u32()?, fields.u32()?))
 }
 
+/// An option as a client sends it.
+pub fn option_request(option: u32, data: &[u8]) -> Bytes {
+    let mut out = BytesMut::with_capacity(OPTION_LEN + data.len());
+    out.put_u64(IHAVEOPT);
+    out.put_u32(option);
+    out.put_u32(u32::try_from(data.len()).unwrap_or(u32::MAX));
+    out.put_slice(data);
+    out.freeze()
+}
+
+/// Length of the header of a reply to an option.
+pub const OPTION_REPLY_LEN: usize = 20;
+
+/// Option, reply type and length of the data; `None` without the magic number.
+pub fn read_option_reply(bytes: &[u8; OPTION_REPLY_LEN]) -> Option<(u32, u32, u32)> {
+    let mut fields = Fields(bytes);
+    (fields.u64()? == OPTION_REPLY).then_some(())?;
+    Some((fields.u32()?, fields.u32()?, fields.u32()?))
+}
+
 /// A reply to an option.
-pub(super) fn option_reply(out: &mut BytesMut, option: u32, reply: OptionReply, data: &[u8]) {
+pub fn option_reply(out: &mut BytesMut, option: u32, reply: OptionReply, data: &[u8]) {
     out.put_u64(OPTION_REPLY);
     out.put_u32(option);
     out.put_u32(reply as u32);
@@ -183,7 +206,7 @@ pub(super) fn option_reply(out: &mut BytesMut, option: u32, reply: OptionReply, 
 }
 
 /// A simple reply ("Simple reply message"); the data of a read follows it.
-pub(super) fn simple_reply(cookie: u64, errno: u32) -> Bytes {
+pub fn simple_reply(cookie: u64, errno: u32) -> Bytes {
     let mut out = BytesMut::with_capacity(16);
     out.put_u32(SIMPLE_REPLY);
     out.put_u32(errno);
@@ -192,17 +215,38 @@ pub(super) fn simple_reply(cookie: u64, errno: u32) -> Bytes {
 }
 
 /// Length of a simple reply.
-pub(super) const REPLY_LEN: usize = 16;
+pub const REPLY_LEN: usize = 16;
 
 /// Error and cookie of a simple reply; `None` on a bad magic number.
-pub(super) fn read_simple_reply(bytes: &[u8; REPLY_LEN]) -> Option<(u32, u64)> {
+pub fn read_simple_reply(bytes: &[u8; REPLY_LEN]) -> Option<(u32, u64)> {
     let mut fields = Fields(bytes);
     (fields.u32()? == SIMPLE_REPLY).then_some(())?;
     Some((fields.u32()?, fields.u64()?))
 }
 
+/// Flags and types of chunks ("Structured reply flags", "Structured reply types").
+pub mod chunk {
+    pub const DONE: u16 = 1;
+
+    pub const NONE: u16 = 0;
+    pub const OFFSET_DATA: u16 = 1;
+    pub const OFFSET_HOLE: u16 = 2;
+    pub const BLOCK_STATUS: u16 = 5;
+    /// Set in every type that reports an error.
+    pub const ERROR_BIT: u16 = 1 << 15;
+    pub const ERROR: u16 = ERROR_BIT + 1;
+}
+
+/// Flags, type and cookie from the first [`REPLY_LEN`] bytes of a chunk, which its 32-bit length follows.
+/// `None` on a bad magic number.
+pub fn read_chunk_header(bytes: &[u8; REPLY_LEN]) -> Option<(u16, u16, u64)> {
+    let mut fields = Fields(bytes);
+    (fields.u32()? == STRUCTURED_REPLY).then_some(())?;
+    Some((fields.u16()?, fields.u16()?, fields.u64()?))
+}
+
 /// Structured replies of one chunk each ("Structured reply chunk message"), so each has NBD_REPLY_FLAG_DONE.
-pub(super) enum Chunk<'a> {
+pub enum Chunk<'a> {
     /// Done, without data.
     None,
     /// The header for `len` bytes of read data at `offset`.
@@ -215,15 +259,13 @@ pub(super) enum Chunk<'a> {
 
 impl Chunk<'_> {
     /// The chunk, without the data of [`Chunk::Data`].
-    pub(super) fn encode(&self, cookie: u64) -> Bytes {
-        const DONE: u16 = 1;
-        const ERROR: u16 = (1 << 15) + 1;
+    pub fn encode(&self, cookie: u64) -> Bytes {
         let mut body = BytesMut::new();
         let (kind, follows) = match *self {
-            Self::None => (0, 0),
+            Self::None => (chunk::NONE, 0),
             Self::Data { offset, len } => {
                 body.put_u64(offset);
-                (1, len)
+                (chunk::OFFSET_DATA, len)
             }
             Self::BlockStatus { context, extents } => {
                 body.put_u32(context);
@@ -231,19 +273,19 @@ impl Chunk<'_> {
                     body.put_u32(len);
                     body.put_u32(state);
                 }
-                (5, 0)
+                (chunk::BLOCK_STATUS, 0)
             }
             Self::Error { errno, message } => {
                 let message = cut(message, MESSAGE_LEN_MAX);
                 body.put_u32(errno);
                 body.put_u16(u16::try_from(message.len()).unwrap_or(0));
                 body.put_slice(message.as_bytes());
-                (ERROR, 0)
+                (chunk::ERROR, 0)
             }
         };
         let mut out = BytesMut::with_capacity(20 + body.len());
         out.put_u32(STRUCTURED_REPLY);
-        out.put_u16(DONE);
+        out.put_u16(chunk::DONE);
         out.put_u16(kind);
         out.put_u64(cookie);
         out.put_u32(u32::try_from(body.len()).unwrap_or(u32::MAX).saturating_add(follows));
@@ -262,29 +304,29 @@ fn cut(text: &str, len: usize) -> &str {
 }
 
 /// A cursor that decodes fields from a byte slice.
-pub(super) struct Fields<'a>(pub(super) &'a [u8]);
+pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
-    pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
+    pub fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
         Some(taken)
     }
 
-    pub(super) fn u16(&mut self) -> Option<u16> {
+    pub fn u16(&mut self) -> Option<u16> {
         Some(u16::from_be_bytes(self.take(2)?.try_into().ok()?))
     }
 
-    pub(super) fn u32(&mut self) -> Option<u32> {
+    pub fn u32(&mut self) -> Option<u32> {
         Some(u32::from_be_bytes(self.take(4)?.try_into().ok()?))
     }
 
-    pub(super) fn u64(&mut self) -> Option<u64> {
+    pub fn u64(&mut self) -> Option<u64> {
         Some(u64::from_be_bytes(self.take(8)?.try_into().ok()?))
     }
 
     /// A length-prefixed string: UTF-8 of at most 4096 bytes ("Values").
-    pub(super) fn text(&mut self) -> Option<&'a str> {
+    pub fn text(&mut self) -> Option<&'a str> {
         let len = usize::try_from(self.u32()?).ok().filter(|len| *len <= 4096)?;
         std::str::from_utf8(self.take(len)?).ok()
     }
