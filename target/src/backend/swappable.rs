@@ -45,6 +45,8 @@ pub struct SwappableDisk {
     storage: AtomicU64,
     /// Whether direct I/O is enabled. It applies to later disks too.
     direct_io: AtomicBool,
+    /// The physical block size to report instead of the current disk's.
+    physical_block: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -114,7 +116,13 @@ impl SwappableDisk {
             has_extents,
             storage,
             direct_io: AtomicBool::new(false),
+            physical_block: None,
         }
+    }
+
+    /// Reports this physical block size for every disk, unless its logical blocks are larger.
+    pub(crate) fn physical_block(self, physical_block: Option<u32>) -> Self {
+        Self { physical_block, ..self }
     }
 
     /// Whether the current disk bypasses the host's page cache; see [`Disk::set_direct_io`].
@@ -267,7 +275,10 @@ impl Disk for SwappableDisk {
     fn geometry(&self) -> Geometry {
         let state = self.lock();
         // A backend changes its size without a swap.
-        state.disk.as_deref().and_then(super::blocking::backend_of).map_or(state.geometry, |it| it.geometry())
+        let backend = state.disk.as_deref().and_then(super::blocking::backend_of);
+        let geometry = backend.map_or(state.geometry, |it| it.geometry());
+        let physical = self.physical_block.unwrap_or(geometry.physical_block);
+        Geometry { physical_block: physical.max(geometry.logical_block), ..geometry }
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {

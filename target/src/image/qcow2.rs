@@ -214,7 +214,9 @@ impl Header {
         if !matches!(version, 2 | 3) {
             return Err(unsupported("version", format!("{version}; only 2 and 3 are supported")));
         }
-        let (features, compression) = if version == 3 { (be64(&bytes, 72), bytes[104]) } else { (0, 0) };
+        let features = if version == 3 { be64(&bytes, 72) } else { 0 };
+        // Before QEMU 5.1 the header ended at byte 104, where the extensions then begin.
+        let compression = if version == 3 && be32(&bytes, 100) > 104 { bytes[104] } else { 0 };
         if version == 3 && !(104..=len).contains(&be32(&bytes, 100).into()) {
             return Err(damaged("header length", format!("{} bytes", be32(&bytes, 100))));
         }

@@ -111,6 +111,7 @@ impl Manager {
                 logins: logins.clone(),
                 golden: spec.from.clone(),
                 identity: spec.identity.clone(),
+                physical_block: spec.physical_block,
                 predecessors: Vec::new(),
             };
             return self.open_rbd(spec.image(), export, place, &served).await;

@@ -26,6 +26,7 @@ pub(crate) struct LunSettings {
     pub(crate) from: Option<PathBuf>,
     pub(crate) from_format: Option<Format>,
     pub(crate) block_size: Option<u32>,
+    pub(crate) physical_block: Option<u32>,
     pub(crate) read_only: bool,
     pub(crate) break_children: bool,
     pub(crate) removable: bool,
@@ -63,6 +64,7 @@ pub(crate) const OPTIONS: &[LunOption] = &[
     option!(from, "from=GOLDEN", Path, Open, path, "Absolute path of the golden image from which a missing image is cloned"),
     option!(from_format, "from_format=qcow2", Text, Open, parsed, "Format of the golden image; absent: detected from name and content"),
     option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096"),
+    option!(physical_block, "physical_block=512", Number, Reopen, block_size, "Physical block size, 512 or 4096; absent: that of the image, or 4096 if it records none"),
     option!(read_only, "ro", Flag, Update, flag, "Reject writes"),
     option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
     option!(removable, "removable", Flag, Update, flag, "The medium is removable"),
@@ -219,6 +221,9 @@ impl LunSettings {
             }
             _ if self.fixed && self.size.is_none() => {
                 Err(("fixed", "`fixed` applies only when an image is created: add a size"))
+            }
+            _ if self.physical_block.is_some_and(|physical| self.block_size > Some(physical)) => {
+                Err(("physical_block", "the physical block size must be at least the logical one"))
             }
             _ if self.write_through && is_rbd(&self.path) => {
                 Err(("write_through", "an RBD LUN has no write cache; remove `write_through`"))

@@ -104,6 +104,7 @@ pub(super) fn check_lun(
     let lun = &sector_size::resolve(lun, before.as_ref(), state, access)?;
     let image = images::check(lun, before.as_ref(), parents)?;
     if let Some(image) = &image {
+        sector_size::check_physical(settings, image.disk.geometry())?;
         let lun = LunSpec { format: Some(image.format), ..lun.clone() };
         images::admit(&lun, &image.file, &mut seen.dependents, settings.break_children)?;
     }

@@ -38,6 +38,7 @@ impl Golden {
     pub(crate) fn clone_if_missing(
         &self,
         lun: &LunSpec,
+        physical_block: Option<u32>,
         parents: &Arc<ParentFolders>,
     ) -> Result<Option<FileKey>, ImageError> {
         if lun.path.try_exists().map_err(|error| self.failed(lun, error))? {
@@ -46,7 +47,10 @@ impl Golden {
         let failed = |reason: VolumeError| self.failed(lun, reason);
         child::make_whole(&self.path).map_err(failed)?;
         let source = Source::open(self, lun, parents).map_err(failed)?;
-        let (format, options) = self.plan(lun, &source, parents)?;
+        let (format, mut options) = self.plan(lun, &source, parents)?;
+        let geometry = source.disk.geometry();
+        let physical = physical_block.unwrap_or(geometry.physical_block).max(geometry.logical_block);
+        options.physical_sector = (format == Format::Vhdx).then_some(physical);
         let (image, golden) = (lun.path.display(), self.path.display());
         let file = if source.can_be_parent(format, &options) {
             let size = (Some(options.size), None);

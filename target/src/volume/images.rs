@@ -96,10 +96,16 @@ pub enum ImageError {
 /// Fails if no size was given, the options are invalid, or the file cannot be written. No file is left
 /// behind.
 pub fn create_if_missing(lun: &LunSpec) -> Result<Option<FileKey>, ImageError> {
+    create(lun, None)
+}
+
+/// As [`create_if_missing`]. Of the formats, only VHDX records the `physical_block` size.
+pub(crate) fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Option<FileKey>, ImageError> {
     if exists(&lun.path)? {
         return Ok(None);
     }
-    let (format, options) = how_to_create(lun)?;
+    let (format, mut options) = how_to_create(lun)?;
+    options.physical_sector = physical_block.filter(|_| format == Format::Vhdx);
     match create_image(&lun.path, format, &options) {
         // Another process created it first; treat it as an existing image.
         Err(ImageError::File(HostFileError::Io { source, .. }))

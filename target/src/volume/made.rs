@@ -7,7 +7,7 @@ use super::dependents;
 use super::images::{self, ImageError};
 use crate::backend::file::{HostFile, ParentFolders, host_children};
 use crate::image::{Access, FileKey, decide};
-use crate::settings::lun::Golden;
+use crate::settings::lun::LunSettings;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
@@ -28,7 +28,7 @@ impl Made {
     /// Creates the image of a LUN when it is missing.
     pub(crate) fn make(
         lun: &LunSpec,
-        golden: Option<&Golden>,
+        settings: &LunSettings,
         state: &StateLocation,
         parents: &Arc<ParentFolders>,
     ) -> Result<Option<Self>, ImageError> {
@@ -36,11 +36,12 @@ impl Made {
         let mut older = states_of(&path, state);
         // A directory that cannot be examined may exist, and must not be removed as ours.
         older.retain(|folder| folder.try_exists().unwrap_or(true));
-        let made = match golden {
-            Some(golden) => golden.clone_if_missing(lun, parents)?,
-            None => images::create_if_missing(lun)?,
+        let golden = settings.golden();
+        let made = match &golden {
+            Some(golden) => golden.clone_if_missing(lun, settings.physical_block, parents)?,
+            None => images::create(lun, settings.physical_block)?,
         };
-        let golden = golden.map(|golden| golden.path.clone());
+        let golden = golden.map(|golden| golden.path);
         Ok(made.map(|key| Self { path, key, golden, state: state.clone(), older }))
     }
 

@@ -136,6 +136,7 @@ impl Opening {
                                 logins,
                                 golden: lun.from.clone(),
                                 identity: lun.identity.clone(),
+                                physical_block: lun.physical_block,
                                 predecessors,
                             },
                         ));
@@ -229,7 +230,7 @@ impl Opening {
         state.check(&spec.path)?;
         refuse_to_replace(settings, state)?;
         golden.iter().for_each(|golden| self.parents.allow_golden(&golden.path));
-        self.made = Made::make(spec, golden.as_ref(), state, &self.parents)?;
+        self.made = Made::make(spec, settings, state, &self.parents)?;
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
         swapped::refuse(&spec.path, state)?;
@@ -247,8 +248,9 @@ impl Opening {
             &mut self.seen.dependents,
             settings.break_children,
         )?;
-        let disk = Arc::new(SwappableDisk::new(image.disk));
+        let disk = Arc::new(SwappableDisk::new(image.disk).physical_block(settings.physical_block));
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
+        sector_size::check_physical(settings, disk.geometry())?;
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
         // State beside the image disappears with it, so other traces must show that the image existed. A

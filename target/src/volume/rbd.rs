@@ -45,6 +45,7 @@ pub(crate) struct Export {
     /// The LUN's `from`.
     pub(crate) golden: Option<PathBuf>,
     pub(crate) identity: ChosenIdentity,
+    pub(crate) physical_block: Option<u32>,
     /// See [`LunConfig::predecessors`]. A running server compares them itself.
     pub(crate) predecessors: Vec<Binding>,
 }
@@ -236,7 +237,7 @@ fn join(
         folder => folder,
     };
     let folder = folder.inspect_err(|_| lun.leave())?;
-    let disk = Arc::new(SwappableDisk::new(lun.disk()));
+    let disk = Arc::new(SwappableDisk::new(lun.disk()).physical_block(export.physical_block));
     let reservations = ReservationConfig {
         store: lun.store(),
         ownership: lun.clone(),

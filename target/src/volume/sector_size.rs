@@ -4,9 +4,12 @@
 //! takes the device's, and the state directory records it.
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
+use super::images::ImageError;
+use crate::backend::file::HostFileError;
 use crate::image::raw::USUAL_BLOCK;
 use crate::image::{Access, Format, Geometry};
 use crate::settings::lun::LunSettings;
@@ -60,6 +63,16 @@ pub(crate) fn as_served(path: &Path, format: Option<Format>, geometry: Geometry)
         Some(logical_block) => Geometry { logical_block, ..geometry },
         None => geometry,
     }
+}
+
+/// Refuses a `physical_block` that is smaller than the logical blocks of the LUN's disk.
+pub(crate) fn check_physical(lun: &LunSettings, geometry: Geometry) -> Result<(), ImageError> {
+    let logical = geometry.logical_block;
+    let Some(physical) = lun.physical_block.filter(|physical| *physical < logical) else { return Ok(()) };
+    let source = io::Error::other(format!(
+        "physical_block={physical} is less than its logical block size of {logical} bytes; omit the option"
+    ));
+    Err(HostFileError::Io { path: lun.path.clone(), source }.into())
 }
 
 /// `None` for anything but a block device. If it cannot be opened, opening the LUN reports why.

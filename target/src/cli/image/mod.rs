@@ -126,7 +126,7 @@ struct NewImageArgs {
     /// Logical sector size: 512 or 4096 (VHDX only) [default: 512, or that of the input image]
     #[arg(long, value_name = "BYTES")]
     sector_size: Option<u32>,
-    /// Physical sector size: 512 or 4096 (VHDX only) [default: 4096]
+    /// Physical sector size: 512 or 4096 (VHDX only) [default: 4096, or that of the input image]
     #[arg(long, value_name = "BYTES")]
     phys_sector_size: Option<u32>,
 }
@@ -152,11 +152,14 @@ impl NewImageArgs {
         }
     }
 
-    /// Options for a copy of `source` with the same sector size, on which partition tables and file systems
-    /// depend. A raw image records none.
+    /// Options for a copy of `source` with the same sector sizes, on which partition tables and file systems
+    /// depend. A raw image records neither, and only VHDX the physical one.
     fn options_of_copy(&self, format: Format, source: Geometry) -> CreateOptions {
         let sector = (format != Format::Raw).then_some(source.logical_block);
-        CreateOptions { logical_sector: self.sector_size.or(sector), ..self.options(source.size) }
+        let logical_sector = self.sector_size.or(sector);
+        let physical = source.physical_block.max(logical_sector.unwrap_or_default());
+        let physical_sector = self.phys_sector_size.or((format == Format::Vhdx).then_some(physical));
+        CreateOptions { logical_sector, physical_sector, ..self.options(source.size) }
     }
 }
 
