@@ -68,6 +68,27 @@ fn added_lun_skips_seen_numbers() {
 }
 
 #[test]
+fn added_lun_is_updated_in_place() {
+    let folder = Folder::new();
+    let (target, mut peer) = start(&folder, "");
+    ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("d.raw"))]);
+    let mut update = |options| {
+        ctl(&target, &["lun", "update", "3", options]);
+        assert!(peer.is_ready(3));
+        let vendor = peer.command_in(3, &[0x12, 0, 0, 0, 36, 0], 36).data[8..16].to_vec();
+        (String::from_utf8(vendor).unwrap(), peer.write_blocks(3, 0, &[7; 512], 512).status == 0)
+    };
+    assert_eq!(update("ro,vendor=OTHER,serial_width=30"), ("OTHER   ".into(), false));
+    assert_eq!(update("ro=false"), ("OTHER   ".into(), true));
+    assert_eq!(update("vendor="), ("LUNKEEP ".into(), true));
+    assert!(ctl_refused(&target, &["lun", "update", "0", "ro"]).contains("configuration"));
+    let error = PROGRAMS.target(["ctl", "lun", "update", "3", "block=4096"]).expect_failure();
+    assert!(error.contains("these can be updated: ro,"), "{error}");
+    ctl(&target, &["--save", "lun", "update", "3", "vendor=SAVED"]);
+    assert!(std::fs::read_to_string(folder.file("lab.toml")).unwrap().contains("SAVED"));
+}
+
+#[test]
 fn start_reports_a_new_number() {
     let folder = Folder::new();
     for (disks, is_reported) in [(&["a", "b"][..], false), (&["b"], true), (&["b"], false)] {

@@ -7,6 +7,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
 use lunkeep_common::config::size::NewSize;
 use lunkeep_common::name::IscsiName;
+use serde_json::{Map, Value};
 
 use super::client::Failure;
 use super::{CtlContext, absolute, list, of_target, save, show};
@@ -19,7 +20,7 @@ use crate::manager::model;
 use crate::manager::model::{AddLun, NewLun};
 use crate::manager::snapshots::model::{DeleteSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots};
 use crate::settings::io;
-use crate::settings::lun::{Kind, LunSettings};
+use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
 
@@ -44,6 +45,7 @@ pub(super) enum Command {
     Remove(NameArgs),
     Grow(GrowArgs),
     Limit(LimitArgs),
+    Update(UpdateArgs),
     Snapshot(SnapshotArgs),
     Reset(ForceArgs),
     Reopen(ReopenArgs),
@@ -225,6 +227,39 @@ fn zero_if_off(limit: Option<NonZeroU64>) -> u64 {
     limit.map_or(0, u64::from)
 }
 
+/// Change the options of a LUN that was added and is not saved yet, while it is served
+#[derive(Debug, Args)]
+pub(super) struct UpdateArgs {
+    /// TARGET/NUMBER, or NUMBER if only one target is served
+    lun: String,
+    /// Options of `serve --disk`: ro, removable, write_through, serial=TEXT, serial_width=N, naa=HEX, second_naa=HEX,
+    /// t10_id=TEXT, vendor=TEXT, product=TEXT, revision=TEXT. `ro=false` clears a flag, and `serial=` restores a default
+    #[arg(value_name = "OPTION[=VALUE],...", required = true, value_delimiter = ',', value_parser = updated_option)]
+    options: Vec<(String, Value)>,
+}
+
+/// Converts an option to its key and value in a request.
+fn updated_option(text: &str) -> Result<(String, Value), String> {
+    let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
+    let updatable = || OPTIONS.iter().filter(|option| option.effect == Effect::Update);
+    let option =
+        updatable().find(|option| [option.key, option.flag_name()].contains(&name)).ok_or_else(|| {
+            format!(
+                "these can be updated: {}",
+                Vec::from_iter(updatable().map(LunOption::flag_name)).join(", ")
+            )
+        })?;
+    let mut lun = LunSettings::default();
+    match value {
+        Some("") => {}
+        Some(value) => (option.set)(&mut lun, value)?,
+        None if option.kind == Kind::Flag => (option.set)(&mut lun, "true")?,
+        None => return Err(format!("it needs a value, as in {}", option.flag)),
+    }
+    let set = serde_json::to_value(model::Options::from(&lun)).map_err(|error| error.to_string())?;
+    Ok((option.key.into(), set.get(option.key).cloned().unwrap_or_default()))
+}
+
 /// Snapshot a LUN: its file is renamed to the snapshot's name, and a new differencing disk takes its place. An RBD LUN gets an RBD snapshot
 #[derive(Debug, Args)]
 pub(super) struct SnapshotArgs {
@@ -323,6 +358,11 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
         Command::Limit(LimitArgs { lun, iops, bandwidth }) => {
             let request = LunLimits { lun: lun.clone(), iops: *iops, bandwidth: *bandwidth };
             context.change("/v1/luns/limit", &request, show::limits)
+        }
+        Command::Update(UpdateArgs { lun, options }) => {
+            let request =
+                Map::from_iter(options.iter().cloned().chain([("lun".into(), lun.as_str().into())]));
+            context.change("/v1/luns/update", &request, show::lun_changed("updated"))
         }
         Command::Snapshot(SnapshotArgs { lun, name }) => {
             let request = model::SnapshotLun { lun: lun.clone(), name: name.clone() };

@@ -45,7 +45,7 @@ pub struct CtlArgs {
     #[arg(long, global = true)]
     json: bool,
 
-    /// Also write the change to the server's configuration file (access; lun add, clone, remove and limit; target add, login, redirect and remove)
+    /// Also write the change to the server's configuration file (access; lun add, clone, remove, limit and update; target add, login, redirect and remove)
     #[arg(long, global = true)]
     save: bool,
 
@@ -93,7 +93,7 @@ enum Command {
     /// Write all temporary changes to the server's configuration file
     Save,
     Drain(DrainArgs),
-    /// LUNs: list, add, clone, detach, remove, grow, limit, snapshot, reset, reopen, eject, insert
+    /// LUNs: list, add, clone, detach, remove, grow, limit, update, snapshot, reset, reopen, eject, insert
     #[command(subcommand)]
     Lun(lun::Command),
     /// Snapshots of all LUNs of a target: create, list, revert, delete, cancel

@@ -84,7 +84,7 @@ impl CtlContext {
 
     /// Rejects `--save`, for the commands that have nothing to save.
     pub(super) fn refuse_save(&self) -> Result<(), Failure> {
-        const USAGE: &str = "--save works only with lun add, clone, remove and limit, target add, login, redirect and remove, and changes of access";
+        const USAGE: &str = "--save works only with lun add, clone, remove, limit and update, target add, login, redirect and remove, and changes of access";
         if self.save { Err(Failure::Usage(USAGE.into())) } else { Ok(()) }
     }
 }
