@@ -2,8 +2,10 @@
 //! tgt too, to show that the robustness suite sends valid iSCSI with it. The modules test our `tgtd` and `tgtadm`.
 
 mod tgt {
+    mod advice;
     mod callers;
     mod equivalence;
+    mod fences;
     mod front_end;
     mod rig;
 }

@@ -18,9 +18,12 @@ use super::{health, model, rbd};
 use crate::backend::file::ParentFolders;
 use crate::device::{AccessState, MediumChange};
 use crate::image::Disk;
+use crate::iscsi::target::LunSetup;
+use crate::server::config::{ReservationConfig, UnitConfig};
 use crate::server::{ChangeError, Remaining};
 use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunAddress;
+use crate::store::registered::{MarkedState, mark_of};
 use crate::volume::error::{CloseError, VolumeError};
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::media;
@@ -253,7 +256,7 @@ impl Manager {
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;
             self.refuse_twin(target, number, &opened)?;
-            self.server.serve_lun(target, lun.setup(number)).await?;
+            self.server.serve_lun(target, self.setup_of(&lun, number)).await?;
             if let Some(own) = self.inventory().get_mut(target) {
                 own.luns.insert(number, lun.clone());
             }
@@ -271,6 +274,27 @@ impl Manager {
                 Err(refusal)
             }
         }
+    }
+
+    /// Under `tgtd`, initiators know a LUN by its numbers and not by its stored identity. So its registrations are
+    /// marked outside its state, and a file that inherits the state counts as another disk.
+    fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunSetup {
+        let setup = lun.setup(number);
+        let Some(root) = &self.fallback_state else { return setup };
+        let UnitConfig { device, disk, reservations, parameters } = &*setup.unit;
+        let store = Arc::new(MarkedState {
+            store: reservations.store.clone(),
+            mark: lun.folder.counts().then(|| mark_of(root, lun.naa)),
+            file: DiskId::of(lun).file.unwrap_or_default(),
+        });
+        let reservations = ReservationConfig { store, ..reservations.clone() };
+        let unit = UnitConfig {
+            device: device.clone(),
+            disk: disk.clone(),
+            reservations,
+            parameters: parameters.clone(),
+        };
+        LunSetup { unit: Arc::new(unit), ..setup }
     }
 
     /// Checks that `opened` shares no identifier with a LUN that is now served.

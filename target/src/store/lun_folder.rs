@@ -308,6 +308,11 @@ impl LunFolder {
         (!is_empty).then_some(lookup.folder)
     }
 
+    /// Where the state of the directory `folder` is, and its identity.
+    pub(crate) fn state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
+        follow(&HostFiles, folder).ok()?.and_then(|lookup| Some((lookup.folder, lookup.identity?)))
+    }
+
     /// Locks the existing state directory `folder`. `None` if a server has it.
     pub(crate) fn lock_unused(folder: &Path) -> Option<File> {
         File::open(folder.join(LOCK)).ok().filter(|lock| lock.try_lock().is_ok())

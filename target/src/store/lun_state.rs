@@ -150,6 +150,12 @@ pub trait LunStateStore: Debug + Send + Sync {
     fn claims(&self) -> Option<&dyn ClaimStore> {
         None
     }
+
+    /// Tells apart the disks that have had this state, where initiators must not take them for one.
+    #[doc(hidden)]
+    fn medium(&self) -> u64 {
+        0
+    }
 }
 
 /// Whether this process may serve a logical unit.

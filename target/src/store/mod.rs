@@ -44,6 +44,7 @@ pub mod parameters;
 pub mod ports;
 #[doc(hidden)]
 pub mod record;
+pub(crate) mod registered;
 pub(crate) mod replace;
 #[doc(hidden)]
 pub mod reservations;

@@ -16,14 +16,14 @@ use super::rig::{Rig, TARGET, has_write_cache};
 
 const NOBODY: u32 = 65534;
 
-fn node(rig: &Rig, name: &str) -> Peer {
+pub(super) fn node(rig: &Rig, name: &str) -> Peer {
     let mut peer = rig.login(&format!("iqn.2026-11.org.example:{name}")).unwrap();
     peer.is_ready(1);
     peer
 }
 
 /// Node a takes a Write Exclusive reservation on LUN 1, without APTPL.
-fn reserve(rig: &Rig) {
+pub(super) fn reserve(rig: &Rig) {
     let mut peer = node(rig, "a");
     for (action, kind, at) in [(0, 0, 15), (1, 1, 7)] {
         let mut keys = [0; 24];
@@ -34,7 +34,7 @@ fn reserve(rig: &Rig) {
 }
 
 /// Whether node b is refused a write of zeros.
-fn is_fenced(rig: &Rig) -> bool {
+pub(super) fn is_fenced(rig: &Rig) -> bool {
     let mut peer = node(rig, "b");
     let status = peer.write_blocks(1, 9, &[0; 512], 512).status;
     peer.logout();
@@ -74,11 +74,16 @@ fn fence_ends_only_with_a_new_blank_file() {
 }
 
 /// A loop device that is detached when it is dropped.
-struct Loop(String);
+pub(super) struct Loop(pub(super) String);
 
 impl Loop {
     fn attach(file: &Path) -> Option<Self> {
-        let attach = || run(foreign::command("losetup").args(["--find", "--show"]).arg(file), PATIENCE);
+        Self::with(file, "")
+    }
+
+    pub(super) fn with(file: &Path, options: &str) -> Option<Self> {
+        let options = ["--find", "--show"].into_iter().chain(options.split_whitespace());
+        let attach = || run(foreign::command("losetup").args(options).arg(file), PATIENCE);
         let attached = foreign::available(&["losetup"]).then(attach).filter(Outcome::success);
         attached.map(|attached| Self(attached.stdout.trim().into()))
     }
@@ -91,14 +96,14 @@ impl Drop for Loop {
 }
 
 /// Puts data on the disk `path`, so that it is not taken for a new one.
-fn fill(path: &Path) {
+pub(super) fn fill(path: &Path) {
     File::options().write(true).open(path).unwrap().write_all_at(b"x", 5 << 20).unwrap();
 }
 
-/// Expects a refusal because of reservations under another name, and returns the paths in its advice.
-fn advice(rig: &Rig, line: &str) -> Vec<String> {
+/// Expects a refusal because of the reservations in other state, and returns the paths in its advice.
+pub(super) fn advice(rig: &Rig, line: &str) -> Vec<String> {
     let outcome = rig.adm(line);
-    assert!(outcome.code() == Some(22) && outcome.stderr.contains("another name"), "{outcome}");
+    assert!(outcome.code() == Some(22) && outcome.stderr.contains("persistent reservations"), "{outcome}");
     let (_, advice) = outcome.stderr.split_once("rename ").unwrap();
     advice.split([' ', ';', '\n']).filter(|word| word.starts_with('/')).map(String::from).collect()
 }
@@ -199,7 +204,7 @@ fn moved_or_copied_file_does_not_lift_fence() {
     rig.ok("-m lu -o delete -t 1 -l 3");
 
     // Declaring the copy another disk leaves the fence of the first.
-    fs::remove_file(&copied[2]).unwrap();
+    fs::remove_dir_all(&copied[2]).unwrap();
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/copy");
     assert!(!is_fenced(&rig));
     rig.ok("-m lu -o delete -t 1 -l 1");
@@ -362,7 +367,12 @@ fn ctl_and_tgtadm_share_a_server() {
     rig.ok("-m lu -o update -t 1 -l 1 --params scsi_sn=new");
     assert!(rig.ctl("--json status").contains("\"iops\":1234"));
     assert!(rig.ok("-m target -o show").contains("Size: 34 MB"));
-    for change in ["lun add added.vhdx,size=8M", "access others allow", &format!("target remove {TARGET}")] {
+    for change in [
+        "lun add added.vhdx,size=8M",
+        "lun update 1 ro",
+        "access others allow",
+        &format!("target remove {TARGET}"),
+    ] {
         assert!(rig.try_ctl(change).expect_failure().contains("with tgtadm"), "{change}");
     }
 }
@@ -444,7 +454,8 @@ fn daemon_starts_ready_and_avoids_tgt_socket() {
     assert!(rig.ok("-m system -o show").contains(" rdwr"));
     assert!(tgtd("--iscsi portal=127.0.0.1:0").expect_failure().contains("another tgtd is using"));
     let portal = rig.ok("-m portal -o show").replace("Portal: ", "portal=").replace(",1\n", "");
-    assert!(tgtd(&format!("-C 1 --iscsi {portal}")).expect_failure().contains("in use"));
+    let error = tgtd(&format!("-C 1 --iscsi {portal}")).expect_failure();
+    assert!(error.contains("in use") && error.contains("--iscsi portal=ADDR:PORT"), "{error}");
     assert_eq!(tgtd("--iser port=1").code(), Some(22));
     rig.ok("-m system -o delete");
     assert_eq!(pid_file.read(), None);

@@ -145,7 +145,7 @@ pub(super) async fn start(
     }
     let targets = || spec.targets.iter().zip(&prepared.targets);
     let server = Server::launch(server_setup(spec, prepared, known)?).await;
-    let server = server.map_err(|error| super::explain(&error))?;
+    let server = server.map_err(|error| super::explain(&error, spec.is_tgtd))?;
     for (wanted, target) in targets() {
         for (number, lun) in wanted.images().filter(|(number, _)| target.luns.contains_key(number)) {
             server

@@ -408,9 +408,12 @@ fn killed() -> Exit {
 }
 
 /// Formats a start error, with advice.
-fn explain(error: &StartError) -> String {
+fn explain(error: &StartError, is_tgtd: bool) -> String {
     let StartError::Bind { address, source } = error else { return error.to_string() };
     let advice = match source.kind() {
+        ErrorKind::AddrInUse if is_tgtd => {
+            "the address is in use. Stop the program that uses it, or choose another port with --iscsi portal=ADDR:PORT"
+        }
         ErrorKind::AddrInUse => {
             "the address is in use. Stop the program that uses it, or choose another port with --listen ADDR:PORT (or \
              `listen` in the configuration); port 0 picks a free one"
@@ -451,7 +454,7 @@ mod tests {
     fn port_in_use_error_gives_advice() {
         let address = "127.0.0.1:3260".parse().unwrap();
         let error = StartError::Bind { address, source: ErrorKind::AddrInUse.into() };
-        let text = explain(&error);
+        let text = explain(&error, false);
         assert!(text.contains("127.0.0.1:3260") && text.contains("--listen"), "{text}");
     }
 }

@@ -74,6 +74,20 @@ impl Records {
     fn account(&self, user: &str) -> Result<Account> {
         self.accounts.iter().find(|account| account.user == user).cloned().ok_or(Error::Missing("account"))
     }
+
+    /// The error for binding a secret that is used in the other direction (RFC 7143 §9.2.1). The server cannot
+    /// tell, since it gets an outgoing account only with the first incoming one.
+    fn same_secret(&self, new: &Account, outgoing: bool) -> Option<Error> {
+        let all = self.targets.values().map(|target| &target.rules).chain([&self.discovery]);
+        let mut opposite =
+            all.flat_map(|it| if outgoing { &it.incoming[..] } else { it.outgoing.as_slice() });
+        let other = opposite.find(|other| other.secret == new.secret)?;
+        Some(Error::invalid(format_args!(
+            "the accounts {:?} and {:?} have the same secret; outgoing and incoming secrets must differ, even across \
+             targets",
+            other.user, new.user
+        )))
+    }
 }
 
 pub(super) struct Admin {
@@ -174,11 +188,16 @@ impl Admin {
             Request::DeleteAccount { user } => self.delete_account(&mut records, &user)?,
             Request::BindAccount { tid, user, outgoing, bind } => {
                 let account = records.account(&user);
+                let clash =
+                    account.as_ref().ok().filter(|_| bind).and_then(|it| records.same_secret(it, outgoing));
                 let (name, rules) = match tid {
                     Some(tid) => records.target(tid).map(|own| (Some(&*own.name), &mut own.rules))?,
                     None => (None, &mut records.discovery),
                 };
-                rules.change(&self.api, name, |rules| rules.bind_account(&account?, outgoing, bind))?;
+                rules.change(&self.api, name, |rules| {
+                    rules.bind_account(&account?, outgoing, bind)?;
+                    clash.map_or(Ok(()), Err)
+                })?;
             }
         }
         Ok(())

@@ -15,7 +15,7 @@ const OPTIONS: &[(char, &str, Option<&str>, &str)] = &[
     ('o', "op", Some("OP"), "new, delete, bind, unbind, show or update"),
     ('t', "tid", Some("N"), "Target id"),
     ('T', "targetname", Some("NAME"), "Target name"),
-    ('F', "force", None, "Delete a target that has sessions"),
+    ('F', "force", None, "Delete a target that has sessions; give a LUN number in use to another disk"),
     ('I', "initiator-address", Some("ADDR"), "Address or network that may log in, or ALL"),
     ('Q', "initiator-name", Some("NAME"), "Initiator that may log in from any address"),
     ('n', "name", Some("KEY"), "Parameter of a target or the system"),
@@ -111,6 +111,9 @@ pub(super) struct Backing {
     pub(super) block_size: Option<String>,
     pub(super) kind: Option<String>,
     pub(super) flags: Option<String>,
+    pub(super) read_only: bool,
+    /// Use the number although a logged-in initiator has seen another disk under it.
+    pub(super) force: bool,
 }
 
 /// The options that were given, by letter.
@@ -254,7 +257,7 @@ impl Options {
             ("target", _) => {
                 (TargetOp::Bind { address: self.text('I'), name: self.text('Q'), bind: op == "bind" }, "tIQ")
             }
-            ("logicalunit", "new") => (TargetOp::NewLun(self.lun()?, self.backing()?), "tlbyEfY"),
+            ("logicalunit", "new") => (TargetOp::NewLun(self.lun()?, self.backing()?), "tlbyEfYPF"),
             ("logicalunit", "update") => {
                 (TargetOp::UpdateLun(self.lun()?, self.text('P').unwrap_or_default()), "tlP")
             }
@@ -272,7 +275,13 @@ impl Options {
             return Err(Error::unsupported(format_args!("device type {kind}; only disks are served")));
         }
         let path = self.text('b').ok_or_else(|| Error::unsupported("a LUN without --backing-store"))?;
-        Ok(Backing { path, block_size: self.text('y'), kind: self.text('E'), flags: self.text('f') })
+        if self.text('P').is_some_and(|params| params != "readonly=1") {
+            return Err(Error::unsupported(
+                "a new LUN takes only readonly=1; set other parameters with --op update",
+            ));
+        }
+        let (block_size, kind, flags) = (self.text('y'), self.text('E'), self.text('f'));
+        Ok(Backing { path, block_size, kind, flags, read_only: self.has('P'), force: self.has('F') })
     }
 }
 

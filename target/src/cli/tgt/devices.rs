@@ -1,6 +1,7 @@
 //! Identifies a block device by what the kernel reports in sysfs, since its name and number can change.
 
-use std::fs::{self, Metadata};
+use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -11,48 +12,64 @@ use crate::store::claims::ImageId;
 /// The attributes that are unique to a device: of device-mapper, MD, NVMe and SCSI.
 const UNIQUE: [&str; 4] = ["dm/uuid", "md/uuid", "wwid", "device/wwid"];
 
-/// Describes what the device `node` stores its data on. `None` if the kernel does not say.
-pub(super) fn identify(node: &Metadata) -> Option<String> {
-    in_sysfs(&sysfs_path(node)?)
+/// The unit of a partition's `start` and `size`, whatever the device's sectors are.
+const SECTOR: u64 = 512;
+
+/// Where a file or device stores its data.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Extent {
+    /// Unique to it.
+    pub(super) name: String,
+    /// The name of what lies below all its partitions and loop devices.
+    pub(super) base: String,
+    /// Its part of that.
+    pub(super) bytes: Range<u64>,
+    /// The path of the base, if that is a file.
+    pub(super) file: Option<PathBuf>,
 }
 
-/// What [`identify`] gives for a loop device over the whole of `file`.
-pub(super) fn loop_over(file: &Metadata) -> String {
-    format!("{} from byte 0", file_name(ImageId::of(file), file.dev()))
+impl Extent {
+    fn whole(name: String, file: Option<PathBuf>) -> Self {
+        Self { base: name.clone(), name, bytes: 0..u64::MAX, file }
+    }
+
+    /// A length of 0 means the rest.
+    fn part(self, suffix: &str, offset: u64, len: u64) -> Self {
+        let start = self.bytes.start.saturating_add(offset);
+        let end = if len == 0 { self.bytes.end } else { self.bytes.end.min(start.saturating_add(len)) };
+        Self { name: format!("{} {suffix}", self.name), bytes: start..end, ..self }
+    }
 }
 
-/// The backing file of `node`, if that is a loop device or one of its partitions.
-pub(super) fn backing_file(node: &Metadata) -> Option<PathBuf> {
-    let device = sysfs_path(node)?;
-    let name =
-        device.ancestors().take(2).find_map(|it| fs::read_to_string(it.join("loop/backing_file")).ok())?;
-    Some(name.trim_end_matches('\n').into())
+/// `None` for a device that the kernel does not identify.
+pub(super) fn identify(path: &Path) -> Option<Extent> {
+    let found = path.metadata().ok()?;
+    if found.is_file() {
+        // Without a creation time, inode numbers repeat between file systems.
+        let ImageId { inode, born } = ImageId::of(&found);
+        let name = format!("file-{inode}-{}", born.unwrap_or(found.dev()));
+        return Some(Extent::whole(name, path.canonicalize().ok()));
+    }
+    let (major, minor) = (major(found.rdev()), minor(found.rdev()));
+    in_sysfs(&Path::new("/sys/dev/block").join(format!("{major}:{minor}")).canonicalize().ok()?)
 }
 
-fn sysfs_path(node: &Metadata) -> Option<PathBuf> {
-    let (major, minor) = (major(node.rdev()), minor(node.rdev()));
-    Path::new("/sys/dev/block").join(format!("{major}:{minor}")).canonicalize().ok()
-}
-
-/// A unique name for a file. Without a creation time, inode numbers repeat between file systems.
-pub(super) fn file_name(ImageId { inode, born }: ImageId, file_system: u64) -> String {
-    format!("file-{inode}-{}", born.unwrap_or(file_system))
-}
-
-fn in_sysfs(device: &Path) -> Option<String> {
+fn in_sysfs(device: &Path) -> Option<Extent> {
     let read = |name: &str| {
         let text = fs::read_to_string(device.join(name)).ok()?;
         Some(text.trim_end_matches('\n').to_owned()).filter(|text| !text.trim().is_empty())
     };
+    let number = |name: &str| read(name)?.parse::<u64>().ok();
     if read("partition").is_some() {
-        return Some(format!("{} from sector {}", in_sysfs(device.parent()?)?, read("start")?));
+        let (whole, start) = (in_sysfs(device.parent()?)?, number("start")?);
+        let [offset, len] = [start, number("size")?].map(|sectors| sectors.saturating_mul(SECTOR));
+        return Some(whole.part(&format!("from sector {start}"), offset, len));
     }
     if let Some(file) = read("loop/backing_file") {
-        let file = fs::metadata(file).ok()?;
-        let file = if file.is_file() { file_name(ImageId::of(&file), file.dev()) } else { identify(&file)? };
-        return Some(format!("{file} from byte {}", read("loop/offset")?));
+        let (whole, offset) = (identify(file.as_ref())?, number("loop/offset")?);
+        return Some(whole.part(&format!("from byte {offset}"), offset, number("loop/sizelimit")?));
     }
-    UNIQUE.into_iter().find_map(|name| Some(format!("{name} {}", read(name)?)))
+    UNIQUE.into_iter().find_map(|name| Some(Extent::whole(format!("{name} {}", read(name)?), None)))
 }
 
 #[cfg(test)]
@@ -66,6 +83,7 @@ mod tests {
             ("sda/device/wwid", "naa.1"),
             ("sda/sda1/partition", "1"),
             ("sda/sda1/start", "2048"),
+            ("sda/sda1/size", "2048"),
             ("sdb/device/wwid", "naa.1"),
             ("dm-0/dm/uuid", "LVM-x"),
             ("dm-1/dm/uuid", ""),
@@ -76,7 +94,9 @@ mod tests {
         }
         let of = |name| in_sysfs(&sysfs.path().join(name));
         assert_eq!(of("sda"), of("sdb"));
-        assert_eq!(of("sda/sda1").unwrap(), "device/wwid naa.1 from sector 2048");
-        assert_eq!((of("dm-0").unwrap(), of("dm-1")), ("dm/uuid LVM-x".into(), None));
+        let Extent { name, base, bytes, .. } = of("sda/sda1").unwrap();
+        assert_eq!((&*name, &*base), ("device/wwid naa.1 from sector 2048", "device/wwid naa.1"));
+        assert_eq!(bytes, 1 << 20..2 << 20);
+        assert_eq!((of("dm-0").unwrap().name, of("dm-1")), ("dm/uuid LVM-x".into(), None));
     }
 }

@@ -51,6 +51,6 @@ impl Error {
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
-        Self::invalid(failure)
+        Self::Invalid(super::advice::for_tgtadm(failure.to_string()))
     }
 }

@@ -1,52 +1,34 @@
-//! Keeps a fence in force when a backing store gets another name.
+//! Keeps a fence in force when a backing store gets another name, or another takes its place.
 //!
 //! tgt forgets reservations with the LUN, so a fenced node can write again after a restart. Here they stay in the
-//! backing store's state directory. To find that again, tgtd's own state directory has symbolic links:
+//! backing store's state directory. The [index](super::index) has each state under the names by which initiators
+//! knew it, and under the bytes that it covered. One rule applies to both: other state may follow state with
+//! registrations only if it is known to belong to another disk.
+//!
+//! A device gets its state through symbolic links in tgtd's state directory:
 //!
 //! * `devices/KEY` leads to a block device while it is served. KEY derives from the device's identity, so the
 //!   server finds the same state whatever the device is called.
 //! * `names/KEY` leads to the path of a device that has no identity, so that an alias gets the same KEY.
-//! * `index/NAME` leads to the state that was last served under a name: the backing store's identity, the target
-//!   name with the LUN, or the `scsi_id`. Another state may take the name over only if that cannot lift a fence.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
-use super::{devices, replaced};
-use crate::store::claims::ImageId;
+use super::devices::{self, Extent};
+use super::index::{Holder, Index, Name, set_link};
+use super::replaced;
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
 use crate::store::record::hex;
-use crate::store::runtime::within;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::registered::mark_of;
+use crate::store::{LunFolder, Naa, StateLocation};
 
 /// The most that is read of a device to see whether it is new.
 const BLANK_DEVICE_MAX: u64 = 4 << 30;
-
-/// A name under which a disk is known.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Name {
-    /// Of its link in the index.
-    file: String,
-    /// For messages.
-    text: String,
-}
-
-impl Name {
-    pub(super) fn of_lun(target: &str, number: u16) -> Self {
-        let file = format!("lun-{number}-{}", target.to_ascii_lowercase());
-        Self { file, text: format!("LUN {number} of {target}") }
-    }
-
-    /// `naa` is the designator that initiators derive from `scsi_id`.
-    pub(super) fn of_id(scsi_id: &str, naa: &str) -> Self {
-        Self { file: format!("id-{naa}"), text: format!("scsi_id {scsi_id}") }
-    }
-}
 
 /// A backing store and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,31 +41,41 @@ pub(super) struct Store {
     pub(super) opened_as: PathBuf,
     location: StateLocation,
     folder: PathBuf,
-    /// Its identity in the index. `None` for a device that the kernel does not identify.
-    identity: Option<String>,
+    /// Tells it from other files and devices.
+    key: String,
+    /// False for a device that the kernel does not identify.
+    is_identified: bool,
+    /// Its bytes, in the file or device that holds them in the end.
+    extent: Name,
+    /// That file.
+    file: Option<PathBuf>,
 }
 
 impl Store {
     pub(super) fn find(root: &Path, path: &Path) -> io::Result<Self> {
-        let metadata = path.metadata()?;
-        let (opened_as, identity) = if metadata.is_file() {
-            (path.canonicalize()?, Some(devices::file_name(ImageId::of(&metadata), metadata.dev())))
-        } else {
-            let identity = devices::identify(&metadata).map(|text| device_key(&text));
-            let key = identity.clone().unwrap_or_else(|| key_by_name(root, path, metadata.rdev()));
-            (root.join("devices").join(key), identity)
+        let (metadata, found) = (path.metadata()?, devices::identify(path));
+        let is_identified = found.is_some();
+        let (key, base, bytes, file) = match found {
+            Some(Extent { name, base, bytes, file }) => (key_of(&name), key_of(&base), bytes, file),
+            None => {
+                let key = key_by_name(root, path, metadata.rdev());
+                (key.clone(), key, 0..u64::MAX, None)
+            }
         };
+        let opened_as =
+            if metadata.is_file() { path.canonicalize()? } else { root.join("devices").join(&key) };
         let location = StateLocation::BesideImage.or_fallback(path, Some(root));
-        let folder = location.folder_of(&opened_as);
-        Ok(Self { root: root.into(), path: path.into(), opened_as, location, folder, identity })
+        let (folder, extent) = (location.folder_of(&opened_as), Name { key: base, text: "it".into(), bytes });
+        let (root, path) = (root.into(), path.into());
+        Ok(Self { root, path, opened_as, location, folder, key, is_identified, extent, file })
     }
 
     fn is_device(&self) -> bool {
         self.opened_as.starts_with(self.root.join("devices"))
     }
 
-    fn link(&self, file: &str) -> PathBuf {
-        self.root.join("index").join(file)
+    fn index<'a>(&'a self, name: &'a Name) -> Index<'a> {
+        Index { root: &self.root, name }
     }
 
     /// Removes the links to other devices that are `stale`.
@@ -101,109 +93,148 @@ impl Store {
         // The server would take the state of any other link that leads to the device now.
         let node = self.path.canonicalize()?;
         self.unlink_devices(|link| link.read_link().is_ok_and(|to| to == node))?;
-        if self.identity.is_none() {
-            let name = self.root.join("names").join(self.opened_as.file_name().unwrap_or_default());
-            set_link(&name, &self.path)?;
+        if !self.is_identified {
+            set_link(&self.root, &self.root.join("names").join(&self.key), &self.path)?;
         }
-        set_link(&self.opened_as, &node)
+        set_link(&self.root, &self.opened_as, &node)
     }
 
     /// Checks that serving it as `name` lifts no fence, and sets the state of a replaced file aside. Returns a note
     /// if it comes with registrations.
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
-        let own = LunFolder::registered_in(&self.folder);
-        let overlapping = self.overlapping_state()?;
-        if overlapping.as_deref().is_some_and(LunFolder::is_in_use) {
-            return Err(io::Error::other("a loop device and its backing file cannot both be LUNs"));
-        }
-        let mut other =
-            overlapping.as_deref().and_then(LunFolder::registered_in).filter(|it| Some(it) != own.as_ref());
-        if !self.is_device() {
-            let indexed = || self.identity.as_ref().and_then(|identity| self.other_state(identity));
-            let named = || own.is_none().then(|| replaced::state_by_other_name(&self.opened_as)).flatten();
-            other = other.or_else(indexed).or_else(named);
-        }
-        if let Some(other) = other {
-            return Err(io::Error::other(format!(
-                "it has persistent reservations under another name. To keep them, {}; to discard them, delete {}",
-                self.advise_rename(&other),
-                other.display()
-            )));
-        }
+        self.check_extent()?;
         self.may_take(name)?;
-        if own.is_none() {
+        if LunFolder::registered_in(&self.folder).is_none()
+            || replaced::set_aside(&self.opened_as, &self.location)?
+        {
             return Ok(None);
         }
-        if let Some((aside, earlier)) = replaced::set_aside(&self.opened_as, &self.location)? {
-            // The earlier file may come back from elsewhere.
-            let link = self.link(&devices::file_name(earlier, self.path.metadata()?.dev()));
-            return set_link(&link, &aside).map(|()| None);
+        Ok(self.naa().map(|naa| {
+            format!(
+                "note: {} keeps its persistent reservations. To discard them, delete the LUN, {} and {}",
+                self.path.display(),
+                self.folder.display(),
+                mark_of(&self.root, naa).display()
+            )
+        }))
+    }
+
+    /// The stored designator in its state.
+    fn naa(&self) -> Option<Naa> {
+        LunFolder::state_in(&self.folder).map(|(_, identity)| identity.naa)
+    }
+
+    fn is_own(&self, folder: &Path) -> bool {
+        let real =
+            |folder: &Path| LunFolder::state_in(folder).map_or_else(|| folder.into(), |(real, _)| real);
+        real(folder) == real(&self.folder)
+    }
+
+    /// The holders of `name` whose reservations it would not have.
+    fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
+        // Its state may have moved. One without registrations may be an old copy.
+        let moved = LunFolder::registered_in(&self.folder).and_then(|_| self.naa());
+        let mut holders = self.index(name).holders()?;
+        holders
+            .retain(|it| Some(it.naa) != moved && !it.state.as_ref().is_some_and(|(at, _)| self.is_own(at)));
+        Ok(holders)
+    }
+
+    /// Whether it is known not to be a disk that had `name`, or a copy: it holds only zeros, or it has passed this
+    /// test and no other has had the name since. Registrations of its own show nothing, since they may be older.
+    fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
+        let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
+        Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.key, naa))
+            || self.is_identified && replaced::is_blank(&self.path, limit)?)
+    }
+
+    /// Checks that no other state governs any of its bytes.
+    pub(super) fn check_extent(&self) -> io::Result<()> {
+        // The file may have been served by `serve` or on another host, which the index does not know.
+        let of_file = self.file.iter().flat_map(|file| {
+            [Self::find(&self.root, file).ok().map(|store| store.folder), replaced::state_by_other_name(file)]
+        });
+        let mut states = Vec::from_iter(of_file.flatten().filter(|folder| !self.is_own(folder)));
+        let others = self.others(&self.extent)?;
+        for holder in &others {
+            let Some((folder, identity)) = &holder.state else { continue };
+            // Its state may have gone to a file that took its name.
+            let is_here = || {
+                let now = Self::find(&self.root, identity.image.as_ref());
+                now.is_ok_and(|now| now.extent.key == self.extent.key)
+            };
+            if holder.has_registrations() || is_here() {
+                states.push(folder.clone());
+            }
         }
-        Ok(Some(format!(
-            "note: {} keeps its persistent reservations. To discard them, delete the LUN and {}",
-            self.path.display(),
-            self.folder.display()
-        )))
+        if states.iter().any(|folder| LunFolder::is_in_use(folder)) {
+            return Err(io::Error::other(
+                "it shares blocks with a LUN's backing store; they cannot both be LUNs",
+            ));
+        }
+        if let Some(other) = states.iter().find_map(|folder| LunFolder::registered_in(folder)) {
+            let mark = LunFolder::state_in(&other).map(|(_, identity)| mark_of(&self.root, identity.naa));
+            let mark = mark.filter(|mark| mark.exists()).map(|mark| format!(" and {}", mark.display()));
+            return Err(io::Error::other(format!(
+                "it has persistent reservations under another name. To keep them, {}; to discard them, delete {}{}",
+                self.advise_rename(Some(&other))?,
+                other.display(),
+                mark.unwrap_or_default()
+            )));
+        }
+        let lost = others.iter().find(|holder| holder.has_registrations());
+        lost.map_or(Ok(()), |lost| self.may_follow(&self.extent, lost, &lost.mark))
     }
 
     /// Checks that initiators that know a disk as `name` are not unfenced by finding this one there.
     pub(super) fn may_take(&self, name: &Name) -> io::Result<()> {
-        let Some(other) = self.other_state(&name.file) else { return Ok(()) };
-        // Either shows that it is not the disk that was there. Registrations of its own do not: they may be older.
-        if LunFolder::is_in_use(&other) || self.is_new()? {
+        // A disk that is served has only changed its number.
+        let fenced = self.others(name)?.into_iter().find(|it| it.has_registrations() && !it.is_served());
+        fenced.map_or(Ok(()), |fenced| self.may_follow(name, &fenced, &self.index(name).folder()))
+    }
+
+    /// Checks that it may have `name` after `fenced`. Deleting `record` overrides that.
+    fn may_follow(&self, name: &Name, fenced: &Holder, record: &Path) -> io::Result<()> {
+        if self.is_another_disk(name)? {
             return Ok(());
         }
-        // With a link that a killed daemon left, the server would take the renamed state for a copy.
-        let state = StateLocation::Folder(self.root.clone());
-        self.unlink_devices(|link| state.folder_of(link) == other)?;
+        let state = fenced.state.as_ref().map(|(folder, _)| &**folder);
+        let origin = match state {
+            Some(_) => "from a backing store with another name".into(),
+            None => {
+                format!("in a directory that was {} and has been moved or deleted", fenced.folder.display())
+            }
+        };
         Err(io::Error::other(format!(
-            "{} has persistent reservations from a backing store with another name. If this is the same disk, {}; \
-             if it is another disk, delete {}",
+            "{} has persistent reservations {origin}. If this is the same disk, {}; if it is another disk, or to do \
+             without them, delete {}",
             name.text,
-            self.advise_rename(&other),
-            self.link(&name.file).display()
+            self.advise_rename(state)?,
+            record.display()
         )))
     }
 
-    /// The state directory of a loop device's backing file, or of a loop device over this file.
-    fn overlapping_state(&self) -> io::Result<Option<PathBuf>> {
-        let metadata = self.path.metadata()?;
-        if self.is_device() {
-            let backing =
-                devices::backing_file(&metadata).and_then(|file| Self::find(&self.root, &file).ok());
-            return Ok(backing.map(|store| store.folder));
-        }
-        let device = self.root.join("devices").join(device_key(&devices::loop_over(&metadata)));
-        Ok(Some(StateLocation::Folder(self.root.clone()).folder_of(&device)))
-    }
-
-    /// Says how to give this store the state `other`.
-    fn advise_rename(&self, other: &Path) -> String {
+    /// Says how to give this store the state `other`, or one whose place is unknown.
+    fn advise_rename(&self, other: Option<&Path>) -> io::Result<String> {
+        // With a link that a killed daemon left, the server would take the renamed state for a copy.
+        let state = StateLocation::Folder(self.root.clone());
+        self.unlink_devices(|link| Some(&*state.folder_of(link)) == other)?;
         // If this fails, so does the rename, with its own message.
         drop(self.folder.parent().map(|parent| make_folder(&HostFiles, parent)));
-        let (from, to) = (other.display(), self.folder.display());
+        let from = other.map_or_else(|| "that directory".into(), |other| other.to_string_lossy());
+        let to = self.folder.display();
         // `mv` would put it inside a directory that exists, where it has no effect.
         let first = if self.folder.exists() { format!("delete {to} and then ") } else { String::new() };
-        format!("{first}rename {from} to {to}")
-    }
-
-    /// The state with registrations that the link `file` leads to, unless that is this store's.
-    fn other_state(&self, file: &str) -> Option<PathBuf> {
-        let folder = self.link(file).read_link().ok().filter(|folder| *folder != self.folder)?;
-        let other = LunFolder::registered_in(&folder)?;
-        (LunFolder::registered_in(&self.folder).as_ref() != Some(&other)).then_some(other)
-    }
-
-    /// Whether it holds only zeros, and is known not to be a disk that was served under another name.
-    fn is_new(&self) -> io::Result<bool> {
-        let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
-        Ok(self.identity.is_some() && replaced::is_blank(&self.path, limit)?)
+        Ok(format!("{first}rename {from} to {to}"))
     }
 
     /// Records that it is served as `name`.
     pub(super) fn record(&self, name: &Name) -> io::Result<()> {
-        let file = self.identity.iter().filter(|_| !self.is_device());
-        file.chain([&name.file]).try_for_each(|file| set_link(&self.link(file), &self.folder))
+        let naa =
+            self.naa().ok_or_else(|| io::Error::other(format!("cannot read {}", self.folder.display())))?;
+        [&self.extent, name]
+            .into_iter()
+            .try_for_each(|name| self.index(name).record(&self.key, naa, &self.folder))
     }
 
     /// Removes its links once it is no longer served. Those in the index stay if it has registrations.
@@ -211,13 +242,7 @@ impl Store {
         if self.is_device() {
             drop(fs::remove_file(&self.opened_as));
         }
-        if LunFolder::registered_in(&self.folder).is_none() {
-            let links =
-                self.identity.iter().chain(names.iter().map(|name| &name.file)).map(|file| self.link(file));
-            for link in links.filter(|link| link.read_link().is_ok_and(|folder| folder == self.folder)) {
-                drop(fs::remove_file(link));
-            }
-        }
+        names.iter().chain([&self.extent]).for_each(|name| self.index(name).prune());
     }
 }
 
@@ -232,23 +257,10 @@ fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
     alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own)
 }
 
-fn device_key(identity: &str) -> String {
+fn key_of(identity: &str) -> String {
     format!("device-{}", hash(identity.as_bytes()))
 }
 
 fn hash(text: &[u8]) -> String {
     hex(&Sha256::digest(text)[..16])
-}
-
-/// Creates or replaces a symbolic link, atomically and durably.
-fn set_link(link: &Path, to: &Path) -> io::Result<()> {
-    if link.read_link().is_ok_and(|now| now == to) {
-        return Ok(());
-    }
-    let folder = link.parent().unwrap_or(link);
-    make_folder(&HostFiles, folder).map_err(io::Error::other)?;
-    let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-    let new = folder.with_file_name(format!("new-{random:x}"));
-    let made = symlink(to, &new).and_then(|()| fs::rename(&new, link));
-    made.and_then(|()| File::open(folder)?.sync_all()).map_err(|error| within(link, &error))
 }

@@ -11,7 +11,8 @@ use serde_json::json;
 use super::api::Api;
 use super::args::{Backing, number};
 use super::error::{Error, Result};
-use super::fences::{Name, Store};
+use super::fences::Store;
+use super::index::Name;
 use crate::image::Format;
 use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
 use crate::manager::{health, model};
@@ -81,7 +82,7 @@ impl Unit {
             return Err(Error::invalid(format_args!("{} is not a file or block device", path.display())));
         }
         // Like tgt, serve a backing store that is not writable as read-only.
-        settings.read_only = rustix::fs::access(&path, Access::WRITE_OK).is_err();
+        settings.read_only = backing.read_only || rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let (real_path, identity) = (path.canonicalize().map_err(failed)?, TgtIdentity::new(tid, number));
         let store = Store::find(state, &path).map_err(failed)?;
         Ok(Self { number, backing, identity, settings, real_path, store, names: Vec::new(), online: true })
@@ -150,8 +151,10 @@ impl Unit {
         self.store.link_device().map_err(|error| self.failed(error))?;
         let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
         let note = note.map_err(|error| self.failed(error))?.flatten();
-        api.post("/v1/luns", &AddLun { target: Some(target.into()), force: false, lun })?;
-        if let Err(error) = name.iter().try_for_each(|name| self.store.record(name)) {
+        api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })?;
+        // A request for another target may have added overlapping blocks meanwhile.
+        let record = |name| self.store.record(name).and_then(|()| self.store.check_extent());
+        if let Err(error) = name.iter().try_for_each(record) {
             remove(api, target, self.number)?;
             return Err(self.failed(error));
         }

@@ -6,11 +6,13 @@
 
 mod access;
 mod admin;
+mod advice;
 mod api;
 mod args;
 mod devices;
 mod error;
 mod fences;
+mod index;
 mod keys;
 mod luns;
 mod paths;

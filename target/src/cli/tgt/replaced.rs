@@ -14,23 +14,25 @@ use rustix::io::Errno;
 use crate::image::Access;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
-use crate::store::lun_folder::aside_of;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, Naa, StateLocation};
 
-/// Sets the state of an earlier file aside if the canonical `path` is a new disk. Returns where it is now, and that
-/// file. State that cannot be read is left for the server to refuse.
-pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<Option<(PathBuf, ImageId)>> {
-    let Ok(Some(identity)) = LunFolder::peek(state, path, Access::ReadWrite) else { return Ok(None) };
+/// Sets the state of an earlier file aside if the canonical `path` is a new disk, and returns whether it did. State
+/// that cannot be read is left for the server to refuse.
+pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> {
+    let Ok(Some(identity)) = LunFolder::peek(state, path, Access::ReadWrite) else { return Ok(false) };
     let served = ImageId { inode: identity.inode, born: identity.born };
     if !path.is_file() || is_near(path, served)? || !is_blank(path, u64::MAX)? {
-        return Ok(None);
+        return Ok(false);
     }
     let folder = state.folder_of(path);
     // The earlier file may still be served, although it was deleted.
-    let Some(_lock) = LunFolder::lock_unused(&folder) else { return Ok(None) };
-    let aside = aside_of(&folder);
-    fs::rename(&folder, &aside)?;
-    Ok(Some((aside, served)))
+    let Some(_lock) = LunFolder::lock_unused(&folder) else { return Ok(false) };
+    fs::rename(&folder, aside_of(&folder, identity.naa)).map(|()| true)
+}
+
+/// Where the state `naa` in `folder` is set aside.
+pub(super) fn aside_of(folder: &Path, naa: Naa) -> PathBuf {
+    folder.with_file_name(format!("old-{naa}.lunkeep"))
 }
 
 /// A state directory beside the file `path` in which that has registrations. It finds those that were made through

@@ -1,0 +1,21 @@
+//! Rewrites the advice in the server's errors, which is meant for `serve` and `ctl`, for `tgtadm`.
+
+/// The server's words, and those that take their place.
+const ADVICE: [(&str, &str); 4] = [
+    (
+        "Serve it read-only (`ro`) or serve a clone (`from=`). The option `break_children` overrides this, and makes \
+         the images that are based on it unusable",
+        "Serve it read-only, with --params readonly=1, or serve a copy",
+    ),
+    (
+        ". To export it through several targets, give it once and write `same_as = \"TARGET/NUMBER\"` in the other \
+         targets",
+        "",
+    ),
+    ("give the new path with --state DIR, or `state` in the configuration", "move it back"),
+    ("give its path to insert the current file", "delete the LUN and add it again to serve the current file"),
+];
+
+pub(super) fn for_tgtadm(error: String) -> String {
+    ADVICE.iter().fold(error, |error, (native, own)| error.replace(native, own))
+}

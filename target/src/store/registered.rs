@@ -1,0 +1,97 @@
+//! Marks, in `tgtd`'s own directory, which LUNs have registrations.
+//!
+//! A LUN's state lies beside its file, and may be renamed or deleted with it. Under `tgtd` the next file with that
+//! LUN number looks like the same disk to initiators, so the fact must outlast the state. The mark is written
+//! before a registration is, and so survives a kill.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::claims::{ClaimStore, ImageId};
+use super::error::StoreError;
+use super::files::HostFiles;
+use super::identity::Naa;
+use super::lun_folder::make_folder;
+use super::lun_state::{LunStateError, LunStateStore, SwapTicket};
+use crate::device::reservation::Record;
+
+/// The empty file that exists while the LUN `naa` has registrations.
+pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
+    root.join("registered").join(naa.to_string())
+}
+
+/// The store of one of `tgtd`'s LUNs.
+#[derive(Debug)]
+pub(crate) struct MarkedState {
+    /// Not shared with other gateways.
+    pub(crate) store: Arc<dyn LunStateStore>,
+    /// `None` for a LUN that was opened read-only, whose state may be a reader's copy.
+    pub(crate) mark: Option<PathBuf>,
+    pub(crate) file: ImageId,
+}
+
+impl MarkedState {
+    fn set(&self) -> Result<(), StoreError> {
+        let Some(mark) = &self.mark else { return Ok(()) };
+        let folder = mark.parent().unwrap_or(mark);
+        if mark.exists() {
+            return Ok(());
+        }
+        make_folder(&HostFiles, folder)?;
+        let made = File::create(mark).and_then(|_| File::open(folder)?.sync_all());
+        made.map_err(|error| {
+            // The next attempt must sync again.
+            self.clear();
+            StoreError::host("create", mark)(error)
+        })
+    }
+
+    /// A mark that stays costs only a needless refusal.
+    fn clear(&self) {
+        drop(self.mark.as_ref().map(fs::remove_file));
+    }
+}
+
+impl LunStateStore for MarkedState {
+    fn is_shared(&self) -> bool {
+        false
+    }
+
+    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+        let loaded = self.store.load();
+        match &loaded {
+            Ok((record, _)) if record.registrations.is_empty() => self.clear(),
+            _ => self.set()?,
+        }
+        loaded
+    }
+
+    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+        Ok(self.compare_and_swap_if(expected, record, &|| true)?.unwrap_or(expected))
+    }
+
+    fn compare_and_swap_if(
+        &self,
+        expected: SwapTicket,
+        record: &Record,
+        wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<SwapTicket>, LunStateError> {
+        if !record.registrations.is_empty() {
+            self.set()?;
+        }
+        let swapped = self.store.compare_and_swap_if(expected, record, wanted)?;
+        if swapped.is_some() && record.registrations.is_empty() {
+            self.clear();
+        }
+        Ok(swapped)
+    }
+
+    fn claims(&self) -> Option<&dyn ClaimStore> {
+        self.store.claims()
+    }
+
+    fn medium(&self) -> u64 {
+        self.file.inode.rotate_left(32) ^ self.file.born.unwrap_or(0)
+    }
+}

@@ -1,0 +1,99 @@
+//! The errors of `tgtadm` advise only what `tgtadm` can do, and that works.
+
+use std::fs;
+
+use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::target::Target;
+use lunkeep_tests::{foreign, programs};
+
+use super::front_end::node;
+use super::rig::Rig;
+
+/// Expects a refusal with `advice`, and with no other option or command.
+#[track_caller]
+fn advises(rig: &Rig, line: &str, advice: &str) {
+    let error = rig.adm(line).expect_failure();
+    assert!(error.contains(advice), "{error}");
+    let rest = error.replace(advice, "");
+    assert!(!rest.contains('`') && !rest.contains(" --"), "{error}");
+}
+
+#[test]
+fn base_image_is_served_read_only() {
+    if !foreign::available(&["qemu-img"]) {
+        return;
+    }
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    rig.disk("base");
+    let create = "create -f qcow2 -F raw -b base overlay.qcow2".split(' ');
+    run(foreign::command("qemu-img").current_dir(rig.folder.path()).args(create), PATIENCE).expect_success();
+    let add = "-m lu -o new -t 1 -l 2 -b base";
+    advises(&rig, add, "--params readonly=1");
+    rig.ok(&format!("{add} --params readonly=1"));
+    let mut peer = node(&rig, "a");
+    peer.is_ready(2);
+    assert_eq!(peer.write_blocks(2, 0, &[7; 512], 512).sense_code(), Some((7, 0x27, 0)));
+    rig.refused("-m lu -o update -t 1 -l 2 --params readonly=0", "opened read-only");
+    rig.refused("-m lu -o new -t 1 -l 3 -b other --params readonly=0,scsi_id=1", "--op update");
+}
+
+#[test]
+fn known_number_is_reused_by_force() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.disk("other");
+    rig.serve("disk");
+    let _peer = node(&rig, "a");
+    advises(&rig, "-m lu -o new -t 1 -l 2 -b disk", "only one LUN");
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    let add = "-m lu -o new -t 1 -l 1 -b other";
+    advises(&rig, add, "--force");
+    rig.ok(&format!("{add} --force"));
+}
+
+#[test]
+fn replaced_medium_is_added_again() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    rig.ok("-m lu -o update -t 1 -l 1 --params removable=1,online=0");
+    fs::rename(rig.folder.file("disk"), rig.folder.file("earlier")).unwrap();
+    rig.disk("disk");
+    advises(&rig, "-m lu -o update -t 1 -l 1 --params online=1", "delete the LUN and add it again");
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    rig.ok("-m lu -o new -t 1 -l 1 -b disk");
+}
+
+#[test]
+fn moved_state_directory_is_moved_back() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    rig.disk("other.raw");
+    let (state, moved) = (rig.folder.name("native"), rig.folder.name("moved"));
+    Target::serve(programs!(), ["--disk", &rig.folder.name("other.raw"), "--state", &state]).stop();
+    fs::rename(&state, &moved).unwrap();
+    let add = "-m lu -o new -t 1 -l 2 -b other.raw";
+    advises(&rig, add, "move it back");
+    fs::rename(&moved, &state).unwrap();
+    rig.ok(add);
+}
+
+#[test]
+fn outgoing_secret_differs_from_every_incoming_one() {
+    for incoming in ["-m account -o bind -t 1 -u in", "-m account -o bind -u in"] {
+        let rig = Rig::ours();
+        for (tid, user) in [(1, "in"), (2, "out")] {
+            rig.ok(&format!("-m target -o new -t {tid} -T iqn.{user}"));
+            rig.ok(&format!("-m account -o new -u {user} -p same"));
+        }
+        let outgoing = "-m account -o bind -t 2 -u out --outgoing";
+        for (first, second) in [(incoming, outgoing), (outgoing, incoming)] {
+            rig.ok(first);
+            rig.refused(second, "must differ");
+            rig.ok(&first.replace("bind", "unbind"));
+        }
+    }
+}

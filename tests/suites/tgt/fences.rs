@@ -1,0 +1,190 @@
+//! Reservations and known disks when backing stores are renamed, copied, replaced or overlap.
+
+use std::fs;
+
+use lunkeep_tests::report::skip;
+use lunkeep_tests::wire::Peer;
+
+use super::front_end::{Loop, advice, fill, is_fenced, node, reserve};
+use super::rig::{Rig, TARGET};
+
+const DELETE: &str = "-m lu -o delete -t 1 -l 1";
+
+fn add(path: &str) -> String {
+    format!("-m lu -o new -t 1 -l 1 -b {path}")
+}
+
+fn rename(rig: &Rig, from: &str, to: &str) {
+    fs::rename(rig.folder.file(from), rig.folder.file(to)).unwrap();
+}
+
+/// Serves `lab/disk`, which holds data.
+fn lab() -> Rig {
+    let rig = Rig::ours();
+    fs::create_dir(rig.folder.file("lab")).unwrap();
+    fill(&rig.disk("lab/disk"));
+    rig.serve("lab/disk");
+    rig
+}
+
+/// Kills the daemon, so that it records nothing more, and starts one with an empty target.
+fn restart(rig: &mut Rig) {
+    rig.start();
+    rig.ok(&format!("-m target -o new -t 1 -T {TARGET}"));
+    rig.ok("-m target -o bind -t 1 -I ALL");
+}
+
+#[test]
+fn copy_is_refused_after_its_directory_was_renamed() {
+    let mut rig = lab();
+    reserve(&rig);
+    restart(&mut rig);
+    rename(&rig, "lab", "old");
+    fs::create_dir(rig.folder.file("lab")).unwrap();
+    for copy in ["old/copy", "lab/disk"] {
+        fs::copy(rig.folder.file("old/disk"), rig.folder.file(copy)).unwrap();
+        rig.refused(&add(copy), "persistent reservations");
+    }
+    let paths = advice(&rig, &add("old/copy"));
+    fs::rename(rig.folder.file("old/disk.lunkeep"), &paths[0]).unwrap();
+    fs::remove_file(rig.folder.file("lab/disk")).unwrap();
+    rig.ok(&add("old/copy"));
+    assert!(is_fenced(&rig));
+}
+
+#[test]
+fn copy_is_refused_after_a_blank_disk_had_the_lun() {
+    for blank in ["blank", "lab/disk"] {
+        let rig = lab();
+        reserve(&rig);
+        rig.ok(DELETE);
+        fs::copy(rig.folder.file("lab/disk"), rig.folder.file("copy")).unwrap();
+        let blank_file = rig.disk(blank);
+        rig.ok(&add(blank));
+        assert!(!is_fenced(&rig));
+        // The new disk keeps its place once it holds data.
+        fill(&blank_file);
+        rig.ok(DELETE);
+        rig.ok(&add(blank));
+        rig.ok(DELETE);
+        rename(&rig, "copy", blank);
+        let paths = advice(&rig, &add(blank));
+        fs::remove_dir_all(&paths[1]).unwrap();
+        fs::rename(&paths[0], &paths[1]).unwrap();
+        rig.ok(&add(blank));
+        assert!(is_fenced(&rig));
+    }
+}
+
+#[test]
+fn deleted_lab_is_forgotten_unless_it_had_registrations() {
+    let mut rig = lab();
+    let again = |rig: &mut Rig| {
+        restart(rig);
+        fs::remove_dir_all(rig.folder.file("lab")).unwrap();
+        fs::create_dir(rig.folder.file("lab")).unwrap();
+        fill(&rig.disk("lab/disk"));
+    };
+    again(&mut rig);
+    rig.ok(&add("lab/disk"));
+
+    reserve(&rig);
+    let mut keys = [0; 24];
+    keys[7] = 0xa;
+    let clear = [0x5f, 3, 0, 0, 0, 0, 0, 0, 24, 0];
+    let mut peer = node(&rig, "a");
+    assert_eq!(peer.command_out(1, &clear, &keys).status, 0);
+    peer.logout();
+    again(&mut rig);
+    rig.ok(&add("lab/disk"));
+
+    reserve(&rig);
+    again(&mut rig);
+    fs::remove_dir_all(&advice(&rig, &add("lab/disk"))[1]).unwrap();
+    rig.ok(&add("lab/disk"));
+    assert!(!is_fenced(&rig));
+}
+
+#[test]
+fn note_says_how_to_discard_reservations() {
+    let mut rig = lab();
+    reserve(&rig);
+    rig.start();
+    let note = rig.serve("lab/disk");
+    rig.ok(DELETE);
+    let (_, advice) = note.split_once("To discard them").unwrap();
+    let paths = Vec::from_iter(advice.split([' ', ',', '\n']).filter(|word| word.starts_with('/')));
+    fs::remove_dir_all(paths[0]).unwrap();
+    // Its state may only have been moved away.
+    rig.refused(&add("lab/disk"), paths[1]);
+    fs::remove_file(paths[1]).unwrap();
+    rig.ok(&add("lab/disk"));
+    assert!(!is_fenced(&rig));
+}
+
+#[test]
+fn returning_initiator_does_not_use_a_replaced_file() {
+    let rig = lab();
+    let mut isids = 1..;
+    // QEMU returns with a new ISID, and does not scan.
+    let mut returns = || {
+        let mut peer = Peer::login(rig.portal, TARGET, isids.next().unwrap());
+        peer.is_ready(1);
+        (peer.write_blocks(1, 0, &[7; 512], 512).sense_code(), peer)
+    };
+    let recreate = |change: &dyn Fn()| {
+        rig.ok("-m target -o delete -t 1 --force");
+        change();
+        rig.serve("lab/disk");
+    };
+    let _first = returns();
+    recreate(&|| ());
+    let (sense, _second) = returns();
+    assert_eq!(sense, None, "the same file");
+    let changes: [&dyn Fn(); 2] = [&|| drop(rig.disk("lab/disk")), &|| fill(&rig.disk("lab/disk"))];
+    let mut sessions = Vec::new();
+    for change in changes {
+        recreate(change);
+        let (sense, mut peer) = returns();
+        assert_eq!(sense, Some((5, 0x25, 0)));
+        assert_eq!(fs::read(rig.folder.file("lab/disk")).unwrap()[0], 0);
+        assert_eq!(peer.command_in(1, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+        assert_eq!(peer.write_blocks(1, 0, &[7; 512], 512).status, 0);
+        sessions.push(peer);
+    }
+}
+
+#[test]
+fn overlapping_parts_of_a_file_share_a_fence() {
+    let rig = Rig::ours();
+    let disk = rig.disk("disk");
+    fill(&disk);
+    let parts = ["-o 4M --sizelimit 4M", "-o 6M", "-o 8M"].map(|options| Loop::with(&disk, options));
+    let [Some(first), Some(across), Some(beside)] = parts else {
+        return skip("", "cannot attach loop devices");
+    };
+    let Some(nested) = Loop::with(first.0.as_ref(), "-o 1M") else { return };
+    let second = |path: &str| format!("-m lu -o new -t 1 -l 2 -b {path}");
+    rig.serve(&first.0);
+    for other in ["disk", &across.0, &nested.0] {
+        rig.refused(&second(other), "cannot both be LUNs");
+    }
+    reserve(&rig);
+    rig.ok(DELETE);
+    for other in ["disk", &across.0, &nested.0] {
+        advice(&rig, &second(other));
+    }
+    rig.ok(&second(&beside.0));
+    rig.ok(&add(&first.0));
+    assert!(is_fenced(&rig));
+}
+
+#[test]
+fn file_is_free_once_another_has_its_name() {
+    let mut rig = lab();
+    restart(&mut rig);
+    rename(&rig, "lab/disk", "lab/earlier");
+    fill(&rig.disk("lab/disk"));
+    rig.ok(&add("lab/disk"));
+    rig.ok("-m lu -o new -t 1 -l 2 -b lab/earlier");
+}
