@@ -380,3 +380,22 @@ pub const TRACE_ANSWER_LEN: usize = 4 << 20;
 
 /// Longest long-poll for events, in seconds.
 pub const EVENTS_WAIT_MAX: u64 = 60;
+
+/// Bytes that are unpacked from a compressed image or an OVA, unless the user gives a size. Zeros take no space,
+/// so without it a small file could keep a decompressor busy for days.
+pub(crate) const UNPACKED_LEN_DEFAULT: u64 = 1 << 40;
+
+/// Containers around one image. `app.ova.gz` with a compressed disk has three.
+pub(crate) const CONTAINERS_MAX: usize = 4;
+
+/// Memory for a decompressor's window. `xz -9` needs 64 MiB, and `zstd --ultra -22` or `--long` 128 MiB.
+#[cfg(feature = "cli")]
+pub(crate) const DECOMPRESSION_WINDOW_MAX: u32 = 512 << 20;
+
+/// Bytes of an OVA's tar headers, of its descriptor and of its manifest, each of which is held in memory.
+#[cfg(feature = "cli")]
+pub(crate) const OVA_METADATA_LEN_MAX: u64 = 8 << 20;
+
+/// Files in an OVA, which are searched for each disk and each line of the manifest.
+#[cfg(feature = "cli")]
+pub(crate) const OVA_FILES_MAX: usize = 256;

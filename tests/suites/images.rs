@@ -5,6 +5,7 @@ mod images {
     mod blind;
     mod chains;
     mod commands;
+    mod compressed;
     mod crashes;
     mod edits;
     mod families;
@@ -20,6 +21,7 @@ mod images {
     mod qcow2_writes;
     mod qemu;
     mod reuse;
+    mod shell;
     mod tails;
     mod together;
     mod vhd_cases;

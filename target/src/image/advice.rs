@@ -49,8 +49,43 @@ pub(super) fn serve_vmdk(path: &Path) -> String {
     format!("serve a copy with {}, or use `image convert`", serve_copy(path, ""))
 }
 
-/// Advice on converting an unsupported VMDK image.
-pub(super) fn convert_vmdk(path: &Path) -> String {
-    let word = |path: &Path| shell(&path.to_string_lossy());
-    format!("convert it with `qemu-img convert -f vmdk -O vhdx {} {}`", word(path), word(&copy_of(path)))
+/// `path` as an argument that no program takes for an option, a protocol or a host.
+fn argument(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_ambiguous = path.is_relative() && (text.starts_with('-') || text.contains(':'));
+    shell(&if is_ambiguous { format!("./{text}") } else { text.into_owned() })
+}
+
+/// Advice on the container at `path`, which holds the image `inner`.
+pub(super) fn copy_container(path: &Path, inner: &Path) -> String {
+    let copy = inner.with_extension("vhdx");
+    // `from` would serve an existing file of that name, so avoid the name that decompressing gives.
+    let copy = if copy == inner { copy_of(inner) } else { copy };
+    format!(
+        "serve a copy with {}, or make one with `lunkeep-target image convert {} {}`",
+        serve(&format!("{},from={}", value(&copy), value(path))),
+        argument(path),
+        argument(&copy)
+    )
+}
+
+/// Advice on an image that only QEMU reads, in its format `name`.
+pub(super) fn convert_with_qemu(path: &Path, name: &str) -> String {
+    format!(
+        "convert it with `qemu-img convert -f {name} -O vhdx {} {}`",
+        argument(path),
+        argument(&copy_of(path))
+    )
+}
+
+/// The command that extracts `members` of a tar archive, or all of them. It overwrites nothing, and
+/// recognizes compression by itself.
+pub(crate) fn extract(archive: &Path, members: &[&str]) -> String {
+    let members: Vec<_> = members.iter().map(|member| format!(" {}", shell(member))).collect();
+    format!(
+        "`tar -xkf {}{}{}`",
+        argument(archive),
+        if members.is_empty() { "" } else { " --" },
+        members.concat()
+    )
 }

@@ -133,7 +133,7 @@ fn too_deep(format: Format) -> OpenError {
 }
 
 /// Wraps an error from `parent` as an error of its child.
-fn parent_error(child: Format, parent: &ParentFile, error: &OpenError) -> OpenError {
+pub(super) fn parent_error(child: Format, parent: &ParentFile, error: &OpenError) -> OpenError {
     OpenError::new(error.kind(), Some(child), "parent", format!("{}: {error}", parent.label))
 }
 

@@ -78,8 +78,8 @@ pub(crate) fn copy_with(
 
 /// Returns the non-zero ranges of `bytes`, at a granularity of 4096 bytes.
 pub(crate) fn data_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> + '_ {
-    let zero =
-        |at: usize| bytes.get(at..bytes.len().min(at + PIECE)).is_none_or(|p| p.iter().all(|b| *b == 0));
+    static ZEROS: [u8; PIECE] = [0; PIECE];
+    let zero = |at: usize| bytes.get(at..bytes.len().min(at + PIECE)).is_none_or(|p| ZEROS.starts_with(p));
     let mut at = 0;
     std::iter::from_fn(move || {
         while at < bytes.len() && zero(at) {

@@ -89,6 +89,12 @@ impl OpenError {
         self
     }
 
+    /// Appends a further remedy.
+    pub(crate) fn advise_also(self, advice: &str) -> Self {
+        let both = format!("{}; {advice}", self.advice);
+        self.advise(both)
+    }
+
     /// The error's category.
     #[must_use]
     pub fn kind(&self) -> OpenErrorKind {

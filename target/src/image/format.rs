@@ -18,8 +18,8 @@ use super::tools::Progress;
 
 use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
-    ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord, Severity, advice, chain, qcow2, raw,
-    vhd, vhdx, vmdk,
+    ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord, Severity, advice, chain, content,
+    qcow2, raw, vhd, vhdx,
 };
 
 /// An image format that can be served.
@@ -494,45 +494,18 @@ impl FromStr for Format {
     type Err = String;
 
     fn from_str(s: &str) -> Result<Self, String> {
-        let vmdk =
-            if s.eq_ignore_ascii_case("vmdk") { " (omit the format to read a .vmdk file)" } else { "" };
+        let by_name = ["vmdk", "vdi", "ova"].into_iter().find(|name| s.eq_ignore_ascii_case(name));
+        let hint =
+            by_name.map(|name| format!(" (omit the format to read a .{name} file)")).unwrap_or_default();
         Self::ALL
             .into_iter()
             .find(|f| f.name().eq_ignore_ascii_case(s))
-            .ok_or_else(|| format!("unknown image format {s:?}; expected raw, vhd, vhdx or qcow2{vmdk}"))
+            .ok_or_else(|| format!("unknown image format {s:?}; expected raw, vhd, vhdx or qcow2{hint}"))
     }
 }
 
-/// Offset, signature and name of formats that are recognised but not supported.
-const FOREIGN: &[(usize, &[u8], &str)] = &[
-    (0, b"QED\0", "a QED image"),
-    (0x40, b"\x7f\x10\xda\xbe", "a VDI image"),
-    (0, b"WithoutFreeSpace", "a Parallels image"),
-    (0, b"WithouFreSpacExt", "a Parallels image"),
-    (0, b"EVF\x09\x0d\x0a\xff\x00", "an EWF (EnCase) image"),
-    (0, b"\x1f\x8b\x08", "a gzip file"),
-    (0, b"\xfd7zXZ\0", "an xz file"),
-    (0, b"BZh", "a bzip2 file"),
-    (0, b"\x28\xb5\x2f\xfd", "a zstd file"),
-];
-
-/// Returns the error for serving a file that starts with `head`, if that is a VMDK signature.
-fn refuse_vmdk(head: &[u8], path: &Path) -> Option<OpenError> {
-    let (detail, advice) = if head.starts_with(b"KDMV") || head.starts_with(b"COWD") {
-        ("this is a VMDK sparse extent, which is not supported", advice::convert_vmdk(path))
-    } else if !head.starts_with(vmdk::SIGNATURE) {
-        return None;
-    } else if vmdk::has_extension(path) {
-        ("this is a VMDK descriptor, which can only be copied", advice::serve_vmdk(path))
-    } else {
-        ("this is a VMDK descriptor with another extension", "rename it to .vmdk".to_owned())
-    };
-    let error = OpenError::new(OpenErrorKind::Unsupported, None, "content", detail);
-    Some(error.advise(format!("{advice}; if it is a raw disk, specify the format raw")))
-}
-
 /// The first bytes of `file`, where most formats have their signature.
-fn head_of(file: &dyn BlockFile) -> io::Result<Vec<u8>> {
+pub(crate) fn head_of(file: &dyn BlockFile) -> io::Result<Vec<u8>> {
     let mut head = vec![0; usize::try_from(file.len()?.min(512)).unwrap_or(512)];
     file.read_exact_at(&mut head, 0)?;
     Ok(head)
@@ -568,8 +541,7 @@ pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Resu
     let io = |e: io::Error| OpenError::new(OpenErrorKind::Io, None, "content", e.to_string());
     let head = head_of(file).map_err(io)?;
     let seen = signatures(file, &head).map_err(io)?;
-    let foreign = FOREIGN.iter().find(|(at, magic, _)| head.get(*at..).is_some_and(|h| h.starts_with(magic)));
-    if let Some(error) = refuse_vmdk(&head, path).filter(|_| seen.is_empty()) {
+    if let Some(error) = content::refuse(&head, path).filter(|_| seen.is_empty()) {
         return Err(error);
     }
     match (&seen[..], Format::of_extension(path)) {
@@ -598,24 +570,17 @@ pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Resu
             ),
             "specify the format option",
         ),
-        ([], named) => match (foreign, named) {
-            (Some((_, _, name)), _) => refuse(
-                OpenErrorKind::Unsupported,
-                format!("this is {name}, which is not supported"),
-                "convert it first, for example with qemu-img convert -O vhdx, or specify the format raw to serve its bytes unchanged",
-            ),
-            (None, Some(Format::Raw)) => Ok(Format::Raw),
-            (None, Some(named)) => refuse(
-                OpenErrorKind::NotRecognised,
-                format!("the extension indicates a {named} image, but the content has no {named} signature"),
-                "the file is damaged or has another format; if it is a raw disk, specify the format raw",
-            ),
-            (None, None) => refuse(
-                OpenErrorKind::NotRecognised,
-                "cannot detect the format from the name or the content".to_owned(),
-                "if it is a raw disk, specify the format raw",
-            ),
-        },
+        ([], Some(Format::Raw)) => Ok(Format::Raw),
+        ([], Some(named)) => refuse(
+            OpenErrorKind::NotRecognised,
+            format!("the extension indicates a {named} image, but the content has no {named} signature"),
+            "the file is damaged or has another format; if it is a raw disk, specify the format raw",
+        ),
+        ([], None) => refuse(
+            OpenErrorKind::NotRecognised,
+            "cannot detect the format from the name or the content".to_owned(),
+            "if it is a raw disk, specify the format raw",
+        ),
     }
 }
 

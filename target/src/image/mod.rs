@@ -9,6 +9,7 @@ pub(crate) mod advice;
 pub mod block_file;
 #[doc(hidden)]
 pub mod chain;
+pub(crate) mod content;
 #[doc(hidden)]
 pub mod copy;
 #[doc(hidden)]

@@ -25,16 +25,18 @@ use std::sync::Arc;
 use imago::qcow2::Qcow2;
 use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder};
 
-use super::chain::{Backing, FoundParent};
+use self::length::Tail;
+use super::chain::{Backing, FoundParent, parent_error};
 use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
 use super::imago_file::ImagoFile;
 use super::{
     Access, BlockFile, CheckReport, CreateError, CreateOptions, Disk, Environment, FileSize, Format,
     ImageInfo, Lineage, OpenError, OpenErrorKind, ParentInfo, decide, padded_file,
 };
+use crate::limits::MAX_CHAIN_DEPTH;
 
 /// The signature at the start of the file. Version 1, a different format, has the same one.
-pub(super) const SIGNATURE: &[u8; 4] = b"QFI\xfb";
+pub(crate) const SIGNATURE: &[u8; 4] = b"QFI\xfb";
 
 const HEADER_LEN: usize = 112;
 /// Size limits in bytes for the L1 table and the refcount table, as in QEMU.
@@ -52,13 +54,51 @@ const EXTERNAL_DATA: u64 = 4;
 const COMPRESSION: u64 = 8;
 const EXTENDED_L2: u64 = 16;
 
+/// Whether the image in `file`, or one below it, has a feature or a format that QEMU reads and [`open`] does not.
+/// A broken chain is left to `open`.
+pub(crate) fn needs_qemu(file: &dyn BlockFile, lineage: &Lineage) -> bool {
+    let is_foreign = |backing: &BackingFile| {
+        let extension = || Path::new(&backing.name).extension()?.to_str();
+        matches!(backing.format.as_deref().or_else(extension), Some("vmdk" | "vdi"))
+    };
+    let needs = |file: &dyn BlockFile| {
+        Header::read(file)
+            .is_ok_and(|header| header.check_readable().is_err() || header.backing.iter().any(is_foreign))
+    };
+    needs(file) || ancestors(file, lineage).any(|found| needs(&*found.parent.file))
+}
+
+/// The qcow2 files below the image in `file`, as far as they are found.
+fn ancestors(file: &dyn BlockFile, lineage: &Lineage) -> impl Iterator<Item = FoundParent> + use<> {
+    let below = |file: &dyn BlockFile, lineage: &Lineage| match find_backing(file, lineage) {
+        Ok(Some((Format::Qcow2, found))) => Some(found),
+        _ => None,
+    };
+    let next = move |found: &FoundParent| below(&*found.parent.file, &found.lineage);
+    std::iter::successors(below(file, lineage), next).take(MAX_CHAIN_DEPTH)
+}
+
+/// Checks that no table or cluster is cut short, in `file` and in the qcow2 files below it. [`open`] accepts a
+/// short last cluster, as `qemu-img check` does, but a copy would turn it into zeros for good.
+pub(crate) fn check_complete(file: &dyn BlockFile, lineage: &Lineage) -> Result<(), OpenError> {
+    let check = |file: &dyn BlockFile| Header::read(file)?.check_length(file, Tail::Complete);
+    check(file)?;
+    ancestors(file, lineage).try_for_each(|FoundParent { parent, .. }| {
+        check(&*parent.file).map_err(|error| parent_error(Format::Qcow2, &parent, &error))
+    })
+}
+
+/// With subclusters, an L2 entry is followed by their bitmap.
+const fn l2_entry_len(features: u64) -> u64 {
+    if features & EXTENDED_L2 == 0 { 8 } else { 16 }
+}
+
 fn damaged(field: &'static str, detail: String) -> OpenError {
     OpenError::damaged(Format::Qcow2, field, detail)
 }
 
 fn unsupported(field: &'static str, detail: impl Into<String>) -> OpenError {
     OpenError::unsupported(Format::Qcow2, field, detail.into())
-        .advise("convert it first, for example with qemu-img convert -O vhdx")
 }
 
 fn number<const LEN: usize>(bytes: &[u8], at: usize) -> [u8; LEN] {
@@ -80,7 +120,9 @@ struct Header {
     size: u64,
     /// The offset of the L1 table, and the number of entries that the size needs.
     l1: (u64, u64),
-    dirty: bool,
+    /// The incompatible features.
+    features: u64,
+    compression: u8,
     snapshots: u32,
     backing: Option<BackingFile>,
 }
@@ -149,7 +191,7 @@ impl BackingFile {
                     let detail =
                         format!("the format of {name:?} is not recorded, and its extension does not tell");
                     OpenError::unsupported(Format::Qcow2, "backing file", detail)
-                        .advise("record it with qemu-img rebase -u -b BACKING -F FORMAT IMAGE")
+                        .advise("record it with `qemu-img rebase -u -b BACKING -F FORMAT IMAGE`")
                 })?,
         };
         Ok((format, found))
@@ -220,7 +262,7 @@ impl Header {
         if version == 3 && !(104..=len).contains(&be32(&bytes, 100).into()) {
             return Err(damaged("header length", format!("{} bytes", be32(&bytes, 100))));
         }
-        Self::check_features(&bytes, features, compression)?;
+        Self::check_features(&bytes, features)?;
         let cluster_bits = be32(&bytes, 20);
         if !(9..=21).contains(&cluster_bits) {
             return Err(damaged("cluster bits", format!("{cluster_bits}; expected 9 to 21")));
@@ -241,8 +283,8 @@ impl Header {
             Err(damaged(field, format!("{length} bytes at {at:#x}, in a file of {len} bytes")))
         };
         let l1_entries = u64::from(be32(&bytes, 36));
-        // Each L1 entry points to an L2 table, which is one cluster of 8-byte entries.
-        let needed = size.div_ceil(cluster_size * (cluster_size / 8));
+        // Each L1 entry points to an L2 table, which is one cluster of entries.
+        let needed = size.div_ceil(cluster_size * (cluster_size / l2_entry_len(features)));
         if l1_entries < needed {
             return Err(damaged("first table", format!("{l1_entries} entries; the size needs {needed}")));
         }
@@ -254,42 +296,47 @@ impl Header {
         }
         let extensions = if version == 3 { be32(&bytes, 100) } else { 72 };
         let backing = BackingFile::read(file, &bytes, extensions, cluster_size.min(len))?;
-        let (dirty, snapshots) = (features & DIRTY != 0, be32(&bytes, 60));
-        Ok(Self { version, cluster_size, size, l1: (be64(&bytes, 40), needed), dirty, snapshots, backing })
+        let (l1, snapshots) = ((be64(&bytes, 40), needed), be32(&bytes, 60));
+        Ok(Self { version, cluster_size, size, l1, features, compression, snapshots, backing })
     }
 
-    fn check_length(&self, file: &dyn BlockFile) -> Result<(), OpenError> {
-        match length::missing_cluster(file, self.l1, self.cluster_size) {
+    fn check_length(&self, file: &dyn BlockFile, tail: Tail) -> Result<(), OpenError> {
+        match length::missing_cluster(file, self, tail) {
             Ok(None) => Ok(()),
             Ok(Some(at)) => Err(damaged(
                 "file",
-                format!("it ends before its cluster at {at}: it was truncated, or not copied completely"),
+                format!(
+                    "it ends before the end of its cluster at {at}: it was truncated, or not copied completely"
+                ),
             )),
             Err(error) => Err(OpenError::io(Format::Qcow2, "tables", error)),
         }
     }
 
-    fn check_features(bytes: &[u8], features: u64, compression: u8) -> Result<(), OpenError> {
+    /// Refuses what QEMU reads and imago does not.
+    fn check_readable(&self) -> Result<(), OpenError> {
+        let (field, detail) = match self.compression {
+            _ if self.features & EXTENDED_L2 != 0 => ("subclusters", "only QEMU reads them"),
+            0 => return Ok(()),
+            1 => ("zstd compression", "only QEMU reads it"),
+            other => return Err(unsupported("compression", format!("of the unknown type {other}"))),
+        };
+        Err(unsupported(field, detail))
+    }
+
+    fn check_features(bytes: &[u8], features: u64) -> Result<(), OpenError> {
         let encryption = be32(bytes, 32);
         if encryption != 0 {
             return Err(unsupported("encryption", format!("the content is encrypted (method {encryption})")));
         }
         if features & CORRUPT != 0 {
             return Err(damaged("features", "the image is marked as corrupt".to_owned())
-                .advise("repair it with qemu-img check -r all"));
+                .advise("repair it with `qemu-img check -f qcow2 -r all IMAGE`"));
         }
-        for (bit, what) in [(EXTERNAL_DATA, "an external data file"), (EXTENDED_L2, "subclusters")] {
-            if features & bit != 0 {
-                return Err(unsupported("features", format!("the image has {what}")));
-            }
+        if features & EXTERNAL_DATA != 0 {
+            return Err(unsupported("features", "the image has an external data file"));
         }
-        if compression != 0 {
-            return Err(unsupported(
-                "compression",
-                format!("of type {compression}; only deflate is supported"),
-            ));
-        }
-        let known = DIRTY | COMPRESSION;
+        let known = DIRTY | COMPRESSION | EXTENDED_L2;
         if features & !known != 0 {
             return Err(unsupported("features", format!("unknown bits {:#x}", features & !known)));
         }
@@ -312,7 +359,8 @@ pub fn open(
         return Err(not_writable());
     }
     let header = Header::read(&*file)?;
-    header.check_length(&*file)?;
+    header.check_readable()?;
+    header.check_length(&*file, Tail::MayBeShort)?;
     let storage = file.storage();
     let file = ImagoFile::new(file, "the image").map_err(|e| OpenError::io(Format::Qcow2, "file", e))?;
     let opened =
@@ -381,7 +429,7 @@ pub fn inspect(file: &Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError> {
     info.physical_sector = 4096;
     info.total_blocks = Some(header.size.div_ceil(header.cluster_size));
     info.parent = header.backing.map(|backing| ParentInfo { id: None, names: vec![backing.name] });
-    if header.dirty {
+    if header.features & DIRTY != 0 {
         info.warnings.push(
             "it was not closed cleanly: its reference counts may be wrong, which does not affect reading"
                 .to_owned(),
@@ -402,7 +450,7 @@ pub fn check(
     _repair: bool,
     _env: &Arc<dyn Environment>,
 ) -> Result<CheckReport, OpenError> {
-    Header::read(&**file)?.check_length(&**file)?;
+    Header::read(&**file)?.check_length(&**file, Tail::MayBeShort)?;
     Err(OpenError::unsupported(Format::Qcow2, "check", "checking qcow2 images is not supported")
-        .advise("use qemu-img check"))
+        .advise("use `qemu-img check -f qcow2 IMAGE`"))
 }

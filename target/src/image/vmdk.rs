@@ -1,5 +1,5 @@
 //! Reads VMDK images with flat extents through imago, as a source for copies. VMDK is not a
-//! [`Format`](super::Format): it is never served.
+//! [`Format`](super::Format).
 //!
 //! imago supports neither sparse extents nor snapshots. It also rejects the descriptors that VMware writes,
 //! for keys such as `encoding` and the extent type `VMFS`, so it gets a reduced copy of the descriptor.
@@ -14,7 +14,7 @@ use imago::{FormatAccess, FormatDriverBuilder, Mapping, StorageOpenOptions};
 
 use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
 use super::imago_file::ImagoFile;
-use super::{BlockFile, Disk, Lineage, MemoryFile, OpenError, OpenErrorKind, advice};
+use super::{BlockFile, Disk, Lineage, MemoryFile, OpenError, OpenErrorKind};
 
 /// The signature at the start of a descriptor file.
 pub(super) const SIGNATURE: &[u8] = b"# Disk DescriptorFile";
@@ -32,16 +32,9 @@ pub(crate) fn has_extension(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vmdk"))
 }
 
-/// Opens the image whose descriptor is `file`, with the extents that `lineage` finds. `None` unless both name
-/// and content are those of a descriptor, because a guest can write one to a raw disk.
-pub(crate) fn open(
-    file: &dyn BlockFile,
-    path: &Path,
-    lineage: &Lineage,
-) -> Result<Option<Arc<dyn Disk>>, OpenError> {
-    if !has_extension(path) {
-        return Ok(None);
-    }
+/// Opens the VMDK image in `file`, with the extents that `lineage` finds. `None` if it is sparse or a snapshot,
+/// which only QEMU reads.
+pub(crate) fn open(file: &dyn BlockFile, lineage: &Lineage) -> Result<Option<Arc<dyn Disk>>, OpenError> {
     let failed = |e| error(OpenErrorKind::Io, e);
     let len = file.len().map_err(failed)?;
     let mut text = vec![0; usize::try_from(len.min(DESCRIPTOR_LEN_MAX)).unwrap_or(0)];
@@ -52,8 +45,10 @@ pub(crate) fn open(
     if len > DESCRIPTOR_LEN_MAX {
         return Err(error(OpenErrorKind::Damaged, format_args!("the descriptor is {len} bytes long")));
     }
-    let reduced = reduce(&String::from_utf8_lossy(&text))
-        .map_err(|detail| error(OpenErrorKind::Unsupported, detail).advise(advice::convert_vmdk(path)))?;
+    let reduced = reduce(&String::from_utf8_lossy(&text));
+    let Some(reduced) = reduced.map_err(|detail| error(OpenErrorKind::Unsupported, detail))? else {
+        return Ok(None);
+    };
     let descriptor = MemoryFile::with_len(0);
     descriptor.write_all_at(reduced.as_bytes(), 0).map_err(failed)?;
     let descriptor = ImagoFile::new(Arc::new(descriptor), "descriptor").map_err(failed)?;
@@ -68,27 +63,31 @@ pub(crate) fn open(
 }
 
 /// Reduces a descriptor to its version and extents, in the form that imago accepts and with line numbers
-/// preserved. The error names the unsupported feature.
-fn reduce(descriptor: &str) -> Result<String, String> {
+/// preserved. `None` if the image needs QEMU. The error names the unsupported feature.
+fn reduce(descriptor: &str) -> Result<Option<String>, String> {
     let (mut reduced, mut extents) = (String::new(), 0);
+    let (mut needs_qemu, mut skipped_by_qemu) = (false, None);
     // Descriptors may be padded with zeros.
     for line in descriptor.split('\0').next().unwrap_or_default().lines().map(str::trim) {
         let mut words = line.split_whitespace();
         let setting = line.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
         match (words.next(), words.nth(1), setting) {
-            (Some("RW" | "RDONLY" | "NOACCESS"), kind, _) => {
+            (Some(access @ ("RW" | "RDONLY" | "NOACCESS")), kind, _) => {
                 extents += 1;
+                // QEMU would leave the extent out, and move the later ones (`vmdk_parse_extents`).
+                if access != "RW" || kind == Some("ZERO") {
+                    skipped_by_qemu = Some(line);
+                }
                 match kind {
                     Some("FLAT" | "ZERO") | None => reduced.push_str(line),
                     // A flat extent on ESXi.
                     Some("VMFS") => reduced.push_str(&line.replacen("VMFS", "FLAT", 1)),
+                    Some("SPARSE" | "VMFSSPARSE") => needs_qemu = true,
                     Some(kind) => return Err(format!("extents of type {kind:?} are not supported")),
                 }
             }
             (_, _, Some(("version", _))) => reduced.push_str(line),
-            (_, _, Some(("parentFileNameHint", _))) => {
-                return Err("the image is a snapshot of another one, which is not supported".to_owned());
-            }
+            (_, _, Some(("parentFileNameHint", _))) => needs_qemu = true,
             (_, _, Some((key, _))) if key.starts_with("encryption.") => {
                 return Err("the image is encrypted".to_owned());
             }
@@ -99,7 +98,10 @@ fn reduce(descriptor: &str) -> Result<String, String> {
     if extents > EXTENTS_MAX {
         return Err(format!("it has {extents} extents; at most {EXTENTS_MAX} are supported"));
     }
-    Ok(reduced)
+    match skipped_by_qemu.filter(|_| needs_qemu) {
+        Some(line) => Err(format!("the extent {line:?} is not supported in a sparse image or a snapshot")),
+        None => Ok((!needs_qemu).then_some(reduced)),
+    }
 }
 
 /// Rejects an extent file that is too short: imago would read its missing part as zeros.

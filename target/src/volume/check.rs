@@ -8,7 +8,8 @@ use std::sync::Arc;
 use super::error::PrepareError;
 use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
-use super::{clone, displaced, sector_size, swapped};
+use super::source::Source;
+use super::{displaced, sector_size, swapped};
 use crate::backend::file::{HostFileError, ParentFolders};
 use crate::settings::address::{self, ControlError};
 use crate::settings::ceph;
@@ -77,7 +78,7 @@ pub(super) fn check_lun(
     (state, parents): (&StateLocation, &Arc<ParentFolders>),
     place: &str,
     seen: &mut Seen,
-) -> Result<(Option<OpenImage>, Option<clone::Source>), PrepareError> {
+) -> Result<(Option<OpenImage>, Option<Source>), PrepareError> {
     let (lun, golden) = (&sector_size::of_new(settings, state), settings.golden());
     let serial = lun.serial.as_ref().map(Serial::as_str);
     if is_rbd(&lun.path) {
@@ -90,7 +91,7 @@ pub(super) fn check_lun(
     golden.iter().for_each(|golden| parents.allow_golden(&golden.path));
     if !lun.path.exists() {
         let locked = match golden {
-            Some(golden) => (None, Some(golden.check(lun, parents)?)),
+            Some(golden) => (None, golden.check(lun, parents)?),
             None => (images::check(lun, None, parents)?, None),
         };
         seen.new_image(place, &lun.path)?;

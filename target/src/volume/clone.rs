@@ -5,36 +5,63 @@
 use std::fmt::Display;
 use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::error::VolumeError;
 use super::images::{self, ImageError};
-use super::{child, displaced, vmdk};
+use super::source::{Kind, Progress, Request, Source};
+use super::{child, displaced};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, host_children};
 use crate::image::copy::copy_with;
 use crate::image::{
-    Access, Allocation, BlockFile, CreateOptions, Disk, Environment, FileKey, Format, OpenErrorKind, decide,
-    padded_file, raw,
+    Access, Allocation, BlockFile, CreateOptions, Environment, FileKey, Format, Geometry, decide, raw,
 };
+use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::settings::lun::Golden;
+use crate::settings::paths::folder_of;
 use crate::settings::spec::{CreateSpec, LunSpec};
 use crate::store::snapshots;
 
+/// How often a long copy is logged.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What an image file may have beyond twice its disk's size: a VHDX's log and a block of the largest size.
+const METADATA_LEN: u64 = 512 << 20;
+
 impl Golden {
     /// Checks that the missing image of `lun` can be created. The golden image stays locked while the result
-    /// lives.
-    pub(crate) fn check(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Source, ImageError> {
-        let source = Source::open(self, lun, parents).map_err(|reason| self.failed(lun, reason))?;
-        let (format, _) = self.plan(lun, &source, parents)?;
+    /// lives. A container is not unpacked, so that a reload does that only once.
+    pub(crate) fn check(
+        &self,
+        lun: &LunSpec,
+        parents: &Arc<ParentFolders>,
+    ) -> Result<Option<Source>, ImageError> {
+        if self.check_container(lun, parents)? {
+            return Ok(None);
+        }
+        let source = self.open(lun, parents).map_err(|reason| self.failed(lun, reason))?;
+        let (format, _) = self.plan(lun, source.disk.geometry())?;
         if let Ok(id) = host_children::identity_at(&self.path, format) {
             displaced::refuse_earlier_clone(&self.path, id, &lun.path)
                 .map_err(|reason| self.failed(lun, reason))?;
         }
-        Ok(source)
+        Ok(Some(source))
     }
 
-    /// As [`images::create_if_missing`].
+    /// Whether the golden image is in a container. If so, checks what is known without unpacking it.
+    fn check_container(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<bool, ImageError> {
+        let is_packed = self.request(lun, parents).is_packed().map_err(|reason| self.failed(lun, reason))?;
+        if is_packed {
+            let create = lun.create.or(Some(CreateSpec { size: 1 << 20, allocation: Allocation::Dynamic }));
+            images::validate_new(&LunSpec { create, ..lun.clone() })?;
+        }
+        Ok(is_packed)
+    }
+
+    /// As [`images::create`].
     pub(crate) fn clone_if_missing(
         &self,
         lun: &LunSpec,
@@ -45,10 +72,12 @@ impl Golden {
             return Ok(None);
         }
         let failed = |reason: VolumeError| self.failed(lun, reason);
-        child::make_whole(&self.path).map_err(failed)?;
-        let source = Source::open(self, lun, parents).map_err(failed)?;
-        let (format, mut options) = self.plan(lun, &source, parents)?;
+        if !self.check_container(lun, parents)? {
+            child::make_whole(&self.path).map_err(failed)?;
+        }
+        let source = self.open(lun, parents).map_err(failed)?;
         let geometry = source.disk.geometry();
+        let (format, mut options) = self.plan(lun, geometry)?;
         let physical = physical_block.unwrap_or(geometry.physical_block).max(geometry.logical_block);
         options.physical_sector = (format == Format::Vhdx).then_some(physical);
         let (image, golden) = (lun.path.display(), self.path.display());
@@ -65,20 +94,41 @@ impl Golden {
                 source.copy(&file, format, &options).map_err(|error| self.failed(lun, error))?;
             }
             new.commit(Existing::Keep)?;
+            if format != Format::Vhdx && physical == 512 && physical_block.is_none() {
+                tracing::warn!(%image, "a {format} image does not record the golden image's physical sector size; add physical_block=512 to keep it");
+            }
             file
         };
         tracing::info!(%image, %golden, "clone created");
         file.key().map(Some).map_err(|error| self.failed(lun, error))
     }
 
-    /// The format and the options of the clone.
-    fn plan(
-        &self,
-        lun: &LunSpec,
-        source: &Source,
-        parents: &Arc<ParentFolders>,
-    ) -> Result<(Format, CreateOptions), ImageError> {
-        let (format, golden) = (images::format_of_new(lun)?, source.disk.geometry());
+    fn request<'a>(&'a self, lun: &'a LunSpec, parents: &'a Arc<ParentFolders>) -> Request<'a> {
+        let of_size = |create: CreateSpec| create.size.saturating_mul(2).saturating_add(METADATA_LEN);
+        Request {
+            path: &self.path,
+            format: self.format,
+            format_option: "from_format=",
+            raw_block: lun.logical_block.unwrap_or(raw::USUAL_BLOCK),
+            parents,
+            scratch: folder_of(&lun.path),
+            unpacked_max: lun.create.map_or(UNPACKED_LEN_DEFAULT, of_size),
+            size_option: "size=",
+        }
+    }
+
+    fn open(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Source, VolumeError> {
+        snapshots::refuse_deleted(&self.path).map_err(VolumeError::Reported)?;
+        let source = self.request(lun, parents).open(&mut logger(&lun.path))?;
+        if let Kind::Native(format) = source.kind {
+            images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
+        }
+        Ok(source)
+    }
+
+    /// The format and the options of the clone of a disk with the geometry `golden`.
+    fn plan(&self, lun: &LunSpec, golden: Geometry) -> Result<(Format, CreateOptions), ImageError> {
+        let format = images::format_of_new(lun)?;
         let create = lun.create.unwrap_or(CreateSpec { size: golden.size, allocation: Allocation::Dynamic });
         if create.size < golden.size {
             return Err(self.failed(lun, format!("the size must be at least its {} bytes", golden.size)));
@@ -89,15 +139,7 @@ impl Golden {
         if lun.logical_block.unwrap_or(implied) != block {
             return Err(self.failed(lun, format!("it has blocks of {block} bytes; specify block={block}")));
         }
-        let blank =
-            LunSpec { create: Some(create), logical_block: Some(block), read_only: false, ..lun.clone() };
-        images::check(&blank, None, parents)?;
-        let options = CreateOptions {
-            allocation: create.allocation,
-            logical_sector: (format != Format::Raw).then_some(block),
-            ..CreateOptions::dynamic(create.size)
-        };
-        Ok((format, options))
+        images::validate_new(&LunSpec { create: Some(create), logical_block: Some(block), ..lun.clone() })
     }
 
     fn failed(&self, lun: &LunSpec, reason: impl Display) -> ImageError {
@@ -106,39 +148,20 @@ impl Golden {
     }
 }
 
-/// A golden image, open and locked against writers.
-pub(crate) struct Source {
-    disk: Arc<dyn Disk>,
-    /// Its file and format, unless it can only be copied.
-    file: Option<(Arc<HostFile>, Format)>,
+/// Logs the progress of making `image`.
+fn logger(image: &Path) -> impl FnMut(Progress) -> ControlFlow<()> {
+    let mut logged = Instant::now();
+    move |Progress { activity, done, total }| {
+        if logged.elapsed() >= PROGRESS_INTERVAL {
+            logged = Instant::now();
+            let percent = u128::from(done) * 100 / u128::from(total.max(1));
+            tracing::info!(image = %image.display(), "{activity} the golden image: {percent} %");
+        }
+        ControlFlow::Continue(())
+    }
 }
 
 impl Source {
-    fn open(golden: &Golden, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Self, VolumeError> {
-        snapshots::refuse_deleted(&golden.path).map_err(VolumeError::Reported)?;
-        if golden.format.is_none()
-            && let Some(disk) = vmdk::open(&golden.path, parents)?
-        {
-            return Ok(Self { disk, file: None });
-        }
-        let file = Arc::new(HostFile::open(&golden.path, Access::ReadOnly)?);
-        let format = decide(&*file, &golden.path, golden.format).map_err(|error| match error.kind() {
-            OpenErrorKind::NotRecognised => {
-                VolumeError::Reported(format!("{error} (for a golden image: from_format=FORMAT)"))
-            }
-            _ => error.into(),
-        })?;
-        let disk = if format == Format::Raw {
-            let block = lun.logical_block.unwrap_or(raw::USUAL_BLOCK);
-            raw::open_with_blocks(padded_file::pad(file.clone()), Access::ReadOnly, block)
-        } else {
-            let lineage = parents.lineage(&file)?;
-            images::refuse_unrecovered_backing(&file, format, &lineage)?;
-            format.open_in(file.clone(), Access::ReadOnly, &environment(), &lineage)
-        };
-        Ok(Self { disk: disk?, file: Some((file, format)) })
-    }
-
     fn can_be_parent(&self, format: Format, options: &CreateOptions) -> bool {
         let fits = match format {
             Format::Vhdx => true,
@@ -147,21 +170,21 @@ impl Source {
             Format::Raw | Format::Qcow2 => false,
         };
         // A parent is recognised by its name and content alone.
-        let is_same = |(file, own): &(Arc<HostFile>, Format)| {
-            *own == format && decide(&**file, file.path(), None).is_ok_and(|found| found == format)
-        };
-        fits && options.allocation == Allocation::Dynamic && self.file.as_ref().is_some_and(is_same)
+        let is_same = self.containers.is_empty()
+            && self.kind == Kind::Native(format)
+            && decide(&*self.file, self.file.path(), None).is_ok_and(|found| found == format);
+        fits && options.allocation == Allocation::Dynamic && is_same
     }
 
     /// Shares the blocks of a raw image with the empty file `to` (ioctl_ficlone(2)). False if that is not
     /// possible.
     fn reflink(&self, to: &HostFile, format: Format, options: &CreateOptions) -> io::Result<bool> {
-        let (Some((from, Format::Raw)), Format::Raw, Allocation::Dynamic) =
-            (&self.file, format, options.allocation)
-        else {
+        if (self.kind, format, options.allocation)
+            != (Kind::Native(Format::Raw), Format::Raw, Allocation::Dynamic)
+        {
             return Ok(false);
-        };
-        let (Some(source), Some(destination)) = (from.descriptor().upgrade(), to.descriptor().upgrade())
+        }
+        let (Some(source), Some(destination)) = (self.file.descriptor().upgrade(), to.descriptor().upgrade())
         else {
             return Ok(false);
         };
@@ -179,13 +202,15 @@ impl Source {
         options: &CreateOptions,
     ) -> Result<(), Box<dyn std::error::Error>> {
         format.create(&**to, options, &HostEnvironment)?;
-        let disk = format.open(to.clone(), Access::ReadWrite, &environment())?;
-        let mut write = |offset, data: &[u8]| disk.write_at(&[IoSlice::new(data)], offset);
-        copy_with(&*self.disk, &mut write, &mut |_| ControlFlow::Continue(()))?;
+        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+        let disk = format.open(to.clone(), Access::ReadWrite, &environment)?;
+        let mut space = self.space(folder_of(to.path()));
+        let mut write = |offset, data: &[u8]| {
+            space.take(data.len())?;
+            disk.write_at(&[IoSlice::new(data)], offset)
+        };
+        let (mut log, total) = (logger(to.path()), self.disk.geometry().size);
+        copy_with(&*self.disk, &mut write, &mut |done| log(Progress { activity: "copying", done, total }))?;
         Ok(disk.close()?)
     }
-}
-
-fn environment() -> Arc<dyn Environment> {
-    Arc::new(HostEnvironment)
 }

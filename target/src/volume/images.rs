@@ -418,8 +418,13 @@ pub fn check(
     open_file(&lun, file, access, parents).map(Some)
 }
 
-/// The format and validated options with which to create the missing image of `lun`.
+/// As [`validate_new`], for an empty image, which may be a mistake.
 fn how_to_create(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
+    validate_new(lun).inspect(|(_, options)| self::mistakes::warn(lun, options.size))
+}
+
+/// The format and validated options with which to create the missing image of `lun`.
+pub(super) fn validate_new(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
     self::mistakes::refuse(&lun.path)?;
     let create = lun.create.ok_or_else(|| ImageError::Missing { path: lun.path.clone() })?;
     let format = format_of_new(lun)?;
@@ -447,7 +452,6 @@ fn how_to_create(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
         }
     };
     format.measure(&options).map_err(failed)?;
-    self::mistakes::warn(lun, create.size);
     Ok((format, options))
 }
 

@@ -27,7 +27,7 @@ pub(crate) mod sector_size;
 pub(crate) mod seen;
 pub(crate) mod server_config;
 pub(crate) mod snapshots;
+pub(crate) mod source;
 mod swapped;
-pub(crate) mod vmdk;
 #[cfg(feature = "cli")]
 pub(crate) mod writable;

@@ -160,15 +160,15 @@ fn unsupported_qcow2_features_are_named() {
     let at = |name: &str| folder.path().join(name);
     made(&at("base.qcow2"), "cluster_size=65536");
     let data = format!("data_file={},data_file_raw=on", at("secret").display());
-    for (name, options, word) in [
-        ("data", data.as_str(), "external data file"),
-        ("zstd", "compression_type=zstd", "compression"),
-        ("sub", "extended_l2=on", "subclusters"),
-    ] {
-        let image = at(&format!("{name}.qcow2"));
+    qemu("qemu-img", ["create", "-q", "-f", "qcow2", "-o", &data, at("data.qcow2").to_str().unwrap(), "1M"]);
+    let error = target(&["convert"], &[&at("data.qcow2"), &at("to.raw")]).expect_failure();
+    assert!(error.contains("external data file") && error.contains("data.qcow2"), "{error}");
+    // Only QEMU reads these.
+    for (options, word) in [("compression_type=zstd", "compression"), ("extended_l2=on", "subclusters")] {
+        let image = at("new-feature.qcow2");
         qemu("qemu-img", ["create", "-q", "-f", "qcow2", "-o", options, image.to_str().unwrap(), "1M"]);
-        let error = target(&["convert"], &[&image, &at("to.raw")]).expect_failure();
-        assert!(error.contains(word) && error.contains(name), "{error}");
+        let error = open(&image, Access::ReadOnly).unwrap_err().to_string();
+        assert!(error.contains(word), "{error}");
     }
     // Set crypt_method (bytes 32 to 35, see QEMU's docs/interop/qcow2) to AES. QEMU no longer creates such
     // images, and creating LUKS ones fails on a loaded machine, where it cannot time its key derivation.

@@ -1,5 +1,4 @@
-//! VMDK images as copy sources: flat extents are read, and other kinds are refused with a suggested
-//! conversion command.
+//! VMDK images as copy sources: flat extents, and descriptors that are refused.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -87,11 +86,10 @@ fn unsupported_vmdk_is_refused_with_reason() {
     let at = |name: &str| folder.path().join(name);
     let image = at("a.vmdk");
     fs::write(at("data"), [1; 1024]).unwrap();
-    let convert = format!("qemu-img convert -f vmdk -O vhdx {} {}", image.display(), at("a.vhdx").display());
     for (content, reason) in [
-        ("KDMV\x01\0\0\0".to_owned(), &*convert),
-        (descriptor("RW 2 SPARSE \"data\""), &convert),
-        (descriptor("parentFileNameHint=\"b.vmdk\"\nRW 2 FLAT \"data\" 0"), "snapshot"),
+        (descriptor("RW 2 SESPARSE \"data\""), "SESPARSE"),
+        (descriptor("RW 2 SPARSE \"data\"\nRW 2 ZERO"), "not supported in a sparse image"),
+        (descriptor("RW 2 SPARSE \"data\"\nencryption.keySafe=\"x\""), "encrypted"),
         (descriptor("encryption.keySafe=\"x\"\nRW 2 VMFS \"data\""), "encrypted"),
         (descriptor("RW 3 FLAT \"data\" 0"), "truncated"),
         (descriptor("RW 2 FLAT \"data\" 1"), "truncated"),

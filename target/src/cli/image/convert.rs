@@ -1,7 +1,7 @@
 //! `image convert`.
 
 use std::io::IoSlice;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::super::output;
 use super::dependents::ChildrenArgs;
-use super::open::{ParentArgs, read};
+use super::open::SourceArgs;
 use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, rbd, work};
-use crate::backend::file::new_file::{Existing, NewFile, place_of};
+use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
@@ -21,12 +21,13 @@ use crate::image::{Access, BlockFile, Disk, Environment, Format, Geometry, OpenE
 use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
 use crate::volume::sector_size;
+use crate::volume::source::{Source, Space};
 
 /// Convert an image to another format or allocation type. Zeros take no space in the copy. The output file appears only when it
 /// is complete
 #[derive(Clone, Debug, Args)]
 pub(super) struct ConvertArgs {
-    /// The image to read: a file, or rbd:POOL/IMAGE. It is not changed
+    /// The image to read: rbd:POOL/IMAGE, or a raw, VHD, VHDX, qcow2, VMDK, VDI or OVA file, also as .gz, .xz, .zst or .bz2. It is not changed
     input: PathBuf,
     /// The image to create: rbd:POOL/IMAGE, or a file whose extension selects the format: .vhdx, .vhd, or .raw, .img, .bin
     output: PathBuf,
@@ -41,7 +42,7 @@ pub(super) struct ConvertArgs {
     #[command(flatten)]
     new: NewImageArgs,
     #[command(flatten)]
-    parents: ParentArgs,
+    source: SourceArgs,
     #[command(flatten)]
     print: OutputArgs,
     #[command(flatten)]
@@ -53,22 +54,30 @@ struct Input {
     disk: Arc<dyn Disk>,
     /// The geometry of `disk`. For a raw image it has the sector size with which the image was served.
     geometry: Geometry,
+    file: Option<Source>,
     rbd: Option<rbd::Source>,
 }
 
 impl Input {
-    fn open(args: &ConvertArgs) -> Result<Self, String> {
+    fn open(args: &ConvertArgs, scratch: Option<&Path>, stop: &AtomicBool) -> Result<Self, String> {
         let from = &args.input;
         if let Some(name) = rbd::name_of(from)? {
             rbd::refuse_flags(&name, &[("--input-format", args.input_format.is_some())])?;
             let source = rbd::Source::open(name, &args.ceph)?;
-            return Ok(Self { disk: source.disk(), geometry: source.disk().geometry(), rbd: Some(source) });
+            return Ok(Self {
+                disk: source.disk(),
+                geometry: source.disk().geometry(),
+                file: None,
+                rbd: Some(source),
+            });
         }
         refuse_deleted(from)?;
-        let disk = read(from, args.input_format, &args.parents)?;
+        let source = args.source.read(from, (args.input_format, "-f "), scratch, stop)?;
+        let disk = source.disk.clone();
         Ok(Self {
             geometry: sector_size::as_served(from, args.input_format, disk.geometry()),
             disk,
+            file: Some(source),
             rbd: None,
         })
     }
@@ -105,6 +114,12 @@ pub(super) fn convert(args: &ConvertArgs, stop: &AtomicBool) -> Result<(), Strin
             to.display(),
         ));
     }
+    if format != Some(Format::Vhdx) && geometry.physical_block == 512 {
+        output::note(format_args!(
+            "{}: only VHDX records the physical sector size of 512 bytes; serve the copy with physical_block=512",
+            to.display(),
+        ));
+    }
     let (value, name) =
         format.map_or((json!("rbd"), "rbd".into()), |format| (json!(format), format.to_string()));
     args.print.say(
@@ -124,7 +139,7 @@ fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geom
         ("--phys-sector-size", phys_sector_size.is_some()),
     ];
     rbd::refuse_flags(&name, &flags)?;
-    let input = Input::open(args)?;
+    let input = Input::open(args, None, stop)?;
     let geometry = input.geometry;
     let mut new = rbd::NewImage::create(name, &args.ceph, geometry.size)?;
     input.copy(args, stop, &mut |offset, data| new.write(offset, data))?;
@@ -145,7 +160,7 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
             to.display()
         ));
     }
-    let input = Input::open(args)?;
+    let input = Input::open(args, Some(folder_of(&place)), stop)?;
     // Lock the file to be replaced: it must not be in use, even as the source. A file that appears later is
     // never overwritten.
     let (existing, replaced) = if args.force && to.exists() {
@@ -169,7 +184,11 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     format.create(&*new.file(), &options, &*environment).map_err(|e| failed(&e))?;
     let file: Arc<dyn BlockFile> = new.file();
     let target = format.open(file, Access::ReadWrite, &environment).map_err(|e| failed(&e))?;
-    input.copy(args, stop, &mut |offset, data| target.write_at(&[IoSlice::new(data)], offset))?;
+    let mut space = input.file.as_ref().map_or_else(Space::default, |source| source.space(folder_of(&place)));
+    input.copy(args, stop, &mut |offset, data| {
+        space.take(data.len())?;
+        target.write_at(&[IoSlice::new(data)], offset)
+    })?;
     target.close().map_err(|e| failed(&e))?;
     drop(target);
     work::unless_stopped(stop, to)?;

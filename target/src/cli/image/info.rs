@@ -2,17 +2,19 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
-use super::open::{ParentArgs, open, open_vmdk};
+use super::open::{SourceArgs, open};
 use super::{bytes, rbd};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
 use crate::image::{Access, Format, ImageInfo, chain};
 use crate::volume::dependents::Dependents;
+use crate::volume::source::{self, Source};
 
 /// Show information about an image
 #[derive(Debug, Args)]
@@ -26,7 +28,7 @@ pub(super) struct InfoArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    parents: ParentArgs,
+    source: SourceArgs,
     #[command(flatten)]
     ceph: CephFlags,
 }
@@ -63,11 +65,11 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
         rbd::refuse_flags(&name, &[("--format", args.format.is_some())])?;
         return rbd::info(&name, &args.ceph, args.json);
     }
-    if let Some(disk) = open_vmdk(path, args.format, &args.parents)? {
-        return vmdk(args, disk.geometry().size);
+    if source::is_foreign(path, args.format)? {
+        return foreign(args, &args.source.read(path, (args.format, "-f "), None, &AtomicBool::new(false))?);
     }
     let opened =
-        open(path, args.format, Access::ReadOnly, &args.parents).map_err(|refused| refused.message)?;
+        open(path, args.format, Access::ReadOnly, &args.source.parents).map_err(|refused| refused.message)?;
     let info = opened.format.inspect(&opened.file).map_err(|e| format!("{}: {e}", path.display()))?;
     let disk_usage = std::fs::metadata(path).ok().map(|m| m.blocks().saturating_mul(512));
     let (members, broken) = chain::ancestors(opened.format, &opened.file, &opened.lineage);
@@ -86,12 +88,19 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     Ok(())
 }
 
-fn vmdk(args: &InfoArgs, size: u64) -> Result<(), String> {
-    let file = args.path.display().to_string();
+/// Describes an image that is in a container, or has no [`Format`].
+fn foreign(args: &InfoArgs, source: &Source) -> Result<(), String> {
+    let (file, size) = (args.path.display().to_string(), source.disk.geometry().size);
+    let containers: Vec<_> = source.containers.iter().map(|container| container.name()).collect();
     if args.json {
-        return output::json(&json!({ "file": file, "format": "vmdk", "virtual_size": size }));
+        let format = source.kind.to_string().to_lowercase();
+        return output::json(
+            &json!({ "file": file, "format": format, "virtual_size": size, "containers": containers }),
+        );
     }
-    for (name, value) in [("file:", file), ("format:", "VMDK".into()), ("virtual size:", bytes(size))] {
+    let rows = [("file:", file), ("format:", source.kind.to_string()), ("virtual size:", bytes(size))];
+    for (name, value) in rows.into_iter().chain(containers.iter().map(|name| ("container:", (*name).into())))
+    {
         output::row(format_args!("{name:<17} {value}"));
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use clap::Args;
 use serde::Serialize;
 
-use super::open::{ParentArgs, read};
+use super::open::SourceArgs;
 use super::{NewImageArgs, OutputArgs, bytes, work};
 use crate::image::{Format, measure};
 use lunkeep_common::config::size;
@@ -26,7 +26,7 @@ pub(super) struct MeasureArgs {
     #[command(flatten)]
     new: NewImageArgs,
     #[command(flatten)]
-    parents: ParentArgs,
+    source: SourceArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -66,12 +66,12 @@ pub(super) fn measured(args: &MeasureArgs, stop: &AtomicBool) -> Result<Measured
     let (virtual_size, file, content) = match &args.path {
         Some(path) => {
             let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
-            let disk = read(path, args.input_format, &args.parents)?;
+            let source = args.source.read(path, (args.input_format, "-f "), None, stop)?;
+            let disk = &*source.disk;
             let size = disk.geometry().size;
             let file = of_file(args.new.options_of_copy(format, disk.geometry()))?;
-            let content = work::with_progress(size, stop, |progress| {
-                measure::content(&*disk, file.block_size, progress)
-            });
+            let content =
+                work::with_progress(size, stop, |progress| measure::content(disk, file.block_size, progress));
             (size, file, content.map_err(|e| failed(&e))?)
         }
         None => {

@@ -2,16 +2,21 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use clap::Args;
+use lunkeep_common::config::size;
 
+use super::work;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::cli::output;
 use crate::image::{
     Access, BlockFile, Disk, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind, decide,
-    padded_file,
+    padded_file, raw,
 };
-use crate::volume::{images, vmdk};
+use crate::limits::UNPACKED_LEN_DEFAULT;
+use crate::volume::images;
+use crate::volume::source::{Kind, Request, Source};
 
 /// Where parents of differencing disks may be.
 #[derive(Clone, Debug, Default, Args)]
@@ -56,29 +61,68 @@ pub(super) struct Refused {
     pub(super) unsupported: bool,
 }
 
-/// Opens a VMDK image, which has no [`Format`]. `None` for any other file, or if `format` is given.
-pub(super) fn open_vmdk(
-    path: &Path,
-    format: Option<Format>,
-    parents: &ParentArgs,
-) -> Result<Option<Arc<dyn Disk>>, String> {
-    if format.is_some() {
-        return Ok(None);
-    }
-    Ok(vmdk::open(path, &ParentFolders::new(&parents.parent_dir)?)?)
+/// The options for an image that is only read.
+#[derive(Clone, Debug, Default, Args)]
+pub(super) struct SourceArgs {
+    #[command(flatten)]
+    pub(super) parents: ParentArgs,
+    /// Most data to unpack from a compressed image or an OVA [default: 1T]
+    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    max_unpacked: Option<u64>,
 }
 
-/// Opens an image of any format that can be read. The disk keeps its files locked.
-pub(super) fn read(
-    path: &Path,
-    format: Option<Format>,
-    parents: &ParentArgs,
-) -> Result<Arc<dyn Disk>, String> {
-    if let Some(disk) = open_vmdk(path, format, parents)? {
-        return Ok(disk);
+impl SourceArgs {
+    /// Opens an image of any format that can be read. `option` is the flag for its `format`. A container is
+    /// unpacked in the directory `scratch`, or else in that for large temporary files.
+    pub(super) fn read(
+        &self,
+        path: &Path,
+        (format, option): (Option<Format>, &'static str),
+        scratch: Option<&Path>,
+        stop: &AtomicBool,
+    ) -> Result<Source, String> {
+        refuse_rbd(path)?;
+        // /tmp is often in memory.
+        let temporary = std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty());
+        let temporary = temporary.map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+        let request = Request {
+            path,
+            format,
+            format_option: option,
+            raw_block: raw::USUAL_BLOCK,
+            parents: &ParentFolders::new(&self.parents.parent_dir)?,
+            scratch: scratch.unwrap_or(&temporary),
+            unpacked_max: self.max_unpacked.unwrap_or(UNPACKED_LEN_DEFAULT),
+            size_option: "--max-unpacked",
+        };
+        let source = work::with_activities(stop, |progress| request.open(progress))?;
+        if let Kind::Native(format) = source.kind {
+            if source.containers.is_empty() {
+                note_unflushed(&source.file, format);
+            }
+            if let Err(error) = images::refuse_unrecovered_backing(&source.file, format, &source.lineage) {
+                output::note(error);
+            }
+        }
+        Ok(source)
     }
-    let opened = open(path, format, Access::ReadOnly, parents).map_err(|refused| refused.message)?;
-    opened.disk(Access::ReadOnly).map_err(|e| format!("{}: {e}", path.display()))
+}
+
+fn refuse_rbd(path: &Path) -> Result<(), String> {
+    let Ok(Some(name)) = super::rbd::name_of(path) else { return Ok(()) };
+    Err(format!("{name}: only `image info` and `image convert` accept RBD images; use Ceph's `rbd` tool"))
+}
+
+/// Warns if a killed server has acknowledged writes that reading `file` does not show.
+fn note_unflushed(file: &Arc<HostFile>, format: Format) {
+    // An error, such as missing permission, leaves open whether there are unflushed writes, so warn too.
+    if images::take_up(file, format, Access::ReadOnly).unwrap_or(true) {
+        output::note(format_args!(
+            "{}: the `serve` that had it open was killed; unflushed writes are not visible until the image is served \
+             or modified again",
+            file.path().display()
+        ));
+    }
 }
 
 /// Opens the file and detects its format from the signature. Parents are not opened yet.
@@ -89,11 +133,7 @@ pub(super) fn open(
     parents: &ParentArgs,
 ) -> Result<Opened, Refused> {
     let failed = |message| Refused { message, unsupported: false };
-    if let Ok(Some(name)) = super::rbd::name_of(path) {
-        return Err(failed(format!(
-            "{name}: only `image info` and `image convert` accept RBD images; use Ceph's `rbd` tool"
-        )));
-    }
+    refuse_rbd(path).map_err(failed)?;
     let folders = ParentFolders::new(&parents.parent_dir).map_err(failed)?;
     let host = Arc::new(HostFile::open(path, access).map_err(|e| failed(e.to_string()))?);
     let lineage = folders.lineage(&host).map_err(|e| failed(format!("{}: {e}", path.display())))?;
@@ -106,24 +146,16 @@ pub(super) fn open(
     let opened = Opened { file, host, format, environment, lineage, folders, key };
     if access == Access::ReadWrite {
         images::may_take_up(&opened.host, format).map_err(|error| failed(error.to_string()))?;
-    }
-    // A killed server may have acknowledged writes that it did not flush. Recover them before modifying the
-    // image.
-    match (access, images::take_up(&opened.host, format, access)) {
-        (Access::ReadWrite, Ok(_)) | (Access::ReadOnly, Ok(false)) => {}
-        (Access::ReadWrite, Err(error)) => {
-            let detail = format!(
+        // A killed server may have acknowledged writes that it did not flush. Recover them before modifying
+        // the image.
+        images::take_up(&opened.host, format, access).map_err(|error| {
+            failed(format!(
                 "{}: cannot recover the unflushed writes of a killed `serve`: {error}",
                 path.display()
-            );
-            return Err(failed(detail));
-        }
-        // An error, such as missing permission, leaves open whether there are unflushed writes, so warn too.
-        (Access::ReadOnly, Ok(true) | Err(_)) => output::note(format_args!(
-            "{}: the `serve` that had it open was killed; unflushed writes are not visible until the image is served \
-             or modified again",
-            path.display()
-        )),
+            ))
+        })?;
+    } else {
+        note_unflushed(&opened.host, format);
     }
     if let Err(error) = images::refuse_unrecovered_backing(&opened.host, format, &opened.lineage) {
         output::note(error);

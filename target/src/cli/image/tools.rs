@@ -1,7 +1,6 @@
 //! `image map`, `compare`, `digest`, `resize`, `compact`.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use clap::Args;
@@ -10,10 +9,11 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::dependents::ChildrenArgs;
-use super::open::{Opened, ParentArgs, open, read};
+use super::open::{Opened, ParentArgs, SourceArgs, open};
 use super::{OutputArgs, bytes, work};
 use crate::cli::output;
-use crate::image::{Access, Disk, Format, chain, qcow2, tools};
+use crate::image::{Access, Format, chain, qcow2, tools};
+use crate::volume::source::Source;
 
 /// An image that a command works on.
 #[derive(Clone, Debug, Args)]
@@ -37,10 +37,6 @@ impl ImageArg {
         Ok(opened)
     }
 
-    fn read(&self) -> Result<Arc<dyn Disk>, String> {
-        read(&self.path, self.format, &self.parents)
-    }
-
     /// The image's path with a symbolic link resolved, so that the file is replaced and not the link.
     pub(super) fn real(&self) -> Result<PathBuf, String> {
         if self.path.is_symlink() {
@@ -54,11 +50,33 @@ impl ImageArg {
     }
 }
 
+/// An image that a command only reads.
+#[derive(Clone, Debug, Args)]
+struct InputArg {
+    /// The image
+    path: PathBuf,
+    /// Image format [default: detected from name and content]
+    #[arg(short = 'f', long, value_name = "FORMAT")]
+    format: Option<Format>,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl InputArg {
+    fn read(&self, stop: &AtomicBool) -> Result<Source, String> {
+        self.source.read(&self.path, (self.format, "-f "), None, stop)
+    }
+
+    fn failed(&self, e: impl std::fmt::Display) -> String {
+        format!("{}: {e}", self.path.display())
+    }
+}
+
 /// List the allocated ranges of the disk, and whether they are in this file or in a parent
 #[derive(Clone, Debug, Args)]
 pub(super) struct MapArgs {
     #[command(flatten)]
-    image: ImageArg,
+    image: InputArg,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -73,9 +91,10 @@ struct Run {
 
 pub(super) fn map(args: &MapArgs) -> Result<(), String> {
     let failed = |e: &dyn std::fmt::Display| args.image.failed(e);
-    let disk = args.image.read()?;
+    let source = args.image.read(&AtomicBool::new(false))?;
+    let disk = &source.disk;
     let mut runs = Vec::new();
-    tools::map(&*disk, |e| runs.push(Run { start: e.offset, length: e.length, data: e.mapped, own: e.own }))
+    tools::map(&**disk, |e| runs.push(Run { start: e.offset, length: e.length, data: e.mapped, own: e.own }))
         .map_err(|e| failed(&e))?;
     if args.output.json {
         return output::json(&runs);
@@ -93,7 +112,7 @@ pub(super) fn map(args: &MapArgs) -> Result<(), String> {
 #[command(after_help = "Exit codes: 0 identical content, 1 different content or an error")]
 pub(super) struct CompareArgs {
     #[command(flatten)]
-    image: ImageArg,
+    image: InputArg,
     /// The other image
     other: PathBuf,
     /// Image format [default: detected from name and content]
@@ -104,12 +123,11 @@ pub(super) struct CompareArgs {
 }
 
 pub(super) fn compare(args: &CompareArgs, stop: &AtomicBool) -> Result<(), String> {
-    let other =
-        ImageArg { path: args.other.clone(), format: args.other_format, parents: args.image.parents.clone() };
-    let (a, b) = (args.image.read()?, other.read()?);
+    let first = args.image.read(stop)?;
+    let other = args.image.source.read(&args.other, (args.other_format, "-F "), None, stop)?;
+    let (a, b) = (&*first.disk, &*other.disk);
     let sizes = (a.geometry().size, b.geometry().size);
-    let found =
-        work::with_progress(sizes.0.max(sizes.1), stop, |progress| tools::compare(&*a, &*b, progress));
+    let found = work::with_progress(sizes.0.max(sizes.1), stop, |progress| tools::compare(a, b, progress));
     let found = found.map_err(|e| e.to_string())?;
     let document = json!({
         "equal": found.is_none(), "first_difference": found, "virtual_sizes": [sizes.0, sizes.1],
@@ -131,16 +149,17 @@ pub(super) fn compare(args: &CompareArgs, stop: &AtomicBool) -> Result<(), Strin
 #[derive(Clone, Debug, Args)]
 pub(super) struct DigestArgs {
     #[command(flatten)]
-    image: ImageArg,
+    image: InputArg,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 pub(super) fn digest(args: &DigestArgs, stop: &AtomicBool) -> Result<(), String> {
     let image = &args.image;
-    let disk = image.read()?;
+    let source = image.read(stop)?;
+    let disk = &*source.disk;
     let size = disk.geometry().size;
-    let digest = work::with_progress(size, stop, |progress| tools::digest(&*disk, progress));
+    let digest = work::with_progress(size, stop, |progress| tools::digest(disk, progress));
     let text = data_encoding::HEXLOWER.encode(&digest.map_err(|e| image.failed(e))?);
     args.output.say(
         &json!({ "file": image.path, "digest": text, "virtual_size": size }),

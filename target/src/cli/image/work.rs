@@ -10,6 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::volume::error::VolumeError;
+use crate::volume::source::{Progress, Report};
 
 /// Runs `work` with a flag that SIGINT and SIGTERM set.
 ///
@@ -40,7 +41,9 @@ pub(super) fn progress_bar(size: u64) -> ProgressBar {
         return ProgressBar::hidden();
     }
     let bar = ProgressBar::new(size);
-    if let Ok(style) = ProgressStyle::with_template("{bar:40} {percent:>3}% {binary_bytes_per_sec} {eta}") {
+    if let Ok(style) =
+        ProgressStyle::with_template("{bar:40} {percent:>3}% {binary_bytes_per_sec} {eta} {msg}")
+    {
         bar.set_style(style);
     }
     bar
@@ -59,4 +62,21 @@ pub(super) fn with_progress<T>(
     });
     bar.finish_and_clear();
     done
+}
+
+/// As [`with_progress`], for a `step` that has any number of activities, each with its own bar.
+pub(super) fn with_activities<T>(stop: &AtomicBool, step: impl FnOnce(Report<'_>) -> T) -> T {
+    let mut shown: Option<ProgressBar> = None;
+    let result = step(&mut |Progress { activity, done, total }| {
+        let bar = shown.get_or_insert_with(|| progress_bar(total));
+        if bar.message() != activity || done < bar.position() {
+            bar.reset();
+            bar.set_message(activity);
+        }
+        bar.set_length(total);
+        bar.set_position(done);
+        if stop.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    shown.iter().for_each(ProgressBar::finish_and_clear);
+    result
 }

@@ -1,46 +1,76 @@
-//! Detects a truncated file, whose missing clusters imago would read as zeros.
+//! Detects a truncated file, whose missing clusters imago and QEMU would read as zeros.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 
+use super::{Header, l2_entry_len};
 use crate::image::BlockFile;
 
 /// Bits 9 to 55 of an L1 entry or of a standard L2 entry.
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 const COMPRESSED: u64 = 1 << 62;
 const READS_AS_ZERO: u64 = 1;
+const SUBCLUSTERS_PER_CLUSTER: u64 = 32;
 
-/// The offset of an L2 table or data cluster that starts beyond the end of the file. As for `qemu-img check`,
-/// the last cluster may be incomplete.
-pub(super) fn missing_cluster(
-    file: &dyn BlockFile,
-    (l1_offset, l1_entries): (u64, u64),
-    cluster_size: u64,
-) -> io::Result<Option<u64>> {
-    let len = file.len()?;
-    let entries = |at: u64, bytes: u64| -> io::Result<Vec<u64>> {
+/// How much of the file's last cluster must exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tail {
+    /// Its first byte, as for `qemu-img check`.
+    MayBeShort,
+    /// All that is read from it.
+    Complete,
+}
+
+/// The offset of an L2 table or data cluster that the file lacks.
+pub(super) fn missing_cluster(file: &dyn BlockFile, header: &Header, tail: Tail) -> io::Result<Option<u64>> {
+    let (len, cluster_size) = (file.len()?, header.cluster_size);
+    let words = |at: u64, bytes: u64| -> io::Result<Vec<u64>> {
         let mut table = vec![0; usize::try_from(bytes.min(len.saturating_sub(at))).unwrap_or(0)];
         file.read_exact_at(&mut table, at)?;
         Ok(table.as_chunks().0.iter().map(|entry| u64::from_be_bytes(*entry)).collect())
     };
+    let is_missing = |at: u64, bytes: u64| at + if tail == Tail::Complete { bytes } else { 1 } > len;
+    let entry_len = l2_entry_len(header.features);
+    let covered = cluster_size * (cluster_size / entry_len);
     // Each table is read once, however many entries name it.
-    let tables =
-        entries(l1_offset, l1_entries * 8)?.into_iter().map(|entry| entry & OFFSET & !(cluster_size - 1));
-    let compressed_offset = (1 << (62 - (cluster_size.ilog2() - 8))) - 1;
-    let data_offset = |entry: u64| match entry {
-        _ if entry & COMPRESSED != 0 => entry & compressed_offset,
-        _ if entry & READS_AS_ZERO != 0 => 0,
-        _ => entry & OFFSET,
-    };
-    for table in tables.filter(|table| *table != 0).collect::<BTreeSet<_>>() {
-        if table >= len {
+    let mut tables = BTreeMap::new();
+    for (index, entry) in (0..).zip(words(header.l1.0, header.l1.1 * 8)?) {
+        tables.entry(entry & OFFSET & !(cluster_size - 1)).or_insert(index * covered);
+    }
+    tables.remove(&0);
+    for (table, start) in tables {
+        if is_missing(table, cluster_size) {
             return Ok(Some(table));
         }
-        if let Some(cluster) =
-            entries(table, cluster_size)?.into_iter().map(data_offset).find(|at| *at >= len)
-        {
-            return Ok(Some(cluster));
+        let entries = words(table, cluster_size)?;
+        for (index, entry) in (0..).zip(entries.chunks_exact(if entry_len == 8 { 1 } else { 2 })) {
+            let in_disk = header.size.saturating_sub(start + index * cluster_size);
+            match stored(entry, cluster_size, in_disk) {
+                Some((at, bytes)) if is_missing(at, bytes) => return Ok(Some(at)),
+                _ => {}
+            }
         }
     }
     Ok(None)
+}
+
+/// The offset and least length of the data of an L2 `entry`, whose cluster starts `in_disk` bytes before the end
+/// of the disk.
+fn stored(entry: &[u64], cluster_size: u64, in_disk: u64) -> Option<(u64, u64)> {
+    let (offset, bytes) = match *entry {
+        [entry, ..] if entry & COMPRESSED != 0 => {
+            let bits = 62 - (cluster_size.ilog2() - 8);
+            let (offset, further) = (entry & ((1 << bits) - 1), (entry & (COMPRESSED - 1)) >> bits);
+            // The data ends somewhere in its last sector, and so may the file.
+            return Some((offset, (further * 512).saturating_sub(offset % 512) + 1));
+        }
+        [entry] if entry & READS_AS_ZERO == 0 => (entry & OFFSET, cluster_size),
+        // The lower half of the bitmap marks the allocated subclusters.
+        [entry, bitmap] => {
+            let subclusters = u64::from(u64::BITS - (bitmap & 0xffff_ffff).leading_zeros());
+            (entry & OFFSET, subclusters * (cluster_size / SUBCLUSTERS_PER_CLUSTER))
+        }
+        _ => return None,
+    };
+    (offset != 0 && bytes != 0).then_some((offset, bytes.min(in_disk)))
 }

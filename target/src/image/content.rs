@@ -1,0 +1,140 @@
+//! Recognizes files that have no [`Format`]: VMDK and VDI images, containers, and what is not supported.
+//!
+//! Name and content must agree, because a guest can write any header to a raw disk.
+
+use std::path::{Path, PathBuf};
+
+use super::{Format, OpenError, OpenErrorKind, advice, vmdk};
+
+/// Offset and bytes of a signature.
+type Signature = (usize, &'static [u8]);
+
+const VDI: Signature = (0x40, b"\x7f\x10\xda\xbe");
+const TAR: Signature = (257, b"ustar");
+
+/// Formats that are recognised but not supported, with QEMU's name if it reads them.
+const UNSUPPORTED: &[(Signature, &str, Option<&str>)] = &[
+    ((0, b"QED\0"), "a QED image", Some("qed")),
+    ((0, b"WithoutFreeSpace"), "a Parallels image", Some("parallels")),
+    ((0, b"WithouFreSpacExt"), "a Parallels image", Some("parallels")),
+    ((0, b"EVF\x09\x0d\x0a\xff\x00"), "an EWF (EnCase) image", None),
+];
+
+/// Archives. They are not looked for in a file that is named as a raw image, which may be a backup on a disk.
+const ARCHIVES: &[(Signature, &str)] =
+    &[(TAR, "tar"), ((0, b"PK\x03\x04"), "zip"), ((0, b"7z\xbc\xaf\x27\x1c"), "7z")];
+
+fn has(head: &[u8], (at, magic): Signature) -> bool {
+    head.get(at..).is_some_and(|rest| rest.starts_with(magic))
+}
+
+fn is_named(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|found| found.eq_ignore_ascii_case(extension))
+}
+
+/// A file from which an image must be unpacked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Container {
+    Gzip,
+    Xz,
+    Zstd,
+    Bzip2,
+    Ova,
+}
+
+impl Container {
+    const ALL: [Self; 5] = [Self::Gzip, Self::Xz, Self::Zstd, Self::Bzip2, Self::Ova];
+
+    /// Its name, extension and signature.
+    const fn facts(self) -> (&'static str, &'static str, Signature) {
+        match self {
+            Self::Gzip => ("gzip", "gz", (0, b"\x1f\x8b\x08")),
+            Self::Xz => ("xz", "xz", (0, b"\xfd7zXZ\0")),
+            Self::Zstd => ("zstd", "zst", (0, b"\x28\xb5\x2f\xfd")),
+            Self::Bzip2 => ("bzip2", "bz2", (0, b"BZh")),
+            Self::Ova => ("OVA", "ova", TAR),
+        }
+    }
+
+    pub(crate) const fn name(self) -> &'static str {
+        self.facts().0
+    }
+
+    /// The container that the file `path` is, if it begins with `head`.
+    pub(crate) fn of(head: &[u8], path: &Path) -> Option<Self> {
+        let container = Self::ALL.into_iter().find(|container| is_named(path, container.facts().1))?;
+        // pzstd begins with a skippable frame (RFC 8878 §3.1.2).
+        let is_skippable = container == Self::Zstd && matches!(head, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]);
+        (is_skippable || has(head, container.facts().2)).then_some(container)
+    }
+
+    /// The name that decompressing `path` gives.
+    pub(crate) fn inner(path: &Path) -> PathBuf {
+        path.with_extension("")
+    }
+}
+
+fn has_vmdk_signature(head: &[u8]) -> bool {
+    [b"KDMV", b"COWD", vmdk::SIGNATURE].iter().any(|signature| head.starts_with(signature))
+}
+
+/// Whether the file `path`, which begins with `head`, is a VMDK descriptor or sparse extent.
+pub(crate) fn is_vmdk(head: &[u8], path: &Path) -> bool {
+    vmdk::has_extension(path) && has_vmdk_signature(head)
+}
+
+/// Whether the file `path`, which begins with `head`, is a VDI image.
+pub(crate) fn is_vdi(head: &[u8], path: &Path) -> bool {
+    is_named(path, "vdi") && has(head, VDI)
+}
+
+/// Whether `head` begins a tar archive.
+pub(crate) fn is_tar(head: &[u8]) -> bool {
+    has(head, TAR)
+}
+
+/// The error for opening a file as a [`Format`], if it begins with the signature of something else.
+pub(super) fn refuse(head: &[u8], path: &Path) -> Option<OpenError> {
+    let (detail, advice) = describe(head, path)?;
+    let error = OpenError::new(OpenErrorKind::Unsupported, None, "content", format!("this is {detail}"));
+    Some(error.advise(advice))
+}
+
+fn describe(head: &[u8], path: &Path) -> Option<(String, String)> {
+    let or_raw = |advice: &str| format!("{advice}; if it is a raw disk, specify the format raw");
+    let misnamed = |what: &str, extension: &str| {
+        Some((format!("{what} with another extension"), or_raw(&format!("add .{extension} to its name"))))
+    };
+    if let Some(container) = Container::of(head, path) {
+        let advice = advice::copy_container(path, &Container::inner(path));
+        return Some((format!("an image packed as {}, which can only be copied", container.name()), advice));
+    }
+    for (is_it, what, extension) in
+        [(has_vmdk_signature(head), "a VMDK image", "vmdk"), (has(head, VDI), "a VDI image", "vdi")]
+    {
+        match (is_it, is_named(path, extension)) {
+            (true, true) => {
+                return Some((
+                    format!("{what}, which can only be copied"),
+                    or_raw(&advice::serve_vmdk(path)),
+                ));
+            }
+            (true, false) => return misnamed(what, extension),
+            (false, _) => {}
+        }
+    }
+    let mut compressions = Container::ALL.into_iter().filter(|container| *container != Container::Ova);
+    if let Some((name, extension, _)) = compressions.find(|it| has(head, it.facts().2)).map(Container::facts)
+    {
+        return misnamed(&format!("a file compressed by {name}"), extension);
+    }
+    if let Some((_, what, qemu)) = UNSUPPORTED.iter().find(|(signature, ..)| has(head, *signature)) {
+        let advice = qemu.map(|name| advice::convert_with_qemu(path, name));
+        let advice = or_raw(advice.as_deref().unwrap_or("export it as a raw image first"));
+        return Some((format!("{what}, which is not supported"), advice));
+    }
+    let (_, archive) = ARCHIVES.iter().find(|(signature, _)| has(head, *signature))?;
+    let command = if is_tar(head) { format!(", with {}", advice::extract(path, &[])) } else { String::new() };
+    (Format::of_extension(path) != Some(Format::Raw))
+        .then(|| (format!("a {archive} archive"), or_raw(&format!("extract the image first{command}"))))
+}

@@ -1,0 +1,244 @@
+//! Opens an image of any readable format, as the source of a copy or for inspection.
+//!
+//! Containers are unpacked first, each into a sparse file without a name. The image inside is then treated like
+//! any other: its name and content must agree unless the format is given, and it is refused if it is shorter than
+//! its metadata says. QEMU reads what our own drivers and imago do not.
+
+#[cfg(feature = "cli")]
+mod decompress;
+#[cfg(feature = "cli")]
+mod ova;
+mod space;
+#[cfg(feature = "cli")]
+mod unpack;
+
+use std::fmt;
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub(crate) use self::space::Space;
+use super::error::{VolumeError, at};
+use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::image::content::{self, Container};
+use crate::image::format::head_of;
+use crate::image::{
+    Access, BlockFile, Disk, Environment, Format, Lineage, OpenError, OpenErrorKind, advice, decide,
+    padded_file, qcow2, raw, vmdk,
+};
+use crate::limits::CONTAINERS_MAX;
+
+/// The format of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Native(Format),
+    Vmdk,
+    Vdi,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Native(format) => format.fmt(f),
+            Self::Vmdk => f.write_str("VMDK"),
+            Self::Vdi => f.write_str("VDI"),
+        }
+    }
+}
+
+/// How far a step of opening or copying has got, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Progress {
+    /// Such as "decompressing".
+    pub(crate) activity: &'static str,
+    pub(crate) done: u64,
+    pub(crate) total: u64,
+}
+
+/// Receives progress, and may cancel the work.
+pub(crate) type Report<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+
+/// A read-only disk, whose files are locked against writers.
+pub(crate) struct Source {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) kind: Kind,
+    /// The image's own file. If it was unpacked, it has no name, and its path is that of the outermost container.
+    pub(crate) file: Arc<HostFile>,
+    pub(crate) lineage: Lineage,
+    /// From the outermost inwards.
+    pub(crate) containers: Vec<Container>,
+}
+
+impl Source {
+    /// Watches the space that a copy takes in `folder`, if the source's length says nothing about that.
+    pub(crate) fn space(&self, folder: &Path) -> Space {
+        let may_expand = !self.containers.is_empty()
+            || !matches!(self.kind, Kind::Native(Format::Raw | Format::Vhd | Format::Vhdx));
+        if may_expand { Space::of(folder) } else { Space::default() }
+    }
+}
+
+/// What to open, and how.
+#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the program unpacks"))]
+pub(crate) struct Request<'a> {
+    pub(crate) path: &'a Path,
+    /// The format of the image, inside any containers. `None`: detected from name and content.
+    pub(crate) format: Option<Format>,
+    /// What the user writes before a format, for errors.
+    pub(crate) format_option: &'static str,
+    /// The logical block size of a raw image.
+    pub(crate) raw_block: u32,
+    pub(crate) parents: &'a Arc<ParentFolders>,
+    /// The directory for unpacked files.
+    pub(crate) scratch: &'a Path,
+    /// The greatest length of an unpacked file.
+    pub(crate) unpacked_max: u64,
+    /// The option that raises it, for errors.
+    pub(crate) size_option: &'static str,
+}
+
+/// A file, and the name that tells its format.
+struct Named {
+    file: HostFile,
+    name: PathBuf,
+}
+
+/// Why a container was not unpacked.
+#[derive(Debug, thiserror::Error)]
+#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the program unpacks"))]
+enum UnpackError {
+    #[error("cannot read its {} data, which may be truncated or damaged: {source}", container.name())]
+    Read { container: Container, source: io::Error },
+    #[error("cannot unpack it in {}: {source}", folder.display())]
+    Write { folder: PathBuf, source: io::Error },
+    #[error("it unpacks to more than {limit}; if that is expected, give a larger size with {option}")]
+    TooLarge { limit: String, option: &'static str },
+    #[error("it has more than {CONTAINERS_MAX} containers inside each other")]
+    TooDeep,
+    #[error("{0}")]
+    Ova(String),
+    #[error(transparent)]
+    Content(Box<OpenError>),
+    #[error("interrupted")]
+    Interrupted,
+}
+
+/// Whether the file at `path` is a container, or an image that has no [`Format`].
+#[cfg(feature = "cli")]
+pub(crate) fn is_foreign(path: &Path, format: Option<Format>) -> Result<bool, VolumeError> {
+    let head = head_of(&HostFile::open(path, Access::ReadOnly)?).map_err(at(path))?;
+    let is_image = content::is_vmdk(&head, path) || content::is_vdi(&head, path);
+    Ok(Container::of(&head, path).is_some() || is_image && format.is_none())
+}
+
+impl Request<'_> {
+    /// Whether the file is a container. Fails if its first bytes already show that it cannot be opened.
+    pub(crate) fn is_packed(&self) -> Result<bool, VolumeError> {
+        let outer = Named { file: HostFile::open(self.path, Access::ReadOnly)?, name: self.path.into() };
+        let Some(container) = outer.container().map_err(at(self.path))? else { return Ok(false) };
+        self.preview(container, &outer).map(|()| true).map_err(at(self.path))
+    }
+
+    /// Unpacks and opens the image. The error names the file.
+    pub(crate) fn open(&self, report: Report<'_>) -> Result<Source, VolumeError> {
+        let path = self.path;
+        let mut current = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
+        // A compressed image has the parents that it would have if it were decompressed in place.
+        let mut lineage = self.parents.lineage(&current.file).map_err(at(path))?;
+        let mut containers = Vec::new();
+        while let Some(container) = current.container().map_err(at(path))? {
+            if containers.len() == CONTAINERS_MAX {
+                return Err(at(path)(UnpackError::TooDeep));
+            }
+            if container == Container::Ova {
+                // An appliance has no business with the files around it.
+                lineage = Lineage::none();
+            }
+            current = self.unpack(container, &current, report).map_err(at(path))?;
+            containers.push(container);
+        }
+        let kind = self.identify(&current.file, &current.name, !containers.is_empty()).map_err(at(path))?;
+        let file = Arc::new(current.file);
+        let disk = self.disk(&file, kind, &lineage).map_err(at(path))?;
+        Ok(Source { disk, kind, file, lineage, containers })
+    }
+
+    /// The format of `file`, which is called `name`.
+    fn identify(&self, file: &dyn BlockFile, name: &Path, is_unpacked: bool) -> Result<Kind, OpenError> {
+        let head =
+            head_of(file).map_err(|e| OpenError::new(OpenErrorKind::Io, None, "content", e.to_string()))?;
+        let option = self.format_option;
+        let error = match decide(file, name, self.format) {
+            _ if self.format.is_none() && content::is_vmdk(&head, name) => return Ok(Kind::Vmdk),
+            _ if self.format.is_none() && content::is_vdi(&head, name) => return Ok(Kind::Vdi),
+            Ok(format) => return Ok(Kind::Native(format)),
+            Err(error) => error,
+        };
+        let specify = format!("specify its format with {option}FORMAT");
+        // The usual advice for the inner file would name a file that does not exist.
+        Err(match (error.kind(), is_unpacked) {
+            (OpenErrorKind::NotRecognised, false) => error.advise_also(&format!("to copy it, {specify}")),
+            (OpenErrorKind::NotRecognised, true) if head.starts_with(qcow2::SIGNATURE) => {
+                error.advise(format!(
+                    "if it is a cloud image, specify {option}qcow2; if it is a raw disk, specify {option}raw"
+                ))
+            }
+            (OpenErrorKind::NotRecognised, true) => error.advise(specify),
+            (OpenErrorKind::Unsupported, true) if content::is_tar(&head) => {
+                error.advise(format!("extract the image first, with {}", advice::extract(self.path, &[])))
+            }
+            (OpenErrorKind::Unsupported, true) => {
+                error.advise(format!("unpack it first; if it is a raw disk, specify {option}raw"))
+            }
+            _ => error,
+        })
+    }
+
+    fn disk(
+        &self,
+        file: &Arc<HostFile>,
+        kind: Kind,
+        lineage: &Lineage,
+    ) -> Result<Arc<dyn Disk>, VolumeError> {
+        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+        let open = |format: Format| format.open_in(file.clone(), Access::ReadOnly, &environment, lineage);
+        match kind {
+            Kind::Native(Format::Raw) => {
+                Ok(raw::open_with_blocks(padded_file::pad(file.clone()), Access::ReadOnly, self.raw_block)?)
+            }
+            Kind::Native(Format::Qcow2) => {
+                let disk = if qcow2::needs_qemu(&**file, lineage) {
+                    through_qemu(kind)?
+                } else {
+                    open(Format::Qcow2)?
+                };
+                qcow2::check_complete(&**file, lineage)?;
+                Ok(disk)
+            }
+            Kind::Native(format) => Ok(open(format)?),
+            Kind::Vmdk => vmdk::open(&**file, lineage)?.map_or_else(|| through_qemu(kind), Ok),
+            Kind::Vdi => through_qemu(kind),
+        }
+    }
+
+    #[cfg(not(feature = "cli"))]
+    fn preview(&self, container: Container, _: &Named) -> Result<(), UnpackError> {
+        Err(UnpackError::Read { container, source: io::ErrorKind::Unsupported.into() })
+    }
+
+    #[cfg(not(feature = "cli"))]
+    fn unpack(&self, container: Container, _: &Named, _: Report<'_>) -> Result<Named, UnpackError> {
+        Err(UnpackError::Read { container, source: io::ErrorKind::Unsupported.into() })
+    }
+}
+
+impl Named {
+    fn container(&self) -> io::Result<Option<Container>> {
+        Ok(Container::of(&head_of(&self.file)?, &self.name))
+    }
+}
+
+fn through_qemu(kind: Kind) -> Result<Arc<dyn Disk>, VolumeError> {
+    Err(VolumeError::Reported(format!("this kind of {kind} image is not supported")))
+}

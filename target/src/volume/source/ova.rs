@@ -1,0 +1,251 @@
+//! Finds the disk of an OVA, and verifies its manifest (DMTF DSP0243 §5). The certificate is not checked.
+//!
+//! The names of members are only compared. No file is created or opened under them.
+
+use std::cell::Cell;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER_PERMISSIVE;
+use percent_encoding::percent_decode_str;
+use roxmltree::{Document, Node};
+use sha2::digest::Digest;
+
+use super::unpack::{Section, stream};
+use super::{Report, UnpackError};
+use crate::image::content::Container;
+use crate::image::{BlockFile, advice};
+use crate::limits::{OVA_FILES_MAX, OVA_METADATA_LEN_MAX};
+
+fn unreadable(source: io::Error) -> UnpackError {
+    UnpackError::Read { container: Container::Ova, source }
+}
+
+fn invalid(reason: impl Into<String>) -> UnpackError {
+    UnpackError::Ova(reason.into())
+}
+
+/// A regular file in the archive.
+struct Member {
+    name: String,
+    data: Range<u64>,
+}
+
+/// Reads tar headers. The library keeps long names and extended headers in memory, whatever their length.
+struct Headers<'a> {
+    section: Section<'a>,
+    allowed: u64,
+}
+
+impl Read for Headers<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let len = self.section.read(buf)?;
+        self.allowed = self
+            .allowed
+            .checked_sub(len as u64)
+            .ok_or_else(|| io::Error::other("its headers are too long"))?;
+        Ok(len)
+    }
+}
+
+impl Seek for Headers<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let at = match to {
+            SeekFrom::Start(at) => Some(at),
+            SeekFrom::Current(by) => self.section.at.get().checked_add_signed(by),
+            SeekFrom::End(by) => self.section.end.checked_add_signed(by),
+        };
+        self.section.at.set(at.ok_or(io::ErrorKind::InvalidInput)?);
+        Ok(self.section.at.get())
+    }
+}
+
+struct Members(Vec<Member>);
+
+impl Members {
+    fn read(file: &dyn BlockFile) -> io::Result<Self> {
+        let (at, end) = (Cell::new(0), file.len()?);
+        let headers = Headers { section: Section { file, at: &at, end }, allowed: OVA_METADATA_LEN_MAX };
+        let (mut archive, mut members) = (tar::Archive::new(headers), Vec::new());
+        for entry in archive.entries_with_seek()? {
+            let entry = entry?;
+            let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+            if entry.header().entry_type().is_file() {
+                let data = entry.raw_file_position()..entry.raw_file_position().saturating_add(entry.size());
+                if data.end > end {
+                    return Err(io::Error::other(format!("the archive ends within {name:?}")));
+                }
+                if members.len() == OVA_FILES_MAX {
+                    return Err(io::Error::other(format!("it has more than {OVA_FILES_MAX} files")));
+                }
+                members.push(Member { name, data });
+            }
+        }
+        Ok(Self(members))
+    }
+
+    /// The member that the descriptor or the manifest calls `name`. As for `tar`, the last one counts.
+    fn find(&self, name: &str) -> Result<&Member, UnpackError> {
+        let named = |name: &str| {
+            self.0
+                .iter()
+                .rfind(|member| member.name.trim_start_matches("./") == name.trim_start_matches("./"))
+        };
+        let found = named(name).or_else(|| named(&percent_decode_str(name).decode_utf8_lossy()));
+        found.ok_or_else(|| invalid(format!("the OVA lacks {name:?} as a regular file; it may be truncated")))
+    }
+
+    /// The content of the first member with this extension.
+    fn text(&self, file: &dyn BlockFile, extension: &str) -> Result<Option<String>, UnpackError> {
+        let is_it = |member: &&Member| {
+            let path = Path::new(&member.name);
+            // macOS stores the attributes of a file under its name with this prefix.
+            let is_attributes =
+                path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"._"));
+            !is_attributes && path.extension().is_some_and(|found| found.eq_ignore_ascii_case(extension))
+        };
+        let Some(Member { name, data }) = self.0.iter().find(is_it) else { return Ok(None) };
+        if data.end - data.start > OVA_METADATA_LEN_MAX {
+            return Err(invalid(format!("{name:?} in the OVA is too long")));
+        }
+        let mut bytes = Vec::new();
+        Section { file, at: &Cell::new(data.start), end: data.end }
+            .read_to_end(&mut bytes)
+            .map_err(unreadable)?;
+        Ok(Some(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned()))
+    }
+}
+
+/// Computes the digest of a range of a file.
+type Hash = fn(&dyn BlockFile, Range<u64>, Report<'_>) -> Result<Vec<u8>, UnpackError>;
+
+fn hash<D: Digest>(
+    file: &dyn BlockFile,
+    data: Range<u64>,
+    report: Report<'_>,
+) -> Result<Vec<u8>, UnpackError> {
+    let mut digest = D::new();
+    stream((Container::Ova, file, data), ("verifying", report), &mut |chunk| {
+        digest.update(chunk);
+        Ok(())
+    })?;
+    Ok(digest.finalize().to_vec())
+}
+
+/// A line of the manifest, such as `SHA256(disk.vmdk)= 12ab...`.
+struct Expected {
+    name: String,
+    data: Range<u64>,
+    hash: Hash,
+    digest: Vec<u8>,
+}
+
+impl Expected {
+    fn parse(line: &str, members: &Members) -> Result<Self, UnpackError> {
+        let parts = || {
+            let (algorithm, rest) = line.split_once('(')?;
+            let (name, digest) = rest.rsplit_once(')')?;
+            let digest =
+                HEXLOWER_PERMISSIVE.decode(digest.trim().strip_prefix('=')?.trim().as_bytes()).ok()?;
+            // OpenSSL 3 prints the names with "SHA2-".
+            let hash: Hash = match &*algorithm.trim().to_ascii_uppercase() {
+                "SHA1" => hash::<sha1::Sha1>,
+                "SHA256" | "SHA2-256" => hash::<sha2::Sha256>,
+                "SHA512" | "SHA2-512" => hash::<sha2::Sha512>,
+                _ => return None,
+            };
+            Some((name, hash, digest))
+        };
+        let (name, hash, digest) = parts().ok_or_else(|| {
+            invalid(format!(
+                "the OVA's manifest has a line that is no SHA1, SHA256 or SHA512 digest: {:?}",
+                line.chars().take(200).collect::<String>()
+            ))
+        })?;
+        Ok(Self { name: name.into(), data: members.find(name)?.data.clone(), hash, digest })
+    }
+}
+
+/// An OVA with one disk.
+pub(super) struct Appliance {
+    /// The name that tells the disk's format.
+    pub(super) disk_name: PathBuf,
+    pub(super) disk: Range<u64>,
+    manifest: Vec<Expected>,
+}
+
+/// The attribute `name` in any namespace, which differs between the versions of OVF.
+fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    node.attributes().find(|attribute| attribute.name() == name).map(|attribute| attribute.value())
+}
+
+impl Appliance {
+    /// Reads the metadata of the OVA in `file`, which the user knows as `path`.
+    pub(super) fn read(file: &dyn BlockFile, path: &Path) -> Result<Self, UnpackError> {
+        let members = Members::read(file).map_err(unreadable)?;
+        let descriptor =
+            members.text(file, "ovf")?.ok_or_else(|| invalid("the OVA has no .ovf descriptor"))?;
+        let descriptor = Document::parse(&descriptor)
+            .map_err(|error| invalid(format!("the OVA's descriptor: {error}")))?;
+        let elements = |name| descriptor.descendants().filter(move |node| node.tag_name().name() == name);
+        let mut disks = Vec::new();
+        // A disk without a file is empty.
+        for id in elements("Disk").filter_map(|disk| attribute(disk, "fileRef")).take(OVA_FILES_MAX) {
+            let reference = elements("File").find(|file| attribute(*file, "id") == Some(id));
+            let Some((reference, name)) = reference.and_then(|it| Some((it, attribute(it, "href")?))) else {
+                return Err(invalid(format!("the OVA's descriptor has no file for the disk {id:?}")));
+            };
+            if attribute(reference, "chunkSize").is_some() {
+                return Err(invalid(format!(
+                    "the OVA has split {name:?} into chunks, which is not supported"
+                )));
+            }
+            disks.push((members.find(name)?, attribute(reference, "compression") == Some("gzip")));
+        }
+        let (disk, is_compressed) = match disks[..] {
+            [] => return Err(invalid("the OVA has no disk")),
+            [disk] => disk,
+            _ => {
+                let names: Vec<_> = disks.iter().map(|(member, _)| &*member.name).collect();
+                return Err(invalid(format!(
+                    "the OVA has {} disks, and an image holds one; extract them with {}, and copy each by itself",
+                    names.len(),
+                    advice::extract(path, &names)
+                )));
+            }
+        };
+        let mut manifest: Vec<Expected> = Vec::new();
+        if let Some(text) = members.text(file, "mf")? {
+            for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+                let expected = Expected::parse(line, &members)?;
+                // One for each algorithm is enough, and each costs a pass over the member.
+                if manifest.iter().filter(|other| other.data == expected.data).count() == 3 {
+                    return Err(invalid(format!(
+                        "the OVA's manifest has too many digests of {:?}",
+                        expected.name
+                    )));
+                }
+                manifest.push(expected);
+            }
+            if manifest.iter().all(|expected| expected.data != disk.data) {
+                return Err(invalid(format!("the OVA's manifest has no digest of {:?}", disk.name)));
+            }
+        }
+        let suffix =
+            if is_compressed && !disk.name.to_ascii_lowercase().ends_with(".gz") { ".gz" } else { "" };
+        Ok(Self { disk_name: format!("{}{suffix}", disk.name).into(), disk: disk.data.clone(), manifest })
+    }
+
+    /// Compares the members with the digests in the manifest, if there is one.
+    pub(super) fn verify(&self, file: &dyn BlockFile, report: Report<'_>) -> Result<(), UnpackError> {
+        for Expected { name, data, hash, digest } in &self.manifest {
+            if hash(file, data.clone(), report)? != *digest {
+                return Err(invalid(format!(
+                    "{name:?} does not match its digest in the OVA's manifest; download the OVA again"
+                )));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps the expansion of a compressed image from filling a file system, on which LUNs may be served.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use lunkeep_common::config::size;
+use rustix::fs::statvfs;
+
+use crate::image::DiskError;
+
+/// The space that is left free: this much, or the given fraction of a small file system.
+const RESERVE: u64 = 256 << 20;
+const RESERVE_DIVISOR: u64 = 32;
+
+/// Bytes that are written between two looks at the free space.
+const STEP: u64 = 1 << 20;
+
+/// The free space in a directory. The default allows everything.
+#[derive(Debug, Default)]
+pub(crate) struct Space {
+    folder: Option<PathBuf>,
+    /// What may be written before the next look.
+    allowed: u64,
+}
+
+impl Space {
+    pub(super) fn of(folder: &Path) -> Self {
+        Self { folder: Some(folder.into()), allowed: 0 }
+    }
+
+    /// Call before writing `bytes` to a disk.
+    pub(crate) fn take(&mut self, bytes: usize) -> Result<(), DiskError> {
+        self.allow(bytes as u64).map_err(DiskError::Write)
+    }
+
+    /// Call before writing `bytes` to a file.
+    pub(super) fn allow(&mut self, bytes: u64) -> io::Result<()> {
+        if self.allowed < bytes {
+            self.allowed = self.spare(bytes)?.min(STEP).max(bytes);
+        }
+        self.allowed -= bytes;
+        Ok(())
+    }
+
+    /// The space above the reserve, which must be at least `bytes`.
+    fn spare(&self, bytes: u64) -> io::Result<u64> {
+        // Not every file system tells its size.
+        let found = self.folder.as_ref().and_then(|folder| statvfs(folder).ok());
+        let Some(found) = found.filter(|found| found.f_blocks > 0) else { return Ok(STEP) };
+        let reserve = RESERVE.min(found.f_blocks.saturating_mul(found.f_frsize) / RESERVE_DIVISOR);
+        let spare = found.f_bavail.saturating_mul(found.f_frsize).saturating_sub(reserve);
+        if spare >= bytes {
+            return Ok(spare);
+        }
+        let reason = format!(
+            "no space left, except for {} that are kept for other files; free some, or choose another directory",
+            size::display(reserve)
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, reason))
+    }
+}

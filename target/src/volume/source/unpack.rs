@@ -1,0 +1,131 @@
+//! Unpacks a container into a sparse file that has no name, so that no failure or kill leaves it behind.
+
+use std::cell::Cell;
+use std::io::{self, BufReader, Read};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use lunkeep_common::config::size;
+
+use super::{Named, Progress, Report, Request, Space, UnpackError, decompress, ova};
+use crate::backend::file::HostFile;
+use crate::image::content::Container;
+use crate::image::copy::data_runs;
+use crate::image::{Access, BlockFile, Format, MemoryFile};
+
+/// Bytes that are read and written at a time. A multiple of the block size, so that holes are aligned.
+const CHUNK: usize = 1 << 20;
+
+/// Reads a file from `at`, which it advances, up to `end`.
+pub(super) struct Section<'a> {
+    pub(super) file: &'a dyn BlockFile,
+    pub(super) at: &'a Cell<u64>,
+    pub(super) end: u64,
+}
+
+impl Read for Section<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let at = self.at.get();
+        let len = usize::try_from(self.end.saturating_sub(at)).map_or(buf.len(), |left| left.min(buf.len()));
+        if len > 0 {
+            self.file.read_exact_at(&mut buf[..len], at)?;
+        }
+        self.at.set(at + len as u64);
+        Ok(len)
+    }
+}
+
+/// Fills `buf`, unless `input` ends. Unlike `read_exact`, it cannot take a decompressor's error for the end.
+fn fill(input: &mut dyn Read, buf: &mut [u8]) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buf.len() {
+        match input.read(&mut buf[filled..])? {
+            0 => break,
+            len => filled += len,
+        }
+    }
+    Ok(filled)
+}
+
+/// Passes the decompressed `range` of a container's `file` to `sink`, in chunks.
+pub(super) fn stream(
+    (container, file, range): (Container, &dyn BlockFile, Range<u64>),
+    (activity, report): (&'static str, Report<'_>),
+    sink: &mut dyn FnMut(&[u8]) -> Result<(), UnpackError>,
+) -> Result<(), UnpackError> {
+    let at = Cell::new(range.start);
+    let input = BufReader::with_capacity(CHUNK / 8, Section { file, at: &at, end: range.end });
+    let (mut input, mut chunk) = (decompress::reader(container, input), vec![0; CHUNK]);
+    loop {
+        let len = fill(&mut input, &mut chunk).map_err(|source| UnpackError::Read { container, source })?;
+        sink(&chunk[..len])?;
+        let (done, total) = (at.get() - range.start, range.end - range.start);
+        if report(Progress { activity, done, total }).is_break() {
+            return Err(UnpackError::Interrupted);
+        }
+        if len < CHUNK {
+            return Ok(());
+        }
+    }
+}
+
+impl Request<'_> {
+    /// Finds the errors that do not need all of `outer` to be read.
+    pub(super) fn preview(&self, container: Container, outer: &Named) -> Result<(), UnpackError> {
+        if container == Container::Ova {
+            return ova::Appliance::read(&outer.file, self.path).map(drop);
+        }
+        let failed = |source| UnpackError::Read { container, source };
+        let input = Section { file: &outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
+        let mut head = [0; 512];
+        fill(&mut decompress::reader(container, BufReader::new(input)), &mut head).map_err(failed)?;
+        // Cloud images are often named .img. Other names may be settled by a VHD's footer.
+        let name = Container::inner(&outer.name);
+        if Format::of_extension(&name) == Some(Format::Raw) {
+            let start = MemoryFile::with_len(1 << 20);
+            start.write_all_at(&head, 0).map_err(failed)?;
+            self.identify(&start, &name, true).map_err(|error| UnpackError::Content(error.into()))?;
+        }
+        Ok(())
+    }
+
+    /// The file inside `outer`.
+    pub(super) fn unpack(
+        &self,
+        container: Container,
+        outer: &Named,
+        report: Report<'_>,
+    ) -> Result<Named, UnpackError> {
+        let (activity, name, range) = if container == Container::Ova {
+            let appliance = ova::Appliance::read(&outer.file, self.path)?;
+            appliance.verify(&outer.file, report)?;
+            ("extracting", appliance.disk_name, appliance.disk)
+        } else {
+            self.preview(container, outer)?;
+            let len = outer.file.len().map_err(|source| UnpackError::Read { container, source })?;
+            ("decompressing", Container::inner(&outer.name), 0..len)
+        };
+        let failed = |source| UnpackError::Write { folder: self.scratch.into(), source };
+        let file = tempfile::tempfile_in(self.scratch).map_err(failed)?;
+        let (mut space, mut len) = (Space::of(self.scratch), 0);
+        stream((container, &outer.file, range), (activity, report), &mut |chunk| {
+            if chunk.len() as u64 > self.unpacked_max - len {
+                return Err(UnpackError::TooLarge {
+                    limit: size::display(self.unpacked_max),
+                    option: self.size_option,
+                });
+            }
+            for run in data_runs(chunk) {
+                space.allow(run.len() as u64).map_err(failed)?;
+                file.write_all_at(&chunk[run.clone()], len + run.start as u64).map_err(failed)?;
+            }
+            len += chunk.len() as u64;
+            Ok(())
+        })?;
+        // Only a sync reports a failed writeback, whose pages would later read as zeros.
+        file.set_len(len).and_then(|()| file.sync_data()).map_err(failed)?;
+        let file =
+            HostFile::locked(file, self.path, Access::ReadOnly).map_err(io::Error::other).map_err(failed)?;
+        Ok(Named { file, name })
+    }
+}

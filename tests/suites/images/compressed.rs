@@ -1,0 +1,287 @@
+//! Compressed files as the sources of copies.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
+
+use lunkeep_tests::mount::Mount;
+use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::target::Folder;
+use lunkeep_tests::{foreign, programs};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::shell::{SIZE, Shell, advised};
+
+const COMPRESSORS: [(&str, &str); 4] = [("gzip", "gz"), ("xz", "xz"), ("zstd", "zst"), ("bzip2", "bz2")];
+
+fn shell() -> Option<Shell> {
+    Shell::with(&["gzip", "xz", "zstd", "bzip2", "qemu-img", "tar"])
+}
+
+#[test]
+fn every_compression_is_read_around_every_format() {
+    let Some(shell) = shell() else { return };
+    shell.ok("cp want.raw a.img; qemu-img convert -f raw -O qcow2 want.raw a.qcow2
+              lunkeep-target image convert --block-size 1M want.raw a.vhdx
+              lunkeep-target image convert --fixed want.raw a.vhd");
+    for (tool, extension) in COMPRESSORS {
+        for image in ["a.img", "a.qcow2", "a.vhdx", "a.vhd"] {
+            shell.ok(&format!("{tool} -1 < {image} > {image}.{extension}"));
+            shell.converts(&format!("{image}.{extension}"));
+        }
+        shell.ok(&format!("(head -c 1000001 want.raw | {tool}; {tool} < /dev/null; tail -c +1000002 want.raw | {tool}) > two.raw.{extension}"));
+        shell.converts(&format!("two.raw.{extension}"));
+    }
+    // Skippable frames, as pzstd writes them, and xz with several blocks and with stream padding.
+    shell.ok(r"(printf '\120\052\115\030\002\0\0\0ab'; cat a.img.zst; printf '\137\052\115\030\0\0\0\0') > skip.raw.zst
+               (xz -T2 --block-size=1M --check=sha256 < want.raw; head -c 8 /dev/zero) > blocks.raw.XZ
+               xz < a.qcow2.gz > twice.qcow2.gz.xz");
+    ["skip.raw.zst", "blocks.raw.XZ", "twice.qcow2.gz.xz"].into_iter().for_each(|name| shell.converts(name));
+    shell.ok("gzip < twice.qcow2.gz.xz | gzip | gzip > deep.qcow2.gz.xz.gz.gz.gz");
+    shell.cannot_copy("deep.qcow2.gz.xz.gz.gz.gz", "more than 4 containers");
+
+    let json = |command: &str| -> Value {
+        serde_json::from_str(&shell.ok(&format!("lunkeep-target image {command} --json"))).unwrap()
+    };
+    assert_eq!(
+        json("info twice.qcow2.gz.xz"),
+        json!({ "file": "twice.qcow2.gz.xz", "format": "qcow2", "virtual_size": SIZE, "containers": ["xz", "gzip"] })
+    );
+    assert_eq!(json("digest a.vhdx.zst")["digest"], json("digest want.raw")["digest"]);
+    assert_eq!(json("compare a.img.xz a.vhd.gz")["equal"], true);
+    assert_eq!(json("map a.qcow2.bz2"), json("map a.qcow2"));
+    assert_eq!(json("measure --format vhdx a.img.gz"), json("measure --format vhdx want.raw"));
+}
+
+#[test]
+fn clones_of_compressed_images_are_independent_copies() {
+    let Some(shell) = shell() else { return };
+    shell.ok(
+        "lunkeep-target image convert want.raw g.vhdx; zstd -q --rm g.vhdx; xz -k want.raw; gzip -k want.raw",
+    );
+    let serve = "lunkeep-target serve --disk a.vhdx,from=g.vhdx.zst --disk b.raw,from=want.raw.xz";
+    let before = shell.names();
+    shell.ok(&format!("{serve} --check"));
+    assert_eq!(shell.names(), before);
+    let target = shell.serve(serve);
+    let [golden, clone] = ["want.raw.gz", "c.vhd"].map(|name| shell.at(name).display().to_string());
+    programs!().ctl(&target, &["lun", "clone", &golden, &clone]);
+    shell.serves_wanted(target, 3);
+    shell.ok("rm g.vhdx.zst want.raw.xz");
+    shell.serves_wanted(shell.serve(serve), 2);
+}
+
+#[test]
+fn name_inside_must_agree_with_content() {
+    let Some(shell) = shell() else { return };
+    shell.ok("qemu-img convert -f raw -O qcow2 want.raw cloud.img; xz -k cloud.img
+              gzip < want.raw > plain.qcow2.gz; gzip < want.raw > plain.gz; cp plain.gz guest.img; cp plain.gz other.raw.xz
+              lunkeep-target image convert --fixed want.raw a.vhd; gzip < a.vhd > footer.img.gz");
+    assert!(shell.cannot_copy("cloud.img.xz", "content is a qcow2 image").contains("specify -f qcow2"));
+    shell
+        .refused("lunkeep-target serve --check --disk a.vhdx,from=cloud.img.xz", "specify from_format=qcow2");
+    shell.converts("-f qcow2 cloud.img.xz");
+    shell.serves_wanted(
+        shell.serve("lunkeep-target serve --disk a.vhdx,from=cloud.img.xz,from_format=qcow2"),
+        1,
+    );
+    shell.ok("lunkeep-target image compare -f raw -F raw cloud.img.xz cloud.img");
+    shell.cannot_copy("footer.img.gz", "content is a VHD image");
+    shell.cannot_copy("plain.qcow2.gz", "no qcow2 signature");
+    shell.cannot_copy("plain.gz", "specify its format");
+    shell.converts("-f raw plain.gz");
+    // A raw disk to which a guest wrote a gzip stream is not decompressed.
+    shell.cannot_copy("guest.img", "specify the format raw");
+    shell.ok(
+        "lunkeep-target image convert -f raw guest.img g.raw; cmp -n $(wc -c < guest.img) guest.img g.raw",
+    );
+    shell.cannot_copy("other.raw.xz", "gzip with another extension");
+}
+
+#[test]
+fn compressed_overlay_has_the_usual_parents() {
+    let Some(shell) = shell() else { return };
+    shell.ok("mkdir d; qemu-img create -q -f qcow2 -b want.raw -F raw a.qcow2; gzip a.qcow2
+              qemu-img create -q -f qcow2 -b ../want.raw -F raw d/b.qcow2; gzip d/b.qcow2");
+    shell.converts("a.qcow2.gz");
+    shell.cannot_copy("d/b.qcow2.gz", "--parent-dir");
+    shell.converts("--parent-dir . d/b.qcow2.gz");
+}
+
+#[test]
+fn truncated_or_damaged_stream_is_refused() {
+    let Some(shell) = shell() else { return };
+    for (tool, extension) in COMPRESSORS {
+        let (whole, name) = (format!("whole.{extension}"), format!("a.raw.{extension}"));
+        shell.ok(&format!("{tool} < want.raw > {whole}"));
+        let cuts: [fn(usize) -> usize; 4] = [|_| 12, |len| len / 2, |len| len - 4, |len| len - 1];
+        for cut in cuts {
+            shell.cut(&whole, &name, cut);
+            shell.cannot_copy(&name, "truncated or damaged");
+        }
+        // The second member ends early.
+        shell.ok(&format!("(cat {whole}; head -c 3 {whole}) > {name}"));
+        shell.cannot_copy(&name, "truncated or damaged");
+        // In the data, and in the checksum or the footer.
+        for from_end in [2000, 2] {
+            shell.cut(&whole, &name, |len| len);
+            shell.edit(&name, |bytes| *bytes.iter_mut().nth_back(from_end).unwrap() ^= 1);
+            shell.cannot_copy(&name, "truncated or damaged");
+        }
+    }
+    // A complete stream of an incomplete image.
+    shell.ok("lunkeep-target image convert --block-size 1M want.raw a.vhdx; head -c -4096 a.vhdx | gzip -1 > a.vhdx.gz");
+    shell.cannot_copy("a.vhdx.gz", "VHDX");
+}
+
+/// Makes `bomb.raw.zst`, which holds 512 GiB of zeros after the content of `want.raw`.
+fn bomb(shell: &Shell) {
+    shell.ok("zstd < want.raw > bomb.raw.zst; head -c 64M /dev/zero | zstd > zeros.zst");
+    let zeros = fs::read(shell.at("zeros.zst")).unwrap();
+    shell.edit("bomb.raw.zst", |bytes| bytes.extend(zeros.repeat(8192)));
+}
+
+#[test]
+fn unpacked_size_is_bounded() {
+    let Some(shell) = shell() else { return };
+    bomb(&shell);
+    let convert = "lunkeep-target image convert --max-unpacked 32M bomb.raw.zst a.raw";
+    shell.refused(convert, "more than 32 MiB; if that is expected, give a larger size with --max-unpacked");
+    shell.refused(
+        "exec lunkeep-target serve --listen 127.0.0.1:0 --disk a.raw,size=1M,from=bomb.raw.zst",
+        "more than 514 MiB",
+    );
+    shell.ok("gzip -k want.raw");
+    shell.converts(&format!("--max-unpacked {SIZE} want.raw.gz"));
+    shell.refused(
+        &format!("lunkeep-target image digest --max-unpacked {} want.raw.gz", SIZE - 1),
+        "unpacks to more",
+    );
+    // The window that a header asks for is not allocated.
+    fs::write(shell.at("window.raw.zst"), b"\x28\xb5\x2f\xfd\x00\xa8\x09\x00\x00\x01").unwrap();
+    shell.cannot_copy("window.raw.zst", "window");
+    if foreign::available_for("progress", &["script"]) {
+        let shown = shell.run(&format!("TERM=xterm script -qec '{convert}' /dev/null")).stdout;
+        assert!(shown.contains("decompressing"), "{shown}");
+    }
+}
+
+#[test]
+fn unpacking_leaves_room_on_a_full_file_system() {
+    let (Some(shell), folder) = (shell(), Folder::new()) else { return };
+    let Some(mount) = Mount::tmpfs(&folder, "32M") else { return };
+    // The first does not fit once, and the second not twice.
+    for (size, place) in [("40M", "cannot unpack it in"), ("20M", "cannot write the image")] {
+        shell.ok(&format!("yes | head -c {size} | gzip -1 > a.raw.gz"));
+        let to = mount.name("a.raw");
+        for command in [
+            format!("image convert a.raw.gz {to}"),
+            format!("serve --listen 127.0.0.1:0 --disk {to},from=a.raw.gz"),
+        ] {
+            let error = shell
+                .refused(&format!("exec lunkeep-target {command}"), "1 MiB that are kept for other files");
+            assert!(error.contains(place), "{error}");
+            assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 0);
+        }
+    }
+    // Zeros need no room.
+    shell.ok(&format!(
+        "head -c 100M /dev/zero | zstd > z.raw.zst; lunkeep-target image convert z.raw.zst {}",
+        mount.name("z.raw")
+    ));
+}
+
+#[test]
+fn stopped_unpacking_leaves_nothing() {
+    let Some(shell) = shell() else { return };
+    bomb(&shell);
+    shell.ok("mkdir out");
+    let before = shell.names();
+    let serve = "serve --listen 127.0.0.1:0 --disk out/a.raw,from=bomb.raw.zst";
+    let convert = "image convert bomb.raw.zst out/a.raw";
+    for (command, signal) in [(convert, Signal::KILL), (convert, Signal::INT), (serve, Signal::TERM)] {
+        let mut daemon = Daemon::start(&mut shell.command(&format!("exec lunkeep-target {command}")));
+        let unpacked = || {
+            let open = fs::read_dir(format!("/proc/{}/fd", daemon.id()))
+                .unwrap()
+                .flatten()
+                .map(|entry| entry.path());
+            let mut beside =
+                open.filter(|link| link.read_link().is_ok_and(|file| file.starts_with(shell.at("out"))));
+            beside.find_map(|link| link.metadata().ok().filter(|file| file.len() == u64::from(SIZE)))
+        };
+        let start = Instant::now();
+        let file = loop {
+            if let Some(file) = unpacked() {
+                break file;
+            }
+            assert!(start.elapsed() < PATIENCE, "{daemon}");
+            std::thread::sleep(Duration::from_millis(10));
+        };
+        assert!(file.nlink() == 0 && file.blocks() * 512 < 1 << 20, "{file:?}");
+        if command == serve {
+            daemon.wait_for_log("decompressing the golden image: ");
+        }
+        daemon.signal(signal);
+        assert!(daemon.wait(PATIENCE).is_some_and(|status| !status.success()), "{daemon}");
+        assert_eq!(shell.names(), before);
+    }
+}
+
+#[test]
+fn advice_for_a_compressed_image_gives_its_disk() {
+    let Some(shell) = shell() else { return };
+    for (tool, extension) in COMPRESSORS {
+        shell.ok(&format!("{tool} < want.raw > \"{tool}'s, a.raw.{extension}\""));
+        let error = shell
+            .refused(&format!("lunkeep-target serve --check --disk \"{tool}'s,, a.raw.{extension}\""), tool);
+        let [serve, convert] = advised(&error)[..] else { panic!("{error}") };
+        shell.ok(&format!(
+            "{convert}; qemu-img compare -f vhdx -F raw {tool}*.vhdx want.raw; rm {tool}*.vhdx"
+        ));
+        shell.serves_wanted(shell.serve(serve), 1);
+    }
+}
+
+#[test]
+fn advice_for_unsupported_files_gives_their_disk() {
+    let Some(shell) = shell() else { return };
+    for format in ["qed", "parallels"] {
+        shell.ok(&format!("qemu-img convert -f raw -O {format} want.raw ./{format}:a.img"));
+        let error = shell.cannot_copy(&format!("{format}:a.img"), "not supported");
+        let [convert] = advised(&error)[..] else { panic!("{error}") };
+        shell.ok(convert);
+        shell.converts(&format!("{format}:a.vhdx"));
+    }
+    shell.ok("cp want.raw disk.raw; tar -cf a.tar disk.raw; gzip -k a.tar; cp a.tar backup.img");
+    for archive in ["a.tar", "a.tar.gz"] {
+        shell.ok("rm disk.raw");
+        let error = shell.cannot_copy(archive, "tar archive");
+        let [extract] = advised(&error)[..] else { panic!("{error}") };
+        shell.ok(extract);
+        shell.converts("disk.raw");
+    }
+    // A guest may write an archive to its disk.
+    shell.ok("lunkeep-target image convert backup.img b.raw; cmp backup.img b.raw");
+
+    shell.ok("qemu-img convert -f raw -O qcow2 want.raw a.qcow2");
+    let error = shell.run("lunkeep-target image check a.qcow2").expect_failure();
+    shell.ok(&advised(&error)[0].replace("IMAGE", "a.qcow2"));
+    // Bit 1 of the incompatible features marks the image as corrupt.
+    shell.edit("a.qcow2", |bytes| bytes[79] |= 2);
+    shell.ok(&advised(&shell.cannot_copy("a.qcow2", "corrupt"))[0].replace("IMAGE", "a.qcow2"));
+    shell.converts("a.qcow2");
+    // Give the extension with the backing format an unknown type.
+    shell.ok("cp want.raw base; qemu-img create -q -f qcow2 -b base -F raw b.qcow2");
+    shell.edit("b.qcow2", |bytes| {
+        let at = bytes.windows(4).position(|word| word == [0xe2, 0x79, 0x2a, 0xca]).unwrap();
+        bytes[at] = 1;
+    });
+    let error = shell.cannot_copy("b.qcow2", "not recorded");
+    shell.ok(&advised(&error)[0]
+        .replace("BACKING", "base")
+        .replace("FORMAT", "raw")
+        .replace("IMAGE", "b.qcow2"));
+    shell.converts("b.qcow2");
+}
