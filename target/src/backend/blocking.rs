@@ -21,11 +21,11 @@ pub fn into_disk(backend: Arc<dyn Backend>) -> Arc<dyn Disk> {
 
 /// The backend that [`into_disk`] wrapped.
 pub(super) fn backend_of(disk: &dyn Disk) -> Option<Arc<dyn Backend>> {
-    disk.as_any()?.downcast_ref::<BlockingDisk>().map(|disk| disk.0.clone())
+    disk.as_any()?.downcast_ref::<BlockingDisk<dyn Backend>>().map(|disk| disk.0.clone())
 }
 
 #[derive(Debug)]
-struct BlockingDisk(Arc<dyn Backend>);
+pub(super) struct BlockingDisk<B: ?Sized>(pub(super) Arc<B>);
 
 fn wait<T>(request: Request<T>, failed: fn(io::Error) -> DiskError) -> Result<T, DiskError> {
     request.wait().map_err(|error| match error {
@@ -34,7 +34,7 @@ fn wait<T>(request: Request<T>, failed: fn(io::Error) -> DiskError) -> Result<T,
     })
 }
 
-impl Disk for BlockingDisk {
+impl<B: Backend + ?Sized + 'static> Disk for BlockingDisk<B> {
     fn geometry(&self) -> Geometry {
         self.0.geometry()
     }
@@ -84,9 +84,12 @@ impl Disk for BlockingDisk {
         wait(self.0.resize(size), DiskError::Write)
     }
 
-    /// The backend releases its storage when it is dropped.
+    fn chain_depth(&self) -> usize {
+        self.0.chain_depth()
+    }
+
     fn close(&self) -> Result<(), DiskError> {
-        self.flush()
+        wait(self.0.close(), DiskError::Write)
     }
 
     fn as_any(&self) -> Option<&dyn Any> {

@@ -5,6 +5,7 @@
 //! | short read or write that the page cache can take | the connection's event loop |
 //! | short read, short write or flush at queue depth 1 | the connection's event loop |
 //! | other read, or direct write, of a range that the disk maps to its file | io_uring |
+//! | any, while an NBD export is loaded | its own backend |
 //! | everything else | thread pool |
 
 use std::sync::Arc;
@@ -14,9 +15,11 @@ use bytes::Bytes;
 use super::buffer::Buffer;
 use super::interface::Backend;
 use super::job::{Job, Op, Queues, write};
+use super::nbd::NbdBackend;
 use super::pool::Pool;
 use super::request::Request;
 use super::ring;
+use super::swappable::SwappableDisk;
 use crate::image::{BlockStatus, Disk, DiskError, Geometry};
 
 /// How a server reads and writes files.
@@ -55,6 +58,15 @@ impl DiskBackend {
         Self { disk, queues: Queues::new(pool, engine == IoEngine::Auto && ring::unavailable().is_none()) }
     }
 
+    fn swappable(&self) -> Option<&SwappableDisk> {
+        self.disk.as_any()?.downcast_ref()
+    }
+
+    /// Submits a request to the disk's NBD export, if it has one now.
+    fn on_nbd<T>(&self, submit: impl FnOnce(&NbdBackend) -> Request<T>) -> Option<Request<T>> {
+        self.swappable()?.submit(submit)
+    }
+
     fn on_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Disk) -> Result<T, DiskError> + Send + 'static,
@@ -70,7 +82,9 @@ impl Backend for DiskBackend {
     }
 
     fn engine(&self) -> &'static str {
-        if self.queues.uses_ring && self.disk.has_extents() && ring::is_working() {
+        if let Some(engine) = self.swappable().and_then(|disk| disk.with_nbd(Backend::engine)) {
+            engine
+        } else if self.queues.uses_ring && self.disk.has_extents() && ring::is_working() {
             "io_uring"
         } else {
             "threads"
@@ -78,12 +92,18 @@ impl Backend for DiskBackend {
     }
 
     fn read(&self, offset: u64, len: usize) -> Request<Buffer> {
+        if let Some(request) = self.on_nbd(|nbd| nbd.read(offset, len)) {
+            return request;
+        }
         let (done, request) = Request::pending();
         Job::submit(self.disk.clone(), self.queues.clone(), offset, len, Op::Read { done });
         request
     }
 
-    fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()> {
+    fn write(&self, offset: u64, mut data: Vec<Bytes>, fua: bool) -> Request<()> {
+        if let Some(request) = self.on_nbd(|nbd| nbd.write(offset, std::mem::take(&mut data), fua)) {
+            return request;
+        }
         let (done, request) = Request::pending();
         let len = data.iter().map(Bytes::len).sum();
         Job::submit(self.disk.clone(), self.queues.clone(), offset, len, Op::Write { data, fua, done });
@@ -91,16 +111,22 @@ impl Backend for DiskBackend {
     }
 
     fn emulates_fua(&self) -> bool {
-        true
+        self.swappable().and_then(|disk| disk.with_nbd(Backend::emulates_fua)).unwrap_or(true)
     }
 
     fn flush(&self) -> Request<()> {
+        if let Some(request) = self.on_nbd(|nbd| nbd.flush()) {
+            return request;
+        }
         let (completer, request) = Request::pending();
         self.queues.flushes.push(self.disk.clone(), completer);
         request
     }
 
     fn unmap(&self, offset: u64, len: u64) -> Request<()> {
+        if let Some(request) = self.on_nbd(|nbd| nbd.unmap(offset, len)) {
+            return request;
+        }
         self.on_thread(move |disk| disk.discard(offset, len))
     }
 
@@ -109,6 +135,9 @@ impl Backend for DiskBackend {
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_unmap: bool) -> Request<()> {
+        if let Some(request) = self.on_nbd(|nbd| nbd.write_zeroes(offset, len, may_unmap)) {
+            return request;
+        }
         self.on_thread(move |disk| disk.write_zeroes(offset, len, may_unmap))
     }
 
@@ -119,6 +148,11 @@ impl Backend for DiskBackend {
         data: Vec<Bytes>,
         fua: bool,
     ) -> Request<Option<u64>> {
+        if let Some(request) =
+            self.on_nbd(|nbd| nbd.compare_and_write(offset, expected.clone(), data.clone(), fua))
+        {
+            return request;
+        }
         self.on_thread(move |disk| {
             let expected = expected.concat();
             let mut found = Buffer::new(expected.len());
@@ -135,6 +169,9 @@ impl Backend for DiskBackend {
     }
 
     fn block_status(&self, offset: u64, len: u64) -> Request<(BlockStatus, u64)> {
+        if let Some(request) = self.on_nbd(|nbd| nbd.block_status(offset, len)) {
+            return request;
+        }
         self.on_thread(move |disk| disk.block_status(offset, len))
     }
 

@@ -80,4 +80,14 @@ pub trait Backend: Send + Sync + Debug {
     fn cache_id(&self) -> Option<NonZeroU128> {
         None
     }
+
+    /// See [`Disk::chain_depth`](crate::image::Disk::chain_depth).
+    fn chain_depth(&self) -> usize {
+        1
+    }
+
+    /// Flushes, and may release the storage. Otherwise that happens when the backend is dropped.
+    fn close(&self) -> Request<()> {
+        self.flush()
+    }
 }

@@ -3,6 +3,7 @@
 //! * [`file`](mod@file) opens and locks files and block devices of the host.
 //! * `disk` is the backend for every [`Disk`]: a `job` runs on its connection's event loop, in the
 //!   io_uring of its file system (`ring`), or on the thread `pool`.
+//! * `nbd` is the backend for an NBD export, and `qemu` starts a server for qcow2, VMDK and VDI images.
 //! * [`into_disk`] lets a server use any other backend.
 //!
 //! Backends know nothing of SCSI or iSCSI.
@@ -17,7 +18,9 @@ mod flush_queue;
 mod interface;
 mod job;
 mod merging;
+pub(crate) mod nbd;
 pub(crate) mod pool;
+pub(crate) mod qemu;
 mod request;
 mod ring;
 mod scheduler;

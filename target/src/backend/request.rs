@@ -1,6 +1,7 @@
 //! The two ends of a submitted request.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::sync::oneshot;
@@ -23,7 +24,7 @@ pub enum BackendError {
 /// A submitted request. Await it for the result; dropping it does not cancel the request.
 #[derive(Debug)]
 #[must_use = "the request runs anyway, but its errors would go unnoticed"]
-pub struct Request<T>(State<T>);
+pub struct Request<T>(State<T>, Option<Arc<()>>);
 
 #[derive(Debug)]
 enum State<T> {
@@ -38,13 +39,19 @@ pub struct Completer<T>(oneshot::Sender<Result<T, DiskError>>);
 impl<T> Request<T> {
     /// A request that completed inline.
     pub const fn ready(result: Result<T, DiskError>) -> Self {
-        Self(State::Ready(Some(result)))
+        Self(State::Ready(Some(result)), None)
     }
 
     /// A request that completes later.
     pub fn pending() -> (Completer<T>, Self) {
         let (sender, receiver) = oneshot::channel();
-        (Completer(sender), Self(State::Pending(receiver)))
+        (Completer(sender), Self(State::Pending(receiver), None))
+    }
+
+    /// Keeps a reference to `counter` while it lives.
+    pub(super) fn counted_in(mut self, counter: &Arc<()>) -> Self {
+        self.1 = Some(counter.clone());
+        self
     }
 
     /// Blocks until the request completes.

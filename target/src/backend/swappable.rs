@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::nbd::NbdBackend;
+use super::request::Request;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans, Storage};
 
 /// How often a swap checks whether extents are still in use.
@@ -41,6 +43,10 @@ pub struct SwappableDisk {
     /// Extents of the current disk that are in use.
     pins: Loans,
     has_extents: AtomicBool,
+    /// Whether the current or last disk is an NBD export.
+    is_nbd: AtomicBool,
+    /// Each request that was submitted to it directly holds a reference.
+    submitted: Arc<()>,
     /// The identifier of the current or last disk's storage; zero if it is unknown.
     storage: AtomicU64,
     /// Whether direct I/O is enabled. It applies to later disks too.
@@ -99,6 +105,7 @@ impl SwappableDisk {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         let (geometry, depth, discard_zeroes) = (disk.geometry(), disk.chain_depth(), disk.discard_zeroes());
         let has_extents = AtomicBool::new(disk.has_extents());
+        let is_nbd = AtomicBool::new(NbdBackend::of(&*disk).is_some());
         let storage = AtomicU64::new(disk.storage().id.map_or(0, u64::from));
         let state = State {
             disk: Some(disk),
@@ -114,6 +121,8 @@ impl SwappableDisk {
             changed: Condvar::new(),
             pins: Loans::new(1),
             has_extents,
+            is_nbd,
+            submitted: Arc::default(),
             storage,
             direct_io: AtomicBool::new(false),
             physical_block: None,
@@ -129,6 +138,19 @@ impl SwappableDisk {
     #[must_use]
     pub fn is_direct_io(&self) -> bool {
         self.direct_io.load(Ordering::Relaxed)
+    }
+
+    /// Calls `work` if the disk is an NBD export, unless it is being exchanged. Does not block.
+    pub(crate) fn with_nbd<T>(&self, work: impl FnOnce(&NbdBackend) -> T) -> Option<T> {
+        if !self.is_nbd.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.try_enter()?.disk.as_deref().and_then(NbdBackend::of).map(work)
+    }
+
+    /// Submits a request to an NBD export without a thread in between. An exchange waits for it.
+    pub(super) fn submit<T>(&self, submit: impl FnOnce(&NbdBackend) -> Request<T>) -> Option<Request<T>> {
+        self.with_nbd(|backend| submit(backend).counted_in(&self.submitted))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -204,8 +226,8 @@ impl SwappableDisk {
             };
         }
         drop(state);
-        // Dropping an extent sends no notification, so poll.
-        while self.pins.any(0) {
+        // Dropping an extent or a request sends no notification, so poll.
+        while self.pins.any(0) || Arc::strong_count(&self.submitted) > 1 {
             if Instant::now() >= until {
                 self.resume();
                 return Err(DrainTimeout(timeout));
@@ -252,6 +274,7 @@ impl ResumeGuard<'_> {
         }
         let mut state = self.0.lock();
         if let Some(disk) = &disk {
+            self.0.is_nbd.store(NbdBackend::of(&**disk).is_some(), Ordering::Relaxed);
             self.0.has_extents.store(disk.has_extents(), Ordering::Relaxed);
             self.0.storage.store(disk.storage().id.map_or(0, u64::from), Ordering::Relaxed);
             (state.geometry, state.depth) = (disk.geometry(), disk.chain_depth());
@@ -294,6 +317,10 @@ impl Disk for SwappableDisk {
 
     fn storage(&self) -> Storage {
         Storage { id: NonZeroU64::new(self.storage.load(Ordering::Relaxed)), is_direct: self.is_direct_io() }
+    }
+
+    fn as_any(&self) -> Option<&dyn std::any::Any> {
+        Some(self)
     }
 
     fn has_extents(&self) -> bool {

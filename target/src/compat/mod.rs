@@ -28,8 +28,14 @@ pub mod facts {
     use std::net::{IpAddr, SocketAddr};
 
     use super::prepare::Prepared;
-    pub use crate::cli::serve::facts::{Doors, Facts, LunFacts, PortalFacts, TargetFacts};
+    use crate::cli::serve::facts;
+    pub use crate::cli::serve::facts::{Doors, PortalFacts};
+    use crate::image::{DiskFormat, Format};
     use crate::settings::spec::{Authentication, PortalSpec};
+
+    pub type Facts = facts::Facts<Format>;
+    pub type TargetFacts = facts::TargetFacts<Format>;
+    pub type LunFacts = facts::LunFacts<Format>;
 
     impl Facts {
         #[must_use]
@@ -40,17 +46,14 @@ pub mod facts {
             interfaces: &[IpAddr],
             doors: Doors<'_>,
         ) -> Self {
-            Self::of(&prepared.current(), discovery, portals, interfaces, doors)
+            // The LUNs of `prepared` have only released formats.
+            let format = |format: DiskFormat| format.known().unwrap_or(Format::Raw);
+            Self::of(&prepared.current(), discovery, portals, interfaces, doors, format)
         }
     }
 }
 
-pub mod images {
-    pub use crate::volume::images::{
-        ImageError, OpenImage, access_of, as_before, check, create_if_missing, open, open_file, served,
-        take_up,
-    };
-}
+pub mod images;
 
 pub mod name {
     pub use crate::settings::name::{of_host, proposal};

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
+use super::images::builtin;
 use super::spec::{LunSpec, ServeSpec};
 use crate::backend::SwappableDisk;
 use crate::backend::file::ParentFolders;
@@ -16,9 +17,10 @@ use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::spec::{Access, Authentication};
 use crate::store::{LunFolder, Naa, PortNumbers, StateLocation};
 pub use crate::volume::error::{CloseError, PrepareError};
-pub use crate::volume::lun::LunImage;
 use crate::volume::made::Made;
 use crate::volume::{lun as current, prepare};
+
+pub type LunImage = current::LunImage<Format>;
 
 pub fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
     crate::volume::check::check(&spec.clone().current(), &mut Vec::new())
@@ -75,8 +77,11 @@ fn convert<T, U>(
 
 impl Prepared {
     pub fn open(spec: &ServeSpec) -> Result<Self, PrepareError> {
-        let (current::Prepared { targets, port_numbers, notes, parents }, _) =
-            current::Prepared::open_all(&spec.clone().current())?;
+        let (prepared, _) = current::Prepared::open_all(&spec.clone().current())?;
+        let mut luns = prepared.targets.iter().flat_map(|target| target.luns.values());
+        luns.try_for_each(|lun| builtin(lun.format, &lun.path).map(drop))
+            .inspect_err(|_| drop(prepared.close()))?;
+        let current::Prepared { targets, port_numbers, notes, parents } = prepared;
         let mut done = HashMap::new();
         let targets = targets.iter().map(|target| PreparedTarget {
             name: target.name.clone(),
@@ -130,12 +135,15 @@ impl Prepared {
 }
 
 impl PreparedLun {
+    /// `lun` has passed [`builtin`].
     fn frozen(lun: &current::PreparedLun) -> Self {
         let Properties { serial, removable, .. } = lun.properties();
+        let current::LunImage { spec, format, file } = lun.image().clone();
+        let format = format.known().unwrap_or(Format::Raw);
         Self {
             path: lun.path.clone(),
-            format: lun.format,
-            image: Mutex::new(lun.image().clone()),
+            format,
+            image: Mutex::new(LunImage { spec: spec.builtin(), format, file }),
             created: lun.created,
             naa: lun.naa,
             serial,
@@ -148,10 +156,11 @@ impl PreparedLun {
 
     fn current(&self) -> current::PreparedLun {
         let (serial, removable) = (self.serial.clone(), self.removable);
+        let LunImage { spec, format, file } = self.image().clone();
         current::PreparedLun {
             path: self.path.clone(),
-            format: self.format,
-            image: Mutex::new(self.image().clone()),
+            format: self.format.into(),
+            image: Mutex::new(current::LunImage { spec: spec.current(), format: format.into(), file }),
             created: self.created,
             naa: self.naa,
             properties: Mutex::new(Properties { serial, removable, ..Properties::of(&self.unit.device) }),
@@ -191,7 +200,12 @@ impl OpenLun {
     ) -> Result<Self, PrepareError> {
         let served =
             Vec::from_iter(served.iter().map(|(place, lun)| (place.clone(), Arc::new(lun.current()))));
-        Ok(match prepare::OpenLun::open_image(&spec.clone().into(), state, parents, place, &served)? {
+        let opened = prepare::OpenLun::open_image(&spec.clone().into(), state, parents, place, &served)?;
+        if let Err(error) = builtin(opened.lun().format, &spec.path) {
+            opened.give_up();
+            return Err(error.into());
+        }
+        Ok(match opened {
             prepare::OpenLun::New(lun, made) => Self::New(Arc::new(PreparedLun::frozen(&lun)), made),
             prepare::OpenLun::Shared(lun) => Self::Shared(Arc::new(PreparedLun::frozen(&lun))),
         })

@@ -11,12 +11,14 @@ use crate::server::config::{PortalGroups, Redirect, Settings};
 use crate::settings::access::AccessRules;
 use crate::settings::model;
 pub use crate::settings::spec::{
-    Access, Announce, Authentication, Control, CreateSpec, Credential, DEFAULT_PORT, LunAddress, LunSpec,
-    LunView, PortalSpec, Secret, Serial, WEB_PORT, alias, default_portals, exclude_each_other, host_of,
-    parse_listen, parse_web, redirect_to,
+    Access, Announce, Authentication, Control, CreateSpec, Credential, DEFAULT_PORT, LunAddress, LunView,
+    PortalSpec, Secret, Serial, WEB_PORT, alias, default_portals, exclude_each_other, host_of, parse_listen,
+    parse_web, redirect_to,
 };
 use crate::settings::token::Token;
 use crate::store::StateLocation;
+
+pub type LunSpec = crate::settings::spec::LunSpec<crate::image::Format>;
 
 /// The settings of `serve`.
 #[derive(Clone, Debug)]
@@ -236,7 +238,7 @@ impl TargetSpec {
     fn frozen(target: model::TargetSpec) -> Self {
         let model::TargetSpec { name, alias, luns, access, portal_groups, redirect, .. } = target;
         let lun = |source| match source {
-            model::LunSource::Image(lun) => LunSource::Image(lun.image()),
+            model::LunSource::Image(lun) => LunSource::Image(lun.image().builtin()),
             model::LunSource::SameAs(origin) => LunSource::SameAs(origin),
         };
         let luns = luns.into_iter().map(|(number, source)| (number, lun(source))).collect();

@@ -33,14 +33,23 @@ fn serve_copy(path: &Path, options: &str) -> String {
     serve(&format!("{},from={}{options}", value(&copy_of(path)), value(path)))
 }
 
+/// Advice on serving an image that can only be read.
+pub(crate) fn serve_unwritable(path: &Path) -> String {
+    let read_only = serve(&format!("{},ro", value(path)));
+    format!(
+        "serve a writable copy with {}, or the file itself read-only with {read_only}",
+        serve_copy(path, "")
+    )
+}
+
 /// Advice on serving a qcow2 image, whatever its extension.
 pub(crate) fn serve_qcow2(path: &Path) -> String {
     let named = Format::of_extension(path) == Some(Format::Qcow2);
     let (from_format, format) = if named { ("", "") } else { (",from_format=qcow2", ",format=qcow2") };
     format!(
-        "serve a writable copy with {}, or the file itself read-only with {}",
-        serve_copy(path, from_format),
-        serve(&format!("{}{format},ro", value(path)))
+        "serve it with {}, or a copy with {}",
+        serve(&format!("{}{format}", value(path))),
+        serve_copy(path, from_format)
     )
 }
 

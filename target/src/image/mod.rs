@@ -44,6 +44,7 @@ pub mod pack;
 pub(crate) mod padded_file;
 #[doc(hidden)]
 pub mod qcow2;
+pub(crate) mod qemu;
 pub mod raw;
 #[doc(hidden)]
 pub mod rebase;
@@ -76,6 +77,7 @@ pub use health::Health;
 pub use loan::{Loan, Loans};
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
+pub(crate) use qemu::{DiskFormat, QemuFormat};
 #[doc(hidden)]
 pub use remnant::Remnant;
 pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};

@@ -17,6 +17,7 @@
 //! version 3:     72 incompatible features   96 refcount order   100 header length   104 compression type
 //! ```
 
+mod layout;
 mod length;
 
 use std::path::Path;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use imago::qcow2::Qcow2;
 use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder};
 
+pub(super) use self::layout::layout;
 use self::length::Tail;
 use super::chain::{Backing, FoundParent, parent_error};
 use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
@@ -385,7 +387,12 @@ pub(crate) fn not_writable() -> OpenError {
 }
 
 fn cannot_create() -> CreateError {
-    CreateError::option(Format::Qcow2, "format", "qcow2", "this format is read-only; use vhdx, vhd or raw")
+    CreateError::option(
+        Format::Qcow2,
+        "format",
+        "qcow2",
+        "it is read-only to the image commands; use vhdx, vhd or raw, or `qemu-img create`",
+    )
 }
 
 /// Creating qcow2 images is not supported.

@@ -43,9 +43,10 @@ impl Manager {
         named.refuse_rbd("use `rbd flatten`")?;
         let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
         settle(&image.spec.path)?;
-        detach::check(&named.lun, &Volume::load(&named.lun, &self.parents)?).map_err(|error| {
-            Refusal::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
-        })?;
+        detach::check(&named.lun, &Volume::load(&named.lun, &self.parents).map_err(Refusal::conflict)?)
+            .map_err(|error| {
+                Refusal::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
+            })?;
         let progress = change.report_progress(Job::Detach(named.lun.naa));
         let work =
             move |lun: &PreparedLun, parents: &Arc<ParentFolders>| detach::run(lun, parents, &progress);

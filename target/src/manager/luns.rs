@@ -94,6 +94,7 @@ impl Manager {
             self.server.grow(&named.target, named.number, size).await?;
             return Ok(named.changed());
         }
+        named.lun.image().builtin().map_err(Refusal::conflict)?;
         may_grow(&named.lun, size)?;
         let resizable = self.server.check_resize(&named.target, named.number, size);
         resizable.map_err(|reason| Refusal::conflict(format!("{}: {reason}", named.name())))?;

@@ -17,13 +17,19 @@ use std::time::{Duration, Instant};
 
 use self::file::{Role, Watch};
 use self::volume::Volumes;
+use super::changes;
+use super::model::ForceLun;
 use super::state::Manager;
-use crate::image::{Disk as _, Format};
+use crate::backend::nbd::NbdBackend;
+use crate::image::{Disk as _, DiskFormat, Format};
 use crate::lun::health::{Block, Finding, Health, Report, State};
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The least time between two automatic restarts of a LUN's QEMU process.
+const RESTART_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long to wait for I/O to drain from a disk that has to be dropped.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -31,8 +37,10 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(3600);
 impl Manager {
     /// Starts the health monitor.
     pub(crate) fn start_monitor(self: &Arc<Self>) -> io::Result<()> {
-        let manager = self.clone();
+        let (manager, runtime) =
+            (self.clone(), tokio::runtime::Handle::try_current().map_err(io::Error::other)?);
         let started = thread::Builder::new().name("health".into()).spawn(move || {
+            let _context = runtime.enter();
             let (mut luns, mut volumes) = (HashMap::new(), Volumes::default());
             while !manager.monitor.stopped.load(Ordering::Acquire) {
                 luns = manager.check_luns(luns, &mut volumes);
@@ -52,7 +60,7 @@ impl Manager {
     /// Runs one round. Units are keyed by the address of their `Health`, so one that two targets export is
     /// checked once.
     fn check_luns(
-        &self,
+        self: &Arc<Self>,
         mut before: HashMap<*const Health, Watched>,
         volumes: &mut Volumes,
     ) -> HashMap<*const Health, Watched> {
@@ -67,10 +75,30 @@ impl Manager {
             if let Some(report) = watched.health.sample(Instant::now()) {
                 self.announce(&address, &watched.path, &report);
             }
+            self.restart_qemu(&address, &lun, &mut watched);
             now.insert(key, watched);
         }
         volumes.check(now.values().flat_map(|watched| &watched.files));
         now
+    }
+
+    /// Reopens a LUN whose QEMU process has died without losing a write. A loss is left to the operator.
+    fn restart_qemu(self: &Arc<Self>, address: &LunAddress, lun: &PreparedLun, watched: &mut Watched) {
+        let has_lost_nothing = |backend: &NbdBackend| backend.failure().is_some() && backend.is_intact();
+        if lun.format == DiskFormat::Nbd
+            || lun.disk.with_nbd(has_lost_nothing) != Some(true)
+            || watched.health.report().state != State::Failed
+            || watched.restarted.is_some_and(|at| at.elapsed() < RESTART_INTERVAL)
+        {
+            return;
+        }
+        watched.restarted = Some(Instant::now());
+        let (manager, lun) = (self.clone(), address.to_string());
+        tokio::spawn(changes::make(async move {
+            if let Err(refusal) = manager.reopen_lun(ForceLun { lun: lun.clone(), force: false }).await {
+                tracing::error!(%lun, "cannot restart QEMU: {}", refusal.reason);
+            }
+        }));
     }
 
     /// Applies the results of the last file checks.
@@ -108,7 +136,8 @@ impl Manager {
         if findings.len() < watched.files.len() && stalls.is_empty() {
             return;
         }
-        let findings = stalls.into_iter().chain(findings);
+        let server = lun.disk.with_nbd(server_finding);
+        let findings = stalls.into_iter().chain(findings).chain(server);
         let worst = findings.max_by_key(|finding| (finding.block, finding.state, !finding.reason.is_empty()));
         let finding = worst.unwrap_or_else(|| match wanted {
             None => Finding::default(),
@@ -160,7 +189,12 @@ impl Manager {
             let parent = self.parents.files.of(child.key)?;
             Watch::new(&parent, parent.path(), Role::Parent)
         };
-        std::iter::successors(own, parent_of).take(depth).map(Arc::new).collect()
+        let extents = lun.disk.with_nbd(NbdBackend::extents).unwrap_or_default();
+        let extents = extents.iter().filter_map(|file| {
+            let writer = (!geometry.read_only).then(|| health.clone());
+            Watch::new(file, file.path(), Role::Extent { writer })
+        });
+        std::iter::successors(own, parent_of).take(depth).chain(extents).map(Arc::new).collect()
     }
 
     fn announce(&self, lun: &LunAddress, image: &std::path::Path, Report { state, reason, .. }: &Report) {
@@ -178,6 +212,14 @@ impl Manager {
     }
 }
 
+/// The state of the NBD server behind a LUN. A backend that has lost it refuses requests by itself.
+fn server_finding(backend: &NbdBackend) -> Finding {
+    let Some(failure) = backend.failure() else { return Finding::default() };
+    let loss = if backend.is_intact() { "" } else { ", and unflushed writes may be lost" };
+    let reason = format!("{failure}{loss}; `ctl lun reopen` resumes the LUN");
+    Finding { state: State::Failed, reason, ..Finding::default() }
+}
+
 /// The monitor's state for one unit. It holds no file open.
 struct Watched {
     health: Arc<Health>,
@@ -187,6 +229,7 @@ struct Watched {
     files: Vec<Arc<Watch>>,
     is_low: bool,
     overwritten: bool,
+    restarted: Option<Instant>,
 }
 
 impl Watched {
@@ -198,6 +241,7 @@ impl Watched {
             files: Vec::new(),
             is_low: false,
             overwritten: false,
+            restarted: None,
         }
     }
 }

@@ -16,13 +16,13 @@ use crate::image::{Access as Mode, Disk as _};
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{ServeSpec, TargetSpec};
-use crate::settings::paths::{is_rbd, real_name};
+use crate::settings::paths::{is_rbd, is_remote, real_name};
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
 use crate::store::claims::ImageId;
 use crate::store::{LunFolder, Naa};
 use crate::volume::lun::PreparedLun;
-use crate::volume::rbd;
+use crate::volume::{nbd, rbd};
 
 impl DiskId {
     pub(super) fn of(lun: &PreparedLun) -> Self {
@@ -33,7 +33,7 @@ impl DiskId {
             path: if is_rbd(&lun.path) { image.spec.path.clone() } else { lun.path.clone() },
             naa: Some(lun.naa),
             file,
-            block: (file.is_some() || is_rbd(&lun.path)).then(|| lun.disk.geometry().logical_block),
+            block: (file.is_some() || is_remote(&lun.path)).then(|| lun.disk.geometry().logical_block),
         }
     }
 
@@ -157,7 +157,7 @@ impl Manager {
         target: &IscsiName,
         path: Option<&Path>,
     ) -> Result<BTreeSet<u16>, Refusal> {
-        let path = path.filter(|path| is_rbd(path) || path.exists()).map(real_name).unwrap_or_default();
+        let path = path.filter(|path| is_remote(path) || path.exists()).map(real_name).unwrap_or_default();
         let mut new = DiskId { file: file_at(&path), path, naa: None, block: None };
         if is_rbd(&new.path) {
             new.naa = self.peek_rbd(&new.path).await?;
@@ -189,6 +189,7 @@ impl Manager {
                 // The name may belong to another image by now.
                 _ if is_rbd(&path) => rbd::peek(&path, &config.ceph),
                 Some((_, lun)) => Some(lun.naa),
+                None if is_remote(&path) => nbd::peek(&path, &self.state),
                 // Ignore errors here: opening the LUN reports them.
                 None => LunFolder::peek(&self.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
             };

@@ -26,13 +26,13 @@ use crate::image::Disk as _;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
-use crate::settings::paths::{is_rbd, real_name};
+use crate::settings::paths::{is_rbd, is_remote, real_name};
 use crate::settings::plan::IoChange;
 use crate::settings::plan::{Plan, guards_changed};
 use crate::settings::spec::LunAddress;
 use crate::volume::check::check_images;
 use crate::volume::error::PrepareError;
-use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, gateway_of};
+use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Logins};
 use crate::volume::seen::Seen;
@@ -141,7 +141,7 @@ impl Manager {
     /// Serves a configured LUN that could not be opened before.
     pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, Refusal> {
         let config = self.configuration.current();
-        if let Some(image) = config.image(address).filter(|image| !is_rbd(&image.path)) {
+        if let Some(image) = config.image(address).filter(|image| !is_remote(&image.path)) {
             probe::check(image, &self.state).map_err(|error| Refusal::conflict(error.to_string()))?;
         }
         let image = config.image(address).map(|image| Scope::image(&image.path));
@@ -482,7 +482,7 @@ impl Manager {
             if is_it && stays {
                 return Ok(Some(found));
             }
-            if is_in && image.file.is_none() && gateway_of(&lun).is_none() && !is_it {
+            if is_in && image.file.is_none() && !is_remote(&lun.path) && !is_it {
                 continue;
             }
             user = Some(found);
@@ -691,7 +691,8 @@ fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let block = lun.disk.geometry().logical_block;
     (&now.path, &lun.path) == (&path, &path)
         && lun.properties_by(wanted) == lun.properties()
-        && wanted.format.is_none_or(|format| format == lun.format)
+        && wanted.format.is_none_or(|format| format.name() == lun.format.name())
+        && (wanted.driver.is_none() || lun.format.builtin().is_none())
         && wanted.block_size.is_none_or(|wanted| wanted == block)
         && wanted.read_only == now.read_only
 }

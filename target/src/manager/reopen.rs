@@ -15,13 +15,14 @@ use super::refusal::Refusal;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::MediumChange;
-use crate::image::{Access, BlockFile, Disk, Format, chain};
+use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::spec::LunSpec;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::nbd;
 use crate::volume::recovery::settle;
 
 /// How long I/O in flight is given to complete.
@@ -112,8 +113,21 @@ fn plan(
     // Initiators cannot follow a change of the block size.
     let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
     let path = &spec.path;
-    if !path.try_exists().map_err(at(path))? {
-        return Err(ReopenError::Missing(path.clone()));
+    if format == DiskFormat::Nbd {
+        if health.report().state != State::Failed && !force {
+            return Err(ReopenError::NeedsForce(Objection::Healthy));
+        }
+        // The server may export another disk by now.
+        return Ok(Plan { spec, other: None, size: None, replaces_content: true });
+    }
+    // The open disk can still read a deleted extent or backing file.
+    let parents_of_qemu = lun.files(parents).into_iter().skip(1).filter(|_| format.builtin().is_none());
+    let lost_extent = lun.lost_extent();
+    let needed = parents_of_qemu.map(|file| file.path().to_owned()).chain(lost_extent.clone());
+    for path in needed.chain([path.clone()]) {
+        if !path.try_exists().map_err(at(&path))? {
+            return Err(ReopenError::Missing(path));
+        }
     }
     // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
     // later writes.
@@ -121,6 +135,8 @@ fn plan(
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
     let objection = if is_other {
         Some(Objection::OtherFile(path.clone()))
+    } else if let Some(extent) = &lost_extent {
+        Some(Objection::OtherFile(extent.clone()))
     } else if health.finding().block == Block::Everything {
         Some(Objection::Overwritten { finding: health.finding().reason })
     } else {
@@ -139,13 +155,14 @@ fn plan(
             replaces_content: true,
         });
     }
-    let replaces_content = file.is_none() || health.finding().block == Block::Everything;
+    let replaces_content =
+        file.is_none() || lost_extent.is_some() || health.finding().block == Block::Everything;
     // A raw LUN covers its whole file or device, which may have been enlarged.
     let len = File::open(&spec.path).and_then(|mut file| file.seek(SeekFrom::End(0))).ok();
     let block = u64::from(lun.disk.geometry().logical_block);
     let size = len.filter(|_| format == Format::Raw).map(|len| len - len % block);
     // A deleted parent can be read only as long as the disk stays open.
-    if let Some(file) = file.filter(|_| lun.disk.chain_depth() > 1) {
+    if let Some((file, format)) = file.zip(format.builtin()).filter(|_| lun.disk.chain_depth() > 1) {
         let lineage = parents.lineage(&file).map_err(at(path))?;
         let content: Arc<dyn BlockFile> = file;
         if let (_, Some(error)) = chain::ancestors(format, &content, &lineage) {
@@ -176,10 +193,18 @@ impl Plan {
             }
             drop(file);
             let writes_lost = !spec.read_only && (!is_clean || other.is_some());
-            match other.map_or_else(|| open_uncached(&spec, parents), Ok) {
-                Ok(OpenImage { format, disk, file }) => {
-                    let spec = lun.image().spec.clone();
-                    lun.set_image(LunImage { spec, format, file: Some(file) });
+            let opened = match other {
+                None if lun.format == DiskFormat::Nbd => nbd::connect(&spec).map_err(VolumeError::from),
+                _ => other.map_or_else(|| open_uncached(&spec, parents), Ok).map(
+                    |OpenImage { format, disk, file }| {
+                        let spec = lun.image().spec.clone();
+                        lun.set_image(LunImage { spec, format, file: Some(file) });
+                        disk
+                    },
+                ),
+            };
+            match opened {
+                Ok(disk) => {
                     reopened(writes_lost);
                     (Some(disk), Ok(()))
                 }

@@ -7,10 +7,9 @@ use lunkeep_common::scsi::Lun as WireLun;
 
 use super::model;
 use super::refusal::Refusal;
-use crate::image::Format;
 use crate::server::config::Redirect;
 use crate::settings::lun::{Kind, LunSettings};
-use crate::settings::paths::is_rbd;
+use crate::settings::paths::is_remote;
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential, LunSpec, Secret, redirect_to};
 
@@ -20,10 +19,6 @@ pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -
 
 pub(crate) fn iscsi_name(text: &str) -> Result<IscsiName, Refusal> {
     IscsiName::foreign(text).map_err(|error| Refusal::malformed(error.to_string()))
-}
-
-pub(crate) fn format(text: Option<&str>) -> Result<Option<Format>, Refusal> {
-    text.map(parsed).transpose()
 }
 
 pub(crate) fn block_size(bytes: Option<u32>) -> Result<Option<u32>, Refusal> {
@@ -43,13 +38,15 @@ pub(crate) fn absolute(path: &Path) -> Result<(), Refusal> {
 
 /// The spec of a medium to insert into an existing LUN.
 pub(crate) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<LunSpec, Refusal> {
-    if is_rbd(path) {
-        return Err(Refusal::malformed("an RBD image cannot be a removable medium; serve it with `lun add`"));
+    if is_remote(path) {
+        return Err(Refusal::malformed(
+            "an RBD image or NBD export cannot be a removable medium; serve it with `lun add`",
+        ));
     }
     absolute(path)?;
     Ok(LunSpec {
         path: path.to_owned(),
-        format: format(asked.format.as_deref())?,
+        format: asked.format.as_deref().map(parsed).transpose()?,
         create: None,
         logical_block: block_size(asked.block_size)?,
         read_only: asked.read_only,
@@ -108,6 +105,6 @@ pub(crate) fn lun_settings(new: &model::NewLun) -> Result<Option<LunSettings>, R
     }
     lun.validate().map_err(|(_, reason)| Refusal::malformed(reason))?;
     let paths = lun.options().filter(|(option, _)| option.kind == Kind::Path).map(|(_, text)| text.into());
-    paths.chain([path.clone()]).filter(|path| !is_rbd(path)).try_for_each(|path| absolute(&path))?;
+    paths.chain([path.clone()]).filter(|path| !is_remote(path)).try_for_each(|path| absolute(&path))?;
     Ok(Some(lun))
 }

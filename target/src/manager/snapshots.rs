@@ -19,7 +19,7 @@ use super::state::{Manager, Named};
 use crate::backend::file::bounded::{self, Call};
 use crate::backend::file::{HostEnvironment, ParentFolders};
 use crate::device::MediumChange;
-use crate::image::{BlockFile as _, Disk as _, Environment as _, Format};
+use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
 use crate::store::snapshots::{Action, Catalog, Entry, file_of, name_of};
 use crate::telemetry::events::EventKind;
 use crate::volume::child;
@@ -52,7 +52,7 @@ impl Deref for Member {
 
 impl Member {
     fn load(named: Named, parents: &ParentFolders) -> Result<Self, Refusal> {
-        Ok(Self { volume: Volume::load(&named.lun, parents)?, named })
+        Ok(Self { volume: Volume::load(&named.lun, parents).map_err(Refusal::conflict)?, named })
     }
 
     /// Checks that a writable LUN can have snapshots.
@@ -62,9 +62,11 @@ impl Member {
             _ if gateway_of(&named.lun).is_some() => {
                 "is an RBD image, for which there is `lun snapshot`".into()
             }
+            _ if format == DiskFormat::Nbd => "is an NBD export".into(),
+            _ if format.builtin().is_none() => format!("is a {format} image that QEMU writes"),
             None => "is closed".into(),
             Some(file) if file.is_device() => "is a block device".into(),
-            _ if !matches!(format, Format::Vhd | Format::Vhdx) => format!("is a {format} image"),
+            _ if format != Format::Vhd && format != Format::Vhdx => format!("is a {format} image"),
             _ if spec.path != named.lun.path => "has an inserted medium".into(),
             _ => return Ok(()),
         };
@@ -346,6 +348,7 @@ impl Manager {
     pub(crate) async fn reset_lun(self: Arc<Self>, request: ForceLun) -> Result<LunChanged, Refusal> {
         let (named, _under_way) = self.begin(&request.lun)?;
         named.refuse_rbd("use `lun snapshot` and `snapshot revert`, or make a new clone")?;
+        named.lun.image().builtin().map_err(Refusal::conflict)?;
         let changed = named.changed();
         if !media::is_child(&named.lun) {
             let path = changed.path.display();

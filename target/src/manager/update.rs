@@ -9,6 +9,7 @@ use super::state::{Manager, Named};
 use crate::backend::file::ParentFolders;
 use crate::device::{MediumChange, Properties};
 use crate::image::Disk as _;
+use crate::image::DiskFormat;
 use crate::lun::health::State;
 use crate::settings::lun::{Effect, LunSettings};
 use crate::volume::lun::{PreparedLun, gateway_of};
@@ -46,6 +47,8 @@ impl Manager {
         let is_ejected = || self.server.may_load(&named.target, named.number).is_ok();
         if gateway_of(lun).is_some() {
             Err("the gateways of an RBD LUN share its options; remove the LUN and add it again")
+        } else if lun.format == DiskFormat::Nbd && (changes_access || new.removable) {
+            Err("it is an NBD export; remove the LUN and add it again")
         } else if image.path != lun.path {
             Err("another medium is loaded")
         } else if !new.removable && is_ejected() {

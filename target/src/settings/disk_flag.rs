@@ -6,20 +6,21 @@ use lunkeep_common::config::nearest;
 
 use super::lun::{Kind, LunOption, LunSettings, OPTIONS};
 use super::spec::LunSpec;
+use crate::image::Format;
 
 /// A `--disk` flag with only the options of a [`LunSpec`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiskFlag(pub LunSpec);
+pub struct DiskFlag(pub LunSpec<Format>);
 
 impl FromStr for DiskFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let lun: LunSettings = text.parse()?;
-        if lun != lun.image().into() {
+        if lun != lun.image().builtin().into() {
             return Err("options such as cache, iops, bandwidth and from are not supported here".into());
         }
-        Ok(Self(lun.image()))
+        Ok(Self(lun.image().builtin()))
     }
 }
 
@@ -76,11 +77,11 @@ fn split(text: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::{Allocation, Format};
+    use crate::image::Allocation;
     use crate::settings::spec::CreateSpec;
 
-    fn parse(text: &str) -> Result<LunSpec, String> {
-        text.parse::<LunSettings>().map(|lun| lun.image())
+    fn parse(text: &str) -> Result<LunSpec<Format>, String> {
+        text.parse::<LunSettings>().map(|lun| lun.image().builtin())
     }
 
     #[test]
@@ -123,7 +124,10 @@ mod tests {
             ("a,size", "must be written as size=10G"),
             ("a,ro=1", "must be written as ro"),
             ("a,size=1X", "\"1X\""),
-            ("a,format=vmdk", "vmdk"),
+            ("a,format=qed", "qcow2, vmdk or vdi"),
+            ("a.vhdx,driver=qemu", "named .qcow2"),
+            ("nbd://host,size=1G", "do not apply to an NBD export"),
+            ("nbds://host", "TLS"),
             ("a,block=1024,size=1G", "512 or 4096"),
             ("a,fixed", "add a size"),
             ("a,ro,ro", "twice"),

@@ -9,10 +9,11 @@ use lunkeep_common::config::size;
 
 use super::ceph::snapshot_of;
 use super::io::{self, Cache, LunIo};
-use super::paths::is_rbd;
+use super::paths::{is_nbd, is_rbd};
 use super::spec::{CreateSpec, LunSpec, Serial};
+use crate::backend::nbd::NbdUrl;
 use crate::device::identity::{Ascii, ChosenIdentity, NaaDesignator};
-use crate::image::{Allocation, Format};
+use crate::image::{Allocation, DiskFormat, Format, QemuFormat};
 use crate::limits::SERIAL_LEN_MAX;
 use crate::server::config::IoLimits;
 
@@ -20,7 +21,8 @@ use crate::server::config::IoLimits;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LunSettings {
     pub(crate) path: PathBuf,
-    pub(crate) format: Option<Format>,
+    pub(crate) format: Option<DiskFormat>,
+    pub(crate) driver: Option<Driver>,
     pub(crate) size: Option<u64>,
     pub(crate) fixed: bool,
     pub(crate) from: Option<PathBuf>,
@@ -37,6 +39,20 @@ pub(crate) struct LunSettings {
     pub(crate) cache: Cache,
     pub(crate) iops: Option<NonZeroU64>,
     pub(crate) bandwidth: Option<NonZeroU64>,
+}
+
+/// What reads and writes an image, where that is not left to its format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Driver {
+    Qemu,
+}
+
+impl FromStr for Driver {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "qemu" { Ok(Self::Qemu) } else { Err(format!("unknown driver {text:?}; expected qemu")) }
+    }
 }
 
 /// Defines an option by its field, whose name is also its key in TOML and JSON.
@@ -58,7 +74,8 @@ macro_rules! option {
 /// In the order of the manual.
 #[rustfmt::skip]
 pub(crate) const OPTIONS: &[LunOption] = &[
-    option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw` or `qcow2`; absent: the format it was last served with, else detected from name and content"),
+    option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw`, `qcow2`, `vmdk` or `vdi`; absent: the format it was last served with, else detected from name and content"),
+    option!(driver, "driver=qemu", Text, Reopen, parsed, "`qemu` serves the image through qemu-nbd; absent: only if the image needs that"),
     option!(size, "size=10G", Size, Create, |text| size::parse(text).map(Some), "Create the image with this size when it is missing"),
     option!(fixed, "fixed", Flag, Create, flag, "Preallocate all blocks"),
     option!(from, "from=GOLDEN", Path, Open, path, "Absolute path of the golden image from which a missing image is cloned"),
@@ -188,6 +205,8 @@ fields! {
     Option<u64>: |number| number.map(|number| number.to_string());
     Option<NonZeroU64>: |number| number.map(|number| number.to_string());
     Option<Format>: |format| format.map(|format| format.name().into());
+    Option<DiskFormat>: |format| format.map(|format| format.name().into());
+    Option<Driver>: |driver| driver.map(|Driver::Qemu| "qemu".into());
     Option<PathBuf>: |path| path.as_ref().map(|path| path.to_string_lossy().into());
     Option<Serial>: |serial| serial.as_ref().map(|serial| serial.as_str().into());
     Option<NaaDesignator>: |naa| naa.as_ref().map(ToString::to_string);
@@ -215,7 +234,17 @@ impl LunSettings {
     /// Checks the combination of options. An error has the key that it is about.
     pub(crate) fn validate(&self) -> Result<(), (&'static str, &'static str)> {
         let ChosenIdentity { naa, second_naa, .. } = &self.identity;
+        if is_nbd(&self.path) {
+            self.validate_nbd()?;
+        }
         match &self.from {
+            _ if self.driver.is_some() && self.qemu_format().is_none() => Err((
+                "driver",
+                "`driver` applies to a file named .qcow2, .vmdk or .vdi, or to one with such a `format`",
+            )),
+            Some(from) if is_nbd(from) => {
+                Err(("from", "an NBD export cannot be cloned; copy it with `qemu-img convert`"))
+            }
             _ if second_naa.is_some() && (naa.is_none() || naa == second_naa) => {
                 Err(("second_naa", "`second_naa` requires a different `naa`"))
             }
@@ -240,6 +269,26 @@ impl LunSettings {
                 Err(("size", "an RBD clone has the size of its snapshot; use `lun grow` afterwards"))
             }
             _ => Ok(()),
+        }
+    }
+
+    fn validate_nbd(&self) -> Result<(), (&'static str, &'static str)> {
+        NbdUrl::parse(&self.path.to_string_lossy(), Path::new("")).map_err(|reason| ("path", reason))?;
+        let for_files = ["format", "driver", "size", "from", "break_children", "removable", "cache"];
+        match self.options().find(|(option, _)| for_files.contains(&option.key)) {
+            Some((option, _)) => Err((
+                option.key,
+                "`format`, `driver`, `size`, `from`, `break_children`, `removable` and `cache` do not apply to an NBD export",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// The format that `driver` is to read.
+    fn qemu_format(&self) -> Option<QemuFormat> {
+        match self.format {
+            Some(format) => QemuFormat::named(format.name()),
+            None => QemuFormat::of_extension(&self.path).filter(|_| !is_rbd(&self.path)),
         }
     }
 
@@ -273,7 +322,7 @@ impl LunSettings {
         let allocation = if self.fixed { Allocation::Fixed } else { Allocation::Dynamic };
         LunSpec {
             path: self.path.clone(),
-            format: self.format,
+            format: self.driver.and(self.qemu_format()).map(DiskFormat::Qemu).or(self.format),
             create: self.size.map(|size| CreateSpec { size, allocation }),
             logical_block: self.block_size,
             read_only: self.read_only,
@@ -291,8 +340,9 @@ impl LunSettings {
     }
 }
 
-impl From<LunSpec> for LunSettings {
-    fn from(LunSpec { path, format, create, logical_block, read_only, removable, serial }: LunSpec) -> Self {
+impl From<LunSpec<Format>> for LunSettings {
+    fn from(spec: LunSpec<Format>) -> Self {
+        let LunSpec { path, format, create, logical_block, read_only, removable, serial } = spec.current();
         let size = create.map(|create| create.size);
         let fixed = create.is_some_and(|create| create.allocation == Allocation::Fixed);
         Self {

@@ -3,9 +3,14 @@
 use std::path::{Path, PathBuf};
 
 pub(crate) use crate::backend::file::new_file::folder_of;
+use crate::backend::nbd::NbdUrl;
+use crate::store::StateLocation;
 
 /// Makes a path absolute, since `ctl` may run in another directory.
 pub(crate) fn absolute(path: &Path) -> PathBuf {
+    if is_nbd(path) {
+        return nbd_url(path, Path::new(""));
+    }
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
@@ -13,6 +18,10 @@ pub(crate) fn absolute(path: &Path) -> PathBuf {
 pub(crate) fn real_name(path: &Path) -> PathBuf {
     if is_rbd(path) {
         return path.into();
+    }
+    if is_nbd(path) {
+        let url = NbdUrl::parse(&path.to_string_lossy(), Path::new(""));
+        return url.map_or_else(|_| path.into(), |url| url.resolved().to_string().into());
     }
     path.canonicalize().unwrap_or_else(|_| {
         let folder = folder_of(path).canonicalize().unwrap_or_default();
@@ -23,6 +32,34 @@ pub(crate) fn real_name(path: &Path) -> PathBuf {
 /// Whether `path` names an RBD image. An existing file whose name starts with `rbd:` remains a file.
 pub(crate) fn is_rbd(path: &Path) -> bool {
     path.to_str().is_some_and(|text| text.starts_with(crate::ceph::ImageName::PREFIX)) && !path.exists()
+}
+
+/// Whether `path` is the URL of an NBD export.
+pub(crate) fn is_nbd(path: &Path) -> bool {
+    path.to_str().is_some_and(NbdUrl::has_scheme)
+}
+
+/// The NBD `url` with an absolute socket path, which otherwise starts at `directory`. An invalid URL is kept,
+/// to be reported by the LUN's validation.
+pub(crate) fn nbd_url(url: &Path, directory: &Path) -> PathBuf {
+    NbdUrl::parse(&url.to_string_lossy(), directory).map_or_else(|_| url.into(), |url| url.to_string().into())
+}
+
+/// Whether `path` names something other than a file of this host.
+pub(crate) fn is_remote(path: &Path) -> bool {
+    is_nbd(path) || is_rbd(path)
+}
+
+/// The directory for the state of such LUNs, by default `$XDG_STATE_HOME/lunkeep-target`.
+pub(crate) fn local_state(state: &StateLocation) -> Result<PathBuf, &'static str> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    match state {
+        StateLocation::Folder(folder) => Ok(folder.clone()),
+        StateLocation::BesideImage => variable("XDG_STATE_HOME")
+            .or_else(|| Some(variable("HOME")?.join(".local/state")))
+            .map(|base| base.join("lunkeep-target"))
+            .ok_or("HOME is not set; name a state directory with --state"),
+    }
 }
 
 /// `path` as seen from `folder`, so that it stays valid when both are moved together. Both are canonical.

@@ -12,7 +12,7 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::text::address::{HostPort, TargetAddress};
 use zeroize::Zeroizing;
 
-use crate::image::{Allocation, Format};
+use crate::image::{Allocation, DiskFormat, Format};
 use crate::limits::{CHAP_SECRET_LEN_MAX, SERIAL_LEN_MAX};
 
 /// The port that IANA assigned to iSCSI targets; above 1024, so no privilege is needed.
@@ -86,13 +86,13 @@ impl FromStr for LunAddress {
     }
 }
 
-/// A logical unit.
+/// A logical unit. The released type has [`Format`] as `F`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LunSpec {
+pub struct LunSpec<F = DiskFormat> {
     /// The image.
     pub path: PathBuf,
     /// Its format; by default the one it was last served with, else detected from name and content.
-    pub format: Option<Format>,
+    pub format: Option<F>,
     /// How to create the image when it is missing; without this a missing image is an error.
     pub create: Option<CreateSpec>,
     /// Logical block size in bytes, 512 or 4096; by default the image's. Applies to a new image, and to a raw
@@ -105,6 +105,26 @@ pub struct LunSpec {
     pub removable: bool,
     /// A serial number to use instead of the stored one.
     pub serial: Option<Serial>,
+}
+
+impl<F: Copy> LunSpec<F> {
+    fn with_format<G>(&self, format: Option<G>) -> LunSpec<G> {
+        let Self { path, create, logical_block, read_only, removable, serial, .. } = self.clone();
+        LunSpec { path, format, create, logical_block, read_only, removable, serial }
+    }
+}
+
+impl LunSpec {
+    /// Leaves out a format that only QEMU reads.
+    pub(crate) fn builtin(&self) -> LunSpec<Format> {
+        self.with_format(self.format.and_then(DiskFormat::known))
+    }
+}
+
+impl LunSpec<Format> {
+    pub(crate) fn current(&self) -> LunSpec {
+        self.with_format(self.format.map(DiskFormat::Builtin))
+    }
 }
 
 /// How to create a missing image.

@@ -368,6 +368,15 @@ impl LunFolder {
         record::save(&self.files, &path, image)
     }
 
+    /// Removes the record of the image's format.
+    pub(crate) fn forget_image(&self) -> Result<(), StoreError> {
+        let path = self.path.join(IMAGE);
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(StoreError::host("remove", &path)),
+        }
+    }
+
     /// Binds the LUN's content identifier to `image`. With `None`, the next start renews it.
     pub(crate) fn bind_content(&self, image: Option<ImageId>) {
         FileClaims::new(self.files.clone(), &self.path, self.identity.naa).bind(image);

@@ -9,13 +9,13 @@ use super::error::PrepareError;
 use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
 use super::source::Source;
-use super::{displaced, sector_size, swapped};
+use super::{displaced, nbd, sector_size, swapped};
 use crate::backend::file::{HostFileError, ParentFolders};
 use crate::settings::address::{self, ControlError};
 use crate::settings::ceph;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
-use crate::settings::paths::{absolute, folder_of, is_rbd};
+use crate::settings::paths::{absolute, folder_of, is_nbd, is_rbd};
 use crate::settings::spec::{LunSpec, Serial};
 use crate::store::lun_folder::aside_of;
 use crate::store::snapshots::{Catalog, file_of};
@@ -85,6 +85,9 @@ pub(super) fn check_lun(
         ceph::image_of(lun)?;
         seen.new_image(place, &lun.path)?;
         return seen.identity(place, &settings.identity, serial).map(|()| (None, None));
+    }
+    if is_nbd(&lun.path) {
+        return nbd::check(settings, state, place, seen).map(|()| (None, None));
     }
     state.check(&lun.path)?;
     refuse_to_replace(settings, state)?;

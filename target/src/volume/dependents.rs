@@ -22,7 +22,7 @@ use crate::settings::paths::{folder_of, real_name, relative};
 use crate::store::children::ChildRecord;
 use crate::store::mounts::is_mount_point;
 use crate::store::replace::{file_at, leads_to};
-use crate::store::{StoreError, snapshots};
+use crate::store::{LunFolder, StateLocation, StoreError, snapshots};
 
 /// How many children an error names.
 const NAMED_MAX: usize = 5;
@@ -82,8 +82,8 @@ impl DependentsError {
 #[derive(Default)]
 pub(crate) struct Dependents {
     folders: HashMap<(PathBuf, &'static str), Vec<(PathBuf, Link)>>,
-    /// Each qcow2 overlay with its backing file.
-    overlays: HashMap<PathBuf, Vec<(PathBuf, PathBuf)>>,
+    /// Each overlay with its backing file.
+    overlays: HashMap<(PathBuf, bool), Vec<(PathBuf, PathBuf)>>,
 }
 
 impl Dependents {
@@ -136,17 +136,29 @@ impl Dependents {
         }
     }
 
-    fn protect_overlays(&mut self, image: &Path) -> Result<(), DependentsError> {
-        let overlays = self.overlays(image)?;
+    /// Checks that the content of `image`, which QEMU is to write, may change.
+    pub(crate) fn protect_for_qemu(&mut self, image: &Path) -> Result<(), DependentsError> {
+        let mut overlays = self.overlays(image, true)?;
+        // Initiators control the content of a raw LUN, which could pose as an overlay.
+        overlays.retain(|overlay| {
+            let served =
+                LunFolder::peek_image(&StateLocation::BesideImage, overlay, crate::image::Access::ReadOnly);
+            served.ok().flatten().is_none_or(|served| served.format == Format::Qcow2)
+        });
         if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
     }
 
-    /// The qcow2 images next to `image` that have it as their backing file.
-    fn overlays(&mut self, image: &Path) -> io::Result<Vec<PathBuf>> {
+    fn protect_overlays(&mut self, image: &Path) -> Result<(), DependentsError> {
+        let overlays = self.overlays(image, false)?;
+        if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
+    }
+
+    /// The qcow2, VMDK and VDI images next to `image` that have it as their backing file.
+    fn overlays(&mut self, image: &Path, any_name: bool) -> io::Result<Vec<PathBuf>> {
         let image = image.canonicalize()?;
-        let all = match self.overlays.entry(folder_of(&image).to_owned()) {
+        let all = match self.overlays.entry((folder_of(&image).to_owned(), any_name)) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(host_children::overlays(folder_of(&image))?),
+            Entry::Vacant(new) => new.insert(host_children::overlays(folder_of(&image), any_name)?),
         };
         Ok(all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay.clone()).collect())
     }
@@ -159,7 +171,7 @@ impl Dependents {
     ) -> Result<Vec<PathBuf>, DependentsError> {
         let family = identity(file, format)?.map(|(format, id)| self.find(file.path(), format, id));
         let children = family.transpose()?.into_iter().flat_map(|family| family.children);
-        Ok(children.chain(self.overlays(file.path())?).collect())
+        Ok(children.chain(self.overlays(file.path(), false)?).collect())
     }
 
     pub(crate) fn find(

@@ -12,7 +12,7 @@ use super::displaced::Displaced;
 use super::images::ImageError;
 use crate::backend::ExchangeError;
 use crate::backend::file::HostFileError;
-use crate::image::{DiskError, Format, OpenError};
+use crate::image::{DiskError, DiskFormat, Format, OpenError};
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::address::ControlError;
 use crate::settings::spec::LunAddress;
@@ -156,7 +156,13 @@ pub(crate) enum VolumeError {
     )]
     Registered(PathBuf),
     #[error("{} is a {found} image, not {wanted}", path.display())]
-    OtherFormat { path: PathBuf, found: Format, wanted: Format },
+    OtherFormat { path: PathBuf, found: DiskFormat, wanted: DiskFormat },
+    #[error("{} {}", path.display(), match format {
+        DiskFormat::Nbd => "is an NBD export, which only its server can snapshot, resize or replace",
+        _ => "is served through QEMU, so it cannot be snapshotted, reset, grown or detached while it is served. \
+              Remove the LUN and use qemu-img, or convert the image to VHDX",
+    })]
+    OtherDriver { path: PathBuf, format: DiskFormat },
     #[error("{} is a raw image, which cannot have a differencing disk; convert it to VHDX for snapshots", .0.display())]
     RawParent(PathBuf),
     #[error("{} has {MAX_CHAIN_DEPTH} files in its chain already; merge some of them first", .0.display())]

@@ -9,8 +9,8 @@ use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
 use crate::image::{
-    Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, Environment, FileKey, Format, Lineage,
-    OpenError, advice, chain, decide, qcow2, raw,
+    Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, Environment, FileKey,
+    Format, Lineage, OpenError, QemuFormat, chain, qcow2, raw,
 };
 use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
@@ -19,12 +19,13 @@ use crate::store::files::can_make_files_in;
 use crate::store::snapshots::refuse_deleted;
 
 mod mistakes;
+mod qemu;
 
-/// An open image.
+/// An open image. The released type has [`Format`] as `F`.
 #[derive(Debug)]
-pub struct OpenImage {
+pub struct OpenImage<F = DiskFormat> {
     /// Its format.
-    pub format: Format,
+    pub format: F,
     /// The disk.
     pub disk: Arc<dyn Disk>,
     /// Its file, which stays locked while this lives.
@@ -90,16 +91,12 @@ pub enum ImageError {
     },
 }
 
-/// Creates the image of `lun` if it is missing, and returns the new file's key.
+/// Creates the image of `lun` if it is missing, and returns the new file's key. Of the formats, only VHDX
+/// records the `physical_block` size.
 ///
 /// # Errors
 /// Fails if no size was given, the options are invalid, or the file cannot be written. No file is left
 /// behind.
-pub fn create_if_missing(lun: &LunSpec) -> Result<Option<FileKey>, ImageError> {
-    create(lun, None)
-}
-
-/// As [`create_if_missing`]. Of the formats, only VHDX records the `physical_block` size.
 pub(crate) fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Option<FileKey>, ImageError> {
     if exists(&lun.path)? {
         return Ok(None);
@@ -122,7 +119,7 @@ pub(crate) fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Optio
 ///
 /// # Errors
 /// Fails if the file cannot be opened and locked, and as [`open_file`].
-pub fn open(
+pub(crate) fn open(
     lun: &LunSpec,
     before: Option<&ServedImage>,
     access: Access,
@@ -142,10 +139,9 @@ pub(crate) fn admit(
 ) -> Result<bool, ImageError> {
     refuse_deleted(&lun.path)
         .map_err(|reason| HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) })?;
-    let format = decide(&**file, &lun.path, lun.format)
-        .map_err(|source| ImageError::Open { path: lun.path.clone(), source })?;
+    let format = format_of(lun, file, access_of(lun))?;
     if lun.read_only {
-        refuse_unrecovered(file, format)?;
+        format.builtin().map_or(Ok(()), |format| refuse_unrecovered(file, format))?;
         return Ok(false);
     }
     match mount_options::hazard(file) {
@@ -156,9 +152,23 @@ pub(crate) fn admit(
         Some(hazard) => tracing::warn!(image = %lun.path.display(), "{hazard}"),
         None => {}
     }
-    match dependents.protect(file, format) {
+    let protected = match format.builtin() {
+        Some(format) => dependents.protect(file, format),
+        None => dependents.protect_for_qemu(file.path()),
+    };
+    match protected {
         Err(error) if !break_children => Err(error.of_lun(&lun.path).into()),
         found => Ok(found.is_err()),
+    }
+}
+
+fn format_of(lun: &LunSpec, file: &HostFile, access: Access) -> Result<DiskFormat, ImageError> {
+    match DiskFormat::decide(file, &lun.path, lun.format, access) {
+        // Our own reader has 512-byte blocks.
+        Ok(DiskFormat::Builtin(Format::Qcow2)) if lun.logical_block.is_some_and(|block| block != 512) => {
+            Ok(DiskFormat::Qemu(QemuFormat::Qcow2))
+        }
+        decided => decided.map_err(|source| ImageError::Open { path: lun.path.clone(), source }),
     }
 }
 
@@ -174,10 +184,11 @@ pub(crate) fn open_admitted(
     let lun = as_before(lun, before, &file)?;
     if admit(&lun, &file, dependents, break_children)? {
         let failed = |source| ImageError::Open { path: lun.path.clone(), source };
-        let format = decide(&*file, &lun.path, lun.format).map_err(failed)?;
-        take_up(&file, format, Access::ReadWrite).map_err(failed)?;
-        dependents::break_children(&file, format)
-            .map_err(|source| HostFileError::Io { path: lun.path.clone(), source })?;
+        if let Some(format) = format_of(&lun, &file, Access::ReadWrite)?.builtin() {
+            take_up(&file, format, Access::ReadWrite).map_err(failed)?;
+            dependents::break_children(&file, format)
+                .map_err(|source| HostFileError::Io { path: lun.path.clone(), source })?;
+        }
         tracing::warn!(image = %lun.path.display(), "the images that were based on this one no longer open");
     }
     open_file(&lun, file, access_of(&lun), parents)
@@ -187,13 +198,13 @@ pub(crate) fn open_admitted(
 ///
 /// # Errors
 /// [`ImageError::File`] if the file cannot be examined.
-pub fn as_before(
+pub(crate) fn as_before(
     lun: &LunSpec,
     before: Option<&ServedImage>,
     file: &HostFile,
 ) -> Result<LunSpec, ImageError> {
     let format = match (lun.format, before) {
-        (None, Some(before)) if is_still(before, file)? => Some(before.format),
+        (None, Some(before)) if is_still(before, file)? => Some(before.format.into()),
         (format, _) => format,
     };
     Ok(LunSpec { format, ..lun.clone() })
@@ -227,10 +238,26 @@ fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
 /// As [`open`], for a file that is already open and locked.
 ///
 /// # Errors
-/// Fails if the image or a parent is invalid, a qcow2 image is opened for writing, or the block size differs
-/// from the requested one.
-pub fn open_file(
+/// Fails if the image or a parent is invalid, or the block size differs from the requested one.
+pub(crate) fn open_file(
     lun: &LunSpec,
+    file: Arc<HostFile>,
+    access: Access,
+    parents: &Arc<ParentFolders>,
+) -> Result<OpenImage, ImageError> {
+    let needs_qemu = || parents.lineage(&file).is_ok_and(|lineage| qcow2::needs_qemu(&*file, &lineage));
+    let format = match format_of(lun, &file, access)? {
+        DiskFormat::Builtin(Format::Qcow2) if needs_qemu() => QemuFormat::Qcow2,
+        DiskFormat::Builtin(format) => return open_builtin(lun, format, file, access, parents),
+        DiskFormat::Qemu(format) => format,
+        DiskFormat::Nbd => return Err(HostFileError::NotABlockFile { path: lun.path.clone() }.into()),
+    };
+    qemu::open(lun, format, file, (access, access), parents)
+}
+
+fn open_builtin(
+    lun: &LunSpec,
+    format: Format,
     file: Arc<HostFile>,
     access: Access,
     parents: &Arc<ParentFolders>,
@@ -239,11 +266,7 @@ pub fn open_file(
     let lineage =
         parents.lineage(&file).map_err(|source| HostFileError::Io { path: lun.path.clone(), source })?;
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    let format = decide(&*file, &lun.path, lun.format).map_err(failed)?;
     if access == Access::ReadWrite {
-        if format == Format::Qcow2 {
-            return Err(failed(qcow2::not_writable().advise(advice::serve_qcow2(&lun.path))));
-        }
         if format == Format::Raw && is_iso(&file) {
             tracing::warn!(
                 image = %lun.path.display(),
@@ -278,7 +301,7 @@ pub fn open_file(
         Some(wanted) if wanted != found => {
             Err(ImageError::OtherBlockSize { path: lun.path.clone(), found, wanted })
         }
-        _ => Ok(OpenImage { format, disk, file }),
+        _ => Ok(OpenImage { format: format.into(), disk, file }),
     }
 }
 
@@ -390,7 +413,7 @@ fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<
 
 /// The access mode for a LUN's image.
 #[must_use]
-pub const fn access_of(lun: &LunSpec) -> Access {
+pub(crate) const fn access_of<F>(lun: &LunSpec<F>) -> Access {
     if lun.read_only { Access::ReadOnly } else { Access::ReadWrite }
 }
 
@@ -398,8 +421,8 @@ pub const fn access_of(lun: &LunSpec) -> Access {
 /// with the lock that serving would take, so that conflicts between images are detected.
 ///
 /// # Errors
-/// As [`create_if_missing`] and [`open`].
-pub fn check(
+/// As [`create`] and [`open`].
+pub(crate) fn check(
     lun: &LunSpec,
     before: Option<&ServedImage>,
     parents: &Arc<ParentFolders>,
@@ -409,13 +432,14 @@ pub fn check(
     }
     let file = Arc::new(HostFile::open(&lun.path, access_of(lun))?);
     let lun = as_before(lun, before, &file)?;
-    let access = match decide(&*file, &lun.path, lun.format) {
-        // Use the real mode, so that a writable qcow2 LUN is rejected.
-        Ok(Format::Qcow2) => access_of(&lun),
-        // Opening for writing would run crash recovery.
-        _ => Access::ReadOnly,
-    };
-    open_file(&lun, file, access, parents).map(Some)
+    // Opening for writing would run crash recovery.
+    match format_of(&lun, &file, access_of(&lun))? {
+        DiskFormat::Qemu(format) => {
+            qemu::open(&lun, format, file, (access_of(&lun), Access::ReadOnly), parents)
+        }
+        _ => open_file(&lun, file, Access::ReadOnly, parents),
+    }
+    .map(Some)
 }
 
 /// As [`validate_new`], for an empty image, which may be a mistake.
@@ -461,8 +485,11 @@ fn exists(path: &Path) -> Result<bool, ImageError> {
 
 /// The requested format, else that of the extension, or VHDX for a name without one.
 pub(crate) fn format_of_new(lun: &LunSpec) -> Result<Format, ImageError> {
-    match (lun.format.or_else(|| Format::of_extension(&lun.path)), lun.path.extension()) {
-        (Some(format), _) => Ok(format),
+    match (lun.format.or_else(|| DiskFormat::of_extension(&lun.path)), lun.path.extension()) {
+        (Some(format), _) => format.known().ok_or_else(|| {
+            let reason = format!("Lunkeep does not create {format} images; use .vhdx, or `qemu-img create`");
+            HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) }.into()
+        }),
         (None, None) => Ok(Format::Vhdx),
         (None, Some(_)) => Err(ImageError::NoFormat { path: lun.path.clone() }),
     }
@@ -505,16 +532,16 @@ mod tests {
     fn missing_image_is_created_once() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
-        assert!(create_if_missing(&lun(&path, Some(1 << 20))).unwrap().is_some());
-        assert!(create_if_missing(&lun(&path, Some(1 << 20))).unwrap().is_none());
+        assert!(create(&lun(&path, Some(1 << 20)), None).unwrap().is_some());
+        assert!(create(&lun(&path, Some(1 << 20)), None).unwrap().is_none());
         let image = open(&lun(&path, None), None, Access::ReadWrite, &parents()).unwrap();
-        assert_eq!((image.format, image.disk.geometry().size), (Format::Raw, 1 << 20));
+        assert_eq!((image.format, image.disk.geometry().size), (Format::Raw.into(), 1 << 20));
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn missing_size_error_suggests_fix() {
-        let error = create_if_missing(&lun(Path::new("no/such.vhdx"), None)).unwrap_err().to_string();
+        let error = create(&lun(Path::new("no/such.vhdx"), None), None).unwrap_err().to_string();
         assert!(error.contains("--disk no/such.vhdx,size=10G"), "{error}");
         assert!(matches!(
             check(&lun(Path::new("no/such.vhdx"), None), None, &parents()),
@@ -526,13 +553,13 @@ mod tests {
     fn failed_creation_leaves_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
-        let error = create_if_missing(&lun(&path, Some(1000))).unwrap_err();
+        let error = create(&lun(&path, Some(1000)), None).unwrap_err();
         assert!(matches!(error, ImageError::Create { .. }), "{error}");
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
         let missing = folder.path().join("no-folder/a.raw");
         for result in [
             check(&lun(&missing, Some(512)), None, &parents()).map(|_| ()),
-            create_if_missing(&lun(&missing, Some(512))).map(|_| ()),
+            create(&lun(&missing, Some(512)), None).map(|_| ()),
         ] {
             assert!(matches!(result, Err(ImageError::NoFolder { .. })));
         }
@@ -544,7 +571,7 @@ mod tests {
         assert_eq!(format("a.vhd").unwrap(), Format::Vhd);
         assert_eq!(format("a.img").unwrap(), Format::Raw);
         assert_eq!(format("a").unwrap(), Format::Vhdx);
-        assert!(matches!(format("a.vmdk"), Err(ImageError::NoFormat { .. })));
+        assert!(matches!(format("a.qed"), Err(ImageError::NoFormat { .. })));
     }
 
     #[test]
@@ -559,7 +586,7 @@ mod tests {
     fn mismatched_block_size_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.vhdx");
-        create_if_missing(&lun(&path, Some(4 << 20))).unwrap();
+        create(&lun(&path, Some(4 << 20)), None).unwrap();
         let with_blocks = |block| LunSpec { logical_block: Some(block), ..lun(&path, None) };
         assert!(matches!(
             open(&with_blocks(4096), None, Access::ReadOnly, &parents()),
@@ -573,9 +600,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         let with_blocks = |block, size| LunSpec { logical_block: Some(block), ..lun(&path, size) };
-        let uneven = create_if_missing(&with_blocks(4096, Some(4096 + 512))).unwrap_err().to_string();
+        let uneven = create(&with_blocks(4096, Some(4096 + 512)), None).unwrap_err().to_string();
         assert!(uneven.contains("multiple of the block size"), "{uneven}");
-        assert!(create_if_missing(&with_blocks(4096, Some(1 << 20))).unwrap().is_some());
+        assert!(create(&with_blocks(4096, Some(1 << 20)), None).unwrap().is_some());
         for block in [4096, 512] {
             let image = open(&with_blocks(block, None), None, Access::ReadWrite, &parents()).unwrap();
             assert_eq!(image.disk.geometry().logical_block, block);

@@ -7,14 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
-use super::error::{CloseError, PrepareError};
+use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
+use crate::backend::nbd::NbdBackend;
 use crate::device::Properties;
 #[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
-use crate::image::{Disk as _, Format};
+use crate::image::{Disk as _, DiskFormat, Format};
 use crate::iscsi::target::LunSetup;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
@@ -81,7 +82,7 @@ pub(crate) struct PreparedLun {
     /// The image that was opened first: absolute, without symbolic links.
     pub(crate) path: PathBuf,
     /// Its format.
-    pub(crate) format: Format,
+    pub(crate) format: DiskFormat,
     /// The currently loaded image.
     pub(crate) image: Mutex<LunImage>,
     /// Whether the image was created when this LUN was opened.
@@ -97,15 +98,28 @@ pub(crate) struct PreparedLun {
     pub(crate) folder: LunFolder,
 }
 
-/// A loaded image, and how it was opened.
+/// A loaded image, and how it was opened. With [`Format`] as `F`, this process reads it itself.
 #[derive(Clone, Debug)]
-pub struct LunImage {
+pub struct LunImage<F = DiskFormat> {
     /// Its options, with an absolute path.
-    pub spec: LunSpec,
+    pub spec: LunSpec<F>,
     /// Its format.
-    pub format: Format,
-    /// Its file, locked while this lives. `None`: it is closed.
+    pub format: F,
+    /// Its file, locked while this lives. `None`: it is closed, or is not a file.
     pub file: Option<Arc<HostFile>>,
+}
+
+impl LunImage {
+    /// The image, for a command that changes its files. Fails if another process reads and writes it.
+    pub(crate) fn builtin(&self) -> Result<LunImage<Format>, VolumeError> {
+        let Self { spec, format, file } = self;
+        let refusal = || VolumeError::OtherDriver { path: spec.path.clone(), format: *format };
+        Ok(LunImage {
+            spec: spec.builtin(),
+            format: format.builtin().ok_or_else(refusal)?,
+            file: file.clone(),
+        })
+    }
 }
 
 impl PreparedLun {
@@ -169,9 +183,13 @@ impl PreparedLun {
     pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
-        let kept = images::served(image.format, &file)
-            .map_err(PrepareError::from)
-            .and_then(|served| Ok(self.folder.keep_image(&served)?));
+        let kept = match image.format.known() {
+            Some(format) => images::served(format, &file)
+                .map_err(PrepareError::from)
+                .and_then(|served| Ok(self.folder.keep_image(&served)?)),
+            // Initiators cannot change the signature of such an image.
+            None => self.folder.forget_image().map_err(PrepareError::from),
+        };
         if let Err(error) = kept {
             tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
         }
@@ -210,6 +228,7 @@ impl PreparedLun {
     /// # Errors
     /// Fails if the disk cannot be closed, or a writable image was replaced or deleted while it was served.
     pub(crate) fn close(&self) -> Result<(), CloseError> {
+        let has_lost_extent = !self.disk.geometry().read_only && self.lost_extent().is_some();
         let closed = self.disk.close();
         #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());
@@ -229,7 +248,15 @@ impl PreparedLun {
                 return Err(CloseError::Gone);
             }
         }
-        Ok(closed?)
+        if has_lost_extent { Err(CloseError::Gone) } else { Ok(closed?) }
+    }
+
+    /// An extent of its VMDK image that was deleted or replaced. Blocks.
+    pub(crate) fn lost_extent(&self) -> Option<PathBuf> {
+        let is_lost = |file: &Arc<HostFile>| {
+            !file.is_at(file.path()) && (file.path().exists() || file.current_path().is_none())
+        };
+        self.disk.with_nbd(NbdBackend::extents)?.into_iter().find(is_lost).map(|file| file.path().into())
     }
 }
 

@@ -25,9 +25,9 @@ use crate::store::{LunFolder, StateLocation};
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the LUN's image and file, or an error if it is read-only or closed.
-pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), VolumeError> {
-    let image = lun.image().clone();
+/// Returns the LUN's image and file, or an error if it is read-only or closed, or another process writes it.
+pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage<Format>, Arc<HostFile>), VolumeError> {
+    let image = lun.image().builtin()?;
     if lun.disk.geometry().read_only {
         return Err(VolumeError::ReadOnly(image.spec.path));
     }
@@ -36,7 +36,7 @@ pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage, Arc<HostFile>), V
 }
 
 /// Checks that the image's path still names `file`, before another file replaces it.
-pub(crate) fn named(image: &LunImage, file: &HostFile) -> Result<(), VolumeError> {
+pub(crate) fn named<F>(image: &LunImage<F>, file: &HostFile) -> Result<(), VolumeError> {
     let path = &image.spec.path;
     if file.is_at(path) { Ok(()) } else { Err(VolumeError::Replaced(path.clone())) }
 }
@@ -54,7 +54,7 @@ pub(crate) fn exchange<T>(
 
 /// Reopens a disk that was closed for a change.
 pub(crate) struct Rollback<'a> {
-    pub(crate) image: &'a LunImage,
+    pub(crate) image: &'a LunImage<Format>,
     pub(crate) file: &'a Arc<HostFile>,
     pub(crate) parents: &'a Arc<ParentFolders>,
 }
@@ -74,7 +74,8 @@ impl Rollback<'_> {
         let path = &self.image.spec.path;
         // A failed snapshot may have downgraded the lock to shared.
         self.file.own().map_err(at(path))?;
-        let open = images::open_file(&self.image.spec, self.file.clone(), Access::ReadWrite, self.parents);
+        let open =
+            images::open_file(&self.image.spec.current(), self.file.clone(), Access::ReadWrite, self.parents);
         open.map(|open| open.disk).map_err(VolumeError::from)
     }
 
@@ -154,8 +155,9 @@ pub(crate) fn replace(
     let (image, file) = writable(lun)?;
     named(&image, &file)?;
     let rollback = Rollback { image: &image, file: &file, parents };
-    let open =
-        |new, _| images::open_file(&image.spec, new, Access::ReadWrite, parents).map_err(VolumeError::from);
+    let open = |new, _| {
+        images::open_file(&image.spec.current(), new, Access::ReadWrite, parents).map_err(VolumeError::from)
+    };
     let work = |disk: Arc<dyn Disk>| {
         let _parents = match rollback.leave(disk) {
             Ok(parents) => parents,
@@ -193,15 +195,18 @@ pub(crate) fn may_reopen(
     if !geometry.read_only {
         named(&image, file)?;
     }
-    Rollback { image: &image, file, parents }.check()?;
+    if let Ok(image) = &image.builtin() {
+        Rollback { image, file, parents }.check()?;
+    }
     let format = spec.format.unwrap_or(image.format);
     if !format.may_be_in(&**file).map_err(at(path))? {
         return Err(VolumeError::OtherFormat { path: path.clone(), found: image.format, wanted: format });
     }
     match spec.logical_block {
-        // A raw image takes any block size.
         Some(wanted)
-            if format == image.format && format != Format::Raw && wanted != geometry.logical_block =>
+            if format == image.format
+                && !format.takes_any_block_size()
+                && wanted != geometry.logical_block =>
         {
             let found = geometry.logical_block;
             Err(ImageError::OtherBlockSize { path: path.clone(), found, wanted }.into())

@@ -15,6 +15,7 @@ pub(crate) mod images;
 pub(crate) mod lun;
 pub(crate) mod made;
 pub(crate) mod media;
+pub(crate) mod nbd;
 #[cfg(feature = "cli")]
 pub(crate) mod numbers;
 pub(crate) mod parallel;

@@ -21,19 +21,19 @@ use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use super::snapshots::space;
-use super::{displaced, probe, sector_size, swapped};
+use super::{displaced, nbd, probe, sector_size, swapped};
 #[cfg(feature = "cli")]
 use super::{numbers, rbd};
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::device::{ChosenIdentity, Properties};
-use crate::image::{BlockFile, Disk, Format};
+use crate::image::{BlockFile, Disk, DiskFormat, Format};
 use crate::settings::ceph::refused;
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::paths::is_rbd;
+use crate::settings::paths::{is_nbd, is_rbd, is_remote};
 use crate::settings::spec::{LunAddress, LunSpec, PortalSpec};
 use crate::store::{LunFolder, PortNumbers, Settled, StateLocation, StoreError, mounts};
 
@@ -92,11 +92,13 @@ struct Opening {
 impl Opening {
     /// Opens every image, and then resolves the `same_as` LUNs.
     fn targets(&mut self, spec: &ServeSpec) -> Result<Vec<PreparedTarget>, PrepareError> {
-        let (mut opened, mut failed) = (Vec::new(), Vec::new());
+        let (mut opened, mut exports, mut failed) = (Vec::new(), Vec::new(), Vec::new());
         #[cfg(feature = "cli")]
         let mut remote = Vec::new();
-        let hung =
-            probe::unresponsive(spec.images().filter(|lun| lun.optional && !is_rbd(&lun.path)), &spec.state);
+        let hung = probe::unresponsive(
+            spec.images().filter(|lun| lun.optional && !is_remote(&lun.path)),
+            &spec.state,
+        );
         #[cfg(feature = "cli")]
         let mut histories = parallel_map(spec.targets.iter().collect(), |it| numbers::predecessors(spec, it));
         for (at, target) in spec.targets.iter().enumerate() {
@@ -143,7 +145,12 @@ impl Opening {
                         continue;
                     }
                 }
-                if lun.optional && hung.contains(&*lun.path) {
+                if is_nbd(&lun.path) {
+                    match nbd::open(lun, &spec.state, &place, &mut self.seen) {
+                        Ok(lun) => exports.push((at, number, Ok(lun))),
+                        Err(error) => failed.push((at, number, tolerate(target, number, error)?)),
+                    }
+                } else if lun.optional && hung.contains(&*lun.path) {
                     let source = io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
                     let error = ImageError::from(HostFileError::Io { path: lun.path.clone(), source });
                     failed.push((at, number, tolerate(target, number, error.into())?));
@@ -162,9 +169,10 @@ impl Opening {
         }
         #[cfg(feature = "cli")]
         let joined = rbd::open_all(remote, &spec.ceph, &spec.state);
-        let begun = parallel_map(opened, |(at, number, lun)| (at, number, lun.begin()));
+        let begun =
+            parallel_map(opened, |(at, number, lun)| (at, number, lun.begin())).into_iter().chain(exports);
         #[cfg(feature = "cli")]
-        let begun = begun.into_iter().chain(joined);
+        let begun = begun.chain(joined);
         let mut luns = vec![BTreeMap::new(); spec.targets.len()];
         for (at, number, lun) in begun {
             let (Some(luns), Some(target)) = (luns.get_mut(at), spec.targets.get(at)) else { continue };
@@ -270,9 +278,14 @@ impl Opening {
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
         if needs_traces {
             mounts::remember(&path);
-            golden.iter().for_each(|golden| displaced::link_record(&golden.path, image.format, &path));
+            let clone = golden.iter().zip(image.format.builtin());
+            clone.for_each(|(golden, format)| displaced::link_record(&golden.path, format, &path));
         }
 
+        if image.format == Format::Qcow2 {
+            self.notes
+                .push(format!("{} is read-only; without `ro` it is writable through QEMU", path.display()));
+        }
         let found = disk.geometry().size;
         if let Some(create) = spec.create.filter(|create| !created && create.size != found) {
             self.notes.push(format!(
@@ -312,7 +325,7 @@ fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<Fai
 struct OpenedLun<'a> {
     spec: LunSpec,
     path: PathBuf,
-    format: Format,
+    format: DiskFormat,
     file: Arc<HostFile>,
     created: bool,
     disk: Arc<SwappableDisk>,
@@ -350,10 +363,10 @@ impl OpenedLun<'_> {
         }
         let folder = state.begin()?;
         file.acknowledge_changes();
-        if !spec.read_only && disk.chain_depth() > 1 {
+        if !spec.read_only && disk.chain_depth() > 1 && format.builtin().is_some() {
             space::keep_reserve(&path, true);
         }
-        if format == Format::Raw {
+        if format.takes_any_block_size() {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
         let naa = folder.identity().naa;
@@ -402,7 +415,11 @@ impl OpenLun {
         served: &[(String, Arc<PreparedLun>)],
     ) -> Result<Self, PrepareError> {
         let mut opening = Opening { parents: parents.clone(), seen: Seen::of(served), ..Opening::default() };
-        match opening.lun(settings, state, place).and_then(OpenedLun::begin) {
+        let opened = match is_nbd(&settings.path) {
+            true => nbd::open(settings, state, place, &mut opening.seen),
+            false => opening.lun(settings, state, place).and_then(OpenedLun::begin),
+        };
+        match opened {
             Ok(lun) => Ok(Self::New(Arc::new(lun), opening.made)),
             Err(error) => {
                 opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));

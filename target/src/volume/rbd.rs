@@ -28,7 +28,7 @@ use crate::settings::access::AccessRules;
 use crate::settings::ceph::{CephSpec, image_of, refused, snapshot_of};
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
-use crate::settings::paths::is_rbd;
+use crate::settings::paths::{is_rbd, local_state};
 use crate::settings::spec::{Authentication, LunSpec};
 use crate::store::{LunFolder, Naa, StateLocation, StoreError};
 
@@ -247,8 +247,8 @@ fn join(
     let parameters = lun.parameters();
     Ok(Some(PreparedLun {
         path: spec.path.clone(),
-        format: Format::Raw,
-        image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw, file: None }),
+        format: Format::Raw.into(),
+        image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw.into(), file: None }),
         created: lun.created(),
         naa,
         properties: Mutex::new(Properties { identity: export.identity, ..Properties::of(&device) }),
@@ -260,14 +260,7 @@ fn join(
 
 /// `STATE/rbd/[GATEWAY@]POOL+IMAGE`, where STATE defaults to `$XDG_STATE_HOME/lunkeep-target`.
 fn local_directory(spec: &LunSpec, ceph: &CephSpec, state: &StateLocation) -> Result<PathBuf, PrepareError> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let base = match state {
-        StateLocation::Folder(folder) => folder.clone(),
-        StateLocation::BesideImage => variable("XDG_STATE_HOME")
-            .or_else(|| Some(variable("HOME")?.join(".local/state")))
-            .ok_or_else(|| refused(spec, "HOME is not set; name a state directory with --state"))?
-            .join("lunkeep-target"),
-    };
+    let base = local_state(state).map_err(|reason| refused(spec, reason))?;
     let image = spec.path.to_string_lossy().replacen(PREFIX, "", 1).replace('/', "+");
     Ok(base
         .join("rbd")

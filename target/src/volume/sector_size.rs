@@ -1,4 +1,4 @@
-//! The sector size of a raw LUN.
+//! The sector size of a LUN whose image does not record it.
 //!
 //! Partition tables count in sectors, so the size must never change implicitly. A new LUN on a block device
 //! takes the device's, and the state directory records it.
@@ -11,12 +11,12 @@ use std::path::Path;
 use super::images::ImageError;
 use crate::backend::file::HostFileError;
 use crate::image::raw::USUAL_BLOCK;
-use crate::image::{Access, Format, Geometry};
+use crate::image::{Access, DiskFormat, Format, Geometry};
 use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
-/// Returns `lun` with its sector size filled in, if it is a raw disk and specifies none. A
+/// Returns `lun` with its sector size filled in, if its format records none and it specifies none. A
 /// LUN that has an identity may have been served before, even without a record of its image (`before`).
 ///
 /// # Errors
@@ -27,12 +27,14 @@ pub(crate) fn resolve(
     state: &StateLocation,
     access: Access,
 ) -> Result<LunSpec, StoreError> {
-    let format =
-        lun.format.or(before.map(|before| before.format)).or_else(|| Format::of_extension(&lun.path));
-    if format != Some(Format::Raw) || lun.logical_block.is_some() {
+    let format = lun.format.or(before.map(|before| before.format.into()));
+    let format = format.or_else(|| DiskFormat::of_extension(&lun.path));
+    if format.is_none_or(|format| format == Format::Vhd || format == Format::Vhdx)
+        || lun.logical_block.is_some()
+    {
         return Ok(lun.clone());
     }
-    let device = of_device(&lun.path);
+    let device = of_device(&lun.path).filter(|_| format == Some(Format::Raw.into()));
     let size = match LunFolder::peek_sector_size(state, &lun.path, access)? {
         Some(kept) => kept,
         None if device.is_none() => return Ok(lun.clone()),

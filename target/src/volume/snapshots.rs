@@ -21,7 +21,6 @@ use super::lun::{LunImage, PreparedLun};
 use crate::backend::MergingDisk;
 use crate::backend::file::{ParentFolders, host_children};
 use crate::image::{Disk as _, Format};
-use crate::store::StoreError;
 use crate::store::snapshots::{Catalog, Entry, file_of, name_of};
 
 /// A served image with its parents and snapshots.
@@ -38,8 +37,8 @@ pub(crate) struct Volume {
 impl Volume {
     /// Reads the catalog and reconciles it with the files, which the `image` commands
     /// change without updating it.
-    pub(crate) fn load(lun: &PreparedLun, parents: &ParentFolders) -> Result<Self, StoreError> {
-        let LunImage { spec, format, .. } = lun.image().clone();
+    pub(crate) fn load(lun: &PreparedLun, parents: &ParentFolders) -> Result<Self, VolumeError> {
+        let LunImage { spec, format, .. } = lun.image().builtin()?;
         let (image, depth) = (spec.path, lun.disk.chain_depth());
         let chain: Vec<_> = lun.files(parents).iter().skip(1).map(|file| file.path().to_owned()).collect();
         let mut catalog = Catalog::load(&image)?.unwrap_or_default();

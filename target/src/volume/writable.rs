@@ -8,11 +8,12 @@ use std::sync::Arc;
 use super::dependents::Dependents;
 use super::error::{VolumeError, at};
 use super::images;
-use super::lun::{LunImage, PreparedLun, gateway_of};
+use super::lun::{LunImage, PreparedLun};
 use super::media::is_child;
 use crate::backend::file::ParentFolders;
 use crate::image::{Access, BlockFile, Disk as _, chain};
 use crate::settings::lun::LunSettings;
+use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
 use crate::store::files::can_write;
 use crate::store::{LunFolder, StateLocation};
@@ -28,7 +29,7 @@ pub(crate) fn may_write(
     served: &[(String, Arc<PreparedLun>)],
 ) -> Result<(), VolumeError> {
     let LunImage { spec: now, file, .. } = lun.image().clone();
-    if settings.read_only || !now.read_only || gateway_of(lun).is_some() {
+    if settings.read_only || !now.read_only || is_remote(&lun.path) {
         return Ok(());
     }
     let path = &now.path;
@@ -56,7 +57,7 @@ fn descends_from(lun: &PreparedLun, parents: &Arc<ParentFolders>, path: &Path) -
     if open.len() == lun.disk.chain_depth() {
         return open.iter().skip(1).any(|ancestor| ancestor.path() == path);
     }
-    let image = lun.image().clone();
+    let Ok(image) = lun.image().builtin() else { return false };
     let Some(file) = image.file.filter(|_| is_child(lun)) else { return false };
     let Ok(lineage) = parents.lineage(&file) else { return false };
     let content: Arc<dyn BlockFile> = file;

@@ -1,13 +1,15 @@
 //! The LUNs that `iscsi-test-cu` runs against.
 
+use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::tgt::Tgt;
-use lunkeep_tests::{programs, tgt};
+use lunkeep_tests::{foreign, programs, tgt};
 
 const USER: &str = "alice";
 const SECRET: &str = "alice-secret-0001";
 /// The name of tgt's column. Its results are reported but not checked.
 pub(crate) const TGT: &str = "tgt";
+const QCOW2: &str = "qcow2";
 
 /// A kind of LUN and the target that serves it.
 pub(crate) struct Kind {
@@ -37,6 +39,7 @@ pub(crate) const KINDS: &[Kind] = &[
         name: "removable",
         by: By::Lunkeep { lun: "path = \"disk.vhdx\"\nsize = \"256M\"\nremovable = true", chap: true },
     },
+    Kind { name: QCOW2, by: By::Lunkeep { lun: "path = \"disk.qcow2\"", chap: false } },
     Kind { name: TGT, by: By::Tgt },
 ];
 
@@ -53,6 +56,11 @@ impl Kind {
     }
 
     pub(crate) fn serve(&self, folder: &Folder) -> Served {
+        if self.name == QCOW2 {
+            let mut create = foreign::command("qemu-img");
+            create.args(["create", "-f", "qcow2", &folder.name("disk.qcow2"), "256M"]);
+            run(&mut create, PATIENCE).expect_success();
+        }
         match self.by {
             By::Lunkeep { lun, chap } => serve(folder, lun, chap),
             By::Tgt => {

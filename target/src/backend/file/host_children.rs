@@ -18,7 +18,8 @@ use super::bounded;
 use super::host_file::HostFile;
 use super::host_parents::NAMES_MAX;
 use super::new_file::{ATTRIBUTE_LEN_MAX, folder_of, is_temporary};
-use crate::image::{BlockFile, Format, Link, OpenErrorKind, qcow2};
+use crate::image::qemu::vdi_identifiers;
+use crate::image::{BlockFile, DiskFormat, Format, Link, OpenErrorKind, QemuFormat};
 use crate::store::replace::probe;
 
 /// Prefix of a parent's extended attributes, each of which names another directory in which a child was
@@ -120,15 +121,45 @@ pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Ve
     scan(folder, is_wanted, move |path| link_at(path, format))
 }
 
-/// The files named `.qcow2` in `folder` that have a backing file, each with its canonical path.
-pub(crate) fn overlays(folder: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
-    let is_wanted = |path: &Path| Format::of_extension(path) == Some(Format::Qcow2);
-    let mut found = Vec::new();
-    for (overlay, name) in scan(folder, is_wanted, |path| qcow2::backing_name(&*unlocked(path)?))? {
+/// The qcow2, VMDK and VDI images in `folder` that have a backing file, each with the canonical path of that.
+/// With `any_name`, files without a known extension count too: libvirt names its overlays so.
+pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    let is_wanted = |path: &Path| match DiskFormat::of_extension(path) {
+        // Initiators control the content of a flat extent, which could pose as an overlay.
+        Some(DiskFormat::Qemu(_)) => !is_flat_extent(path),
+        Some(format) => format == Format::Qcow2,
+        None => any_name && !is_temporary(path),
+    };
+    let parent_name = |path: &Path| {
+        let format = QemuFormat::of_extension(path).unwrap_or(QemuFormat::Qcow2);
+        DiskFormat::Qemu(format).parent_name(&*unlocked(path)?)
+    };
+    let mut found = virtualbox_snapshots(folder)?;
+    for (overlay, name) in scan(folder, is_wanted, parent_name)? {
         let backing = bounded::call(&folder.join(OsStr::from_bytes(&name)), Path::canonicalize)?;
         found.extend(backing.map(|backing| (overlay, backing)));
     }
     Ok(found)
+}
+
+/// Whether `path` is named `NAME-flat.vmdk` or `NAME-f001.vmdk`, as VMware and QEMU do.
+fn is_flat_extent(path: &Path) -> bool {
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+    let suffix = stem.rsplit_once("-f").map(|(_, suffix)| suffix);
+    suffix.is_some_and(|suffix| suffix == "lat" || (suffix.len() >= 3 && suffix.parse::<u16>().is_ok()))
+}
+
+/// A VDI names its parent by identifier, and VirtualBox keeps it in the subdirectory `Snapshots`.
+fn virtualbox_snapshots(folder: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    let is_vdi = |path: &Path| QemuFormat::of_extension(path) == Some(QemuFormat::Vdi);
+    let images = |folder: &Path| scan(folder, is_vdi, |path| vdi_identifiers(&*unlocked(path)?));
+    let parents = images(folder)?;
+    let snapshots = if parents.is_empty() { Vec::new() } else { images(&folder.join("Snapshots"))? };
+    let pairs = parents.iter().chain(&snapshots).flat_map(|(child, (_, link))| {
+        let linked = parents.iter().filter(move |(_, (id, _))| id == link && *link != [0; 16]);
+        linked.filter_map(|(parent, _)| Some((child.clone(), parent.canonicalize().ok()?)))
+    });
+    Ok(pairs.collect())
 }
 
 fn scan<T: Send + 'static>(

@@ -26,6 +26,7 @@ use super::{host_lock, lock_holder};
 use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, Storage};
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
+use crate::store::replace::is_smb;
 
 mod cache_record;
 mod device;
@@ -45,6 +46,8 @@ const WITHOUT_RING: [i128; 3] = [0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 /// Timeout and polling interval for a lock whose process has exited.
 const ORPHANED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const ORPHANED_LOCK_INTERVAL: Duration = Duration::from_millis(10);
+/// The QEMU process of a killed target syncs the image before it exits.
+const ORPHANED_QEMU_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a file could not be opened or created.
 #[derive(Debug, thiserror::Error)]
@@ -187,13 +190,19 @@ impl HostFile {
     pub fn locked(file: File, path: &Path, access: Access) -> Result<Self, HostFileError> {
         let io = |source| HostFileError::Io { path: path.to_owned(), source };
         let take = || host_lock::take(&file, access).map_err(|e| io(e.into()));
-        if !take()? {
+        let until = Instant::now() + ORPHANED_QEMU_TIMEOUT;
+        let mut is_taken = take()?;
+        while !is_taken && lock_holder::is_orphaned_qemu(&file) && Instant::now() < until {
+            std::thread::sleep(ORPHANED_LOCK_INTERVAL);
+            is_taken = take()?;
+        }
+        if !is_taken {
             let holder = lock_holder::name(&file);
             // The last requests of a killed process keep its lock until they have ended.
             let until = Instant::now() + ORPHANED_LOCK_TIMEOUT;
             loop {
                 let waits = holder.is_none() && lock_holder::is_orphaned(&file) && Instant::now() < until;
-                if holder.is_none() && take()? {
+                if take()? {
                     break;
                 }
                 if !waits {
@@ -310,6 +319,16 @@ impl HostFile {
     /// A weak reference to the open file, for a monitor that must not keep it locked.
     pub(crate) fn descriptor(&self) -> std::sync::Weak<File> {
         Arc::downgrade(&self.file)
+    }
+
+    /// Checks that a child process that writes the file through a descriptor of its own keeps other writers
+    /// out by inheriting this one.
+    pub(in crate::backend) fn check_lock_inheritance(&self) -> io::Result<()> {
+        // SMB's locks are mandatory, and would shut out the child itself.
+        if lock_holder::is_locked(&self.file) && !is_smb(fstatfs(&self.file)) {
+            return Ok(());
+        }
+        Err(io::Error::other("QEMU cannot write it safely on SMB or on a file system without locks"))
     }
 
     /// The logical sector size of a block device.

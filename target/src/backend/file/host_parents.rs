@@ -84,17 +84,16 @@ impl ParentFolders {
     /// # Errors
     /// Fails if the child's path or inode cannot be determined.
     pub fn lineage(self: &Arc<Self>, child: &HostFile) -> io::Result<Lineage> {
+        Ok(Lineage::new(Arc::new(self.of(child)?)))
+    }
+
+    /// Finds the files that the open file `child` names.
+    pub(in crate::backend) fn of(self: &Arc<Self>, child: &HostFile) -> io::Result<HostParents> {
         let path = child.path().canonicalize()?;
         let folder = path.parent().unwrap_or(Path::new("/")).to_owned();
         let mut allowed = vec![folder.clone()];
         allowed.extend(self.folders.iter().cloned());
-        let source = HostParents {
-            child: child.key()?,
-            folder,
-            allowed: Arc::new(allowed),
-            folders: Arc::clone(self),
-        };
-        Ok(Lineage::new(Arc::new(source)))
+        Ok(HostParents { child: child.key()?, folder, allowed: Arc::new(allowed), folders: Arc::clone(self) })
     }
 }
 
@@ -152,7 +151,7 @@ pub fn record(parent: &Path, child_folder: &Path, id: Uuid) -> io::Result<Parent
 
 /// The parents of one file.
 #[derive(Debug)]
-struct HostParents {
+pub(in crate::backend) struct HostParents {
     child: FileKey,
     /// The child's directory.
     folder: PathBuf,
@@ -219,7 +218,38 @@ pub(crate) fn candidates<'a>(
 }
 
 impl HostParents {
+    /// As [`ParentSource::find_exact`]. Also returns the source of the file's own parents.
+    pub(in crate::backend) fn open_exact(
+        &self,
+        name: &str,
+        below: &[FileKey],
+        access: Access,
+    ) -> Result<(Arc<HostFile>, Self), String> {
+        let path = self.folder.join(name).canonicalize();
+        self.open_file(&path.map_err(|_| format!("{name:?} is needed and not found"))?, below, access)
+    }
+
+    /// Records that the file of `parent` is the parent of this one.
+    pub(in crate::backend) fn link(&self, parent: &Self) {
+        self.folders.files.link(self.child, parent.child);
+    }
+
     fn open(&self, path: &Path, below: &[FileKey]) -> Result<ParentFile, String> {
+        let (file, parents) = self.open_file(path, below, Access::ReadOnly)?;
+        Ok(ParentFile {
+            file,
+            key: parents.child,
+            label: path.display().to_string(),
+            parents: Arc::new(parents),
+        })
+    }
+
+    fn open_file(
+        &self,
+        path: &Path,
+        below: &[FileKey],
+        access: Access,
+    ) -> Result<(Arc<HostFile>, Self), String> {
         let is_golden = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner).contains(path);
         if !is_golden && !self.allowed.iter().any(|folder| path.starts_with(folder)) {
             return Err(format!(
@@ -231,7 +261,7 @@ impl HostParents {
         if path.metadata().is_ok_and(|found| below.contains(&key_of(&found))) {
             return Err(own_ancestor(path.display()));
         }
-        let file = HostFile::open(path, Access::ReadOnly).map_err(|e| e.to_string())?;
+        let file = HostFile::open(path, access).map_err(|e| e.to_string())?;
         let key = file.key().map_err(|e| format!("{}: {e}", path.display()))?;
         let file = Arc::new(file);
         self.folders.files.opened(key, &file);
@@ -240,9 +270,7 @@ impl HostParents {
         if is_golden {
             Arc::make_mut(&mut allowed).push(folder.clone());
         }
-        let parents = Self { child: key, folder, allowed, folders: Arc::clone(&self.folders) };
-        let label = path.display().to_string();
-        Ok(ParentFile { file, key, label, parents: Arc::new(parents) })
+        Ok((file, Self { child: key, folder, allowed, folders: Arc::clone(&self.folders) }))
     }
 }
 

@@ -13,10 +13,31 @@ use procfs::process::{Process, Stat, all_processes};
 
 use crate::limits::LOCK_HOLDERS_NAMED_MAX;
 
+/// The `argv[0]` of the QEMU processes that a target starts.
+pub(in crate::backend) const QEMU_NAME: &str = "lunkeep-qemu-nbd";
+
 /// Describes the holders, as in `qemu-system-x86 (process 1234)`, joined by "and". Returns `None` if none is
 /// found.
 pub(super) fn name(file: &File) -> Option<String> {
-    let metadata = file.metadata().ok()?;
+    let me = std::process::id();
+    let names: Vec<String> =
+        holders(file).into_iter().take(LOCK_HOLDERS_NAMED_MAX).map(|process| describe(process, me)).collect();
+    (!names.is_empty()).then(|| names.join(" and "))
+}
+
+/// Whether only the QEMU process of a target that has died holds the lock. It is about to exit.
+pub(super) fn is_orphaned_qemu(file: &File) -> bool {
+    // The command line of a process is empty while it exits.
+    let is_qemu = |process: &u32| {
+        let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
+        line.is_empty() || line.starts_with(QEMU_NAME.as_bytes())
+    };
+    let holders = holders(file);
+    !holders.is_empty() && holders.iter().all(is_qemu)
+}
+
+fn holders(file: &File) -> Vec<u32> {
+    let Ok(metadata) = file.metadata() else { return Vec::new() };
     let me = std::process::id();
     let mut holders =
         parse_lock_holders(&fs::read_to_string("/proc/locks").unwrap_or_default(), metadata.ino());
@@ -27,9 +48,7 @@ pub(super) fn name(file: &File) -> Option<String> {
     }
     holders.sort_unstable();
     holders.dedup();
-    let names: Vec<String> =
-        holders.into_iter().take(LOCK_HOLDERS_NAMED_MAX).map(|process| describe(process, me)).collect();
-    (!names.is_empty()).then(|| names.join(" and "))
+    holders
 }
 
 /// Whether this descriptor holds a lock (proc_pid_fdinfo(5)). A file system without locks accepts none.

@@ -10,7 +10,7 @@ pub mod host_file;
 mod host_lock;
 #[doc(hidden)]
 pub mod host_parents;
-mod lock_holder;
+pub(super) mod lock_holder;
 pub(crate) mod mount_options;
 #[doc(hidden)]
 pub mod new_file;

@@ -21,7 +21,7 @@ use crate::manager::model::{AddLun, NewLun};
 use crate::manager::snapshots::model::{DeleteSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots};
 use crate::settings::io;
 use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
-use crate::settings::paths::is_rbd;
+use crate::settings::paths::{is_nbd, is_rbd, nbd_url};
 use crate::settings::spec::LunAddress;
 
 #[derive(Debug, Subcommand)]
@@ -416,7 +416,11 @@ fn find(context: &CtlContext, lun: &str) -> Result<Option<(String, model::Lun)>,
 
 /// Makes a file's path absolute, since the server has another working directory.
 fn image_path(path: &Path) -> Result<PathBuf, Failure> {
-    if is_rbd(path) { Ok(path.into()) } else { absolute(path) }
+    match path {
+        _ if is_rbd(path) => Ok(path.into()),
+        _ if is_nbd(path) => Ok(nbd_url(path, Path::new(""))),
+        _ => absolute(path),
+    }
 }
 
 /// Converts a `--disk` flag to a request.

@@ -40,7 +40,7 @@ pub struct ServeArgs {
     #[arg(value_name = "CONFIG.toml")]
     pub config: Option<PathBuf>,
 
-    /// An image to serve, with options after commas: size=10G, format=vhdx, fixed, ro, removable, block=4096, physical_block=512, serial=TEXT, naa=HEX, vendor=TEXT, product=TEXT,
+    /// An image or NBD URL to serve, with options after commas: size=10G, format=vhdx, driver=qemu, fixed, ro, removable, block=4096, physical_block=512, serial=TEXT, naa=HEX, vendor=TEXT, product=TEXT,
     /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, from_format=qcow2, break_children. With a size or a golden image, a missing image is created in the format of its extension (VHDX if it
     /// has none)
     #[arg(long, value_name = "PATH[,OPTIONS]")]

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::connect::{self, Connect, Connection};
 use crate::image::advice::shell;
-use crate::image::{Disk as _, Format};
+use crate::image::{Disk as _, DiskFormat};
 use crate::server::config::PortalGroups;
 use crate::settings::addresses::reachable;
 use crate::settings::name;
@@ -21,7 +21,7 @@ use lunkeep_common::config::size;
 
 /// The document that `serve --json` prints; docs/serve.md describes it.
 #[derive(Clone, Debug, Serialize)]
-pub struct Facts {
+pub struct Facts<F = DiskFormat> {
     /// Always `serving`.
     pub event: &'static str,
     /// Version of the program.
@@ -37,7 +37,7 @@ pub struct Facts {
     /// The control interface over TCP, with the status page.
     pub web: Option<String>,
     /// The targets.
-    pub targets: Vec<TargetFacts>,
+    pub targets: Vec<TargetFacts<F>>,
 }
 
 /// A portal.
@@ -53,7 +53,7 @@ pub struct PortalFacts {
 
 /// A target.
 #[derive(Clone, Debug, Serialize)]
-pub struct TargetFacts {
+pub struct TargetFacts<F = DiskFormat> {
     /// iSCSI name.
     pub name: String,
     /// Human-readable alias.
@@ -67,14 +67,14 @@ pub struct TargetFacts {
     /// The address to which logins are redirected.
     pub redirect: Option<String>,
     /// Logical units.
-    pub luns: Vec<LunFacts>,
+    pub luns: Vec<LunFacts<F>>,
     /// Commands to connect.
     pub connect: Connect,
 }
 
 /// A logical unit.
 #[derive(Clone, Debug, Serialize)]
-pub struct LunFacts {
+pub struct LunFacts<F = DiskFormat> {
     /// Its number.
     pub number: u16,
     /// `iscsi://HOST:PORT/NAME/NUMBER` for each address, the most useful first.
@@ -82,7 +82,7 @@ pub struct LunFacts {
     /// The image.
     pub path: PathBuf,
     /// Its format.
-    pub format: Format,
+    pub format: F,
     /// Size in bytes.
     pub size: u64,
     /// Logical block size in bytes.
@@ -110,7 +110,7 @@ pub struct Doors<'a> {
     pub web: Option<SocketAddr>,
 }
 
-impl Facts {
+impl<F> Facts<F> {
     /// Describes `prepared`, served on `portals` (each with its bound address). `interfaces` are the host's
     /// addresses.
     pub(crate) fn of(
@@ -119,6 +119,7 @@ impl Facts {
         portals: &[(PortalSpec, SocketAddr)],
         interfaces: &[IpAddr],
         doors: Doors<'_>,
+        format: fn(DiskFormat) -> F,
     ) -> Self {
         let portals: Vec<_> = portals
             .iter()
@@ -139,7 +140,7 @@ impl Facts {
             addresses
         };
         let facts_of =
-            |target| target_facts(target, discovery, &addresses_of(target), &paths(target, &portals));
+            |target| target_facts(target, discovery, &addresses_of(target), &paths(target, &portals), format);
         let targets = prepared.targets.iter().map(facts_of).collect();
         Self {
             event: "serving",
@@ -177,12 +178,13 @@ fn paths<'a>(target: &PreparedTarget, portals: &'a [PortalFacts]) -> Vec<&'a str
     paths
 }
 
-fn target_facts(
+fn target_facts<F>(
     target: &PreparedTarget,
     discovery: &Authentication,
     addresses: &[String],
     paths: &[&str],
-) -> TargetFacts {
+    format: fn(DiskFormat) -> F,
+) -> TargetFacts<F> {
     let name = name::shown(&target.name);
     let connection = Connection {
         portal: addresses.first().map_or("", String::as_str),
@@ -205,18 +207,28 @@ fn target_facts(
             PortalGroups::Only(groups) => Some(groups.iter().map(|group| group.0).collect()),
         },
         redirect: target.redirect.as_ref().map(|redirect| redirect.to.to_string()),
-        luns: target.luns.iter().map(|(number, lun)| lun_facts(name, *number, lun, addresses)).collect(),
+        luns: target
+            .luns
+            .iter()
+            .map(|(number, lun)| lun_facts(name, *number, lun, addresses, format(lun.format)))
+            .collect(),
         connect: connect::commands_with_paths(&connection, paths),
     }
 }
 
-fn lun_facts(target: &str, number: u16, lun: &PreparedLun, addresses: &[String]) -> LunFacts {
+fn lun_facts<F>(
+    target: &str,
+    number: u16,
+    lun: &PreparedLun,
+    addresses: &[String],
+    format: F,
+) -> LunFacts<F> {
     let geometry = lun.disk.geometry();
     LunFacts {
         number,
         urls: addresses.iter().map(|address| connect::url(address, target, number)).collect(),
         path: lun.path.clone(),
-        format: lun.format,
+        format,
         size: geometry.size,
         block_size: geometry.logical_block,
         thin: geometry.thin,
@@ -228,7 +240,7 @@ fn lun_facts(target: &str, number: u16, lun: &PreparedLun, addresses: &[String])
     }
 }
 
-impl fmt::Display for Facts {
+impl<F: fmt::Display> fmt::Display for Facts<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for target in &self.targets {
             writeln!(f, "{target}")?;
@@ -242,7 +254,7 @@ impl fmt::Display for Facts {
         if self.discovery_authentication != "none" {
             writeln!(f, "Discovery asks for {}.", self.discovery_authentication)?;
         }
-        let open = |target: &&TargetFacts| target.authentication == "none" && target.initiators.is_none();
+        let open = |target: &&TargetFacts<F>| target.authentication == "none" && target.initiators.is_none();
         let exposed = self.portals.iter().any(|portal| !portal.listen.ip().is_loopback());
         if exposed && self.targets.iter().any(|target| open(&target)) {
             writeln!(
@@ -261,7 +273,7 @@ impl fmt::Display for Facts {
     }
 }
 
-impl fmt::Display for TargetFacts {
+impl<F: fmt::Display> fmt::Display for TargetFacts<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "Target {}", self.name)?;
         if let Some(alias) = &self.alias {
@@ -295,7 +307,7 @@ impl fmt::Display for TargetFacts {
     }
 }
 
-impl fmt::Display for LunFacts {
+impl<F: fmt::Display> fmt::Display for LunFacts<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let url = self.urls.first().map_or("", String::as_str);
         let flags = [
@@ -323,7 +335,7 @@ mod tests {
 
     #[test]
     fn control_socket_path_is_quoted() {
-        let facts = Facts {
+        let facts: Facts = Facts {
             event: "serving",
             version: "",
             pid: 1,

@@ -85,7 +85,7 @@ pub(crate) struct IoArgs {
 impl IoArgs {
     /// Adds the flags to `serve`, and the I/O options to its `--disk`.
     pub(crate) fn add_to(serve: clap::Command) -> clap::Command {
-        let disk = |text: &str| text.parse().map(|disk: LunSettings| DiskFlag(disk.image()));
+        let disk = |text: &str| text.parse().map(|disk: LunSettings| DiskFlag(disk.image().builtin()));
         Self::augment_args(serve).mut_arg("disk", |arg| arg.value_parser(disk))
     }
 

@@ -349,7 +349,8 @@ async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -
 fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: Doors<'_>, json: bool) {
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
-    let mut facts = Facts::of(prepared, &spec.discovery, &portals, &addresses::of_host(), doors);
+    let mut facts =
+        Facts::of(prepared, &spec.discovery, &portals, &addresses::of_host(), doors, |format| format);
     // `prepared` has only initiator names, so take rules with source addresses from the settings.
     for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {
         if access.others == Others::Deny && access.entries.keys().any(|selector| !selector.from.is_empty()) {

@@ -54,7 +54,7 @@ impl Unit {
         let number =
             number.ok_or_else(|| Error::invalid(format_args!("LUNs go up to {}", WireLun::NUMBER_MAX)))?;
         let path = directory.unwrap_or(Path::new("")).join(&backing.path);
-        let mut settings = LunSettings { format: Some(Format::Raw), ..LunSettings::of(&path) };
+        let mut settings = LunSettings { format: Some(Format::Raw.into()), ..LunSettings::of(&path) };
         settings.block_size = match &backing.block_size {
             Some(text) => lun::block_size(&self::number::<u32>(text).unwrap_or(0).to_string())
                 .map_err(Error::unsupported)?,

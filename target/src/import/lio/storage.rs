@@ -35,8 +35,11 @@ fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<L
         report.note(place, "emulate_pr is 0, but Lunkeep always supports reservations");
     }
     let path = object.dev.as_deref().ok_or("it has no `dev`")?;
-    let mut lun =
-        LunSettings { format: Some(Format::Raw), read_only: object.readonly.0, ..LunSettings::of(path) };
+    let mut lun = LunSettings {
+        format: Some(Format::Raw.into()),
+        read_only: object.readonly.0,
+        ..LunSettings::of(path)
+    };
     let is_block = object.plugin == "block";
     // Zero selects the device's own block size.
     let block = attribute("block_size", if is_block { 0 } else { 512 })?;

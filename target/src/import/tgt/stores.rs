@@ -120,7 +120,7 @@ impl Stores<'_> {
         if let Some(kind) = self.value(store, "device-type").filter(|kind| kind != "disk") {
             return Err(format!("the device type {kind} is not supported, only disk"));
         }
-        let mut lun = LunSettings { format: Some(Format::Raw), ..LunSettings::of(path) };
+        let mut lun = LunSettings { format: Some(Format::Raw.into()), ..LunSettings::of(path) };
         lun.block_size =
             block_size(single(store, "block-size", self.report).map_or("512", |line| &line.value))?;
         match self.value(store, "write-cache").as_deref() {

@@ -42,6 +42,10 @@ pub(super) enum Role {
         /// Tracks this process's writes to the file; `None` if it never writes.
         writer: Option<Arc<Health>>,
     },
+    /// A data file of a VMDK image.
+    Extent {
+        writer: Option<Arc<Health>>,
+    },
     Parent,
 }
 
@@ -170,6 +174,7 @@ impl Watch {
     pub(super) fn name(&self) -> String {
         match self.role {
             Role::Image { .. } => "the image".into(),
+            Role::Extent { .. } => format!("the extent {}", self.path.display()),
             Role::Parent => format!("the parent image {}", self.path.display()),
         }
     }
@@ -234,7 +239,9 @@ impl Watch {
     /// See [`Health::write_version`].
     fn write_version(&self) -> Option<u64> {
         match &self.role {
-            Role::Image { writer: Some(writer), .. } => writer.write_version(),
+            Role::Image { writer: Some(writer), .. } | Role::Extent { writer: Some(writer) } => {
+                writer.write_version()
+            }
             _ => Some(0),
         }
     }

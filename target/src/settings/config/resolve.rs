@@ -26,7 +26,7 @@ use crate::settings::lun::LunOption;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
 use crate::settings::name;
-use crate::settings::paths::is_rbd;
+use crate::settings::paths::{is_nbd, is_rbd, nbd_url};
 use crate::settings::secret;
 use crate::settings::spec::{
     Authentication, Control, LunAddress, PortalSpec, alias, default_portals, exclude_each_other,
@@ -452,8 +452,11 @@ impl Resolver<'_> {
         }
         // Test the name first, so that no ordinary image is accessed: its file system may hang.
         let is_file = |text: &str| !is_rbd(text.as_ref()) || self.folder.join(text).exists();
-        let resolved =
-            |text: &str| if !text.is_empty() && is_file(text) { self.folder.join(text) } else { text.into() };
+        let resolved = |text: &str| match Path::new(text) {
+            url if is_nbd(url) => nbd_url(url, self.folder),
+            _ if !text.is_empty() && is_file(text) => self.folder.join(text),
+            _ => text.into(),
+        };
         let (mut lun, mut problems) = (LunSettings::of(resolved(path.get_ref())), Vec::new());
         for (option, value) in &table.options {
             let text = value.get_ref();

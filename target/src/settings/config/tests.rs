@@ -111,7 +111,7 @@ fn full_file_sets_every_key() {
     assert_eq!(settings.cold_reset, crate::server::config::ColdResetPolicy::Nobody);
     let data = image(&cluster.luns[&5]);
     assert_eq!(data.path, Path::new("/srv/images/data.img"));
-    assert_eq!((data.format, data.read_only, data.create), (Some(Format::Raw), true, None));
+    assert_eq!((data.format, data.read_only, data.create), (Some(Format::Raw.into()), true, None));
     assert_eq!(data.serial.as_ref().unwrap().as_str(), "DATA-0005");
     let Authentication::Chap { users, mutual: Some(mutual) } = &cluster.access.authentication else {
         panic!("mutual CHAP")

@@ -18,12 +18,17 @@ use crate::volume::prepare::OpenLun;
 
 fn spec(folder: &Path, name: &str) -> LunSpec {
     let DiskFlag(spec) = format!("{}/{name},size=1M,removable", folder.display()).parse().unwrap();
-    spec
+    spec.current()
 }
 
 fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedLun> {
-    let opened =
-        OpenLun::open_image(&spec(folder, name).into(), &StateLocation::BesideImage, parents, "LUN 0", &[]);
+    let opened = OpenLun::open_image(
+        &spec(folder, name).builtin().into(),
+        &StateLocation::BesideImage,
+        parents,
+        "LUN 0",
+        &[],
+    );
     opened.unwrap().lun().clone()
 }
 
@@ -44,7 +49,7 @@ fn hung_close_does_not_block_lun() {
     let parents = ParentFolders::new(&[]).unwrap();
     let lun = lun(folder.path(), "a.raw", &parents);
     let path = folder.path().join("b.raw");
-    let other = LunImage { spec: spec(folder.path(), "b.raw"), format: Format::Raw, file: None };
+    let other = LunImage { spec: spec(folder.path(), "b.raw"), format: Format::Raw.into(), file: None };
     let (file, mut far) = closes_late();
     lun.image().file = Some(Arc::new(file));
     let changed = lun.clone();

@@ -222,9 +222,6 @@ fn failure_closes_opened_images() {
 fn check_uses_serving_access_mode() {
     let folder = tempfile::tempdir().unwrap();
     let own = |disks: &[&str]| spec(folder.path(), &[(None, disks)]);
-    std::fs::write(folder.path().join("a.qcow2"), b"QFI\xfb").unwrap();
-    assert!(error(&own(&["a.qcow2"])).contains("are read-only"));
-
     drop(open_all(&own(&["a.raw,size=1M"])).unwrap());
     let reader = open_all(&own(&["a.raw,ro"])).unwrap();
     check(&ServeSpec { state: StateLocation::Folder(folder.path().join("s")), ..own(&["a.raw,ro"]) })

@@ -265,7 +265,7 @@ impl Deletion<'_> {
                 swap.install(&self.plan.snapshot)?;
                 drop(snapshot);
                 let Rollback { image, parents, .. } = rollback;
-                let open = || images::open(&image.spec, None, Access::ReadWrite, parents);
+                let open = || images::open(&image.spec.current(), None, Access::ReadWrite, parents);
                 is_served.then(open).transpose().map_err(io::Error::other)
             };
             let replaced = closed.map_err(VolumeError::from).and(backup).map_err(io::Error::other);

@@ -1,0 +1,284 @@
+//! One connection in the transmission phase, with a thread that sends and one that receives.
+//!
+//! The connection is never reopened: the server may have lost writes, or may export another disk by then.
+//! A request that was sent fails only once the server has closed its end, since fences wait for that
+//! completion. For the same reason requests have no timeout.
+
+use std::collections::VecDeque;
+use std::io::{self, BufReader, IoSlice};
+use std::net::Shutdown;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Wake, Waker};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use lunkeep_common::nbd_wire::{Command, Request};
+use rustc_hash::FxHashMap;
+use socket2::Socket;
+
+use super::Server;
+use super::handshake::{Export, violation};
+use super::job::{Action, Job, Next};
+use super::reply::Header;
+use crate::backend::{Completer, batch};
+use crate::image::DiskError;
+
+/// Holds the replies to a queue of short reads. Longer data bypasses it.
+const RECEIVE_BUFFER_LEN: usize = 64 << 10;
+/// `UIO_MAXIOV`.
+const SLICES_MAX: usize = 1024;
+/// How long [`Connection::abort`] waits for the server to release its files.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Connection {
+    socket: Socket,
+    pub(super) export: Export,
+    pub(super) server: Box<dyn Server>,
+    state: Mutex<State>,
+    /// Signals the sender.
+    has_work: Condvar,
+    has_ended: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    queued: VecDeque<Job>,
+    /// By cookie. The job whose reply is being read is missing.
+    sent: FxHashMap<u64, Job>,
+    in_flight: usize,
+    last_cookie: u64,
+    /// Counts the changes that have completed without FUA, and how many of them were flushed.
+    changes: u64,
+    flushed: u64,
+    /// A sync has failed. A server's next one may succeed although the data is gone (fsync(2)).
+    is_poisoned: bool,
+    /// Waits for an orderly end.
+    closing: Option<Completer<()>>,
+    /// Why no more requests are sent.
+    end: Option<String>,
+    is_sender_waiting: bool,
+    /// The server has ended, and every job has been completed.
+    is_over: bool,
+}
+
+impl Wake for Connection {
+    fn wake(self: Arc<Self>) {
+        self.has_work.notify_one();
+    }
+}
+
+impl Connection {
+    pub(super) fn start(socket: Socket, export: Export, server: Box<dyn Server>) -> io::Result<Arc<Self>> {
+        let (state, has_work, has_ended) = Default::default();
+        let connection = Arc::new(Self { socket, export, server, state, has_work, has_ended });
+        let (receiver, sender) = (connection.clone(), connection.clone());
+        thread::Builder::new().name("nbd-receive".into()).spawn(move || receiver.receive())?;
+        let started = thread::Builder::new().name("nbd-send".into()).spawn(move || sender.send());
+        started.inspect_err(|_| connection.abort())?;
+        Ok(connection)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether completed writes have not been flushed.
+    pub(super) fn is_dirty(&self) -> bool {
+        let state = self.lock();
+        state.changes > state.flushed
+    }
+
+    /// Why the connection has ended, once the server is known to have stopped.
+    pub(super) fn failure(&self) -> Option<String> {
+        let state = self.lock();
+        state.end.clone().filter(|_| state.is_over)
+    }
+
+    /// Whether all completed writes are still in the server's cache or storage.
+    pub(super) fn is_intact(&self) -> bool {
+        let state = self.lock();
+        !state.is_poisoned && (state.end.is_none() || state.changes == state.flushed)
+    }
+
+    pub(super) fn submit(self: &Arc<Self>, job: Job) {
+        let mut state = self.lock();
+        let is_flush = matches!(job.action, Action::Flush { .. });
+        if state.is_poisoned && (is_flush || job.changes_data()) {
+            drop(state);
+            return job.fail_with(DiskError::Poisoned);
+        }
+        if let Some(reason) = state.end.clone().filter(|_| state.is_over) {
+            let is_clean = state.changes == state.flushed;
+            drop(state);
+            return if is_flush && is_clean { job.skip() } else { job.fail(&reason) };
+        }
+        state.queued.push_back(job);
+        self.wake_sender(state);
+    }
+
+    fn wake_sender(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let has_work = !state.queued.is_empty() || state.closing.is_some();
+        if has_work && std::mem::take(&mut state.is_sender_waiting) {
+            drop(state);
+            batch::wake(Waker::from(self.clone()));
+        }
+    }
+
+    /// Ends the connection once it is idle. `done` completes when the server has ended.
+    pub(super) fn disconnect(self: &Arc<Self>, done: Completer<()>) {
+        let mut state = self.lock();
+        if state.is_over {
+            return done.complete(Ok(()));
+        }
+        state.closing = Some(done);
+        self.wake_sender(state);
+    }
+
+    /// Ends the connection without a flush, and stops the server if it is ours.
+    pub(super) fn abort(&self) {
+        self.server.kill();
+        drop(self.socket.shutdown(Shutdown::Both));
+        drop(self.has_ended.wait_timeout_while(self.lock(), ABORT_TIMEOUT, |state| !state.is_over));
+    }
+
+    fn send(&self) {
+        let mut out = Vec::new();
+        while let Some(writes) = self.take_requests(&mut out) {
+            if writes {
+                self.server.prepare_write();
+            }
+            if self.send_all(&out).is_err() {
+                // The receiver fails the jobs when the server has closed its end too.
+                return drop(self.socket.shutdown(Shutdown::Write));
+            }
+            out.clear();
+        }
+        if self.lock().end.is_none() {
+            let request = Request { flags: 0, command: Command::Disconnect, cookie: 0, offset: 0, len: 0 };
+            drop(self.send_all(&[request.encode()]));
+            drop(self.socket.shutdown(Shutdown::Both));
+        }
+    }
+
+    /// Waits for requests, encodes them into `out`, and returns whether they may make the server write.
+    /// `None` if the connection is to end.
+    fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<bool> {
+        let (mut state, mut writes) = (self.lock(), false);
+        while state.end.is_none() {
+            while state.in_flight < self.server.queue_depth()
+                && let Some(mut job) = state.queued.pop_front()
+            {
+                if let Action::Flush { covers, .. } = &mut job.action {
+                    *covers = state.changes;
+                    writes |= state.changes > state.flushed;
+                }
+                writes |= job.changes_data();
+                state.last_cookie += 1;
+                state.in_flight += 1;
+                let cookie = state.last_cookie;
+                job.encode(cookie, &self.export, out);
+                state.sent.insert(cookie, job);
+            }
+            if !out.is_empty() {
+                return Some(writes);
+            }
+            if state.closing.is_some() && state.in_flight == 0 {
+                break;
+            }
+            state.is_sender_waiting = true;
+            state = self.has_work.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+        None
+    }
+
+    fn send_all(&self, parts: &[Bytes]) -> io::Result<()> {
+        for parts in parts.chunks(SLICES_MAX) {
+            let mut slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+            let mut rest = &mut slices[..];
+            while !rest.is_empty() {
+                match self.socket.send_vectored_with_flags(rest, libc::MSG_NOSIGNAL) {
+                    Ok(sent) => IoSlice::advance_slices(&mut rest, sent),
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn receive(self: Arc<Self>) {
+        let mut stream = BufReader::with_capacity(RECEIVE_BUFFER_LEN, &self.socket);
+        let error = loop {
+            if let Err(error) = self.receive_reply(&mut stream) {
+                break error;
+            }
+        };
+        let has_closed = error.kind() == io::ErrorKind::UnexpectedEof;
+        let mut reason = match has_closed {
+            true => "the NBD server has closed the connection".to_owned(),
+            false => format!("the connection to the NBD server has failed: {error}"),
+        };
+        let mut state = self.lock();
+        let is_orderly = has_closed && state.closing.is_some() && state.in_flight == 0;
+        state.end = Some(reason.clone());
+        drop(state);
+        self.has_work.notify_one();
+
+        drop(self.socket.shutdown(Shutdown::Write));
+        let ended = self.server.wait(is_orderly);
+        drop(io::copy(&mut stream, &mut io::sink()));
+        if let Err(ended) = &ended {
+            reason.clone_from(ended);
+        }
+
+        let mut state = self.lock();
+        (state.end, state.is_over) = (Some(reason.clone()), true);
+        let (sent, queued) = (std::mem::take(&mut state.sent), std::mem::take(&mut state.queued));
+        let closing = state.closing.take();
+        drop(state);
+        self.has_ended.notify_all();
+        sent.into_values().for_each(|job| job.fail(&reason));
+        queued.into_iter().for_each(|job| self.submit(job));
+        // The flush before it has succeeded, so nothing is lost however the server ended.
+        closing.into_iter().for_each(|closing| closing.complete(Ok(())));
+    }
+
+    fn receive_reply(self: &Arc<Self>, stream: &mut impl io::Read) -> io::Result<()> {
+        let header = Header::read(stream)?;
+        let cookie = header.cookie;
+        let mut job = self.lock().sent.remove(&cookie).ok_or_else(|| violation("a reply to no request"))?;
+        let is_complete = header.read_payload(stream, &mut job);
+        if matches!(is_complete, Ok(true)) {
+            self.complete(job);
+        } else {
+            self.lock().sent.insert(cookie, job);
+        }
+        is_complete.map(drop)
+    }
+
+    fn complete(self: &Arc<Self>, job: Job) {
+        let mut state = self.lock();
+        let (has_failed, syncs) = (job.error.is_some(), job.syncs(&self.export));
+        // A flush that overlapped the failed one proves nothing.
+        let is_void = state.is_poisoned && syncs;
+        match job.action {
+            _ if has_failed => state.is_poisoned |= syncs,
+            Action::Flush { covers, .. } if !is_void => state.flushed = state.flushed.max(covers),
+            _ => state.changes += u64::from(job.changes_data() && !syncs),
+        }
+        state.in_flight -= 1;
+        self.wake_sender(state);
+        if has_failed {
+            return job.fail_as_replied();
+        }
+        if is_void {
+            return job.fail_with(DiskError::Poisoned);
+        }
+        match job.advance(&self.export) {
+            Next::Nothing => {}
+            Next::Send(job) => self.submit(job),
+            Next::Disconnect(done) => self.disconnect(done),
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! An export of an NBD server as a [`Backend`].
+//!
+//! Comments quote the sections of `doc/proto.md` of the NetworkBlockDevice project. Not implemented: TLS,
+//! extended headers, and the handshakes before NBD_OPT_GO.
+
+mod connection;
+mod handshake;
+mod job;
+mod reply;
+mod url;
+
+use std::io;
+use std::num::NonZeroU128;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use lunkeep_common::nbd_wire::transmission;
+use socket2::Socket;
+
+use self::connection::Connection;
+use self::handshake::Export;
+use self::job::{Action, Done, Job};
+pub(crate) use self::url::NbdUrl;
+pub(super) use self::url::connect_unix;
+use super::blocking::BlockingDisk;
+use super::file::{HostEnvironment, HostFile};
+use super::{Backend, Buffer, Completer, Request};
+use crate::image::{Access, BlockStatus, Disk, DiskError, Environment as _, Geometry};
+
+/// Limits the connection attempt, and each step of the handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The process at the other end. The defaults describe one that this process did not start.
+pub(super) trait Server: Send + Sync {
+    /// See [`Backend::engine`].
+    fn engine(&self) -> &'static str {
+        "nbd"
+    }
+
+    /// The maximum number of requests that it gets at a time.
+    fn queue_depth(&self) -> usize {
+        usize::MAX
+    }
+
+    /// See [`Backend::emulates_fua`].
+    fn emulates_fua(&self) -> bool {
+        false
+    }
+
+    /// See [`Backend::cache_id`].
+    fn cache_id(&self) -> Option<NonZeroU128>;
+
+    /// See [`Backend::chain_depth`].
+    fn chain_depth(&self) -> usize {
+        1
+    }
+
+    /// The files beside the image that hold its data.
+    fn extents(&self) -> Vec<Arc<HostFile>> {
+        Vec::new()
+    }
+
+    /// Called before requests that make it write. May block.
+    fn prepare_write(&self) {}
+
+    /// Makes it stop without writing anything more.
+    fn kill(&self) {}
+
+    /// Called when the connection has ended; blocks until it can no longer write. The error says how it
+    /// ended, if that was not in order.
+    fn wait(&self, _is_orderly: bool) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// A server that this process did not start. Its cache is trusted for one connection.
+struct Foreign(Option<NonZeroU128>);
+
+impl Server for Foreign {
+    fn cache_id(&self) -> Option<NonZeroU128> {
+        self.0
+    }
+}
+
+/// How a LUN uses an export.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Options {
+    pub(crate) access: Access,
+    /// `None`: 512, or 4096 if the server requires that.
+    pub(crate) logical_block: Option<u32>,
+}
+
+pub(crate) struct NbdBackend {
+    connection: Arc<Connection>,
+    geometry: Geometry,
+}
+
+impl NbdBackend {
+    /// Connects to the export at `url`. Blocks.
+    pub(crate) fn connect(url: &NbdUrl, options: Options) -> io::Result<Arc<dyn Disk>> {
+        let socket = url.connect(CONNECT_TIMEOUT);
+        let socket =
+            socket.map_err(|error| io::Error::new(error.kind(), format!("cannot connect: {error}")))?;
+        let export = Self::negotiate(&socket, &url.export, CONNECT_TIMEOUT)?;
+        let id = HostEnvironment.random_guid().ok().and_then(|id| NonZeroU128::new(id.as_u128()));
+        Self::start(socket, export, options, Box::new(Foreign(id)))
+    }
+
+    pub(super) fn negotiate(mut socket: &Socket, name: &str, timeout: Duration) -> io::Result<Export> {
+        let limit =
+            |timeout| socket.set_read_timeout(timeout).and_then(|()| socket.set_write_timeout(timeout));
+        limit(Some(timeout))?;
+        let export = handshake::negotiate(&mut socket, name).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => io::Error::other(format!(
+                "the server has not answered within {} seconds; it may be busy with another client",
+                timeout.as_secs()
+            )),
+            io::ErrorKind::UnexpectedEof => io::Error::other("the server has closed the connection"),
+            _ => error,
+        })?;
+        socket.set_read_timeout(None).and_then(|()| socket.set_write_timeout(None)).map(|()| export)
+    }
+
+    pub(super) fn start(
+        socket: Socket,
+        export: Export,
+        options: Options,
+        server: Box<dyn Server>,
+    ) -> io::Result<Arc<dyn Disk>> {
+        let geometry = geometry(&export, options).map_err(io::Error::other)?;
+        let connection = Connection::start(socket, export, server)?;
+        Ok(Arc::new(BlockingDisk(Arc::new(Self { connection, geometry }))))
+    }
+
+    /// The backend behind `disk`, if that is an NBD export.
+    pub(super) fn of(disk: &dyn Disk) -> Option<&Self> {
+        disk.as_any()?.downcast_ref::<BlockingDisk<Self>>().map(|disk| &*disk.0)
+    }
+
+    /// Why it serves no more requests.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.connection.failure()
+    }
+
+    /// Whether no completed write can have been lost.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.connection.is_intact()
+    }
+
+    /// See [`Server::extents`].
+    pub(crate) fn extents(&self) -> Vec<Arc<HostFile>> {
+        self.connection.server.extents()
+    }
+
+    fn submit<T>(&self, offset: u64, len: u64, action: impl FnOnce(Completer<T>) -> Action) -> Request<T> {
+        let (done, request) = Request::pending();
+        let job = Job::new(offset, len, action(done));
+        match job.action {
+            Action::Read { .. } | Action::Status { .. } => self.connection.submit(job),
+            // A server need not accept a flush on a read-only export.
+            Action::Flush { .. } if self.geometry.read_only => job.skip(),
+            _ if self.geometry.read_only => job.fail_with(DiskError::ReadOnly),
+            _ => self.connection.submit(job),
+        }
+        request
+    }
+
+    /// As [`Self::submit`]. The protocol leaves a request of length zero unspecified.
+    fn change(&self, offset: u64, len: u64, action: impl FnOnce(Done) -> Action) -> Request<()> {
+        if len == 0 {
+            return Request::ready(Ok(()));
+        }
+        self.submit(offset, len, |done| action(Done::Complete(done)))
+    }
+}
+
+fn geometry(export: &Export, Options { access, logical_block }: Options) -> Result<Geometry, String> {
+    let read_only = access == Access::ReadOnly;
+    if !read_only && export.has(transmission::READ_ONLY) {
+        return Err("the export is read-only; add the option ro (read_only = true)".into());
+    }
+    if !read_only && !export.has(transmission::SEND_FLUSH) {
+        return Err(
+            "the export cannot flush, so writes could be lost; add the option ro (read_only = true)".into()
+        );
+    }
+    let block = logical_block.unwrap_or(if export.min_block > 512 { 4096 } else { 512 });
+    if export.min_block > block {
+        return Err(format!(
+            "the export needs blocks of {} bytes, and the LUN has {block}",
+            export.min_block
+        ));
+    }
+    if export.size < block.into() || i64::try_from(export.size).is_err() {
+        return Err(format!("the export has an unusable size of {} bytes", export.size));
+    }
+    Ok(Geometry {
+        size: export.size - export.size % u64::from(block),
+        logical_block: block,
+        physical_block: if export.preferred_block < 4096 { block } else { 4096 },
+        allocation_unit: export.preferred_block.clamp(block, 1 << 21),
+        thin: export.has(transmission::SEND_TRIM) || (read_only && export.allocation.is_some()),
+        read_only,
+    })
+}
+
+fn total(data: &[Bytes]) -> u64 {
+    data.iter().map(|part| part.len() as u64).sum()
+}
+
+impl Backend for NbdBackend {
+    fn geometry(&self) -> Geometry {
+        self.geometry
+    }
+
+    fn engine(&self) -> &'static str {
+        self.connection.server.engine()
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Request<Buffer> {
+        if len == 0 {
+            return Request::ready(Ok(Buffer::new(0)));
+        }
+        self.submit(offset, len as u64, |done| Action::Read { buffer: Buffer::new(len), done })
+    }
+
+    fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()> {
+        self.change(offset, total(&data), |done| Action::Write { data: data.into(), fua, done })
+    }
+
+    fn emulates_fua(&self) -> bool {
+        self.connection.server.emulates_fua() || !self.connection.export.has(transmission::SEND_FUA)
+    }
+
+    fn flush(&self) -> Request<()> {
+        self.submit(0, 0, |done| Action::Flush { covers: 0, done: Done::Complete(done) })
+    }
+
+    fn unmap(&self, offset: u64, len: u64) -> Request<()> {
+        let len = if self.connection.export.has(transmission::SEND_TRIM) { len } else { 0 };
+        self.change(offset, len, |done| Action::Trim { done })
+    }
+
+    /// NBD_CMD_TRIM leaves the content undefined.
+    fn unmap_zeroes(&self) -> bool {
+        false
+    }
+
+    fn write_zeroes(&self, offset: u64, len: u64, may_unmap: bool) -> Request<()> {
+        self.change(offset, len, |done| Action::Zero { may_unmap, done })
+    }
+
+    fn compare_and_write(
+        &self,
+        offset: u64,
+        expected: Vec<Bytes>,
+        data: Vec<Bytes>,
+        fua: bool,
+    ) -> Request<Option<u64>> {
+        let len = expected.iter().map(Bytes::len).sum();
+        if len == 0 {
+            return Request::ready(Ok(None));
+        }
+        let buffer = Buffer::new(len);
+        self.submit(offset, len as u64, |done| Action::Compare {
+            buffer,
+            expected,
+            data,
+            fua,
+            done: Done::Matched(done),
+        })
+    }
+
+    fn block_status(&self, offset: u64, len: u64) -> Request<(BlockStatus, u64)> {
+        if self.connection.export.allocation.is_none() {
+            return Request::ready(Ok((BlockStatus::Mapped, len)));
+        }
+        let block = self.geometry.logical_block.into();
+        self.submit(offset, len, |done| Action::Status { block, extent: None, done })
+    }
+
+    fn resize(&self, _size: u64) -> Request<()> {
+        let error =
+            io::Error::new(io::ErrorKind::Unsupported, "an NBD export cannot be resized by its client");
+        Request::ready(Err(DiskError::Write(error)))
+    }
+
+    /// The server may be killed together with this process, and lose what it holds in memory.
+    fn is_volatile(&self) -> Request<bool> {
+        Request::ready(Ok(self.connection.is_dirty() && self.is_intact()))
+    }
+
+    fn cache_id(&self) -> Option<NonZeroU128> {
+        self.connection.server.cache_id().filter(|_| self.is_intact())
+    }
+
+    fn chain_depth(&self) -> usize {
+        self.connection.server.chain_depth()
+    }
+
+    fn close(&self) -> Request<()> {
+        if self.geometry.read_only {
+            let (done, request) = Request::pending();
+            self.connection.disconnect(done);
+            return request;
+        }
+        self.submit(0, 0, |done| Action::Flush { covers: 0, done: Done::Disconnect(done) })
+    }
+}
+
+impl Drop for NbdBackend {
+    fn drop(&mut self) {
+        self.connection.abort();
+    }
+}
+
+impl std::fmt::Debug for NbdBackend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NbdBackend").field("export", &self.connection.export).finish_non_exhaustive()
+    }
+}

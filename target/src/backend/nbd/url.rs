@@ -1,0 +1,162 @@
+//! NBD URLs, as in `doc/uri.md` of the NetworkBlockDevice project.
+
+use std::fmt;
+use std::io;
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+const DEFAULT_PORT: u16 = 10809;
+/// The protocol's limit for strings ("Values").
+const NAME_LEN_MAX: usize = 4096;
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// An export of an NBD server. `Display` gives its canonical URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NbdUrl {
+    server: Address,
+    pub(super) export: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Address {
+    /// An IPv6 address keeps its brackets.
+    Tcp(String, u16),
+    Unix(PathBuf),
+}
+
+impl NbdUrl {
+    /// Whether `text` has one of the NBD schemes, supported or not.
+    pub(crate) fn has_scheme(text: &str) -> bool {
+        let scheme = text.split_once("://").and_then(|(scheme, _)| scheme.split('+').next());
+        matches!(scheme, Some("nbd" | "nbds"))
+    }
+
+    /// Parses `text`. A relative socket path starts at `directory`.
+    pub(crate) fn parse(text: &str, directory: &Path) -> Result<Self, &'static str> {
+        const USAGE: &str = "write nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
+        let decode = |text| percent_decode_str(text).decode_utf8().map(String::from).map_err(|_| USAGE);
+        let (scheme, rest) = text.split_once("://").ok_or(USAGE)?;
+        let (rest, query) = rest.split_once('?').map_or((rest, None), |(rest, query)| (rest, Some(query)));
+        let (authority, export) = rest.split_once('/').unwrap_or((rest, ""));
+        let server = match (scheme, query) {
+            _ if scheme.starts_with("nbds") => return Err("NBD over TLS is not supported"),
+            ("nbd", None) => tcp_address(authority).ok_or(USAGE)?,
+            ("nbd+unix", Some(query)) if authority.is_empty() && !query.contains('&') => {
+                let socket = query.strip_prefix("socket=").filter(|path| !path.is_empty()).ok_or(USAGE)?;
+                let socket = std::path::absolute(directory.join(decode(socket)?));
+                Address::Unix(socket.ok().filter(|path| path.to_str().is_some()).ok_or(USAGE)?)
+            }
+            _ => return Err(USAGE),
+        };
+        let export = decode(export)?;
+        if export.len() > NAME_LEN_MAX {
+            return Err("the name of an NBD export has at most 4096 bytes");
+        }
+        Ok(Self { server, export })
+    }
+
+    /// The same export, with the symbolic links and `..` in the socket's directory resolved. Blocks.
+    pub(crate) fn resolved(mut self) -> Self {
+        if let Address::Unix(path) = &mut self.server
+            && let (Some(Ok(directory)), Some(name)) =
+                (path.parent().map(Path::canonicalize), path.file_name())
+        {
+            *path = directory.join(name);
+        }
+        self
+    }
+
+    pub(super) fn connect(&self, timeout: Duration) -> io::Result<Socket> {
+        match &self.server {
+            Address::Unix(path) => connect_unix(path, timeout),
+            Address::Tcp(host, port) => {
+                let mut failure = io::Error::other("the host has no address");
+                for address in format!("{host}:{port}").to_socket_addrs()? {
+                    match TcpStream::connect_timeout(&address, timeout) {
+                        Ok(stream) => return stream.set_nodelay(true).map(|()| stream.into()),
+                        Err(error) => failure = error,
+                    }
+                }
+                Err(failure)
+            }
+        }
+    }
+}
+
+pub(in crate::backend) fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // Also limits the wait for room in the server's backlog.
+    socket.set_write_timeout(Some(timeout))?;
+    socket.connect(&SockAddr::unix(path)?).map(|()| socket)
+}
+
+fn tcp_address(authority: &str) -> Option<Address> {
+    let (host, port) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None => (authority, DEFAULT_PORT),
+    };
+    let is_valid = match host.strip_prefix('[') {
+        Some(rest) => rest.strip_suffix(']')?.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b)),
+    };
+    is_valid.then(|| Address::Tcp(host.to_ascii_lowercase(), port))
+}
+
+impl fmt::Display for NbdUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let export = utf8_percent_encode(&self.export, ESCAPED);
+        match &self.server {
+            Address::Tcp(host, port) => write!(f, "nbd://{host}:{port}/{export}"),
+            Address::Unix(path) => {
+                let path = path.to_string_lossy();
+                write!(f, "nbd+unix:///{export}?socket={}", utf8_percent_encode(&path, ESCAPED))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn canonical(text: &str) -> Result<String, &'static str> {
+        NbdUrl::parse(text, Path::new("/lab")).map(|url| url.to_string())
+    }
+
+    #[test]
+    fn spellings_have_one_canonical_form() {
+        for (text, expected) in [
+            ("nbd://Host", "nbd://host:10809/"),
+            ("nbd://host:99/a%20b", "nbd://host:99/a%20b"),
+            ("nbd://[::1]//disk", "nbd://[::1]:10809//disk"),
+            ("nbd://[::1]:7/%64", "nbd://[::1]:7/d"),
+            ("nbd+unix://?socket=./s", "nbd+unix:///?socket=/lab/s"),
+            ("nbd+unix:///vm?socket=/run/a%26b", "nbd+unix:///vm?socket=/run/a%26b"),
+        ] {
+            assert_eq!(canonical(text).as_deref(), Ok(expected));
+            assert_eq!(canonical(expected).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn malformed_urls_are_refused() {
+        for text in [
+            "nbd:///disk",
+            "nbd://host:port",
+            "nbd://user@host",
+            "nbd://::1",
+            "nbd://host?socket=s",
+            "nbd+unix:///disk",
+            "nbd+unix://host/?socket=s",
+            "nbd+unix:///?socket=s&tls-verify-peer=0",
+            "nbd+vsock://2",
+            "nbds://host",
+        ] {
+            assert!(NbdUrl::has_scheme(text) && canonical(text).is_err(), "{text}");
+        }
+    }
+}

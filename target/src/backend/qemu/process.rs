@@ -1,0 +1,141 @@
+//! Starts and supervises a `qemu-nbd` process.
+
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+
+use super::sys;
+use crate::backend::file::HostFile;
+use crate::backend::file::lock_holder::QEMU_NAME;
+
+const PROGRAM: &str = "qemu-nbd";
+/// Bounds on what is kept and logged of its output.
+const LINE_LEN_MAX: u64 = 4096;
+const LOGGED_LINES_MAX: usize = 100;
+
+/// Finds `qemu-nbd` in `PATH`.
+pub(super) fn program() -> io::Result<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
+    let mut programs = std::env::split_paths(&path).map(|directory| directory.join(PROGRAM));
+    let is_program =
+        |path: &PathBuf| path.is_file() && rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok();
+    programs.find(is_program).ok_or_else(|| {
+        io::Error::other(
+            "this image needs qemu-nbd, which is not in PATH. Install the package qemu-utils (Debian, Ubuntu) or \
+             qemu-img (Fedora, RHEL)",
+        )
+    })
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Process {
+    state: Mutex<State>,
+    has_ended: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Cleared before the process is reaped, so that no signal reaches a later one with that number.
+    pid: Option<Pid>,
+    last_line: String,
+    end: Option<io::Result<ExitStatus>>,
+}
+
+impl Process {
+    /// Runs `command` for `image`. The process shares the locks on `files`, so they last until it has exited,
+    /// even if this process is killed.
+    pub(super) fn spawn(
+        mut command: Command,
+        files: Vec<Arc<HostFile>>,
+        image: &Path,
+    ) -> io::Result<Arc<Self>> {
+        sys::bind_to_parent(
+            &mut command,
+            files.iter().filter_map(|file| file.descriptor().upgrade()).collect(),
+        );
+        // Its own process group keeps Ctrl-C from stopping it before our last flush.
+        command.arg0(QEMU_NAME).process_group(0);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let (process, image) = (Arc::<Self>::default(), image.to_owned());
+        let (supervised, (report, started)) = (process.clone(), mpsc::channel());
+        // The parent-death signal follows the spawning thread (PR_SET_PDEATHSIG(2const)).
+        std::thread::Builder::new().name("qemu".into()).spawn(move || {
+            let spawned = command.spawn();
+            drop(command);
+            match spawned {
+                Ok(child) => {
+                    supervised.lock().pid = Some(Pid::from_child(&child));
+                    drop(report.send(Ok(())));
+                    let end = supervised.supervise(child, &image);
+                    // Dropping a file unlocks it for the child too, so this must wait for the exit.
+                    drop(files);
+                    supervised.lock().end = Some(end);
+                    supervised.has_ended.notify_all();
+                }
+                Err(error) => drop(report.send(Err(error))),
+            }
+        })?;
+        let started = started.recv().map_err(io::Error::other)?;
+        started.map_err(|error| io::Error::new(error.kind(), format!("cannot start {PROGRAM}: {error}")))?;
+        Ok(process)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn supervise(&self, mut child: Child, image: &Path) -> io::Result<ExitStatus> {
+        if let Some(mut output) = child.stderr.take().map(BufReader::new) {
+            let (mut line, mut count) = (Vec::new(), 0);
+            while (&mut output).take(LINE_LEN_MAX).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
+                let text = String::from_utf8_lossy(line.trim_ascii()).replace(char::is_control, " ");
+                let text =
+                    text.strip_prefix(QEMU_NAME).map_or(&*text, |rest| rest.trim_start_matches([':', ' ']));
+                count += 1;
+                if count <= LOGGED_LINES_MAX {
+                    tracing::warn!(image = %image.display(), "{PROGRAM}: {text}");
+                }
+                text.clone_into(&mut self.lock().last_line);
+                line.clear();
+            }
+        }
+        let exited = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        while matches!(waitid(WaitId::Pid(Pid::from_child(&child)), exited), Err(Errno::INTR)) {}
+        self.lock().pid = None;
+        child.wait()
+    }
+
+    pub(super) fn kill(&self) {
+        if let Some(pid) = self.lock().pid {
+            let _ = kill_process(pid, Signal::KILL);
+        }
+    }
+
+    /// Waits for its exit, and returns whether that came within `timeout`.
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
+        let waited = self.has_ended.wait_timeout_while(self.lock(), timeout, |state| state.end.is_none());
+        waited.unwrap_or_else(PoisonError::into_inner).0.end.is_some()
+    }
+
+    /// Whether it has exited with status 0.
+    pub(super) fn has_succeeded(&self) -> bool {
+        matches!(self.lock().end, Some(Ok(status)) if status.success())
+    }
+
+    /// Says how it ended.
+    pub(super) fn describe_end(&self) -> String {
+        let state = self.lock();
+        let status = state.end.as_ref().and_then(|end| end.as_ref().ok());
+        match (status.and_then(ExitStatus::signal), state.last_line.as_str()) {
+            (Some(signal), _) => format!("{PROGRAM} was killed by signal {signal}"),
+            (None, "") => format!("{PROGRAM} has exited"),
+            (None, line) => format!("{PROGRAM} has exited: {line}"),
+        }
+    }
+}

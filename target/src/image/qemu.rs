@@ -1,0 +1,275 @@
+//! Inspects the images that QEMU serves for us, before QEMU sees them.
+//!
+//! QEMU opens whatever file or URL an image names, and reads the missing end of a truncated file as zeros. So
+//! this module lists the names, for the caller to resolve and lock, and checks the lengths. It reads no data.
+
+mod vdi;
+mod vmdk;
+
+use std::fmt;
+use std::io;
+use std::path::Path;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::{Serialize, Serializer};
+
+pub(crate) use self::vdi::identifiers as vdi_identifiers;
+pub(crate) use self::vmdk::Extent;
+use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, decide, qcow2};
+
+/// A format that QEMU reads and writes for us.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QemuFormat {
+    /// QEMU's own format.
+    Qcow2,
+    /// VMware's format.
+    Vmdk,
+    /// VirtualBox's format.
+    Vdi,
+}
+
+impl QemuFormat {
+    const ALL: [Self; 3] = [Self::Qcow2, Self::Vmdk, Self::Vdi];
+
+    /// The name of QEMU's driver, which is also the extension.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Qcow2 => "qcow2",
+            Self::Vmdk => "vmdk",
+            Self::Vdi => "vdi",
+        }
+    }
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|format| format.name().eq_ignore_ascii_case(name))
+    }
+
+    pub(crate) fn of_extension(path: &Path) -> Option<Self> {
+        Self::named(path.extension()?.to_str()?)
+    }
+
+    /// Whether `file` has this format's signature.
+    pub(crate) fn is_in(self, file: &dyn BlockFile) -> io::Result<bool> {
+        match self {
+            Self::Qcow2 => Format::Qcow2.may_be_in(file),
+            Self::Vmdk => Ok(vmdk::has_signature(&head(file)?)),
+            Self::Vdi => Ok(vdi::has_signature(&head(file)?)),
+        }
+    }
+
+    fn error(self, kind: OpenErrorKind, detail: impl fmt::Display) -> OpenError {
+        OpenError::new(kind, None, DiskFormat::Qemu(self).to_string(), detail.to_string())
+    }
+
+    fn truncated(self, len: u64, needed: u64) -> OpenError {
+        let detail = format!(
+            "the file has {len} bytes, and its data ends at {needed}: it was truncated, or not copied completely"
+        );
+        self.error(OpenErrorKind::Damaged, detail)
+    }
+}
+
+/// The format of a served disk, and with it the driver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskFormat {
+    /// A file that this process reads itself.
+    Builtin(Format),
+    /// A file that a QEMU process reads for it.
+    Qemu(QemuFormat),
+    /// An export of an NBD server.
+    Nbd,
+}
+
+impl DiskFormat {
+    /// The name that options and JSON use.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Builtin(format) => format.name(),
+            Self::Qemu(format) => format.name(),
+            Self::Nbd => "nbd",
+        }
+    }
+
+    pub(crate) const fn builtin(self) -> Option<Format> {
+        match self {
+            Self::Builtin(format) => Some(format),
+            _ => None,
+        }
+    }
+
+    /// The [`Format`] of the file, whichever driver reads it.
+    pub(crate) const fn known(self) -> Option<Format> {
+        match self {
+            Self::Qemu(QemuFormat::Qcow2) => Some(Format::Qcow2),
+            _ => self.builtin(),
+        }
+    }
+
+    /// Whether the disk does not record its block size, so that the LUN's state must.
+    pub(crate) const fn takes_any_block_size(self) -> bool {
+        !matches!(self, Self::Builtin(Format::Vhd | Format::Vhdx | Format::Qcow2))
+    }
+
+    pub(crate) fn of_extension(path: &Path) -> Option<Self> {
+        Format::of_extension(path)
+            .map(Self::Builtin)
+            .or_else(|| QemuFormat::of_extension(path).map(Self::Qemu))
+    }
+
+    /// As [`decide`], and chooses the driver for `access`. VMDK and VDI are detected only if both the name and
+    /// the content say so.
+    pub(crate) fn decide(
+        file: &dyn BlockFile,
+        path: &Path,
+        wanted: Option<Self>,
+        access: Access,
+    ) -> Result<Self, OpenError> {
+        let detect = || {
+            decide(file, path, None).map(Self::Builtin).or_else(|error| {
+                let named = QemuFormat::of_extension(path).filter(|it| it.is_in(file).unwrap_or(false));
+                named.map(Self::Qemu).ok_or(error)
+            })
+        };
+        Ok(match wanted.map_or_else(detect, Ok)? {
+            Self::Builtin(Format::Qcow2) if access == Access::ReadWrite => Self::Qemu(QemuFormat::Qcow2),
+            format => format,
+        })
+    }
+
+    /// Whether `file` has this format's signature.
+    pub(crate) fn may_be_in(self, file: &dyn BlockFile) -> io::Result<bool> {
+        match self {
+            Self::Builtin(format) => format.may_be_in(file),
+            Self::Qemu(format) => format.is_in(file),
+            Self::Nbd => Ok(false),
+        }
+    }
+
+    /// Checks `file` for use by QEMU with `access`.
+    pub(crate) fn inspect(
+        self,
+        file: &Arc<dyn BlockFile>,
+        access: Access,
+        env: &Arc<dyn Environment>,
+    ) -> Result<Layout, OpenError> {
+        match self {
+            Self::Qemu(QemuFormat::Qcow2) | Self::Builtin(Format::Qcow2) => qcow2::layout(&**file),
+            Self::Qemu(QemuFormat::Vmdk) => vmdk::layout(&**file, access),
+            Self::Qemu(QemuFormat::Vdi) => vdi::layout(&**file, access),
+            Self::Builtin(Format::Raw) | Self::Nbd => Ok(Layout::default()),
+            // QEMU reads a differencing VHD as if it had no parent.
+            Self::Builtin(format) if format.link(file)?.is_some() => {
+                Err(OpenError::unsupported(format, "parent", "QEMU cannot read a differencing disk"))
+            }
+            Self::Builtin(format) => {
+                format.open(file.clone(), Access::ReadOnly, env).map(|_| Layout::default())
+            }
+        }
+    }
+
+    /// The name of the file that `file` is based on, also if the image is otherwise unusable.
+    pub(crate) fn parent_name(self, file: &dyn BlockFile) -> io::Result<Option<Vec<u8>>> {
+        match self {
+            Self::Qemu(QemuFormat::Vmdk) => vmdk::parent_name(file),
+            _ => qcow2::backing_name(file),
+        }
+    }
+}
+
+impl From<Format> for DiskFormat {
+    fn from(format: Format) -> Self {
+        Self::Builtin(format)
+    }
+}
+
+impl PartialEq<Format> for DiskFormat {
+    fn eq(&self, other: &Format) -> bool {
+        *self == Self::Builtin(*other)
+    }
+}
+
+impl fmt::Display for DiskFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.known() {
+            Some(format) => format.fmt(f),
+            None => f.write_str(&self.name().to_ascii_uppercase()),
+        }
+    }
+}
+
+impl Serialize for DiskFormat {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+impl FromStr for DiskFormat {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let format = text.parse().ok().map(Self::Builtin).or_else(|| QemuFormat::named(text).map(Self::Qemu));
+        format.ok_or_else(|| {
+            format!("unknown image format {text:?}; expected raw, vhd, vhdx, qcow2, vmdk or vdi")
+        })
+    }
+}
+
+/// What an image says about itself and the other files that it needs.
+#[derive(Debug, Default)]
+pub(crate) struct Layout {
+    /// The size of the disk in bytes, unless QEMU may read another one.
+    pub(crate) size: Option<u64>,
+    /// The files that hold a VMDK descriptor's data, in order.
+    pub(crate) extents: Vec<Extent>,
+    pub(crate) parent: Option<Parent>,
+    /// A VMDK's content identifier, which changes with its first write.
+    pub(crate) id: Option<u32>,
+}
+
+/// An image's reference to its backing file.
+#[derive(Debug)]
+pub(crate) struct Parent {
+    pub(crate) name: String,
+    /// QEMU's name for its format, if that is recorded.
+    pub(crate) format: Option<String>,
+    /// The [`Layout::id`] that it must have.
+    pub(crate) id: Option<u32>,
+}
+
+/// The first sector, padded with zeros.
+fn head(file: &dyn BlockFile) -> io::Result<[u8; 512]> {
+    let mut head = [0; 512];
+    let len = usize::try_from(file.len()?.min(512)).unwrap_or(512);
+    file.read_exact_at(&mut head[..len], 0).map(|()| head)
+}
+
+fn field<const LEN: usize>(bytes: &[u8], at: usize) -> [u8; LEN] {
+    bytes.get(at..).and_then(<[u8]>::first_chunk).copied().unwrap_or([0; LEN])
+}
+
+fn le32(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(field(bytes, at))
+}
+
+fn le64(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(field(bytes, at))
+}
+
+/// Reads `len` bytes, which the caller has bounded, from a file of `format`.
+fn read(format: QemuFormat, file: &dyn BlockFile, offset: u64, len: u64) -> Result<Vec<u8>, OpenError> {
+    check_length(format, file, offset.saturating_add(len))?;
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
+    file.read_exact_at(&mut bytes, offset).map_err(|error| format.error(OpenErrorKind::Io, error))?;
+    Ok(bytes)
+}
+
+fn check_length(format: QemuFormat, file: &dyn BlockFile, needed: u64) -> Result<(), OpenError> {
+    let len = file.len().map_err(|error| format.error(OpenErrorKind::Io, error))?;
+    if needed <= len { Ok(()) } else { Err(format.truncated(len, needed)) }
+}
+
+/// The entries of a table of 32-bit numbers.
+fn entries(table: &[u8]) -> impl Iterator<Item = u32> {
+    table.as_chunks().0.iter().map(|entry| u32::from_le_bytes(*entry))
+}

@@ -1,0 +1,138 @@
+//! LUNs on an export of an NBD server.
+//!
+//! Their state is that of a placeholder file, which is named after the URL. So it has the same records and
+//! checks as the state of an image, and its lock keeps a second target on this host from the export.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use sha2::{Digest as _, Sha256};
+
+use super::error::PrepareError;
+use super::images::{ImageError, access_of};
+use super::lun::{LunImage, PreparedLun};
+use super::sector_size;
+use super::seen::Seen;
+use super::server_config::{WRITE_THROUGH, unit_config};
+use crate::backend::SwappableDisk;
+use crate::backend::file::HostFileError;
+use crate::backend::nbd::{NbdBackend, NbdUrl, Options};
+use crate::device::Properties;
+use crate::image::{Access, Disk, DiskFormat};
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::{local_state, real_name};
+use crate::settings::spec::{LunSpec, Serial};
+use crate::store::{LunFolder, StateLocation, StoreError};
+
+const BESIDE: &StateLocation = &StateLocation::BesideImage;
+
+fn failed(url: &Path, source: io::Error) -> ImageError {
+    HostFileError::Io { path: url.into(), source }.into()
+}
+
+/// Connects to the export of `lun`. Blocks.
+pub(crate) fn connect(lun: &LunSpec) -> Result<Arc<dyn Disk>, ImageError> {
+    let options = Options { access: access_of(lun), logical_block: lun.logical_block };
+    let url = NbdUrl::parse(&lun.path.to_string_lossy(), Path::new("")).map_err(io::Error::other);
+    url.and_then(|url| NbdBackend::connect(&url, options)).map_err(|source| failed(&lun.path, source))
+}
+
+/// `STATE/nbd/HASH`, for the canonical `url`.
+fn placeholder(url: &Path, state: &StateLocation) -> Result<PathBuf, ImageError> {
+    let base = local_state(state).map_err(|reason| failed(url, io::Error::other(reason)))?;
+    let hash = Sha256::digest(url.as_os_str().as_encoded_bytes());
+    Ok(base.join("nbd").join(data_encoding::HEXLOWER.encode(&hash[..16])))
+}
+
+/// The identity of the export at the canonical `url`, if it has one that can be read.
+#[cfg(feature = "cli")]
+pub(crate) fn peek(url: &Path, state: &StateLocation) -> Option<crate::store::Naa> {
+    let found = LunFolder::peek(BESIDE, &placeholder(url, state).ok()?, Access::ReadWrite);
+    Some(found.ok()??.naa)
+}
+
+/// Checks the LUN's settings. It does not connect, because `qemu-nbd` exits after its first client.
+pub(super) fn check(
+    settings: &LunSettings,
+    state: &StateLocation,
+    place: &str,
+    seen: &mut Seen,
+) -> Result<(), PrepareError> {
+    seen.new_image(place, &settings.path)?;
+    seen.identity(place, &settings.identity, settings.serial.as_ref().map(Serial::as_str))?;
+    placeholder(&real_name(&settings.path), state)?;
+    Ok(())
+}
+
+/// Opens the export and its state. Blocks.
+pub(super) fn open(
+    settings: &LunSettings,
+    state: &StateLocation,
+    place: &str,
+    seen: &mut Seen,
+) -> Result<PreparedLun, PrepareError> {
+    let path = real_name(&settings.path);
+    seen.new_image(place, &path)?;
+    let file = placeholder(&path, state)?;
+    let mut spec = LunSpec { path: path.clone(), format: Some(DiskFormat::Nbd), ..settings.image() };
+    // A read-only LUN shares the state, so that it has the export's one identity and its reservations.
+    let access = Access::ReadWrite;
+    if file.exists() {
+        if LunFolder::is_in_use(&BESIDE.folder_of(&file)) {
+            return Err(
+                failed(&path, io::Error::other("a target on this host serves this export already")).into()
+            );
+        }
+        spec.logical_block = spec.logical_block.or(LunFolder::peek_sector_size(BESIDE, &file, access)?);
+    }
+    let disk = Arc::new(SwappableDisk::new(connect(&spec)?).physical_block(settings.physical_block));
+    sector_size::check_physical(settings, disk.geometry())?;
+    create(&file, &path).map_err(|source| StoreError::Host {
+        action: "create",
+        path: file.clone(),
+        source,
+    })?;
+
+    let mut random = [0; 8];
+    getrandom::fill(&mut random).map_err(PrepareError::Random)?;
+    let settled = LunFolder::settle(BESIDE, &file, access, random)?;
+    let naa = settled.identity().naa;
+    let serial = spec.serial.as_ref().map_or(&*settled.identity().serial, Serial::as_str).to_owned();
+    seen.naa(place, naa)?;
+    seen.identity(place, &settings.identity, Some(&serial))?;
+    let folder = settled.begin()?;
+    folder.keep_sector_size(disk.geometry().logical_block)?;
+    let mut unit = unit_config(&disk, &folder, (naa, &serial), spec.removable);
+    unit.device.saved = settings.write_through.then_some(WRITE_THROUGH);
+    Ok(PreparedLun {
+        path,
+        format: DiskFormat::Nbd,
+        image: Mutex::new(LunImage { spec, format: DiskFormat::Nbd, file: None }),
+        created: false,
+        naa,
+        properties: Mutex::new(Properties {
+            identity: settings.identity.clone(),
+            ..Properties::of(&unit.device)
+        }),
+        disk,
+        unit: Arc::new(unit),
+        folder,
+    })
+}
+
+/// Creates the placeholder, which holds the URL for the operator.
+fn create(file: &Path, url: &Path) -> io::Result<()> {
+    if file.exists() {
+        return Ok(());
+    }
+    let directory = crate::settings::paths::folder_of(file);
+    std::fs::create_dir_all(directory)?;
+    std::fs::write(file, format!("{}\n", url.display()))?;
+    // The state is lost with any of these names.
+    let real = file.canonicalize()?;
+    real.ancestors()
+        .filter_map(|path| std::fs::File::open(path).ok())
+        .take(5)
+        .try_for_each(|open| open.sync_all())
+}

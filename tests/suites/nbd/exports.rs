@@ -1,0 +1,168 @@
+//! LUNs on exports of nbdkit and of a `qemu-nbd` that the target did not start.
+
+use super::*;
+
+/// Starts nbdkit in `folder`, on its socket `nbd.sock`.
+fn nbdkit(folder: &Folder, arguments: &str) -> Daemon {
+    ["nbd.sock", "nbdkit.pid"].iter().for_each(|name| drop(fs::remove_file(folder.file(name))));
+    let mut command = foreign::command("nbdkit");
+    command.args(["-f", "-U", "nbd.sock", "-P", "nbdkit.pid"]).args(arguments.split(' '));
+    let daemon = Daemon::start(command.current_dir(folder.path()));
+    wait_until("nbdkit listens", || folder.file("nbdkit.pid").exists());
+    daemon
+}
+
+pub(super) fn url(folder: &Folder) -> String {
+    format!("nbd+unix:///?socket={}", folder.name("nbd.sock"))
+}
+
+pub(super) fn serve(folder: &Folder, options: &str) -> Lab {
+    Lab::serve_with(&[url(folder) + options], &["--state", &folder.name("state")])
+}
+
+#[test]
+fn limits_of_the_server_are_kept() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    for arguments in [
+        "file disk.raw",
+        "--no-sr file disk.raw",
+        "--filter=blocksize-policy file disk.raw blocksize-maximum=32K blocksize-error-policy=error",
+        "--filter=fua --filter=nozero --filter=noextents file disk.raw",
+    ] {
+        let (folder, mut model) = (Folder::new(), sample());
+        let disk = folder.write("disk.raw", &model);
+        let _server = nbdkit(&folder, arguments);
+        let mut lab = serve(&folder, "");
+        formats::exercise(&mut lab.peer, &mut model);
+        lab.stop();
+        assert!(fs::read(disk).unwrap() == model, "{arguments}");
+    }
+}
+
+#[test]
+fn named_export_is_served_over_tcp() {
+    if !has_qemu() {
+        return;
+    }
+    let (folder, mut model) = (Folder::new(), sample());
+    let disk = folder.write("disk.raw", &model);
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
+    let mut command = foreign::command("qemu-nbd");
+    command.args(["-t", "-b", "127.0.0.1", "-p", &port, "-x", "my disk", "-f", "raw"]).arg(&disk);
+    let _server = Daemon::start(&mut command);
+    wait_until("qemu-nbd listens", || std::net::TcpStream::connect(format!("127.0.0.1:{port}")).is_ok());
+    let (url, state) = (format!("nbd://127.0.0.1:{port}"), ["--state", &folder.name("state")]);
+    assert!(refusal(&[&["--disk", &url][..], &state].concat()).contains("has no export \"\""));
+    let mut lab = Lab::serve_with(&[format!("{url}/my%20disk")], &state);
+    formats::exercise(&mut lab.peer, &mut model);
+    lab.stop();
+    assert!(fs::read(disk).unwrap() == model);
+}
+
+#[test]
+fn fence_survives_restart_and_spelling() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let _server = nbdkit(&folder, "memory 8M");
+    let mut lab = serve(&folder, "");
+    let naa = lab.target.document()["targets"][0]["luns"][0]["naa"].clone();
+    reserve_out(&mut lab.peer, REGISTER, 0, 1);
+    reserve_out(&mut lab.peer, RESERVE, 1, 0);
+    let iqn = lab.target.iqn();
+    let second = refusal(&["--disk", &url(&folder), "--state", &folder.name("state")]);
+    assert!(second.contains("serves this export already"), "{second}");
+    lab.target.kill();
+
+    let config = format!(
+        "state = 'state'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = '{iqn}'\n\
+         [[target.lun]]\npath = 'nbd+unix://?socket=state/../nbd.sock'\n"
+    );
+    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 1);
+    assert_eq!(lab.target.document()["targets"][0]["luns"][0]["naa"], naa);
+    assert_eq!(login(&lab.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
+    lab.ctl(&["reload"]).expect_success();
+    assert_eq!(lab.write(0, 1), None);
+    lab.stop();
+}
+
+/// Later releases must find the state under the same name.
+#[test]
+fn state_is_named_after_the_url() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let _server = nbdkit(&folder, "memory 8M");
+    serve(&folder, "").stop();
+    let url = format!("nbd+unix:///?socket={}", folder.file("nbd.sock").canonicalize().unwrap().display());
+    let name = &lunkeep_tests::content::sha256(&folder.write("url", &url))[..32];
+    assert_eq!(fs::read_to_string(folder.file(&format!("state/nbd/{name}"))).unwrap(), url + "\n");
+    assert!(folder.file(&format!("state/nbd/{name}.lunkeep/identity.json")).exists());
+}
+
+#[test]
+fn export_is_added_saved_and_removed() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let _server = nbdkit(&folder, "memory 8M");
+    let config = "state = 'state'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n";
+    let config = folder.write("lab.toml", config);
+    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &config, &[]), 0);
+    lab.ctl(&["lun", "add", &url(&folder), "--save"]).expect_success();
+    lab.ctl(&["lun", "add", &url(&folder)]).expect_failure();
+    lab.ctl(&["reload"]).expect_success();
+    clear_attentions(&mut lab.peer, 0);
+    assert_eq!(lab.write(0, 5), None);
+    for command in ["lun snapshot 0", "lun reset 0", "lun grow 0 16M", "snapshot create one"] {
+        let error = lab.ctl(&command.split(' ').collect::<Vec<_>>()).expect_failure();
+        assert!(error.contains("NBD export"), "{command}: {error}");
+    }
+    lab.ctl(&["lun", "remove", "0"]).expect_success();
+    lab.ctl(&["lun", "add", &url(&folder)]).expect_success();
+    lab.stop();
+    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &config, &[]), 1);
+    assert_eq!(lab.read(0), Ok(5));
+    lab.stop();
+}
+
+#[test]
+fn lost_server_fails_the_lun_until_reopened() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let mut server = nbdkit(&folder, "memory 8M");
+    let mut lab = serve(&folder, "");
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    server.kill();
+    lab.await_health(0, "failed", "the NBD server has closed the connection");
+    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("cannot connect"));
+    // This one has none of the data.
+    let _server = nbdkit(&folder, "memory 8M");
+    assert_eq!(lab.read(0), Err(READ_ERROR));
+    lab.reopen(0, &[]);
+    assert_eq!(lab.read(0), Ok(0));
+    lab.stop();
+}
+
+#[test]
+fn read_only_export_needs_ro() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("disk.raw", sample());
+    let _server = nbdkit(&folder, "-r file disk.raw");
+    assert!(
+        refusal(&["--disk", &url(&folder), "--state", &folder.name("state")]).contains("add the option ro")
+    );
+    let mut lab = serve(&folder, ",ro");
+    assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
+    lab.stop();
+}

@@ -1,0 +1,183 @@
+//! What initiators and the operator see when QEMU or its files fail.
+
+use lunkeep_tests::mount::Mount;
+
+use super::*;
+
+#[test]
+fn killed_qemu_fails_the_next_flush() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&[create(&folder, "a.qcow2", "8M")]);
+    // A restart leaves no background flush pending, so the next one is a second after the write below.
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    lab.stop();
+    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    let process = qemu_of(&mut lab.target);
+    assert_eq!(sense(&lab.peer.write_blocks(0, 1024, &[2; 512], 512)), None);
+    kill_process(process, Signal::KILL).unwrap();
+    lab.await_health(0, "failed", "qemu-nbd was killed by signal 9, and unflushed writes may be lost");
+    assert_eq!((lab.read(0), lab.write(0, 3), lab.flush(0)), (Err(READ_ERROR), WRITE_ERROR, WRITE_ERROR));
+    lab.reopen(0, &[]);
+    assert_eq!((lab.flush(0), lab.flush(0), lab.read(0)), (WRITES_LOST, WRITES_LOST, Ok(1)));
+    assert_eq!((lab.write(0, 4), lab.flush(0)), (None, None));
+    lab.stop();
+}
+
+#[test]
+fn idle_qemu_is_restarted_once() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&[create(&folder, "a.qcow2", "8M")]);
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    kill_process(qemu_of(&mut lab.target), Signal::KILL).unwrap();
+    wait_until("the LUN is reopened", || lab.events().last().is_some_and(|event| event == "LUN is ok"));
+    clear_attentions(&mut lab.peer, 0);
+    assert_eq!((lab.flush(0), lab.read(0)), (None, Ok(1)));
+    kill_process(qemu_of(&mut lab.target), Signal::KILL).unwrap();
+    lab.await_health(0, "failed", "signal 9; `ctl lun reopen`");
+    lab.reopen(0, &[]);
+    assert_eq!((lab.flush(0), lab.read(0)), (None, Ok(1)));
+    lab.stop();
+}
+
+#[test]
+fn killed_target_keeps_acknowledged_writes() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let image = [create(&folder, "a.qcow2", "8M")];
+    let mut lab = Lab::serve(&image);
+    assert_eq!(lab.write(0, 1), None);
+    lab.target.kill();
+    let mut lab = Lab::serve(&image);
+    assert_eq!(lab.read(0), Ok(1));
+    lab.stop();
+    qemu(&folder, "qemu-img check a.qcow2").expect_success();
+}
+
+/// `strace` holds a write of the old QEMU process back while the next target starts.
+#[test]
+fn late_write_lands_before_the_fence() {
+    if !has_qemu() || !foreign::available(&["strace"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let image = [create(&folder, "a.qcow2", "8M")];
+    let mut lab = Lab::serve(&image);
+    reserve_out(&mut lab.peer, REGISTER, 0, 1);
+    reserve_out(&mut lab.peer, RESERVE, 1, 0);
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    let (old, log) = (qemu_of(&mut lab.target), folder.name("strace.log"));
+    let mut strace = foreign::command("strace");
+    strace.args([
+        "-f",
+        "-o",
+        &log,
+        "-e",
+        "trace=pwrite64",
+        "-e",
+        "inject=pwrite64:delay_enter=2s:when=1",
+        "-p",
+    ]);
+    let strace = Daemon::start(strace.arg(old.as_raw_nonzero().to_string()));
+    strace.wait_for_log("attached");
+    send_write(&mut lab.peer, 0, &[2; 4096]);
+    wait_until("QEMU begins the write", || fs::read_to_string(&log).unwrap().contains("pwrite64("));
+    lab.target.kill();
+
+    let target = Target::serve(PROGRAMS, ["--disk", &image[0]]);
+    let mut lab = Lab { peer: login(&target, 2), target };
+    reserve_out(&mut lab.peer, REGISTER, 0, 2);
+    reserve_out(&mut lab.peer, PREEMPT_AND_ABORT, 2, 1);
+    assert_eq!((lab.write(0, 3), lab.flush(0)), (None, None));
+    wait_for_exit(old);
+    assert!(fs::read_to_string(&log).unwrap().contains("= 4096 (DELAYED)"));
+    assert_eq!(lab.read(0), Ok(3));
+    lab.stop();
+}
+
+#[test]
+fn stopped_qemu_stalls_only_its_lun() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let mut lab =
+        Lab::serve(&[create(&folder, "a.qcow2", "8M"), format!("{},size=8M", folder.name("b.raw"))]);
+    let (process, mut writer) = (qemu_of(&mut lab.target), login(&lab.target, 2));
+    kill_process(process, Signal::STOP).unwrap();
+    send_write(&mut writer, 0, &[2; 4096]);
+    lab.await_health(0, "stalled", "a write has not completed");
+    assert_eq!((lab.write(1, 1), lab.flush(1)), (None, None));
+    kill_process(process, Signal::CONT).unwrap();
+    assert_eq!(writer.expect(0x21).bhs[3], 0);
+    lab.await_health(0, "ok", "");
+    drop(writer);
+    lab.stop();
+}
+
+#[test]
+fn deleted_extent_fails_the_lun() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    qemu(&folder, "qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse a.vmdk 8M").expect_success();
+    let mut lab = Lab::serve(&[folder.name("a.vmdk")]);
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    fs::remove_file(folder.file("a-s001.vmdk")).unwrap();
+    lab.await_health(0, "failed", "a-s001.vmdk was deleted");
+    assert_eq!((lab.write(0, 2), lab.read(0)), (WRITE_ERROR, Ok(1)));
+    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("a-s001.vmdk"));
+    assert_eq!(lab.read(0), Ok(1));
+    assert!(lab.stop_with_failure().contains("replaced or removed"));
+}
+
+#[test]
+fn overwritten_image_gets_no_stale_metadata() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("sample.raw", sample());
+    qemu(&folder, "qemu-img convert -f raw -O qcow2 sample.raw backup.qcow2").expect_success();
+    qemu(&folder, "qemu-img create -f qcow2 -o lazy_refcounts=on a.qcow2 8M").expect_success();
+    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    let process = qemu_of(&mut lab.target);
+    std::thread::sleep(Duration::from_millis(2500));
+    let backup = fs::read(folder.file("backup.qcow2")).unwrap();
+    fs::write(folder.file("a.qcow2"), &backup).unwrap();
+    lab.await_health(0, "failed", "by another process");
+    wait_for_exit(process);
+    assert!(fs::read(folder.file("a.qcow2")).unwrap() == backup);
+    lab.reopen(0, &["--force"]);
+    assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
+    lab.stop();
+}
+
+#[test]
+fn full_disk_keeps_flushed_writes() {
+    let folder = Folder::new();
+    let Some(mount) = has_qemu().then(|| Mount::tmpfs(&folder, "4m")).flatten() else { return };
+    let image = mount.name("a.qcow2");
+    qemu(&folder, &format!("qemu-img create -f qcow2 {image} 16M")).expect_success();
+    fs::write(mount.name("filler"), vec![1; MIB]).unwrap();
+    let mut lab = Lab::serve(&[image]);
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    let write =
+        |lab: &mut Lab, mib: u32| sense(&lab.peer.write_blocks(0, mib * 2048, &vec![2; MIB / 2], 512));
+    // SPACE ALLOCATION FAILED WRITE PROTECT. A unit attention may warn first.
+    assert!((1..16).any(|mib| write(&mut lab, mib) == Some((7, 0x27, 7))));
+    assert_eq!(lab.read(0), Ok(1));
+    fs::remove_file(mount.name("filler")).unwrap();
+    clear_attentions(&mut lab.peer, 0);
+    assert_eq!((write(&mut lab, 15), lab.flush(0)), (None, None));
+    lab.stop();
+}

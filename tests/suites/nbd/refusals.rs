@@ -1,0 +1,192 @@
+//! Images that QEMU must not be given, and commands that cannot work through it.
+
+use std::os::unix::fs::FileExt as _;
+
+use super::*;
+
+fn patch(path: &str, at: u64, bytes: &[u8]) {
+    fs::File::options().write(true).open(path).unwrap().write_all_at(bytes, at).unwrap();
+}
+
+#[track_caller]
+fn assert_refused(disk: &str, reason: &str) {
+    let error = refusal(&["--disk", disk]);
+    assert!(error.contains(reason), "{error}");
+}
+
+#[test]
+fn backing_files_obey_parent_dir() {
+    if !has_qemu() {
+        return;
+    }
+    let (folder, outside) = (Folder::new(), Folder::new());
+    let base = outside.write("base.raw", sample());
+    let overlay = |name: &str, backing: &str| {
+        qemu(&folder, &format!("qemu-img create -u -f qcow2 -F raw -b {backing} {name} 8M")).expect_success();
+        folder.name(name)
+    };
+    let image = overlay("a.qcow2", base.to_str().unwrap());
+    assert_refused(&image, "--parent-dir");
+    let mut lab = Lab::serve_with(&[image], &["--parent-dir", outside.path().to_str().unwrap()]);
+    assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
+    lab.stop();
+    for name in
+        [format!("json:{{\"driver\":\"file\",\"filename\":{base:?}}}"), format!("file:{}", base.display())]
+    {
+        assert_refused(&overlay("b.qcow2", &name), "not found");
+    }
+    qemu(&folder, "qemu-img create -f qcow2 -o data_file=data.raw c.qcow2 8M").expect_success();
+    assert_refused(&folder.name("c.qcow2"), "external data file");
+}
+
+#[test]
+fn raw_backing_file_is_not_probed() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let mut guest_data = fs::read(create(&folder, "inner.qcow2", "8M")).unwrap();
+    guest_data.resize(MIB, 0);
+    folder.write("base.raw", &guest_data);
+    qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
+    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    assert!(read_all(&mut lab.peer, MIB) == guest_data);
+    lab.stop();
+}
+
+#[test]
+fn descriptor_reaches_only_its_own_extents() {
+    if !has_qemu() {
+        return;
+    }
+    let (folder, outside) = (Folder::new(), Folder::new());
+    let foreign = outside.write("foreign.vmdk", vec![1; MIB]);
+    folder.write("other-lun.raw", vec![2; MIB]);
+    folder.write("own-flat.vmdk", vec![3; MIB]);
+    let descriptor = |extents: &str| {
+        let head = "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n# Extents\n";
+        folder.write("a.vmdk", format!("{head}{extents}\n"));
+        folder.name("a.vmdk")
+    };
+    let own = "RW 2048 FLAT \"own-flat.vmdk\" 0";
+    Lab::serve(&[descriptor(own)]).stop();
+    for (extents, reason) in [
+        (format!("RW 2048 FLAT {foreign:?} 0"), "--parent-dir"),
+        // QEMU reads an extent across line ends.
+        (format!("{own}\nRW\n2048 FLAT\n{foreign:?} 0"), "invalid line"),
+        ("RW 2048 FLAT \"other-lun.raw\" 0".into(), "only a file named .vmdk"),
+        (format!("RW 2048 ZERO\n{own}"), "ZERO"),
+        ("RW 2049 FLAT \"own-flat.vmdk\" 0".into(), "truncated"),
+    ] {
+        assert_refused(&descriptor(&extents), reason);
+    }
+    // A sparse file of capacity 0 stands for the extents of its embedded descriptor.
+    let sparse = create(&folder, "b.vmdk", "1M");
+    patch(&sparse, 12, &[0; 8]);
+    assert_refused(&sparse, "not a sparse extent");
+}
+
+#[test]
+fn truncated_images_are_refused() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("sample.raw", sample());
+    for (name, options, cut) in [
+        ("a.qcow2", "-O qcow2 -o extended_l2=on", "a.qcow2"),
+        ("a.vdi", "-O vdi", "a.vdi"),
+        ("a.vmdk", "-O vmdk", "a.vmdk"),
+        ("b.vmdk", "-O vmdk -o subformat=streamOptimized", "b.vmdk"),
+        ("c.vmdk", "-O vmdk -o subformat=twoGbMaxExtentSparse", "c-s001.vmdk"),
+    ] {
+        qemu(&folder, &format!("qemu-img convert -f raw {options} sample.raw {name}")).expect_success();
+        let file = fs::File::options().write(true).open(folder.file(cut)).unwrap();
+        file.set_len(file.metadata().unwrap().len() - 300_000).unwrap();
+        assert_refused(&format!("{},ro", folder.name(name)), "truncated");
+    }
+}
+
+#[test]
+fn advice_for_unwritable_images_works() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("sample.raw", sample());
+    qemu(&folder, "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized sample.raw a.vmdk")
+        .expect_success();
+    qemu(&folder, "qemu-img convert -f raw -O vdi sample.raw b.vdi").expect_success();
+    // The count of allocated blocks, as a power cut may leave it.
+    patch(&folder.name("b.vdi"), 0x184, &1_u32.to_le_bytes());
+    for name in ["a.vmdk", "b.vdi"] {
+        let error = refusal(&["--disk", &folder.name(name)]);
+        let disks: Vec<_> =
+            error.split('`').filter_map(|it| it.strip_prefix("lunkeep-target serve --disk ")).collect();
+        assert_eq!(disks.len(), 2, "{error}");
+        for disk in disks {
+            let mut lab = Lab::serve(&[disk.into()]);
+            assert!(read_all(&mut lab.peer, 8 * MIB) == sample(), "{disk}");
+            lab.stop();
+        }
+    }
+}
+
+#[test]
+fn parents_of_snapshots_are_not_written() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let base = create(&folder, "base.qcow2", "8M");
+    qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b base.qcow2 base.1700000000").expect_success();
+    assert_refused(&base, "base.1700000000 is based on it");
+    // The same bytes on a raw LUN are an initiator's data.
+    Lab::serve(&[format!("{},format=raw", folder.name("base.1700000000"))]).stop();
+    Lab::serve(&[base]).stop();
+
+    fs::create_dir(folder.file("Snapshots")).unwrap();
+    let (base, child) = (create(&folder, "base.vdi", "8M"), create(&folder, "Snapshots/child.vdi", "8M"));
+    patch(&child, 0x1a8, &fs::read(&base).unwrap()[0x188..0x198]);
+    assert_refused(&base, "child.vdi is based on it");
+    assert_refused(&child, "snapshot of another one");
+
+    let base = create(&folder, "base.vmdk", "8M");
+    qemu(&folder, "qemu-img create -f vmdk -F vmdk -b base.vmdk child.vmdk").expect_success();
+    let mut lab = Lab::serve(&[format!("{base},break_children")]);
+    assert_eq!(lab.write(0, 1), None);
+    lab.stop();
+    assert_refused(&folder.name("child.vmdk"), "modified or replaced");
+}
+
+#[test]
+fn differencing_backing_file_is_refused() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let (base, child) = (folder.name("base.vhd"), folder.name("child.vhd"));
+    PROGRAMS.target(["image", "create", "--size", "8M", &base]).expect_success();
+    PROGRAMS.target(["image", "create", "--parent", &base, &child]).expect_success();
+    qemu(&folder, "qemu-img create -u -f qcow2 -F vpc -b child.vhd a.qcow2 8M").expect_success();
+    assert_refused(&folder.name("a.qcow2"), "QEMU cannot read a differencing disk");
+}
+
+#[test]
+fn maintenance_commands_give_the_reason() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    create(&folder, "base.qcow2", "8M");
+    qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b base.qcow2 a.qcow2").expect_success();
+    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    assert_eq!(lab.write(0, 9), None);
+    for command in ["lun snapshot 0", "lun reset 0", "lun grow 0 16M", "lun detach 0", "snapshot create one"]
+    {
+        let error = lab.ctl(&command.split(' ').collect::<Vec<_>>()).expect_failure();
+        assert!(error.contains("QEMU"), "{command}: {error}");
+    }
+    assert_eq!((lab.read(0), lab.flush(0)), (Ok(9), None));
+    lab.stop();
+}
