@@ -25,18 +25,25 @@ enum Command {
         /// Accept CHAP secrets of fewer than 12 bytes
         #[arg(long)]
         allow_short_secrets: bool,
+        /// Print the new version as JSON
+        #[arg(long)]
+        json: bool,
         #[command(flatten)]
         ceph: CephFlags,
     },
 }
 
 pub(super) fn run(GroupArgs { command }: &GroupArgs) -> Exit {
-    let Command::Restore { file, allow_short_secrets, ceph } = command;
-    match Group::restore(file, &ceph.config(), *allow_short_secrets) {
-        Ok(version) => {
-            output::line(format!("stored as version {version}; running gateways apply it now"));
-            Exit::Success
+    let Command::Restore { file, allow_short_secrets, json, ceph } = command;
+    let say = |version: u64| {
+        if *json {
+            return output::json(&serde_json::json!({ "version": version }));
         }
+        output::line(format!("stored as version {version}; running gateways apply it now"));
+        Ok(())
+    };
+    match Group::restore(file, &ceph.config(), *allow_short_secrets).and_then(say) {
+        Ok(()) => Exit::Success,
         Err(error) => {
             output::error_lines(error);
             Exit::Failure

@@ -1,7 +1,8 @@
 //! Stores which disks the initiators of a target may have seen, through any gateway.
 //!
 //! The object `lunkeep.numbers.TARGET` is replaced by compare-and-swap. A gateway writes the one beside its
-//! group or its images, and reads those of all pools, since an earlier configuration may have used others.
+//! group, or one in each namespace of the target's images, so that gateways with any LUN in common share a record
+//! whatever else their users may read. It reads those of all pools, since an earlier configuration may have used others.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -85,8 +86,8 @@ impl record::Record for Stored {
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) client: ClientConfig,
-    /// Names the pool and namespace that get new bindings.
-    pub(crate) home: ImageName,
+    /// Name the pools and namespaces that get new bindings. The first must be readable.
+    pub(crate) homes: Vec<ImageName>,
     pub(crate) target: IscsiName,
 }
 
@@ -114,11 +115,13 @@ impl History {
         })
     }
 
-    /// The objects with their places, beginning with `home`, and the pools that did not respond.
+    /// The objects with their places, and the pools that did not respond.
     fn load_all(&self, timeout: Duration) -> Result<(Vec<Placed>, Vec<String>)> {
-        let history = self.clone();
+        let (history, Some(first)) = (self.clone(), self.homes.first()) else {
+            return Ok(Default::default());
+        };
         let load = move |place: &Client| Ok((place.clone(), history.load(place)?));
-        search::everywhere(&Client::connect(&self.client, &self.home)?, timeout, load)
+        search::everywhere(&Client::connect(&self.client, first)?, &self.homes, timeout, load)
     }
 
     /// Skips pools that do not respond if the bindings of the others are `enough`, and fails otherwise.
@@ -144,13 +147,14 @@ impl History {
         })
     }
 
-    /// Applies `change` to the bindings of each object. Its second argument is true for the object at `home`.
+    /// Applies `change` to the bindings of each object. Its second argument is true for the objects at `homes`.
     /// Returns whether anything has changed.
     pub(crate) fn update(self, change: impl Fn(&mut Vec<Binding>, bool) + Send + 'static) -> Result<bool> {
         bounded(TIMEOUT, move || {
             let mut has_changed = false;
-            for (index, (place, stored)) in self.load_all(search::TIMEOUT)?.0.into_iter().enumerate() {
-                has_changed |= self.update_at(&place, stored, |bindings| change(bindings, index == 0))?;
+            for (place, stored) in self.load_all(search::TIMEOUT)?.0 {
+                let is_home = self.homes.iter().any(|home| place.name_of(&home.image) == *home);
+                has_changed |= self.update_at(&place, stored, |bindings| change(bindings, is_home))?;
             }
             Ok(has_changed)
         })

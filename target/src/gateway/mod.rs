@@ -24,6 +24,7 @@ pub(crate) mod group;
 pub(crate) mod history;
 mod image;
 mod join;
+pub(crate) mod known;
 mod link;
 mod lun;
 mod maintenance;

@@ -28,12 +28,12 @@ fn key_of(object: &StateObject) -> ImageName {
 }
 
 /// The attributes are `NUMBER.GATEWAY`, and `NUMBER` for release 0.1.1. Their value is `IMAGE-ID IMAGE`.
-fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
-    let attributes = match client.xattrs(&object_name(&config.target)) {
+pub(super) fn entries(client: &Client, target: &IscsiName, number: u16) -> Result<Entries> {
+    let attributes = match client.xattrs(&object_name(target)) {
         Err(error) if error.is_not_found() => BTreeMap::new(),
         attributes => attributes?,
     };
-    let number = config.number.to_string();
+    let number = number.to_string();
     let values = attributes.iter().filter(|(name, _)| name.split('.').next() == Some(&number));
     let entry = |(_, value): (_, &Vec<u8>)| {
         let (id, image) = str::from_utf8(value).ok()?.split_once(' ')?;
@@ -45,7 +45,8 @@ fn entries(client: &Client, config: &LunConfig) -> Result<Entries> {
 
 fn search(client: &Client, config: &LunConfig) -> Result<Entries> {
     let config = config.clone();
-    let (found, _) = everywhere(client, TIMEOUT, move |place| entries(place, &config))?;
+    let (found, _) =
+        everywhere(client, &[], TIMEOUT, move |place| entries(place, &config.target, config.number))?;
     Ok(found.into_iter().flatten().collect())
 }
 

@@ -12,10 +12,12 @@ use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
-use super::link::StateObject;
-use super::protocol::{CephCause, PERIOD, SILENCE_MAX};
+use super::join::running;
+use super::link::{Link, StateObject};
+use super::protocol::{self, CephCause, PERIOD, SILENCE_MAX};
 use super::recovery;
 use super::state::State;
+use super::sync::run_blocking;
 use super::{GatewayError, numbers, origin};
 use crate::ceph::{Client, ClientConfig, ImageName, Presence};
 use crate::device::reservation::Record;
@@ -146,11 +148,60 @@ fn evict_all(state: &mut State) {
     members.into_iter().for_each(|id| state.evict(id));
 }
 
+/// Evicts and blocklists `gateways` for a LUN that may have no other member to do so. `place` is in the namespace
+/// of its image, which may have been renamed. Returns false if one of them still sends heartbeats.
+pub(crate) fn shut_out(
+    config: &ClientConfig,
+    place: &ImageName,
+    (target, number): (&IscsiName, u16),
+    gateways: &BTreeSet<String>,
+) -> Result<bool> {
+    let client = match Client::connect(config, place) {
+        Err(error) if error.is_not_found() => return Ok(true),
+        client => client?,
+    };
+    for (object, _) in numbers::entries(&client, target, number)?.into_values() {
+        let Some(mut state) = object.read()? else { continue };
+        let members = state.instances().filter(|(name, _)| gateways.contains(*name));
+        let members: Vec<u64> = members.map(|(_, instance)| instance.id).collect();
+        if running(&object, &state, |name| gateways.contains(name))?.is_some() {
+            return Ok(false);
+        }
+        if !members.is_empty() {
+            state = object.update(|state| {
+                members.iter().for_each(|id| state.evict(*id));
+                Ok(())
+            })?;
+        }
+        if !state.to_blocklist.is_empty() {
+            blocklist(object, &state)?;
+        }
+    }
+    Ok(true)
+}
+
+fn blocklist(object: StateObject, state: &State) -> Result<()> {
+    let id = object.name.trim_start_matches(STATE_PREFIX);
+    // No gateway writes to an image that is removed, in the trash or being migrated.
+    if object.client.presence(id)? != Presence::Listed {
+        return Ok(());
+    }
+    let data_pool = object.client.attach_image(id, 512, true)?.data_pool();
+    let (name, has_owned, lost) = Default::default();
+    let outsider = Link { object, name, id: 0, data_pool, has_owned, lost };
+    run_blocking(protocol::blocklist(&outsider, state, |_| None))?;
+    let done = outsider.object.update(|now| {
+        now.to_blocklist.retain(|address| !state.to_blocklist.contains(address));
+        Ok(())
+    });
+    done.map(drop)
+}
+
 /// Lets other disks have the numbers under which `target` has served an image named `name`, which need not
 /// exist any more.
 pub(crate) fn release(config: &ClientConfig, name: &ImageName, target: &IscsiName) -> Result<()> {
     let had_name = numbers::forget_name(&Client::connect(config, name)?, target, name)?;
-    let history = History { client: config.clone(), home: name.clone(), target: target.clone() };
+    let history = History { client: config.clone(), homes: vec![name.clone()], target: target.clone() };
     let image = PathBuf::from(name.to_string());
     match history.update(move |known, _| known.retain(|old| old.image != image))? || had_name {
         true => Ok(()),

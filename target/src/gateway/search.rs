@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 
 use super::error::Result;
 use super::sync::spawn;
-use crate::ceph::Client;
+use crate::ceph::{Client, ImageName};
 
 /// A pool that is unavailable must not stop LUNs that do not use it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The results of `read` in the client's own namespace, which come first, and in the others where it succeeds.
-/// Also returns the pools that did not respond within `timeout`.
+/// Those of `known` are read even if the user may not list them. Also returns the pools that did not respond within `timeout`.
 pub(super) fn everywhere<T: Send + 'static>(
     client: &Client,
+    known: &[ImageName],
     timeout: Duration,
     read: impl Fn(&Client) -> Result<T> + Clone + Send + 'static,
 ) -> Result<(Vec<T>, Vec<String>)> {
@@ -21,8 +22,14 @@ pub(super) fn everywhere<T: Send + 'static>(
     let (sender, results) = mpsc::channel();
     for pool in pools.clone() {
         let (client, read, sender) = (client.clone(), read.clone(), sender.clone());
+        let known = Vec::from_iter(known.iter().filter(|name| name.pool == pool).cloned());
         spawn("gateway-search", move || {
             let mut places = client.namespaces_of(&pool).unwrap_or_default();
+            for name in known {
+                if places.iter().all(|place| place.name_of(&name.image) != name) {
+                    places.extend(client.at(&name));
+                }
+            }
             places.retain(|place| place.name_of("") != client.name_of(""));
             let found: Vec<T> = places.iter().flat_map(read).collect();
             drop((client, places));

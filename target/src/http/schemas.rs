@@ -254,12 +254,13 @@ mod generate;
 ]};
 #[rustfmt::skip] pub(super) static HEALTH: Schema = Schema { name: "Health", about: "Whether the server is up and its LUNs are healthy.", fields: &[
     may("commit", Text, "The commit that the program was built from, if it is known"),
-    must("status", Text, "`draining` while logins are refused, else `degraded` if a LUN is stalled or failed, else `ok`"),
+    may("group", Text, "Whether this gateway has applied its group's configuration: `ok` or `failed`; absent without a group"),
+    must("status", Text, "`draining` while logins are refused, else `degraded` if a LUN is stalled or failed or `group` is `failed`, else `ok`"),
     must("storage", Text, "The worst state of any LUN: `ok`, `low_space`, `stalled` or `failed`"),
     must("version", Text, "Program version"),
 ]};
 #[rustfmt::skip] pub(super) static HEALTH_ASKED: Schema = Schema { name: "HealthAsked", about: "How to report a problem.", fields: &[
-    may("strict", Flag, "Answer 503 if a LUN is stalled or failed"),
+    may("strict", Flag, "Answer 503 if a LUN is stalled or failed, or the group's configuration has failed"),
 ]};
 #[rustfmt::skip] pub(super) static HISTORY: Schema = Schema { name: "History", about: "Changes of the reservations of a LUN, the oldest first.", fields: &[
     must("entries", List(&Object(&HISTORY_ENTRY)), "Entries of the persistent audit trail"),

@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use lunkeep_common::name::{InitiatorPort, TargetPort};
+use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -37,6 +37,29 @@ pub(super) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String 
 /// The key for all sessions of an initiator with a target. libiscsi, and so QEMU, reconnects with a new ISID.
 pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
     format!("{} {}", initiator.name, target.name)
+}
+
+/// The entries of `known` that change, and the new ones, when another gateway reports the disks that some
+/// initiators have last used in `target`.
+pub(crate) fn learn(
+    known: impl Iterator<Item = (String, Disks)>,
+    target: &IscsiName,
+    news: &BTreeMap<String, Disks>,
+) -> BTreeMap<String, Disks> {
+    fn node(port: &str) -> &str {
+        port.split_once(',').map_or(port, |(name, _)| name)
+    }
+    let mut changed = BTreeMap::from_iter(
+        news.iter().map(|(initiator, disks)| (format!("{initiator} {target}"), disks.clone())),
+    );
+    for (key, mut disks) in known {
+        let names = key.rsplit_once(' ').filter(|(_, to)| node(to) == target.as_str());
+        if let Some(new) = names.and_then(|(initiator, _)| news.get(node(initiator))) {
+            disks.extend(new);
+            changed.insert(key, disks);
+        }
+    }
+    changed
 }
 
 /// The disks of the nexuses that have no session. The oldest are forgotten first.

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
-use super::known_disks::{AbsentNexuses, Savers, name_of, node_name_of};
+use super::known_disks::{AbsentNexuses, Savers, learn, name_of, node_name_of};
 use super::session::SessionHandle;
 use crate::device::NexusId;
-use crate::store::known_disks::KnownDisks;
+use crate::store::known_disks::{Disks, KnownDisks};
 
 /// The identity of an I_T nexus, which is stable across logins.
 pub(crate) type NexusKey = (InitiatorPort, TargetPort);
@@ -65,6 +65,23 @@ impl Sessions {
             seen.add_to(nexuses.entry(node_name_of(initiator, target)).or_default());
         }
         KnownDisks { nexuses }
+    }
+
+    /// The disks that the sessions of `target` may use, by initiator name.
+    pub(crate) fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
+        let (present, mut using) = (self.tables().by_key.clone(), BTreeMap::<_, Disks>::new());
+        for ((initiator, _), session) in present.iter().filter(|((_, to), _)| to.name == *target) {
+            using.entry(initiator.name.to_string()).or_default().extend(session.view.now().usable_disks());
+        }
+        using
+    }
+
+    /// See [`learn`]. It applies to later logins.
+    pub(crate) fn learn(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
+        if !news.is_empty() {
+            let absent = &mut self.tables().absent;
+            learn(absent.iter(), target, news).into_iter().for_each(|(key, disks)| absent.keep(key, disks));
+        }
     }
 
     /// The number of LUNs that sessions have yet to scan.

@@ -58,6 +58,12 @@ impl ViewState {
         self.removed.clone().into_iter().chain(present).chain(self.former.clone()).collect()
     }
 
+    /// The disks that it need not scan first.
+    pub(super) fn usable_disks(&self) -> Disks {
+        let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
+        present.filter(|(number, disk)| self.former.get(number).is_none_or(|former| former == disk)).collect()
+    }
+
     /// The logical unit that a LUN addresses.
     pub(crate) fn resolve(&self, lun: Lun) -> Option<&Arc<Unit>> {
         self.units.get(&lun.number()?)

@@ -19,13 +19,13 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use super::temporary::Temporary;
-use crate::gateway::GatewayLun;
 use crate::gateway::group::{GroupStore, Report, Revision};
+use crate::gateway::{GatewayLun, offline};
 use crate::settings::group::{Stored, VERSION_LINE};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::gateway_of;
 use crate::volume::parallel::parallel_map;
 
 /// Part of the error for a change that is stored, but not in force on all gateways.
@@ -87,6 +87,11 @@ impl Manager {
     fn own_group(&self) -> Result<&Group, Refusal> {
         let none = || Refusal::conflict("this server has its own configuration; set `group` to share one");
         self.configuration.group.as_deref().ok_or_else(none)
+    }
+
+    /// Whether this gateway has failed to apply its group's configuration. `None` without a group.
+    pub(super) fn is_behind_group(&self) -> Option<bool> {
+        self.configuration.group.as_ref().map(|group| lock(&group.report).error.is_some())
     }
 
     pub(crate) fn in_group(mut self, group: Option<Group>) -> Self {
@@ -237,7 +242,7 @@ impl Manager {
                 self.publish(group, current, &shared, force).await?
             };
             lock(&group.own)[1] = shared;
-            report.notes.extend(self.await_gateways(group, version).await?);
+            report.notes.extend(self.await_gateways(group, version, &stored).await?);
             report.done = true;
         }
         Ok(report)
@@ -258,8 +263,42 @@ impl Manager {
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Waits until the gateways that are up have applied `version`. Returns a note for each other gateway.
-    async fn await_gateways(&self, group: &Group, version: u64) -> Result<Vec<String>, Refusal> {
+    /// Whether the gateways that are `down` can no longer write to the LUNs that they had with `before`. The
+    /// coordinators see to those that are served here.
+    async fn are_shut_out(&self, down: BTreeSet<String>, before: &Stored) -> Result<bool, Refusal> {
+        let served = self.inventoried();
+        if served.iter().any(|(_, lun)| gateway_of(lun).is_some_and(GatewayLun::is_fencing)) {
+            return Ok(false);
+        }
+        let mut others = Vec::new();
+        for target in before.parse().map_err(Refusal::conflict)?.targets {
+            for (number, image) in target.images() {
+                let is_served = served.iter().any(|(at, lun)| {
+                    (Some(&at.target), at.number) == (target.name.as_ref(), number) && lun.path == image.path
+                });
+                let place = image.path.to_str().and_then(|path| path.parse().ok()).filter(|_| !is_served);
+                others.extend(target.name.clone().zip(place).map(|(name, place)| (name, number, place)));
+            }
+        }
+        drop(served);
+        let client = self.configuration.active().ceph.client.clone();
+        blocking(move || {
+            let results = parallel_map(others, |(target, number, place)| {
+                offline::shut_out(&client, &place, (&target, number), &down)
+            });
+            results.into_iter().try_fold(true, |all, one| Ok(one? && all))
+        })
+        .await
+    }
+
+    /// Waits until the gateways that are up have applied `version`, which follows `before`. Returns a note for each
+    /// other gateway.
+    async fn await_gateways(
+        &self,
+        group: &Group,
+        version: u64,
+        before: &Stored,
+    ) -> Result<Vec<String>, Refusal> {
         let incomplete = |lines: String| Refusal::failed(format!("version {version} {STORED}:\n{lines}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
         let ((_, mut last), since) = (poll().await?, Instant::now());
@@ -277,17 +316,21 @@ impl Manager {
             };
             let behind = reports.iter().filter(|(_, report)| report.applied < version);
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));
-            // A paused gateway keeps its old rules, so it must be blocklisted before the change is answered.
-            let is_fencing =
-                |(_, lun): &(_, Arc<PreparedLun>)| gateway_of(lun).is_some_and(GatewayLun::is_fencing);
-            if waiting.is_empty() && !down.is_empty() && self.inventoried().iter().any(is_fencing) {
-                if since.elapsed() > APPLY_TIMEOUT {
-                    return Err(incomplete("a gateway that does not respond is not blocklisted yet".into()));
-                }
-                continue;
-            }
             // A gateway without an open LUN is visible only through its reports, so allow time for those.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
+                // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the answer.
+                let names = down.iter().map(|(name, _)| (*name).clone()).collect();
+                let is_done = if down.is_empty() { Ok(true) } else { self.are_shut_out(names, before).await };
+                if !matches!(is_done, Ok(true)) {
+                    if since.elapsed() > APPLY_TIMEOUT {
+                        let cause =
+                            is_done.err().map(|error| format!(": {}", error.reason)).unwrap_or_default();
+                        return Err(incomplete(format!(
+                            "a gateway that does not respond is not blocklisted{cause}"
+                        )));
+                    }
+                    continue;
+                }
                 let note = |(name, _): (&String, _)| {
                     format!("gateway {name} is down or paused; it applies the change when it returns")
                 };
@@ -334,13 +377,13 @@ impl Manager {
                 "this gateway has not applied the group's latest version; see `ctl group show`",
             ));
         }
-        let mut new = self.configuration.current();
+        let (before, mut new) = (stored_of(&current)?, self.configuration.current());
         changes.iter().try_for_each(|change| self.record(change, &mut new))?;
         let version =
             self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
         changes.iter().for_each(|change| self.adopt(change, &new));
         drop(under_way);
-        let notes = self.await_gateways(group, version).await?;
+        let notes = self.await_gateways(group, version, &before).await?;
         Ok((changes.iter().map(ToString::to_string).collect(), notes))
     }
 

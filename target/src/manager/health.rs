@@ -22,7 +22,7 @@ use crate::volume::lun::PreparedLun;
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct HealthAsked {
-    /// Answer 503 if a LUN is stalled or failed.
+    /// Answer 503 if a LUN is stalled or failed, or the group's configuration has failed.
     strict: bool,
 }
 
@@ -38,6 +38,9 @@ pub(crate) struct ServerHealth {
     storage: String,
     /// The commit that the program was built from, if it is known.
     commit: Option<String>,
+    /// Whether this gateway has applied its group's configuration: `ok` or `failed`; absent without a group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
 }
 
 /// The state of the server.
@@ -156,9 +159,13 @@ impl Manager {
         let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
         let unopened = (!self.failed().is_empty()).then_some(State::Failed);
         let worst = states.chain(unopened).max().unwrap_or_default();
-        let is_degraded = worst >= State::Stalled;
+        let is_behind = self.is_behind_group();
+        let is_degraded = worst >= State::Stalled || is_behind == Some(true);
         if asked.strict && is_degraded {
-            let reason = format!("a LUN is {}", worst.label());
+            let reason = match worst >= State::Stalled {
+                true => format!("a LUN is {}", worst.label()),
+                false => "the group's configuration is not fully applied; see `ctl group show`".into(),
+            };
             return Err(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, reason });
         }
         let status = match (self.server.is_draining(), is_degraded) {
@@ -171,6 +178,7 @@ impl Manager {
             server,
             storage: worst.name().into(),
             commit: lunkeep_console::COMMIT.map(Into::into),
+            group: is_behind.map(|is_behind| if is_behind { "failed" } else { "ok" }.into()),
         })
     }
 

@@ -253,6 +253,7 @@ impl Manager {
             lun.keep_number(target, number);
             let mut luns = self.served_luns(target);
             luns.insert(number, lun.clone());
+            self.read_known_disks(target, &luns).await;
             self.record_active(target, &self.access(Some(target))?, luns).await?;
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;

@@ -16,6 +16,7 @@ pub(crate) mod group;
 pub(crate) mod health;
 mod history;
 pub(crate) mod io;
+pub(crate) mod known;
 mod leaving;
 pub(crate) mod listing;
 mod luns;

@@ -190,6 +190,7 @@ impl Manager {
         let name = target.name.clone();
         target.luns.iter().for_each(|(number, lun)| drop(lun.keep_number(&name, *number)));
         let adding = async {
+            self.read_known_disks(&name, &target.luns).await;
             self.record_active(&name, &target.access, target.luns.clone()).await?;
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::stands)?;

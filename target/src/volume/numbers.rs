@@ -124,12 +124,9 @@ pub(crate) fn history<P: AsRef<Path>>(
     paths: impl IntoIterator<Item = P>,
 ) -> Option<History> {
     ceph.gateway.as_ref()?;
-    let first = || paths.into_iter().find_map(|path| path.as_ref().to_str()?.parse().ok());
-    Some(History {
-        client: ceph.client.clone(),
-        home: ceph.group.clone().or_else(first)?,
-        target: target.clone(),
-    })
+    let images = || paths.into_iter().filter_map(|path| path.as_ref().to_str()?.parse().ok()).collect();
+    let homes: Vec<_> = ceph.group.clone().map_or_else(images, |group| vec![group]);
+    (!homes.is_empty()).then(|| History { client: ceph.client.clone(), homes, target: target.clone() })
 }
 
 /// Stores that the initiators of `target` see `luns`, in place of what they saw under those numbers. Blocks.

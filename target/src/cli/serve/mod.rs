@@ -33,6 +33,7 @@ use crate::http::web::WebListener;
 use crate::iscsi::access::Others;
 use crate::limits::LOGOUT_SECONDS;
 use crate::manager::configuration::Reader;
+use crate::manager::known::KnownRecords;
 use crate::manager::membership::Group;
 use crate::manager::state::Manager;
 use crate::server::{ShutdownReport, StartError};
@@ -198,7 +199,8 @@ async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exi
             }
         },
     };
-    let record = known_disks::Record::load(spec);
+    let mut record = known_disks::Record::load(spec);
+    let shared_records = KnownRecords::read(spec, &prepared, &mut record.saved).await;
     let server = match io::start(spec, &prepared, record.saved.clone()).await {
         Ok(server) => server,
         Err(error) => {
@@ -221,6 +223,7 @@ async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exi
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
     }
+    shared_records.keep(&manager);
     tokio::spawn(manager.clone().resume_merges());
     let stop_control = CancellationToken::new();
     tokio::spawn(stop_control.clone().run_until_cancelled_owned(manager.clone().follow_group()));

@@ -173,7 +173,19 @@ pub(super) async fn blocklist_evicted<M: Member>(
     if addresses.is_empty() {
         return Ok(());
     }
-    for address in &addresses {
+    blocklist(link, state, linger).await?;
+    *state = modify(link, |state| state.to_blocklist.retain(|address| !addresses.contains(address))).await?;
+    Ok(())
+}
+
+/// As [`blocklist_evicted`], but leaves the state as it is, so `link` need not be a member.
+pub(crate) async fn blocklist<M: Member>(
+    link: &M,
+    state: &StateOf<M>,
+    linger: impl Fn(&str) -> Option<Duration>,
+) -> Result<()> {
+    let addresses = &state.to_blocklist;
+    for address in addresses {
         link.blocklist(address, BLOCKLIST_TIME).await?;
     }
     // Replacing a short-lived blocklist entry is left to the administrator. A gateway that was paused just
@@ -188,6 +200,5 @@ pub(super) async fn blocklist_evicted<M: Member>(
     if !addresses.is_disjoint(&state.lock_holders) {
         link.spread_osdmap().await?;
     }
-    *state = modify(link, |state| state.to_blocklist.retain(|address| !addresses.contains(address))).await?;
     Ok(())
 }

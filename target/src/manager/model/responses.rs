@@ -10,7 +10,7 @@ use super::Redirect;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Health {
-    /// `draining` while logins are refused, else `degraded` if a LUN is stalled or failed, else `ok`.
+    /// `draining` while logins are refused, else `degraded` if a LUN is stalled or failed or `group` is `failed`, else `ok`.
     pub status: String,
     /// Program version.
     pub version: String,

@@ -1,6 +1,7 @@
 //! Graceful session termination: request a logout, then announce and drop the sessions that remain (RFC 7143
 //! §11.9.1, events 1 and 3).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use crate::iscsi::known_disks::Savers;
 use crate::iscsi::session::SessionHandle;
 use crate::limits::LOGOUT_SECONDS;
 use crate::lun::unit::Finishing;
-use crate::store::known_disks::KnownDisks;
+use crate::store::known_disks::{Disks, KnownDisks};
 use crate::telemetry::events::EventKind;
 
 /// Time, beyond the drain timeout, that a dropped session gets to close.
@@ -163,6 +164,16 @@ impl ServerHandle {
     /// The disks that initiators have under their LUN numbers.
     pub(crate) fn known_disks(&self) -> KnownDisks {
         self.shared.sessions.known_disks()
+    }
+
+    /// The disks that the sessions of `target` may use, by initiator name.
+    pub(crate) fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
+        self.shared.sessions.disks_in_use(target)
+    }
+
+    /// Takes note of the disks that initiators have used through other gateways.
+    pub(crate) fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
+        self.shared.sessions.learn(target, news);
     }
 
     pub(crate) fn known_disks_savers(&self) -> &Savers {

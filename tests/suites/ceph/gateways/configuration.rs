@@ -5,10 +5,11 @@ use std::process::Command;
 
 use lunkeep_tests::ceph::{Pool, USER};
 use lunkeep_tests::foreign;
+use lunkeep_tests::http::Door;
 use lunkeep_tests::process::{Outcome, PATIENCE, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::{Folder, Target};
-use lunkeep_tests::wire::Peer;
+use lunkeep_tests::wire::{Peer, rw10};
 use rustix::process::Signal;
 
 use super::group::{PROGRAMS, iqn_of, wait_for};
@@ -220,7 +221,7 @@ fn unusable_image_does_not_delay_revocation() {
         return skip("", "waits for retries: tests/run --full");
     }
     let (Some(site), Some(other)) = (Site::new(), Pool::shared()) else { return };
-    let _a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
+    let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
     // This user cannot read the other pool.
     let site = site.with_key_store();
     let b = site.start("b", "");
@@ -229,6 +230,20 @@ fn unusable_image_does_not_delay_revocation() {
     assert!(said.contains("gateway b: ") && said.contains("permission denied"), "{said}");
     assert!(site.login(&b, TWO, None).is_none());
     assert_eq!(lun_count(&b), 1);
+
+    let health = |gateway: &Target| {
+        let door = Door::Socket(gateway.document()["control"].as_str().unwrap());
+        let answer = door.ask("GET", "/health", None).json();
+        format!(
+            "{} {} {}",
+            answer["status"],
+            answer["group"],
+            door.ask("GET", "/health?strict=true", None).status
+        )
+    };
+    assert_eq!([&a, &b].map(health), [r#""ok" "ok" 200"#, r#""degraded" "failed" 503"#]);
+    site.apply("a", &site.target(&initiators(&[ONE]))).expect_success();
+    assert_eq!(health(&b), health(&a));
 }
 
 /// `LUNKEEP_RELEASED/0.1.1` may have that release. Otherwise a gateway without `group` stands for it.
@@ -380,9 +395,10 @@ fn lost_configuration_is_not_replaced_by_an_old_file() {
 
     let three = "iqn.2026-11.org.example:three";
     let file = site.folder.write("restored.toml", shown.replace(ONE, three));
-    PROGRAMS
-        .target(["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()])
-        .expect_success();
+    let restore = ["group", "restore", "--json", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()];
+    let restored: serde_json::Value =
+        serde_json::from_str(&PROGRAMS.target(restore).expect_success()).unwrap();
+    assert_eq!(restored["version"], PROGRAMS.ctl(&a, &["group", "show"])["version"]);
     let b = site.start("b", &old);
     for gateway in [&a, &b] {
         wait_for("the restored rules apply", || site.login(gateway, three, None));
@@ -482,4 +498,145 @@ fn saved_access_reaches_every_gateway() {
         assert_eq!(PROGRAMS.ctl(gateway, &["status"])["temporary"].to_string(), "[]");
     }
     assert!(!site.ctl("b", &["group", "show"]).expect_success().contains(SECRETS[0]));
+}
+
+/// The shared state of the image d0.
+fn state(site: &Site) -> serde_json::Value {
+    let id = site.pool.rbd_json(&["info", &site.pool.spec("d0")])["id"].as_str().unwrap().to_owned();
+    let get = ["-p", site.pool.name(), "get", &format!("lunkeep.lun.{id}"), "-"];
+    let text = site.pool.run("rados", &get).expect_success();
+    serde_json::from_str(text.split_once('\n').unwrap().1).unwrap()
+}
+
+fn client_of(site: &Site, gateway: &str) -> String {
+    state(site)["gateways"][gateway]["instance"]["address"].as_str().unwrap().to_owned()
+}
+
+/// Makes a change through gateway a while the owner b is paused, with a write waiting in b's socket. With `delay`,
+/// an entry that is about to expire keeps a from making a lasting one.
+fn paused_owner_is_shut_out(change: &[&str], delay: bool) {
+    let Some(site) = Site::new() else { return };
+    let limits = "[limits]\nping_interval = 300";
+    let (_a, mut b) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("b", limits));
+    site.ctl("a", &["gateway", "move", "0", "b"]).expect_success();
+    let client = client_of(&site, "b");
+    let mut peer = site.login(&b, TWO, None).unwrap();
+    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
+    b.daemon().signal(Signal::STOP);
+    if delay {
+        site.pool.ceph(&["osd", "blocklist", "add", &client, "12"]);
+    }
+    site.ctl("a", change).expect_success();
+    assert_eq!(state(&site)["to_blocklist"].to_string(), "[]");
+    let blocklist = site.pool.ceph(&["osd", "blocklist", "ls"]);
+    let mut write = peer.command_frame(0, &rw10(0x2a, 0, 1), 0xa1, 512);
+    write.data = vec![7; 512];
+    peer.send(&write);
+    b.daemon().signal(Signal::CONT);
+    assert!(blocklist.contains(&client), "{client}: {blocklist}");
+    b.wait_for_log("configuration reloaded");
+    assert_eq!(site.pool.export("d0")[..512], [0; 512]);
+}
+
+#[test]
+fn removal_blocklists_a_paused_owner() {
+    paused_owner_is_shut_out(&["--save", "lun", "remove", "0"], false);
+}
+
+#[test]
+fn revocation_blocklists_a_paused_owner() {
+    if !full() {
+        return skip("", "waits for missed heartbeats: tests/run --full");
+    }
+    paused_owner_is_shut_out(&["access", "revoke", TWO, "--end-sessions"], true);
+}
+
+/// The users of a and b share only the pool of LUN 1.
+#[test]
+fn gateways_with_one_lun_in_common_share_their_numbers() {
+    if !full() {
+        return skip("", "needs three pools: tests/run --full");
+    }
+    let (Some(mut site), Some(own), Some(other)) = (Site::new(), Pool::shared(), Pool::shared()) else {
+        return;
+    };
+    let mut command = |name: &str, first: &Pool| {
+        let (user, keyring) =
+            (format!("{}-{name}", site.pool.name()), site.folder.name(&format!("{name}.key")));
+        let osd = format!("profile rbd pool={}, profile rbd pool={}", first.name(), site.pool.name());
+        let client = format!("client.{user}");
+        site.pool.ceph(&[
+            "auth",
+            "get-or-create",
+            &client,
+            "mon",
+            "profile rbd",
+            "osd",
+            &osd,
+            "-o",
+            &keyring,
+        ]);
+        site.user = format!("ceph_id = '{user}'\nceph_keyring = '{keyring}'");
+        let luns = format!("lun = [{{ path = '{}', size = '4M' }}, ", first.image("first"));
+        let text = format!("single_path = ['{ONE}']\n{}", site.target("").replace("lun = [", &luns));
+        site.command(PROGRAMS.target, name, &text)
+    };
+    let _a = Target::start(command("a", &own));
+    let said = run(&mut command("b", &other), PATIENCE).expect_failure();
+    assert!(said.contains("may know LUN 0"), "{said}");
+}
+
+/// Logs in without a scan, as a returning QEMU does, and writes.
+fn resumes(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
+    let mut peer = site.login(gateway, initiator, None).unwrap();
+    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
+    let sense = peer.write16(0, 0, &[7; 512], 512).sense_code();
+    assert!(matches!(sense, None | Some((5, 0x25, 0))), "{sense:?}");
+    (sense.is_none(), peer)
+}
+
+#[test]
+fn initiator_of_another_gateway_must_scan_a_reused_number() {
+    let Some(site) = Site::new() else { return };
+    let start = |name: &str, image: &str| {
+        let text = site.target("[limits]\nping_interval = 300").replace("/d0", image);
+        Target::start(site.command(PROGRAMS.target, name, &text))
+    };
+    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
+    let record = || site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
+    let a = start("a", "/old");
+    let (has_written, _peer) = resumes(&site, &a, ONE);
+    assert!(has_written);
+    wait_for("a records the initiator", || record().contains(ONE).then_some(()));
+    a.stop();
+
+    let (b, c) = (start("b", "/new"), start("c", "/new"));
+    site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
+    let (has_written, mut peer) = resumes(&site, &b, ONE);
+    assert!(!has_written && site.pool.export("new")[0] == 0);
+    assert!(resumes(&site, &b, TWO).0, "control");
+
+    // A scan through one gateway counts on all.
+    assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    site.ctl("b", &["gateway", "move", "0", "c"]).expect_success();
+    wait_for("c admits the initiator", || {
+        let (has_written, peer) = resumes(&site, &c, ONE);
+        peer.logout();
+        has_written.then_some(())
+    });
+}
+
+#[test]
+fn stored_known_disks_are_read() {
+    let Some(site) = Site::new() else { return };
+    let fixture = foreign::root().join("fixtures/gateway-known-1.json");
+    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
+    site.pool
+        .run("rados", &["-p", site.pool.name(), "put", &object, fixture.to_str().unwrap()])
+        .expect_success();
+    // The LUN comes after the start.
+    let a = Target::start(site.command(PROGRAMS.target, "a", ""));
+    let disk = format!("{},size=4M", site.pool.image("d0"));
+    site.ctl("a", &["target", "add", &iqn_of(&site.pool), "--disk", &disk]).expect_success();
+    assert_eq!([ONE, TWO].map(|name| resumes(&site, &a, name).0), [false, true]);
 }

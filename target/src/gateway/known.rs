@@ -1,0 +1,174 @@
+//! Shares between gateways which disk each initiator has last used under each LUN number.
+//!
+//! A start may give a number to another disk, and an address that moves may then bring an initiator that only
+//! another gateway has served. With this record it is treated like one that returns to the same server.
+//!
+//! Each namespace with an image of the target has a copy, `lunkeep.known.TARGET`. Copies are merged by time. Every
+//! call may block for as long as Ceph does.
+
+use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
+
+use lunkeep_common::name::IscsiName;
+use serde::{Deserialize, Serialize};
+
+use super::error::{GatewayError, Result};
+use super::{GatewayLun, search};
+use crate::ceph::{Client, ImageName};
+use crate::limits::KNOWN_NEXUSES_MAX;
+use crate::store::known_disks::Disks;
+use crate::store::record::{self, Fault};
+
+const LEN_MAX: usize = 80 << 20;
+
+/// The disks of each initiator, by its name.
+pub(crate) type InitiatorDisks = BTreeMap<String, Disks>;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Use {
+    /// Microseconds since 1970, and later than the entry that this one replaces.
+    at: u64,
+    gateway: String,
+    /// As in [`Disks`].
+    disk: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Stored {
+    initiators: BTreeMap<String, BTreeMap<u16, Use>>,
+}
+
+impl record::Record for Stored {
+    const KIND: &'static str = "gateway known disks";
+    const VERSION: u32 = 1;
+}
+
+impl Stored {
+    fn get(&self, initiator: &str, number: u16) -> Option<&Use> {
+        self.initiators.get(initiator)?.get(&number)
+    }
+
+    fn uses(&self) -> impl Iterator<Item = (&String, u16, &Use)> {
+        self.initiators
+            .iter()
+            .flat_map(|(name, uses)| uses.iter().map(move |(number, it)| (name, *number, it)))
+    }
+
+    /// Takes the later entries of `other`, and forgets the oldest initiators.
+    fn merge(&mut self, other: &Self) {
+        for (initiator, number, new) in other.uses() {
+            if self.get(initiator, number) < Some(new) {
+                self.initiators.entry(initiator.clone()).or_default().insert(number, new.clone());
+            }
+        }
+        let age = |(name, uses): (&String, &BTreeMap<u16, Use>)| {
+            (uses.values().map(|it| it.at).max(), name.clone())
+        };
+        let mut by_age = Vec::from_iter(self.initiators.iter().map(age));
+        by_age.sort();
+        by_age.iter().rev().skip(KNOWN_NEXUSES_MAX).for_each(|(_, name)| drop(self.initiators.remove(name)));
+    }
+}
+
+/// A gateway's view of the record of one target.
+#[derive(Debug)]
+pub(crate) struct KnownRecord {
+    object: String,
+    gateway: String,
+    latest: Stored,
+    /// What [`Self::take_news`] has returned.
+    taken: Stored,
+    /// The version and content of the object in each namespace.
+    copies: BTreeMap<ImageName, (Option<u64>, Stored)>,
+}
+
+/// Access to the namespaces of some LUNs, through their own clients.
+pub(crate) struct Places(BTreeMap<ImageName, Client>);
+
+impl Places {
+    /// Does not block.
+    pub(crate) fn of<'a>(luns: impl IntoIterator<Item = &'a GatewayLun>) -> Self {
+        let clients = luns.into_iter().filter_map(|lun| Some(lun.shared.link().ok()?.object.client.clone()));
+        Self(clients.map(|client| (client.name_of(""), client)).collect())
+    }
+}
+
+/// A damaged object counts as empty, and is replaced.
+fn load(client: &Client, object: &str) -> Result<Stored> {
+    match client.read(object, 0, LEN_MAX).map(|bytes| record::decode(&bytes)) {
+        Err(error) if error.is_not_found() => Ok(Stored::default()),
+        read => read?.or_else(|fault| match fault {
+            Fault::Version(found) => Err(GatewayError::Newer(found)),
+            Fault::Damaged(_) => Ok(Stored::default()),
+        }),
+    }
+}
+
+impl KnownRecord {
+    /// Reads the copies in all pools, since an earlier configuration may have used others.
+    pub(crate) fn read(target: &IscsiName, gateway: String, places: &Places) -> Result<Self> {
+        let object = format!("lunkeep.known.{target}");
+        let (name, known) = (object.clone(), Vec::from_iter(places.0.keys().cloned()));
+        let client = places.0.values().next().ok_or(GatewayError::NotMember)?;
+        let (found, _) =
+            search::everywhere(client, &known, search::TIMEOUT, move |place| load(place, &name))?;
+        let (mut latest, taken, copies): (Stored, _, _) = Default::default();
+        found.iter().for_each(|copy| latest.merge(copy));
+        Ok(Self { object, gateway, latest, taken, copies })
+    }
+
+    /// Reads the copies that have changed, and adds the disks that this gateway's sessions are `using`. A write that
+    /// loses to another gateway's is repeated by the next call.
+    pub(crate) fn exchange(&mut self, places: &Places, using: &InitiatorDisks) -> Result<()> {
+        for (place, client) in &places.0 {
+            let version = match client.xattrs(&self.object) {
+                Err(error) if error.is_not_found() => None,
+                found => found?.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok()),
+            };
+            if self.copies.get(place).is_none_or(|(known, _)| *known != version) {
+                let copy = load(client, &self.object)?;
+                self.latest.merge(&copy);
+                self.copies.insert(place.clone(), (version, copy));
+            }
+        }
+        self.add(using);
+        for (place, client) in &places.0 {
+            let Some(&(version, _)) = self.copies.get(place).filter(|(_, copy)| *copy != self.latest) else {
+                continue;
+            };
+            let bytes = record::encode(&self.latest, 0).ok().filter(|bytes| bytes.len() <= LEN_MAX);
+            let bytes =
+                bytes.ok_or_else(|| GatewayError::Refused(format!("the object {} is full", self.object)))?;
+            client.replace(&self.object, version, version.unwrap_or(0).saturating_add(1), &bytes, &[])?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, using: &InitiatorDisks) {
+        let now = UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0));
+        let mut new = Stored::default();
+        for (initiator, disks) in using {
+            for (&number, &disk) in disks {
+                let old = self.latest.get(initiator, number);
+                if old.is_none_or(|old| old.disk != disk) {
+                    let at = now.max(old.map_or(0, |old| old.at.saturating_add(1)));
+                    let uses = new.initiators.entry(initiator.clone()).or_default();
+                    uses.insert(number, Use { at, gateway: self.gateway.clone(), disk });
+                }
+            }
+        }
+        self.latest.merge(&new);
+    }
+
+    /// What other gateways have recorded since the last call.
+    pub(crate) fn take_news(&mut self) -> InitiatorDisks {
+        let mut news = InitiatorDisks::new();
+        for (initiator, number, new) in self.latest.uses() {
+            if new.gateway != self.gateway && self.taken.get(initiator, number) != Some(new) {
+                news.entry(initiator.clone()).or_default().insert(number, new.disk);
+            }
+        }
+        self.taken.clone_from(&self.latest);
+        news
+    }
+}

@@ -1,0 +1,118 @@
+//! Exchanges the disks that initiators know with the [other gateways](crate::gateway::known).
+//!
+//! A group needs none of this, since it never gives a number to another disk unless it is forced to. As with the
+//! server's own record, a failure is only logged.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use lunkeep_common::name::IscsiName;
+
+use super::membership::blocking;
+use super::state::Manager;
+use crate::gateway::GatewayError;
+use crate::gateway::known::{KnownRecord, Places};
+use crate::iscsi::known_disks::learn;
+use crate::settings::model::ServeSpec;
+use crate::store::known_disks::KnownDisks;
+use crate::volume::lun::{Prepared, PreparedLun, gateway_of};
+
+/// How often the records are compared. A login does not wait for that.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The records of a gateway's targets.
+#[derive(Default)]
+pub(crate) struct KnownRecords(BTreeMap<IscsiName, KnownRecord>);
+
+/// This gateway's name, if it takes part.
+fn gateway(spec: &ServeSpec) -> Option<String> {
+    spec.ceph.gateway.clone().filter(|_| spec.ceph.group.is_none())
+}
+
+/// `None` without an RBD LUN.
+fn places<'a>(luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>) -> Option<Places> {
+    let luns = Vec::from_iter(luns.into_iter().filter_map(|lun| gateway_of(lun)));
+    (!luns.is_empty()).then(|| Places::of(luns))
+}
+
+async fn read(spec: &ServeSpec, target: &IscsiName, places: Option<Places>) -> Option<KnownRecord> {
+    let (gateway, places, name) = (gateway(spec)?, places?, target.clone());
+    let record = blocking(move || KnownRecord::read(&name, gateway, &places)).await;
+    record.inspect_err(|refusal| warn(target, &refusal.reason)).ok()
+}
+
+fn warn(target: &IscsiName, error: &str) {
+    tracing::warn!(%target, %error, "cannot share the disks that initiators have with other gateways");
+}
+
+impl KnownRecords {
+    /// Adds to `known` what other gateways have recorded. Call before the server accepts logins.
+    pub(crate) async fn read(spec: &ServeSpec, prepared: &Prepared, known: &mut KnownDisks) -> Self {
+        let mut records = Self::default();
+        for target in &prepared.targets {
+            if let Some(mut record) = read(spec, &target.name, places(target.luns.values())).await {
+                let changed = learn(known.nexuses.clone().into_iter(), &target.name, &record.take_news());
+                known.nexuses.extend(changed);
+                records.0.insert(target.name.clone(), record);
+            }
+        }
+        records
+    }
+
+    /// Keeps them current from now on.
+    pub(crate) fn keep(mut self, manager: &Arc<Manager>) {
+        let Some(gateway) = gateway(&manager.configuration.active()) else { return };
+        let (logins, manager) = (manager.server.known_disks_savers().add(), Arc::downgrade(manager));
+        let work = move || {
+            let mut errors = BTreeMap::new();
+            while let Some(targets) =
+                manager.upgrade().map(|it| Vec::from_iter(it.inventory().keys().cloned()))
+            {
+                // Only a local copy counts as saved, so the requests are dropped.
+                drop(logins.recv_timeout(INTERVAL));
+                logins.try_iter().for_each(drop);
+                for target in targets {
+                    let error =
+                        self.exchange(&manager, &gateway, &target).err().map(|error| error.to_string());
+                    if errors.insert(target.clone(), error.clone()).flatten() != error {
+                        error.iter().for_each(|error| warn(&target, error));
+                    }
+                }
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("known-disks".into()).spawn(work) {
+            tracing::warn!(%error, "cannot share the disks that initiators have with other gateways");
+        }
+    }
+
+    fn exchange(
+        &mut self,
+        manager: &Weak<Manager>,
+        gateway: &str,
+        target: &IscsiName,
+    ) -> Result<(), GatewayError> {
+        // Hold no LUN while Ceph may hang.
+        let found = |manager: Arc<Manager>| {
+            Some((places(manager.served_luns(target).values())?, manager.server.clone()))
+        };
+        let Some((places, server)) = manager.upgrade().and_then(found) else { return Ok(()) };
+        let record = match self.0.entry(target.clone()) {
+            Entry::Occupied(record) => record.into_mut(),
+            Entry::Vacant(new) => new.insert(KnownRecord::read(target, gateway.into(), &places)?),
+        };
+        let exchanged = record.exchange(&places, &server.disks_in_use(target));
+        server.learn_disks(target, &record.take_news());
+        exchanged
+    }
+}
+
+impl Manager {
+    /// Must precede serving `luns` in `target`.
+    pub(super) async fn read_known_disks(&self, target: &IscsiName, luns: &BTreeMap<u16, Arc<PreparedLun>>) {
+        if let Some(mut record) = read(&self.configuration.active(), target, places(luns.values())).await {
+            self.server.learn_disks(target, &record.take_news());
+        }
+    }
+}
