@@ -27,7 +27,8 @@ pub(super) fn disk_of(unit: &Unit) -> u64 {
     let naa = unit.config.device.identity.naa.iter();
     let naa = naa.fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte));
     // Include the block size, since the same block addresses mean different data with another size.
-    naa ^ u64::from(unit.backend.geometry().logical_block ^ 512) ^ unit.config.reservations.store.medium()
+    naa ^ u64::from(unit.backend.geometry().logical_block ^ 512)
+        ^ unit.config.reservations.store.medium().unwrap_or(0)
 }
 
 pub(super) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {

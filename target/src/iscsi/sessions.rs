@@ -138,13 +138,17 @@ impl Sessions {
         let seen = session.view.now();
         let mut tables = self.tables();
         let had_nexus = tables.by_key.extract_if(|_, present| present.nexus == session.nexus).count() > 0;
-        if let (true, Some(target)) = (had_nexus, &session.target)
-            && !session.has_left.load(Ordering::Relaxed)
-        {
-            let node = node_name_of(&session.initiator, target);
-            let mut disks = tables.absent.take(&node);
+        let (true, Some(target)) = (had_nexus, &session.target) else { return };
+        let node = node_name_of(&session.initiator, target);
+        let mut disks = tables.absent.take(&node);
+        let may_return = !session.has_left.load(Ordering::Relaxed);
+        // Test suites replace tgtd's files all the time, scan in one session, and do their I/O in the next.
+        let is_tgtd = || seen.units.values().any(|unit| unit.config.reservations.store.medium().is_some());
+        if may_return || !disks.is_empty() && is_tgtd() {
             seen.add_to(&mut disks);
-            tables.absent.keep(node, disks);
+        }
+        tables.absent.keep(node, disks);
+        if may_return {
             tables.absent.keep(name_of(&session.initiator, target), seen.known_disks());
         }
     }

@@ -151,10 +151,10 @@ pub trait LunStateStore: Debug + Send + Sync {
         None
     }
 
-    /// Tells apart the disks that have had this state, where initiators must not take them for one.
+    /// Under `tgtd`, tells apart the files that have had this state.
     #[doc(hidden)]
-    fn medium(&self) -> u64 {
-        0
+    fn medium(&self) -> Option<u64> {
+        None
     }
 }
 

@@ -91,7 +91,7 @@ impl LunStateStore for MarkedState {
         self.store.claims()
     }
 
-    fn medium(&self) -> u64 {
-        self.file.inode.rotate_left(32) ^ self.file.born.unwrap_or(0)
+    fn medium(&self) -> Option<u64> {
+        Some(self.file.inode.rotate_left(32) ^ self.file.born.unwrap_or(0))
     }
 }

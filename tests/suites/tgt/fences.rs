@@ -150,6 +150,10 @@ fn returning_initiator_does_not_use_a_replaced_file() {
         assert_eq!(fs::read(rig.folder.file("lab/disk")).unwrap()[0], 0);
         assert_eq!(peer.command_in(1, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
         assert_eq!(peer.write_blocks(1, 0, &[7; 512], 512).status, 0);
+        // As iscsi-test-cu does.
+        peer.logout();
+        let (sense, peer) = returns();
+        assert_eq!(sense, None, "the next session need not scan");
         sessions.push(peer);
     }
 }
