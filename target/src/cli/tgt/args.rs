@@ -317,7 +317,7 @@ mod tests {
     fn unused_options_are_refused() {
         for (line, reason) in [
             ("-m lu -o new -t 1 -l 1 -b a --bsopts x", "option '-S'"),
-            ("-m lu -o new -t 1 -l 1 -b a --params readonly=1", "option '-P'"),
+            ("-m lu -o new -t 1 -l 1 -b a --params removable=1", "only readonly=1"),
             ("-m lu -o update -t 1 -l 1 --blocksize 4096", "option '-y'"),
             ("-m lu -o new -t 1 -l 1 -b a -Y cd", "device type cd"),
             ("-m target -o stat -t 1", "stat not supported"),
