@@ -15,6 +15,10 @@ pub const LOCK_HOLDERS_NAMED_MAX: usize = 4;
 /// names fits, so a larger file was not written by Lunkeep.
 pub const STATE_FILE_LEN_MAX: u64 = 2 << 20;
 
+/// Maximum length of a backup's manifest. Its content comes from one response of the control API.
+#[cfg(feature = "cli")]
+pub(crate) const BACKUP_MANIFEST_LEN_MAX: u64 = 2 * CONTROL_ANSWER_LEN_MAX as u64;
+
 /// Files in one chain of differencing disks. A read may traverse all of them; typical chains have a handful.
 pub const MAX_CHAIN_DEPTH: usize = 64;
 

@@ -12,6 +12,7 @@ mod api {
 }
 
 mod compat {
+    mod backup;
     mod cache_record;
     mod cluster;
     mod fixture;

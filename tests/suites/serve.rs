@@ -6,6 +6,8 @@ mod access;
 mod administration;
 #[path = "serve/api.rs"]
 mod api;
+#[path = "serve/backup.rs"]
+mod backup;
 #[path = "serve/clones.rs"]
 mod clones;
 #[path = "serve/control.rs"]

@@ -3,6 +3,7 @@
 //! Each command is a module with its arguments (a clap `Args`) and a `run` that returns an [`Exit`]. Printing
 //! is in [`output`]; the lower layers do the work.
 
+mod backup;
 pub(crate) mod ceph_flags;
 pub mod ctl;
 pub mod exit;
@@ -47,6 +48,7 @@ pub enum Command {
 fn command() -> clap::Command {
     Cli::command()
         .mut_subcommand("serve", serve::IoArgs::add_to)
+        .subcommand(backup::BackupArgs::command())
         .subcommand(import::ImportArgs::command())
         .subcommand(group::GroupArgs::command())
         .subcommands(tgt::commands())
@@ -55,12 +57,16 @@ fn command() -> clap::Command {
 /// A command line. [`Command`] is released, and so cannot gain a variant.
 enum Parsed {
     Released(Box<(Cli, serve::IoArgs)>),
+    Backup(backup::BackupArgs),
     Import(import::ImportArgs),
     Group(group::GroupArgs),
 }
 
 fn parse() -> Result<Parsed, clap::Error> {
     let matches = command().try_get_matches()?;
+    if let Some(matches) = matches.subcommand_matches("backup") {
+        return backup::BackupArgs::from_arg_matches(matches).map(Parsed::Backup);
+    }
     if let Some(matches) = matches.subcommand_matches("import") {
         return import::ImportArgs::from_arg_matches(matches).map(Parsed::Import);
     }
@@ -85,6 +91,7 @@ fn run() -> ExitCode {
     }
     let (cli, io) = match parse() {
         Ok(Parsed::Released(parsed)) => *parsed,
+        Ok(Parsed::Backup(args)) => return backup::run(&args).into(),
         Ok(Parsed::Import(args)) => return import::run(args).into(),
         Ok(Parsed::Group(args)) => return group::run(&args).into(),
         Err(error) => {

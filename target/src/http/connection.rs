@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::page::Page;
 use super::pages::PAGES;
-use super::routes::TRACE;
+use super::routes::{BACKUPS, TRACE};
 use super::routes::{ROUTES, Route};
 use super::visitor::Visitor;
 use crate::limits::CONTROL_BODY_LEN_MAX;
@@ -160,6 +160,10 @@ async fn answer_to(
     // A trace starts a capture in the session, and shows what initiators send.
     if matches!(rights, Rights::Public | Rights::Read) && (is_change || path == TRACE) {
         let reason = "this token is read-only".into();
+        return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
+    }
+    if visitor.peer.is_some() && path.starts_with(BACKUPS) {
+        let reason = "backups are made through the control socket".into();
         return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
     }
     if rights == Rights::Operate && is_change && !OPERATIONS.iter().any(|allowed| path.starts_with(allowed)) {

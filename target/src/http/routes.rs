@@ -15,6 +15,7 @@ use crate::manager::refusal::Refusal;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
 use crate::manager::{connections, detach, gateways, group, health, io, listing, model, save};
+use crate::volume::backup::model as backup;
 
 /// The future that a handler returns.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
@@ -65,6 +66,9 @@ macro_rules! route {
 
 /// The one GET that the read-only token does not allow.
 pub(super) const TRACE: &str = "/v1/sessions/trace";
+
+/// The beginning of the paths that only the control socket serves, since their responses have secrets.
+pub(super) const BACKUPS: &str = "/v1/backups/";
 
 /// All routes.
 pub static ROUTES: &[Route] = &[
@@ -143,6 +147,10 @@ pub static ROUTES: &[Route] = &[
         "Delete a snapshot; the response comes when its files are merged"),
     route!(POST "/v1/snapshots/cancel" cancel_merge(DELETE_SNAPSHOT: snapshots::DeleteSnapshot) -> SNAPSHOT_CHANGED: snapshots::SnapshotChanged,
         "Stop the merge of a snapshot that is being deleted"),
+    route!(POST "/v1/backups/freeze" freeze_luns(BACKUP_REQUEST: backup::BackupRequest) -> FROZEN: backup::Frozen,
+        "For `backup create`, on the control socket only: freeze LUNs at one instant, and describe them"),
+    route!(POST "/v1/backups/release" release_backup(BACKUP_REQUEST: backup::BackupRequest) -> BACKUP_RELEASED: backup::BackupReleased,
+        "For `backup create`, on the control socket only: delete the snapshots that a backup directory no longer needs"),
     route!(GET "/v1/gateways" gateways(NOTHING: model::Nothing) -> GATEWAYS: gateways::Gateways,
         "List the gateways and the LUNs that they own"),
     route!(GET "/v1/group" show_group(NOTHING: model::Nothing) -> GROUP_CONFIGURATION: group::GroupConfiguration,

@@ -89,6 +89,15 @@ mod generate;
     must("file", Text, "Absolute path of a configuration file on the server. Its targets, `[discovery]` and `single_path` are used"),
     may("force", Flag, "Reuse LUN numbers although logged-in initiators have seen other disks under them"),
 ]};
+#[rustfmt::skip] pub(super) static BACKUP_RELEASED: Schema = Schema { name: "BackupReleased", about: "The result of deleting the snapshots that a backup directory no longer needs.", fields: &[
+    must("notes", List(&Text), "Why some of them stay"),
+]};
+#[rustfmt::skip] pub(super) static BACKUP_REQUEST: Schema = Schema { name: "BackupRequest", about: "The LUNs of a backup, and the snapshots that its directory still needs.", fields: &[
+    may("exclude", List(&Text), "Targets and LUNs to leave out"),
+    may("keep", List(&Text), "Snapshots of the series that stay, each as `NAA/NAME`. Its others are deleted"),
+    may("only", List(&Text), "Targets and LUNs to include; empty: all"),
+    must("series", Text, "Eight hexadecimal digits that identify the backup directory"),
+]};
 #[rustfmt::skip] pub(super) static CHANGE_ACCESS: Schema = Schema { name: "ChangeAccess", about: "A change to access rules, which is applied as a whole or not at all. Removals come before additions.", fields: &[
     may("allow_from", List(&Text), "The networks from which all logins must come; empty: any; absent: unchanged"),
     may("discovery", Flag, "Change discovery instead of a target. It has only `allow_from` and CHAP"),
@@ -223,6 +232,21 @@ mod generate;
     may("session", Number(65535), "The session's handle (TSIH)"),
     may("target", Text, "Every session of this target"),
 ]};
+#[rustfmt::skip] pub(super) static FROZEN: Schema = Schema { name: "Frozen", about: "The LUNs of a server at one instant.", fields: &[
+    must("config", Object(&SAVED_CONFIG), "The server's configuration"),
+    must("created", Number(u64::MAX), "The instant, in seconds since 1970"),
+    must("luns", List(&Object(&FROZEN_LUN)), "One entry for each disk, even if several targets export it"),
+    must("notes", List(&Text), "Remarks for the user"),
+]};
+#[rustfmt::skip] pub(super) static FROZEN_LUN: Schema = Schema { name: "FrozenLun", about: "A LUN's content in a file that does not change.", fields: &[
+    must("disk", Object(&SAVED_DISK), "What a backup records of it"),
+    must("format", Text, "Its format"),
+    must("inode", Number(u64::MAX), "Its inode number"),
+    may("layer", Object(&LAYER), "Set if the file is a snapshot"),
+    must("parents", List(&Text), "Its parents"),
+    must("path", Text, "The file"),
+    must("temporary", Flag, "Whether the file is a reflink copy, which the client removes"),
+]};
 #[rustfmt::skip] pub(super) static GATEWAY: Schema = Schema { name: "Gateway", about: "A gateway.", fields: &[
     must("drained", Flag, "Whether LUNs are kept off it"),
     must("luns", List(&Text), "The LUNs that it owns"),
@@ -304,6 +328,10 @@ mod generate;
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     may("path", Text, "Absolute path of the image; absent: the ejected one"),
     may("read_only", Flag, "Reject writes"),
+]};
+#[rustfmt::skip] pub(super) static LAYER: Schema = Schema { name: "Layer", about: "A snapshot in the chain of a served image.", fields: &[
+    must("identity", Text, "The identity in its file"),
+    must("snapshot", Text, "The snapshot's name, which is random"),
 ]};
 #[rustfmt::skip] pub(super) static LIMIT_LUN: Schema = Schema { name: "LimitLun", about: "The I/O limits of a LUN.", fields: &[
     may("bandwidth", Number(u64::MAX), "Bytes per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit"),
@@ -537,6 +565,26 @@ mod generate;
     must("file", Text, "The file"),
     must("notes", List(&Text), "The gateways of a group that have not applied them yet"),
     must("saved", List(&Text), "The changes"),
+]};
+#[rustfmt::skip] pub(super) static SAVED_CONFIG: Schema = Schema { name: "SavedConfig", about: "A configuration that serves the restored images.", fields: &[
+    must("secrets", List(&Text), "The contents of the files `lab.toml.secrets/1` and following, in Base64"),
+    must("text", Text, "The text of `lab.toml`"),
+]};
+#[rustfmt::skip] pub(super) static SAVED_DISK: Schema = Schema { name: "SavedDisk", about: "A LUN without its content.", fields: &[
+    must("fenceable", Flag, "Whether a node could be fenced from it: it is writable, or has registrations"),
+    must("logical_block", Number(u32::MAX as u64), "Its logical block size"),
+    must("lun", Text, "Its first address, as `TARGET/NUMBER`"),
+    must("name", Text, "The name of its restored image, without `.vhdx`"),
+    must("physical_block", Number(u32::MAX as u64), "Its physical block size"),
+    must("size", Number(u64::MAX), "Its size in bytes"),
+    must("state", Object(&SAVED_STATE), "Its identity and other state"),
+    must("state_directory", Text, "Where the server keeps that state"),
+]};
+#[rustfmt::skip] pub(super) static SAVED_STATE: Schema = Schema { name: "SavedState", about: "The state of a LUN, without its reservations.", fields: &[
+    must("claims", Text, "Its metadata area without trailing zeros, in Base64"),
+    must("naa", Text, "The stored NAA designator"),
+    may("parameters", Text, "The record of its saved mode pages and identifying information"),
+    must("serial", Text, "The stored serial number"),
 ]};
 #[rustfmt::skip] pub(super) static SESSION: Schema = Schema { name: "Session", about: "A session.", fields: &[
     must("bytes_read", Number(u64::MAX), "Bytes sent to the initiator"),

@@ -1,5 +1,6 @@
 //! `ctl snapshot`, which changes all writable LUNs of a target, and `lun snapshot` and `lun reset`, which change one.
 
+mod backup;
 pub(crate) mod model;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +8,7 @@ use std::ops::Deref;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use lunkeep_common::name::IscsiName;
 
 use self::model::{SnapshotChanged, SnapshotFile, TargetSnapshot};
@@ -29,7 +30,7 @@ use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
 use crate::volume::media;
 use crate::volume::parallel::parallel_map;
 use crate::volume::recovery::settle;
-use crate::volume::snapshots::transaction::{ABORTED, Outcome, Participant, Transaction};
+use crate::volume::snapshots::transaction::{ABORTED, Outcome, Participant, Transaction, Voter};
 use crate::volume::snapshots::tree::Tree;
 use crate::volume::snapshots::{Volume, delete, replace, space};
 
@@ -80,6 +81,14 @@ impl Member {
         Refusal::conflict(format!("LUN {}: {reason}; nothing was changed", self.named.name()))
     }
 }
+
+/// A LUN that pauses with the members of a transaction, but keeps its files.
+struct Guest {
+    named: Named,
+    work: Box<GuestWork>,
+}
+
+type GuestWork = dyn FnOnce(&PreparedLun, Voter) -> Result<(), VolumeError> + Send + Sync;
 
 /// The writable LUNs of a target.
 struct Group {
@@ -277,7 +286,7 @@ impl Manager {
                 parent: trees.iter().find_map(|tree| tree.parent(name)).map(Into::into),
                 state: state.into(),
                 current: !is_deleting
-                    && group.entries(name).all(|(member, _)| member.current().as_ref() == Some(name)),
+                    && group.entries(name).all(|(member, _)| member.chosen().as_ref() == Some(name)),
                 progress,
                 files: group.entries(name).map(file).collect(),
             });
@@ -316,8 +325,14 @@ impl Manager {
         let (luns, created) = (group.members.len(), HostEnvironment.unix_time());
         let action = Action::Create { name: name.into(), luns, created };
         let event = format!("snapshot {name} created");
-        self.transact(&group.members, action, MediumChange::Same, &event, std::iter::repeat(replace::create))
-            .await
+        self.transact(
+            (&group.members, Vec::new()),
+            action,
+            MediumChange::Same,
+            &event,
+            std::iter::repeat(replace::create),
+        )
+        .await
     }
 
     /// The group of one LUN, whose image must be a writable file.
@@ -350,10 +365,12 @@ impl Manager {
         named.refuse_rbd("use `lun snapshot` and `snapshot revert`, or make a new clone")?;
         named.lun.image().builtin().map_err(Refusal::conflict)?;
         let changed = named.changed();
-        if !media::is_child(&named.lun) {
+        if !media::is_child(&named.lun)
+            || Member::load(named.clone(), &self.parents)?.chosen_parent().is_none()
+        {
             let path = changed.path.display();
             return Err(Refusal::conflict(format!(
-                "{path} is not a differencing disk, so it has no parent to reset to"
+                "{path} is not a differencing disk, or only because of a backup, so it has no parent to reset to"
             )));
         }
         self.revert(&self.alone(named)?, None, request.force).await?;
@@ -375,14 +392,21 @@ impl Manager {
         }
         group.flush();
         let event = name.map_or("reset to its parent".into(), |name| format!("reverted to snapshot {name}"));
-        self.transact(&group.members, Action::Revert, MediumChange::Replaced { force }, &event, work).await
+        self.transact(
+            (&group.members, Vec::new()),
+            Action::Revert,
+            MediumChange::Replaced { force },
+            &event,
+            work,
+        )
+        .await
     }
 
-    /// Runs `action` on all `members`. `work` makes the change of one LUN, and calls [`Participant::commit`]
+    /// Runs `action` on all `members`. `work` makes the change of one LUN, and calls [`Voter::commit`]
     /// while its I/O is paused.
     async fn transact<W>(
         &self,
-        members: &[Member],
+        (members, guests): (&[Member], Vec<Guest>),
         action: Action,
         change: MediumChange,
         event: &str,
@@ -392,12 +416,11 @@ impl Manager {
         W: FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), VolumeError> + Send + 'static,
     {
         let volumes: Vec<&Volume> = members.iter().map(Deref::deref).collect();
-        let Some(first) = volumes.first() else { return Ok(()) };
         if !matches!(action, Action::Create { .. }) {
             space::use_reserves(&volumes.iter().map(|volume| &*volume.image).collect::<Vec<_>>());
         }
-        let transaction =
-            Transaction::new(first, volumes.len()).map_err(|error| Refusal::failed(error.to_string()))?;
+        let transaction = Transaction::new(volumes.first().copied(), volumes.len() + guests.len())
+            .map_err(|error| Refusal::failed(error.to_string()))?;
         let mut errors = match transaction.prepare(&volumes, &action) {
             Ok(participants) => {
                 let changes =
@@ -406,7 +429,16 @@ impl Manager {
                             work(lun, parents, participant)
                         })
                     });
-                join_all(changes.collect::<Vec<_>>()).await.into_iter().filter_map(Result::err).collect()
+                let visits =
+                    guests.into_iter().map(|Guest { named, work }| {
+                        let voter = transaction.voter();
+                        async move {
+                            self.change_as(&named, change, false, event, |lun, _| work(lun, voter)).await
+                        }
+                    });
+                let (changes, visits) = (changes.collect::<Vec<_>>(), visits.collect::<Vec<_>>());
+                let (changed, visited) = join(join_all(changes), join_all(visits)).await;
+                changed.into_iter().chain(visited).filter_map(Result::err).collect()
             }
             Err(error) => vec![Refusal::from(error)],
         };
@@ -452,7 +484,7 @@ impl Manager {
         if !request.partial || request.name.is_none() {
             group.refuse_hung()?;
         }
-        let name = request.name.or_else(|| group.members.iter().find_map(|member| member.current()));
+        let name = request.name.or_else(|| group.members.iter().find_map(|member| member.chosen()));
         let name =
             name.ok_or_else(|| Refusal::absent(format!("target {} has no current snapshot", group.target)))?;
         if group.entries(&name).any(|(_, entry)| entry.deleting) {
@@ -513,7 +545,7 @@ impl Manager {
         let work: Vec<_> = work.collect();
         group.flush();
         let (action, event) = (Action::Delete { name: name.clone() }, format!("snapshot {name} deleted"));
-        self.transact(&group.members, action, MediumChange::Same, &event, work).await?;
+        self.transact((&group.members, Vec::new()), action, MediumChange::Same, &event, work).await?;
         Ok(group.changed(name))
     }
 

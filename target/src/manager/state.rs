@@ -87,6 +87,7 @@ impl ServedTarget {
 }
 
 /// An existing LUN, resolved from its name in a request.
+#[derive(Clone)]
 pub(crate) struct Named {
     pub(crate) target: IscsiName,
     pub(crate) number: u16,

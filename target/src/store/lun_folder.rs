@@ -26,6 +26,8 @@ use crate::image::{Access, raw};
 
 mod moves;
 mod place;
+#[cfg(feature = "cli")]
+pub(crate) mod saved;
 mod verdict;
 
 const IDENTITY: &str = "identity.json";

@@ -147,6 +147,24 @@ pub(crate) fn name_of(image: &Path, file: &Path) -> Option<String> {
     (!name.is_empty() && file.parent() == image.parent()).then(|| name.to_owned())
 }
 
+/// The beginning of the names of the snapshots that the backup directory `series` takes.
+pub(crate) fn backup_prefix(series: &str) -> String {
+    format!("backup-{series}-")
+}
+
+/// Whether a backup has taken the snapshot `name`. Such a snapshot only records what changes until the next
+/// backup, so a reset or a revert without a name passes over it.
+pub(crate) fn is_backup(name: &str) -> bool {
+    let is_tag = |tag: &str| tag.len() == 8 && tag.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let tags = name.strip_prefix("backup-").and_then(|tags| tags.split_once('-'));
+    tags.is_some_and(|(series, own)| is_tag(series) && is_tag(own))
+}
+
+/// Whether `file` is a snapshot that a backup has taken of `image`.
+pub(crate) fn is_backup_of(image: &Path, file: &Path) -> bool {
+    name_of(image, file).is_some_and(|name| is_backup(&name))
+}
+
 /// The images whose catalog may list `file` as a snapshot, each with that catalog and the snapshot's name.
 pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError> {
     let Ok(file) = file.canonicalize() else { return Ok(Vec::new()) };

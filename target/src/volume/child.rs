@@ -13,6 +13,7 @@ use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_childr
 use crate::image::advice::shell;
 use crate::image::{Access, BlockFile, ChildOptions, Environment, Format, chain, decide, vhd, vhdx};
 use crate::limits::MAX_CHAIN_DEPTH;
+use crate::settings::paths::real_name;
 use crate::store::snapshots;
 
 /// Checks that `image` can have a child; `depth` is the number of files in its own chain.
@@ -224,12 +225,14 @@ impl Current<'_> {
         self.replace(None, |_| Ok((0, new)), open)
     }
 
-    /// The path of its parent.
+    /// The path of its parent, apart from the snapshots of backups.
     pub(crate) fn parent(&self) -> Result<PathBuf, VolumeError> {
         let lineage = self.parents.lineage(self.file).map_err(at(self.path))?;
         let content: Arc<dyn BlockFile> = self.file.clone();
         let (ancestors, broken) = chain::ancestors(self.format, &content, &lineage);
-        match (ancestors.into_iter().next(), broken) {
+        let image = real_name(self.path);
+        let is_chosen = |parent: &chain::Member| !snapshots::is_backup_of(&image, parent.label.as_ref());
+        match (ancestors.into_iter().find(is_chosen), broken) {
             (Some(parent), _) => Ok(parent.label.into()),
             (None, Some(error)) => Err(at(self.path)(error)),
             (None, None) => Err(VolumeError::NoParent(self.path.into())),

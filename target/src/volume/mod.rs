@@ -4,6 +4,8 @@
 //! [`clone`] create images from others. [`media`], [`snapshots`] and [`detach`] change the image of a served LUN.
 //! [`dependents`] refuses changes to an image that others are based on.
 
+#[cfg(feature = "cli")]
+pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod child;
 pub(crate) mod clone;

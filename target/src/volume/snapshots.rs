@@ -21,7 +21,7 @@ use super::lun::{LunImage, PreparedLun};
 use crate::backend::MergingDisk;
 use crate::backend::file::{ParentFolders, host_children};
 use crate::image::{Disk as _, Format};
-use crate::store::snapshots::{Catalog, Entry, file_of, name_of};
+use crate::store::snapshots::{Catalog, Entry, file_of, is_backup_of, name_of};
 
 /// A served image with its parents and snapshots.
 pub(crate) struct Volume {
@@ -65,6 +65,16 @@ impl Volume {
     /// The snapshot that the image is based on.
     pub(crate) fn current(&self) -> Option<String> {
         name_of(&self.image, self.chain.first()?)
+    }
+
+    /// The image's parent, apart from the snapshots of backups.
+    pub(crate) fn chosen_parent(&self) -> Option<&PathBuf> {
+        self.chain.iter().find(|file| !is_backup_of(&self.image, file))
+    }
+
+    /// The snapshot that a revert without a name returns to.
+    pub(crate) fn chosen(&self) -> Option<String> {
+        name_of(&self.image, self.chosen_parent()?)
     }
 }
 

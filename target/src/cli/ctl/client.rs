@@ -59,11 +59,11 @@ pub(in crate::cli) enum Failure {
 }
 
 impl Failure {
-    pub(super) fn invalid_response(error: impl Display) -> Self {
+    pub(in crate::cli) fn invalid_response(error: impl Display) -> Self {
         Self::Nonsense(error.to_string())
     }
 
-    pub(super) const fn exit(&self) -> Exit {
+    pub(in crate::cli) const fn exit(&self) -> Exit {
         match self {
             Self::Usage(_) => Exit::Usage,
             Self::Unreachable { .. } => Exit::Unreachable,

@@ -69,7 +69,7 @@ const VARIABLE: &str = "LUNKEEP_CONTROL";
 
 /// Where the control socket is.
 #[derive(Debug, Args)]
-struct Place {
+pub(super) struct Place {
     /// Control socket path printed by `serve` [default: the environment variable LUNKEEP_CONTROL, or this user's only running server]
     #[arg(long, value_name = "PATH", global = true, conflicts_with_all = ["state", "image"])]
     socket: Option<PathBuf>,
@@ -161,7 +161,7 @@ struct ReloadArgs {
 }
 
 impl Place {
-    fn socket(&self) -> Result<PathBuf, String> {
+    pub(super) fn socket(&self) -> Result<PathBuf, String> {
         match (&self.socket, &self.state, &self.image) {
             (Some(socket), ..) => Ok(socket.clone()),
             (None, Some(state), _) => Ok(state.join(address::NAME)),

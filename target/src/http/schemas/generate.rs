@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 use crate::manager::access::model as access;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::{connections, detach, gateways, group, health, io, listing, model, refusal, save};
+use crate::volume::backup::model as backup;
 
 const HEADER: &str = "\
 //! The schema of each request and response. Generated from their types by `schemas/generate.rs`; do not edit.
@@ -30,6 +31,7 @@ fn definitions() -> Map<String, Value> {
     }
     add! {
         access::{AccessAsked, AccessChanged, AccessRules, ChangeAccess, LoginAsked, TargetLogin}
+        backup::{BackupReleased, BackupRequest, Frozen}
         connections::{CloseConnection, Connections, ConnectionsClosed}
         detach::{DetachLun}
         gateways::{DrainGateway, Gateways, MoveLun}

@@ -8,6 +8,7 @@
 //!
 //! All LUNs are paused during step 3, which makes a snapshot consistent across them.
 
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -34,7 +35,8 @@ pub(crate) enum Outcome {
 
 pub(crate) struct Transaction {
     id: u64,
-    coordinator: PathBuf,
+    /// `None` if no LUN changes its files, so that there is nothing to record.
+    coordinator: Option<PathBuf>,
     members: usize,
     state: Mutex<State>,
     changed: Condvar,
@@ -56,18 +58,30 @@ impl Transaction {
         action: &Action,
     ) -> Result<Vec<Participant>, StoreError> {
         let prepare = |volume: &&Volume| {
-            let coordinator = relative(&self.coordinator, folder_of(&volume.image));
+            let coordinator = self.coordinator.as_deref().unwrap_or(&volume.image);
+            let coordinator = relative(coordinator, folder_of(&volume.image));
             let pending = Pending { id: self.id, coordinator, format: volume.format, action: action.clone() };
             Catalog { pending: Some(pending.clone()), ..volume.catalog.clone() }.save(&volume.image)?;
-            Ok(Participant { transaction: self.clone(), pending })
+            Ok(Participant { voter: self.voter(), pending })
         };
         volumes.iter().map(prepare).collect()
     }
 
+    /// The role of one of the members that are not volumes.
+    pub(crate) fn voter(self: &Arc<Self>) -> Voter {
+        Voter { transaction: self.clone() }
+    }
+
     /// `coordinator` is the first of the volumes: the others rely on its catalog.
-    pub(crate) fn new(coordinator: &Volume, members: usize) -> Result<Arc<Self>, getrandom::Error> {
+    pub(crate) fn new(coordinator: Option<&Volume>, members: usize) -> Result<Arc<Self>, getrandom::Error> {
         let (id, (state, changed)) = (getrandom::u64()?.max(1), Default::default());
-        Ok(Arc::new(Self { id, coordinator: coordinator.image.clone(), members, state, changed }))
+        Ok(Arc::new(Self {
+            id,
+            coordinator: coordinator.map(|volume| volume.image.clone()),
+            members,
+            state,
+            changed,
+        }))
     }
 
     /// Cleans up. Returns the outcome, if there is one, and the errors of volumes that stay pending.
@@ -89,7 +103,7 @@ impl Transaction {
     }
 
     fn record_commit(&self) -> Outcome {
-        let Err(error) = Catalog::update(&self.coordinator, |catalog| catalog.committed.push(self.id)) else {
+        let Err(error) = self.update(|catalog| catalog.committed.push(self.id)) else {
             return Outcome::Committed;
         };
         match self.forget() {
@@ -100,18 +114,35 @@ impl Transaction {
         }
     }
 
+    fn update(&self, change: impl FnOnce(&mut Catalog)) -> Result<(), StoreError> {
+        self.coordinator.as_ref().map_or(Ok(()), |image| Catalog::update(image, change))
+    }
+
     fn forget(&self) -> Result<(), StoreError> {
-        Catalog::update(&self.coordinator, |catalog| catalog.committed.retain(|id| *id != self.id))
+        self.update(|catalog| catalog.committed.retain(|id| *id != self.id))
+    }
+}
+
+/// The role of a LUN whose files the transaction changes.
+pub(crate) struct Participant {
+    voter: Voter,
+    pub(crate) pending: Pending,
+}
+
+impl Deref for Participant {
+    type Target = Voter;
+
+    fn deref(&self) -> &Voter {
+        &self.voter
     }
 }
 
 /// One LUN's role in the transaction. Dropping it before the commit aborts the transaction.
-pub(crate) struct Participant {
+pub(crate) struct Voter {
     transaction: Arc<Transaction>,
-    pub(crate) pending: Pending,
 }
 
-impl Participant {
+impl Voter {
     /// Waits until all LUNs have called this. Either every participant calls it exactly once, or none does.
     pub(crate) fn wait_for_all(&self) -> Result<(), VolumeError> {
         self.arrive(false)
@@ -156,7 +187,7 @@ impl Participant {
     }
 }
 
-impl Drop for Participant {
+impl Drop for Voter {
     fn drop(&mut self) {
         self.transaction.state().outcome.get_or_insert(Outcome::Aborted(ABORTED.into()));
         self.transaction.changed.notify_all();

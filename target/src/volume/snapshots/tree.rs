@@ -1,16 +1,17 @@
 //! How the snapshots of an image are based on each other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use super::Volume;
 use crate::backend::file::host_children;
 use crate::limits::MAX_CHAIN_DEPTH;
-use crate::store::snapshots::{file_of, name_of};
+use crate::store::snapshots::{file_of, is_backup, name_of};
 
 pub(crate) struct Tree {
     /// Each snapshot, with the one that it is based on.
     parents: BTreeMap<String, Option<String>>,
-    /// The snapshots that the image is based on; `None` during a merge.
+    /// The snapshots that the image is based on, or that branch off its chain; `None` during a merge.
     ancestors: Option<BTreeSet<String>>,
 }
 
@@ -29,7 +30,14 @@ impl Tree {
                 })
                 .find_map(|file| name_of(image, &file))
         };
-        let ancestors = chain.iter().filter_map(|file| name_of(image, file)).collect();
+        // A reset leaves the snapshots of backups as a branch of the golden image.
+        let is_branch = |name: &&String| {
+            let is_parent =
+                |file: &_| host_children::is_child(&file_of(image, name), file, *format).unwrap_or(false);
+            is_backup(name) && chain.iter().map(PathBuf::as_path).any(is_parent)
+        };
+        let branches = catalog.snapshots.iter().map(|entry| &entry.name).filter(is_branch).cloned();
+        let ancestors = chain.iter().filter_map(|file| name_of(image, file)).chain(branches).collect();
         Self {
             parents: catalog
                 .snapshots

@@ -1,0 +1,366 @@
+//! The server's part of a backup: it freezes LUNs of all targets in one transaction, and deletes the snapshots
+//! that a backup directory no longer needs.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Guest, LUNS_MAX, Member};
+use crate::backend::file::{HostEnvironment, bounded, host_children};
+use crate::device::MediumChange;
+use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
+use crate::lun::health::State;
+use crate::manager::changes::{Change, NotNow, Scope};
+use crate::manager::refusal::Refusal;
+use crate::manager::state::{Manager, Named};
+use crate::server::ServerHandle;
+use crate::settings::lun::LunSettings;
+use crate::settings::model::{LunSource, ServeSpec};
+use crate::settings::spec::LunAddress;
+use crate::store::snapshots::{Action, Catalog, backup_prefix, file_of, is_backup};
+use crate::volume::backup::directory::random_tag;
+use crate::volume::backup::manifest::is_name_character;
+use crate::volume::backup::model::{BackupReleased, BackupRequest, Frozen, FrozenLun, Layer, SavedDisk};
+use crate::volume::backup::{config, freeze};
+use crate::volume::child;
+use crate::volume::lun::{LunImage, gateway_of};
+use crate::volume::parallel::parallel_map;
+use crate::volume::recovery::settle;
+use crate::volume::snapshots::replace;
+
+/// How long a backup waits for other changes to its LUNs, such as another directory's backup.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The characters of an image's name that the files of a backup keep.
+const NAME_LEN_MAX: usize = 100;
+
+/// How a LUN's content is kept from changing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    Snapshot,
+    Reflink,
+    ReadOnly,
+}
+
+/// The targets, and the LUNs with a number, that a request names.
+struct Selection {
+    only: Vec<Scope>,
+    exclude: Vec<Scope>,
+}
+
+impl Selection {
+    fn has(&self, lun: &LunAddress) -> bool {
+        let covers =
+            |scope: &Scope| *scope == Scope::Target(lun.target.clone()) || *scope == Scope::Lun(lun.clone());
+        (self.only.is_empty() || self.only.iter().any(covers)) && !self.exclude.iter().any(covers)
+    }
+}
+
+fn refused(lun: &LunAddress, reason: impl std::fmt::Display) -> Refusal {
+    Refusal::conflict(format!(
+        "LUN {lun} cannot be backed up: {reason}. No backup was made; leave the LUN out with `--exclude {lun}`"
+    ))
+}
+
+/// The LUNs without further exports of the same disk.
+fn units(luns: &[Named]) -> Vec<Named> {
+    let mut seen = BTreeSet::new();
+    luns.iter().filter(|named| seen.insert(named.lun.naa)).cloned().collect()
+}
+
+impl Manager {
+    fn selection(&self, request: &BackupRequest) -> Result<Selection, Refusal> {
+        if !is_backup(&format!("{}00000000", backup_prefix(&request.series))) {
+            return Err(Refusal::malformed("`series` must be eight hexadecimal digits"));
+        }
+        let scope = |text: &String| match self.failed_at(text) {
+            Some(address) => Ok(Scope::Lun(address)),
+            None if text.contains('/') || text.parse::<u16>().is_ok() => {
+                Ok(Scope::Lun(self.named(text)?.address()))
+            }
+            None => self.target(Some(text)).map(Scope::Target),
+        };
+        let scopes = |texts: &[String]| texts.iter().map(scope).collect::<Result<_, Refusal>>();
+        Ok(Selection { only: scopes(&request.only)?, exclude: scopes(&request.exclude)? })
+    }
+
+    fn selected_luns(&self, selection: &Selection) -> Vec<Named> {
+        let luns = self.inventoried().into_iter().filter(|(at, _)| selection.has(at));
+        luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }).collect()
+    }
+
+    /// Begins a change of the LUNs that `find` returns, once no other change has them.
+    async fn wait_for(&self, find: impl Fn() -> Vec<Named>) -> Result<(Vec<Named>, Change<'_>), Refusal> {
+        let scopes = |luns: &[Named]| luns.iter().flat_map(Named::touched).collect::<Vec<_>>();
+        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let wanted = scopes(&find());
+            match self.changes.begin(wanted.clone()) {
+                Ok(change) => {
+                    let luns = find();
+                    if scopes(&luns) == wanted {
+                        return Ok((luns, change));
+                    }
+                }
+                Err(NotNow::UnderWay(other)) => {
+                    let over = tokio::time::timeout_at(deadline, self.changes.over(&other)).await;
+                    over.map_err(|_| NotNow::UnderWay(other))?;
+                }
+                Err(ending) => return Err(ending.into()),
+            }
+        }
+    }
+
+    /// How a LUN can be frozen, or why it cannot. Blocks for a bounded time.
+    fn method(&self, named: &Named) -> Result<Method, String> {
+        let LunImage { spec, format, file } = named.lun.image().clone();
+        let health = self.health_of(named).map_err(|refusal| refusal.reason)?.report();
+        if gateway_of(&named.lun).is_some() {
+            return Err("it is an RBD image, which is backed up in Ceph".into());
+        }
+        if health.state >= State::Stalled {
+            return Err(format!("it is {}: {}", health.state.label(), health.reason));
+        }
+        if format == DiskFormat::Nbd {
+            return Err("it is an export of another NBD server, which cannot be kept from changing".into());
+        }
+        let file = file.ok_or("its image is closed")?;
+        if spec.path != named.lun.path {
+            return Err("it has an inserted medium".into());
+        }
+        bounded::call(&spec.path, bounded::ping).map_err(|error| error.to_string())?;
+        let geometry = named.lun.disk.geometry();
+        // The `backup` command reads the frozen file without QEMU.
+        match format.known() {
+            None => Err(format!("it is a {format} image, which only QEMU reads")),
+            Some(Format::Qcow2) if geometry.logical_block != 512 => {
+                Err("it is a qcow2 image with 4096-byte blocks, which only QEMU reads".into())
+            }
+            _ if geometry.read_only => Ok(Method::ReadOnly),
+            _ if file.is_device() => Err("it is a writable block device".into()),
+            Some(Format::Vhd | Format::Vhdx) => Ok(Method::Snapshot),
+            Some(_) => match bounded::call(&spec.path, freeze::probe).flatten() {
+                Ok(()) => Ok(Method::Reflink),
+                Err(error) => Err(format!(
+                    "it is a {format} image, which has no snapshots, and no reflink copy can be made next to it ({error}). \
+                     `image convert` makes it a VHDX while it is not served"
+                )),
+            },
+        }
+    }
+
+    pub(crate) async fn freeze_luns(self: Arc<Self>, request: BackupRequest) -> Result<Frozen, Refusal> {
+        let selection = self.selection(&request)?;
+        let check = |luns: &[Named]| -> Result<Vec<(Named, Method)>, Refusal> {
+            if let Some((at, lun)) = self.failed_luns().iter().find(|(at, _)| selection.has(at)) {
+                return Err(refused(at, format_args!("it is not served: {}", lun.reason)));
+            }
+            let method = |named: Named| match self.method(&named) {
+                Ok(method) => Ok((named, method)),
+                Err(reason) => Err(refused(&named.address(), reason)),
+            };
+            units(luns).into_iter().map(method).collect()
+        };
+        check(&self.selected_luns(&selection))?;
+        // Leftovers of killed runs go first, so that they cannot use up the chain's depth.
+        self.release(&selection, &request).await;
+        let (luns, _under_way) = self.wait_for(|| self.selected_luns(&selection)).await?;
+        let units = check(&luns)?;
+        if units.is_empty() || units.len() > LUNS_MAX {
+            return Err(Refusal::conflict(format!(
+                "a backup has 1 to {LUNS_MAX} LUNs, and {} are selected",
+                units.len()
+            )));
+        }
+        let disks = describe(&units, &self.server)?;
+        let spec = self.restorable(&luns, &units, &disks, &selection)?;
+        let config = config::save(&spec).map_err(Refusal::conflict)?;
+        let tag = random_tag().map_err(|error| Refusal::failed(error.to_string()))?;
+        let (name, created) = (backup_prefix(&request.series) + &tag, HostEnvironment.unix_time());
+        let frozen = self.freeze_units(&units, &name, created).await.and_then(|()| {
+            units
+                .iter()
+                .zip(disks)
+                .map(|((named, method), disk)| self.frozen(named, *method, &name, disk))
+                .collect()
+        });
+        let copies = units.iter().filter(|(_, method)| *method == Method::Reflink);
+        let luns =
+            frozen.inspect_err(|_| copies.for_each(|(named, _)| freeze::remove_copies(&named.lun, &name)))?;
+        let web =
+            spec.web.map(|_| "the backup lacks [web], because the server does not keep its tokens".into());
+        Ok(Frozen { created, config, luns, notes: Vec::from_iter(web) })
+    }
+
+    async fn freeze_units(&self, units: &[(Named, Method)], name: &str, created: u64) -> Result<(), Refusal> {
+        let (mut members, mut guests) = (Vec::new(), Vec::new());
+        for (named, method) in units {
+            match method {
+                Method::ReadOnly => {}
+                Method::Reflink => {
+                    let copy = freeze::copy_of(&named.lun, name);
+                    let work = Box::new(move |lun: &_, voter| freeze::reflink(lun, &copy, &voter));
+                    guests.push(Guest { named: named.clone(), work });
+                }
+                Method::Snapshot => {
+                    settle(&named.lun.path)?;
+                    let member = Member::load(named.clone(), &self.parents)?;
+                    child::may_have_child(&member.image, member.format, named.lun.disk.chain_depth())
+                        .and_then(|()| child::snapshot_path(&member.image, Some(name)))
+                        .map_err(|reason| refused(&named.address(), reason))?;
+                    members.push(member);
+                }
+            }
+        }
+        // Write back first, so that no LUN waits for another's cached data while its I/O is paused.
+        parallel_map(units.iter().map(|(named, _)| &named.lun).collect(), |lun| drop(lun.disk.flush()));
+        let action = Action::Create { name: name.into(), luns: members.len(), created };
+        let (event, work) = (format!("frozen for {name}"), std::iter::repeat(replace::create));
+        self.transact((&members, guests), action, MediumChange::Same, &event, work).await
+    }
+
+    fn frozen(
+        &self,
+        named: &Named,
+        method: Method,
+        name: &str,
+        disk: SavedDisk,
+    ) -> Result<FrozenLun, Refusal> {
+        let (lun, format) = (&named.lun, named.lun.image().format);
+        let files = lun.files(&self.parents);
+        let path = match method {
+            Method::Snapshot => file_of(&lun.path, name),
+            Method::Reflink => freeze::copy_of(lun, name),
+            Method::ReadOnly => lun.path.clone(),
+        };
+        let failed = |error: std::io::Error| Refusal::failed(format!("{}: {error}", path.display()));
+        let inode = match files.first() {
+            // The name may lead to another file by now.
+            Some(file) if method == Method::ReadOnly => file.key().map(|key| key.inode),
+            _ => path.metadata().map(|found| found.ino()),
+        };
+        let identity = format.builtin().filter(|_| method == Method::Snapshot);
+        let identity = identity.map(|format| host_children::identity_at(&path, format));
+        let identity = identity.transpose().map_err(failed)?;
+        Ok(FrozenLun {
+            disk,
+            format: format.name().into(),
+            inode: inode.map_err(failed)?,
+            parents: files.iter().skip(1).map(|file| file.path().into()).collect(),
+            layer: identity.map(|id| Layer { snapshot: name.into(), identity: id.to_string() }),
+            temporary: method == Method::Reflink,
+            path,
+        })
+    }
+
+    /// The settings in force, with `luns` served from the restored images of `disks`.
+    fn restorable(
+        &self,
+        luns: &[Named],
+        units: &[(Named, Method)],
+        disks: &[SavedDisk],
+        selection: &Selection,
+    ) -> Result<ServeSpec, Refusal> {
+        let mut spec = self.configuration.current();
+        spec.set_access(None, self.access(None)?);
+        spec.targets = self.inventory().values().map(|target| target.spec()).collect();
+        spec.targets.retain(|target| {
+            let Some(name) = target.name.clone() else { return false };
+            // No LUN has this number, so only a choice of whole targets covers it.
+            let is_whole = selection.has(&LunAddress { target: name.clone(), number: u16::MAX });
+            is_whole || luns.iter().any(|named| named.target == name)
+        });
+        for ((origin, _), disk) in units.iter().zip(disks) {
+            let (lun, properties) = (&origin.lun, origin.lun.properties());
+            let limits = self.server.io_status(&origin.target, origin.number)?.limits;
+            let serial = Some(properties.serial).filter(|serial| *serial != disk.state.serial);
+            let image = LunSettings {
+                read_only: lun.disk.geometry().read_only,
+                removable: properties.removable,
+                serial: serial.map(|serial| serial.parse()).transpose().map_err(Refusal::failed)?,
+                identity: properties.identity,
+                write_through: properties.write_through,
+                cache: lun.cache(),
+                iops: limits.iops,
+                bandwidth: limits.bandwidth,
+                ..LunSettings::of(PathBuf::from(format!("{}.vhdx", disk.name)))
+            };
+            for export in luns.iter().filter(|named| named.lun.naa == lun.naa) {
+                spec.put_lun(&export.address(), Some(LunSource::SameAs(origin.address())));
+            }
+            spec.put_lun(&origin.address(), Some(LunSource::Image(image)));
+        }
+        Ok(spec)
+    }
+
+    pub(crate) async fn release_backup(
+        self: Arc<Self>,
+        request: BackupRequest,
+    ) -> Result<BackupReleased, Refusal> {
+        Ok(BackupReleased { notes: self.release(&self.selection(&request)?, &request).await })
+    }
+
+    /// Deletes the series' snapshots that are not to be kept, and returns why some stay.
+    async fn release(&self, selection: &Selection, request: &BackupRequest) -> Vec<String> {
+        let (prefix, mut notes) = (backup_prefix(&request.series), Vec::new());
+        for named in units(&self.selected_luns(selection)) {
+            match self.method(&named) {
+                Ok(Method::Snapshot) => {}
+                Ok(Method::Reflink) => freeze::remove_copies(&named.lun, &prefix),
+                Ok(Method::ReadOnly) | Err(_) => continue,
+            }
+            let entries = Catalog::load(&named.lun.path).ok().flatten().unwrap_or_default().snapshots;
+            let is_spent = |name: &String| {
+                name.starts_with(&prefix)
+                    && is_backup(name)
+                    && !request.keep.contains(&format!("{}/{name}", named.lun.naa))
+            };
+            // The newest first, since a branch must go before the snapshot that it starts from.
+            for name in entries.into_iter().rev().map(|entry| entry.name).filter(is_spent) {
+                if let Err(Refusal { reason, .. }) = self.delete_spent(&named, &name).await {
+                    notes.push(format!("snapshot {name} stays until a later backup can delete it: {reason}"));
+                }
+            }
+        }
+        notes
+    }
+
+    async fn delete_spent(&self, named: &Named, name: &str) -> Result<(), Refusal> {
+        let (_, change) = self.wait_for(|| vec![named.clone()]).await?;
+        let named = self.still(named.clone())?;
+        let group = self.alone(named)?;
+        if group.entries(name).next().is_none() {
+            return Ok(());
+        }
+        self.delete(group, &change, name.into()).await.map(drop)
+    }
+}
+
+/// Reads the state of each LUN, and gives it a name that no other has, even on a file system that ignores case.
+fn describe(units: &[(Named, Method)], server: &ServerHandle) -> Result<Vec<SavedDisk>, Refusal> {
+    let mut taken = BTreeSet::new();
+    let disk = |(named, _): &(Named, Method)| {
+        let (lun, geometry) = (&named.lun, named.lun.disk.geometry());
+        let stem = lun.path.file_stem().unwrap_or_default().to_string_lossy();
+        let stem: String = stem
+            .chars()
+            .take(NAME_LEN_MAX)
+            .map(|own| if is_name_character(own) { own } else { '_' })
+            .collect();
+        let mut names =
+            std::iter::once(stem.clone()).chain((2..=LUNS_MAX + 1).map(|count| format!("{stem}-{count}")));
+        Ok(SavedDisk {
+            name: names.find(|name| taken.insert(name.to_lowercase())).unwrap_or_default(),
+            lun: named.name(),
+            size: geometry.size,
+            logical_block: geometry.logical_block,
+            physical_block: geometry.physical_block,
+            fenceable: !geometry.read_only || server.has_registrations(&lun.naa.to_bytes()),
+            state: lun.folder.save().map_err(|reason| refused(&named.address(), reason))?,
+            state_directory: lun.folder.path().into(),
+        })
+    };
+    units.iter().map(disk).collect()
+}

@@ -1,0 +1,107 @@
+//! The part of a LUN's state that a backup keeps, and the state directory that a restore makes of it.
+//!
+//! Reservations are not kept, because they may admit a node that was fenced after the backup.
+
+use std::io::{self, IoSlice};
+use std::path::Path;
+
+use data_encoding::BASE64;
+use lunkeep_common::claim_format::Layout;
+use serde::{Deserialize, Serialize};
+
+use super::{IDENTITY, LunFolder, PARAMETERS, StateLocation, make_folder};
+use crate::device::reservation::Record;
+use crate::store::claims::{AREA, ClaimStore as _, FileClaims, ImageId};
+use crate::store::error::StoreError;
+use crate::store::files::followed::FollowedFiles;
+use crate::store::files::{Files as _, HostFiles};
+use crate::store::identity::{LunIdentity, Naa};
+use crate::store::record;
+use crate::store::reservations::{self, Kept, MARKER};
+
+/// The state of a LUN, without its reservations.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct SavedState {
+    /// The stored NAA designator.
+    pub(crate) naa: String,
+    /// The stored serial number.
+    pub(crate) serial: String,
+    /// The record of its saved mode pages and identifying information.
+    pub(crate) parameters: Option<String>,
+    /// Its metadata area without trailing zeros, in Base64.
+    pub(crate) claims: String,
+}
+
+/// What a restore writes.
+pub(crate) struct RestoredState<'a> {
+    pub(crate) naa: Naa,
+    pub(crate) serial: String,
+    pub(crate) parameters: Option<&'a str>,
+    /// The whole metadata area.
+    pub(crate) area: Vec<u8>,
+    /// Whether the LUN reports PERSISTENT RESERVATION INFORMATION LOST, instead of having no registrations.
+    pub(crate) is_lost: bool,
+}
+
+fn empty_area() -> Vec<u8> {
+    vec![0; usize::try_from(Layout::RESERVED_LEN).unwrap_or_default()]
+}
+
+impl SavedState {
+    /// The whole metadata area; `None` if it is malformed.
+    pub(crate) fn area(&self) -> Option<Vec<u8>> {
+        let (mut area, used) = (empty_area(), BASE64.decode(self.claims.as_bytes()).ok()?);
+        area.get_mut(..used.len())?.copy_from_slice(&used);
+        Some(area)
+    }
+}
+
+impl LunFolder {
+    /// Reads the state of a LUN that is being served.
+    pub(crate) fn save(&self) -> Result<SavedState, StoreError> {
+        let LunIdentity { naa, serial, .. } = self.identity.clone();
+        let mut area = empty_area();
+        let claims = FileClaims::new(self.files.clone(), &self.path, naa);
+        let mut read = || claims.open_area().read_at(&mut area, 0).map_err(io::Error::other);
+        // A read that overlaps a write may find both copies of the area torn.
+        read().or_else(|_| read()).map_err(StoreError::host("read", &self.path.join(AREA)))?;
+        area.truncate(area.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
+        let path = self.path.join(PARAMETERS);
+        let parameters = self.files.read(&path).map_err(StoreError::host("read", &path))?;
+        let parameters = parameters.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        Ok(SavedState { naa: naa.to_string(), serial, parameters, claims: BASE64.encode(&area) })
+    }
+
+    /// Whether a running server has the LUN `naa` open with the state directory `folder`.
+    pub(crate) fn is_serving(folder: &Path, naa: Naa) -> bool {
+        let identity = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY));
+        identity.is_ok_and(|found| found.is_some_and(|found| found.naa == naa)) && Self::is_in_use(folder)
+    }
+
+    /// Creates the state directory for the file `id`, which is about to get the canonical name `image`. It has
+    /// no content identifier, so the first start ends all claims.
+    pub(crate) fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
+        let RestoredState { naa, serial, parameters, area, is_lost } = state;
+        let folder = StateLocation::BesideImage.folder_of(image);
+        make_folder(&HostFiles, &folder)?;
+        let write = |name, text: &str| {
+            let path = folder.join(name);
+            let written = HostFiles.write(&path, text.as_bytes()).and_then(|()| HostFiles.sync_file(&path));
+            written.map_err(StoreError::host("write", &path))
+        };
+        let record = if is_lost { Record::lost() } else { Record::default() };
+        record::save(&HostFiles, &reservations::file_in(&folder), &Kept::new(naa, 0, &record))?;
+        write(MARKER, "")?;
+        parameters.map_or(Ok(()), |text| write(PARAMETERS, text))?;
+        if area != empty_area() {
+            let disk = FileClaims::new(FollowedFiles::FIXED, &folder, naa).open_area();
+            let written = disk.write_at(&[IoSlice::new(&area)], 0).map_err(io::Error::other);
+            written.map_err(StoreError::host("write", &folder.join(AREA)))?;
+        }
+        let image = image.to_str().ok_or_else(|| StoreError::NotUtf8 { path: image.into() })?.into();
+        let identity = LunIdentity { naa, serial, image, inode: id.inode, born: id.born, starts: [0; 2] };
+        record::save(&HostFiles, &folder.join(IDENTITY), &identity)
+    }
+}

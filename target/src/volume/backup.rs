@@ -1,0 +1,28 @@
+//! Backups of a running server, as chains of VHDX files in one directory.
+//!
+//! The server only freezes its LUNs at one instant ([`freeze`]) and describes them ([`model`], [`config`]).
+//! The `backup` command reads the frozen files itself ([`create`]), so a backup directory that hangs or fills
+//! up cannot stall the server. [`directory`] has the layout, and [`manifest`] the stored format.
+//!
+//! Invariants:
+//! * A backup exists once its manifest has its final name, and its images are durable before that.
+//! * No image of a backup is ever written again. [`prune`] replaces one only by a file with the same content.
+//! * An image is the child of an earlier one only if the source's chain still has the very snapshot that the
+//!   earlier one was read from, or if their contents were compared.
+
+pub(crate) mod config;
+pub(crate) mod create;
+pub(crate) mod directory;
+pub(crate) mod error;
+pub(crate) mod freeze;
+mod image;
+pub(crate) mod manifest;
+pub(crate) mod model;
+pub(crate) mod prune;
+pub(crate) mod restore;
+pub(crate) mod verify;
+
+use std::ops::ControlFlow;
+
+/// Receives the name of a step, its position and its length in bytes, and may cancel the command.
+pub(crate) type Observer<'a> = &'a dyn Fn(&str, u64, u64) -> ControlFlow<()>;

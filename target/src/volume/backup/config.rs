@@ -1,0 +1,211 @@
+//! The `lab.toml` of a backup: the settings in force, with the images and secrets next to the file.
+//!
+//! It leaves out the paths of the original host, `[web]`, whose tokens the server knows only by their hashes,
+//! and the keys of Ceph gateways.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value, value};
+
+use super::model::SavedConfig;
+
+use crate::iscsi::access::ReadOnly;
+use crate::server::config::{ColdResetPolicy, PortalGroups};
+use crate::settings::access::AccessRules;
+use crate::settings::config;
+use crate::settings::config::write::{self, list, table};
+use crate::settings::io::Engine;
+use crate::settings::lun::Kind;
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::name;
+
+pub(crate) const FILE: &str = "lab.toml";
+pub(super) const SECRETS: &str = "lab.toml.secrets";
+
+/// The options of a LUN that no other LUN may share.
+const IDENTIFIERS: [&str; 4] = ["serial", "naa", "second_naa", "t10_id"];
+
+type Keys = Vec<(&'static str, Option<Value>)>;
+
+/// Writes `spec`, and checks that `serve` would accept the result.
+pub(crate) fn save(spec: &ServeSpec) -> Result<SavedConfig, String> {
+    let mut secrets = Vec::new();
+    let text = document(spec, &mut |_, credential| {
+        let [_, verbatim] = credential.secret.forms();
+        // Reading the file strips one line ending.
+        secrets.push(BASE64.encode(&[verbatim, b"\n"].concat()));
+        ("secret_file", format!("{SECRETS}/{}", secrets.len()).into())
+    });
+    let mut count = 0;
+    let trial = document(spec, &mut |_, _| {
+        count += 1;
+        ("secret_env", format!("placeholder-{count}").into())
+    });
+    config::parse(FILE, &trial, Path::new("/"), &|name| Some(name.into()))
+        .map_err(|error| format!("the configuration cannot be saved: {error}"))?;
+    Ok(SavedConfig { text, secrets })
+}
+
+fn document(spec: &ServeSpec, secret: &mut write::NameSecret<'_>) -> String {
+    let default = ServeSpec::default();
+    let changed = |keys: fn(&ServeSpec) -> Keys| -> Keys {
+        let text = |value: &Option<Value>| value.as_ref().map(ToString::to_string);
+        let pairs = keys(spec).into_iter().zip(keys(&default));
+        pairs.filter(|((_, own), (_, usual))| text(own) != text(usual)).map(|(own, _)| own).collect()
+    };
+    let section = |keys: Keys| Some(table(keys)).filter(|table| !table.is_empty()).map(Value::from);
+    let portals = spec.portals.iter().filter(|_| !spec.default_portals).map(|portal| {
+        table([
+            ("listen", Some(portal.listen.to_string().into())),
+            ("announce", portal.announce.as_ref().map(|announce| announce.to_string().into())),
+            ("group", Some(i64::from(portal.group.0).into())),
+        ])
+    });
+    let mut keys = changed(general);
+    keys.extend([
+        ("portal", list(portals)),
+        ("discovery", section(write::access(&spec.discovery_access(), secret))),
+        ("limits", section(changed(limits))),
+        ("reservations", section(changed(reservations))),
+        ("target", list(spec.targets.iter().map(|own| target(own, secret)))),
+    ]);
+    DocumentMut::from(expanded(table(keys))).to_string()
+}
+
+/// Gives nested tables their own headers. A LUN mask stays on its line.
+fn expanded(keys: InlineTable) -> Table {
+    let item = |(key, own): (_, Value)| match own {
+        Value::InlineTable(inner) if key != "luns" => (key, Item::Table(expanded(inner))),
+        Value::Array(items) if items.get(0).is_some_and(Value::is_inline_table) => {
+            let tables = items.iter().filter_map(Value::as_inline_table).cloned().map(expanded);
+            (key, Item::ArrayOfTables(tables.collect()))
+        }
+        other => (key, Item::Value(other)),
+    };
+    keys.into_iter().map(|(key, own)| item((key.to_string(), own))).collect()
+}
+
+fn general(spec: &ServeSpec) -> Keys {
+    let engine = match spec.engine {
+        Engine::Auto => "auto",
+        Engine::IoUring => "io_uring",
+        Engine::Threads => "threads",
+    };
+    let algorithms = spec.chap_algorithms.iter().map(|algorithm| algorithm.to_string().to_lowercase());
+    vec![
+        ("faults", Some(spec.faults.into())),
+        ("chap_algorithms", list(algorithms)),
+        ("allow_short_secrets", Some(spec.allow_short_secrets.into())),
+        ("io_engine", Some(engine.into())),
+    ]
+}
+
+fn limits(ServeSpec { settings, memory_budget, .. }: &ServeSpec) -> Keys {
+    let number = |number: u64| i64::try_from(number).ok().map(Value::from);
+    let seconds = |time: Duration| number(time.as_secs());
+    vec![
+        ("sessions", number(settings.sessions_max as u64)),
+        ("queue_depth", number(settings.session.queue_depth.into())),
+        ("session_memory", Some(settings.session_buffer_bytes.to_string().into())),
+        ("memory_budget", Some(memory_budget.to_string().into())),
+        ("max_connections", number(settings.offer.max_connections.into())),
+        ("error_recovery_level", number(settings.offer.error_recovery_level.into())),
+        ("login_timeout", seconds(settings.login_timeout)),
+        ("ping_interval", seconds(settings.session.ping_interval)),
+        ("ping_timeout", seconds(settings.session.ping_timeout)),
+        ("drain_timeout", seconds(settings.drain_timeout)),
+    ]
+}
+
+fn reservations(ServeSpec { settings, .. }: &ServeSpec) -> Keys {
+    let cold_reset = match settings.cold_reset {
+        ColdResetPolicy::Everyone => "everyone",
+        ColdResetPolicy::Harmless => "harmless",
+        ColdResetPolicy::Nobody => "nobody",
+    };
+    vec![("force_aptpl", Some(settings.force_aptpl.into())), ("cold_reset", Some(cold_reset.into()))]
+}
+
+fn target(target: &TargetSpec, secret: &mut write::NameSecret<'_>) -> InlineTable {
+    let groups = match &target.portal_groups {
+        PortalGroups::All => None,
+        PortalGroups::Only(groups) => list(groups.iter().map(|group| i64::from(group.0))),
+    };
+    let redirect = target.redirect.as_ref().map(|redirect| {
+        table([("to", Some(redirect.to.to_string().into())), ("permanent", Some(redirect.permanent.into()))])
+    });
+    let mut keys = vec![
+        ("name", target.name.as_ref().map(|own| name::shown(own).into())),
+        ("alias", target.alias.as_deref().map(Value::from)),
+        ("portal_groups", groups),
+        ("redirect", redirect.map(Value::from)),
+        ("login", write::login(&target.login)),
+        ("lun", list(target.luns.iter().map(|(number, source)| lun(*number, source)))),
+    ];
+    keys.extend(write::access(&access(target), secret));
+    table(keys)
+}
+
+/// The target's rules without the LUNs that it lacks, which a file must not name.
+fn access(TargetSpec { access, luns, .. }: &TargetSpec) -> AccessRules {
+    let mut rules = access.clone();
+    for grant in rules.entries.values_mut().map(|entry| &mut entry.grant) {
+        grant.luns.iter_mut().for_each(|mask| mask.retain(|_, own| luns.contains_key(own)));
+        if let ReadOnly::Luns(numbers) = &mut grant.read_only {
+            let mask = grant.luns.as_ref();
+            numbers.retain(|seen| mask.map_or(luns.contains_key(seen), |mask| mask.contains_key(seen)));
+        }
+    }
+    rules
+}
+
+fn lun(number: u16, source: &LunSource) -> InlineTable {
+    let number = ("number", Some(i64::from(number).into()));
+    let image = match source {
+        LunSource::SameAs(origin) => return table([number, ("same_as", Some(origin.to_string().into()))]),
+        LunSource::Image(image) => image,
+    };
+    let options = image.options().map(|(option, text)| match (option.kind, text.parse::<i64>()) {
+        (Kind::Flag, _) => (option.key, Some(true.into())),
+        (Kind::Number | Kind::Limit, Ok(number)) => (option.key, Some(number.into())),
+        _ => (option.key, Some(text.into())),
+    });
+    table([number, ("path", Some((&*image.path.to_string_lossy()).into()))].into_iter().chain(options))
+}
+
+fn tables<'a>(parent: &'a mut dyn TableLike, key: &str) -> impl Iterator<Item = &'a mut Table> {
+    parent.get_mut(key).and_then(Item::as_array_of_tables_mut).into_iter().flat_map(|all| all.iter_mut())
+}
+
+/// Replaces the portals by one.
+pub(super) fn listen_on(document: &mut DocumentMut, address: SocketAddr) {
+    let portal = Table::from_iter([("listen", address.to_string())]);
+    document.insert("portal", Item::ArrayOfTables([portal].into_iter().collect()));
+    tables(document.as_table_mut(), "target").for_each(|target| drop(target.remove("portal_groups")));
+}
+
+/// Removes the configured identifiers, and renames the targets with the help of the random `tag`. A node that
+/// reconnects goes by the target's name and the LUN number alone.
+pub(super) fn make_copy(document: &mut DocumentMut, tag: &str) {
+    let text = |table: &Table, key| table.get(key).and_then(Item::as_str).map(str::to_owned);
+    let old: Vec<_> = tables(document.as_table_mut(), "target").map(|own| text(own, "name")).collect();
+    let new_name = |name: &str| {
+        let at = old.iter().position(|own| own.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name)));
+        let last = name.rsplit(':').next().unwrap_or_default().replace('.', "-");
+        name::proposal(&format!("copy-{tag}-{}", at.unwrap_or_default() + 1), last.as_ref())
+    };
+    for target in tables(document.as_table_mut(), "target") {
+        target["name"] = value(new_name(&text(target, "name").unwrap_or_default()));
+        target.remove("redirect");
+        for lun in tables(target, "lun") {
+            lun.retain(|key, _| !IDENTIFIERS.contains(&key));
+            if let Some((name, number)) = text(lun, "same_as").as_deref().and_then(|own| own.rsplit_once('/'))
+            {
+                lun["same_as"] = value(format!("{}/{number}", new_name(name)));
+            }
+        }
+    }
+}

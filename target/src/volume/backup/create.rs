@@ -1,0 +1,214 @@
+//! Copies the frozen LUNs of a server into a new backup.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::Observer;
+use super::directory::{Directory, partial};
+use super::error::{BackupError, at, named};
+use super::image::{self, NewImage, OpenImage, Scope};
+use super::manifest::{Manifest, SavedLun};
+use super::model::{BackupRequest, Frozen, FrozenLun, Layer};
+use super::verify::check_base;
+use crate::backend::file::{HostFileError, ParentFolders};
+use crate::image::{BlockFile, Disk, Format, OpenErrorKind, chain};
+use crate::limits::MAX_CHAIN_DEPTH;
+use crate::volume::images::ImageError;
+
+/// How long to wait for a merge that has locked a file of a snapshot's chain, and the polling interval.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The result of `backup create`.
+#[derive(Serialize)]
+pub(crate) struct Created {
+    pub(crate) number: u64,
+    pub(crate) created: u64,
+    pub(crate) luns: Vec<Copied>,
+    pub(crate) notes: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Copied {
+    pub(crate) lun: String,
+    pub(crate) file: PathBuf,
+    /// `full`, `incremental`, or `compared` if the whole LUN was read and its differences were stored.
+    pub(crate) mode: &'static str,
+    /// Why the mode is `full`.
+    pub(crate) reason: Option<String>,
+    pub(crate) size: u64,
+    pub(crate) read: u64,
+    pub(crate) stored: u64,
+}
+
+/// The request for the server, which keeps the snapshot of each LUN's newest backup.
+pub(crate) fn request(
+    directory: &Directory,
+    only: &[String],
+    exclude: &[String],
+) -> Result<BackupRequest, BackupError> {
+    let mut newest = BTreeMap::new();
+    for lun in directory.intact().flat_map(|backup| &backup.luns) {
+        newest.entry(&lun.disk.state.naa).or_insert(&lun.layer);
+    }
+    let keep =
+        newest.into_iter().filter_map(|(naa, layer)| Some(format!("{naa}/{}", layer.as_ref()?.snapshot)));
+    let series = directory.ensure_series()?;
+    Ok(BackupRequest { series, only: only.into(), exclude: exclude.into(), keep: keep.collect() })
+}
+
+/// With `full`, no image is based on an earlier one. A failure leaves the directory as it was.
+pub(crate) fn create(
+    directory: &mut Directory,
+    frozen: Frozen,
+    full: bool,
+    observer: Observer<'_>,
+) -> Result<Created, BackupError> {
+    let Frozen { created, config, luns, notes } = frozen;
+    let add = || {
+        // Open all first: the locks keep the snapshots from being deleted.
+        let sources: Vec<_> = luns.iter().map(|lun| Source::open(lun, observer)).collect::<Result<_, _>>()?;
+        let number = directory.next_number()?;
+        let copies = sources.into_iter().map(|source| source.copy(directory, number, full, observer));
+        let (saved, luns) = copies.collect::<Result<(Vec<_>, Vec<_>), _>>()?;
+        directory.add(Manifest { number, created, config, luns: saved })?;
+        Ok(Created { number, created, luns, notes })
+    };
+    add().inspect_err(|_| drop(directory.remove_garbage()))
+}
+
+/// An open frozen LUN.
+struct Source<'a> {
+    lun: &'a FrozenLun,
+    image: OpenImage,
+    parents: Arc<ParentFolders>,
+}
+
+/// An image of an earlier backup that a new one can be the child of.
+struct Base {
+    number: u64,
+    image: OpenImage,
+    /// The source's files that are newer than it. `None`: the contents must be compared.
+    layers: Option<Vec<Arc<dyn Disk>>>,
+}
+
+impl<'a> Source<'a> {
+    fn open(lun: &'a FrozenLun, observer: Observer<'_>) -> Result<Self, BackupError> {
+        let (path, parents) = (&lun.path, Arc::<ParentFolders>::default());
+        lun.parents.iter().for_each(|parent| parents.allow_golden(parent));
+        let format: Format = lun.format.parse().map_err(at::<String>(path))?;
+        let is_locked = |error: &ImageError| match error {
+            ImageError::File(HostFileError::InUse { .. } | HostFileError::Replaced { .. }) => true,
+            ImageError::Open { source, .. } => source.kind() == OpenErrorKind::ParentNeeded,
+            _ => false,
+        };
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        let image = loop {
+            match image::open(path, format, Some(lun.disk.logical_block), &parents) {
+                Err(error) if lun.layer.is_some() && is_locked(&error) && Instant::now() < deadline => {}
+                opened => break opened.map_err(named)?,
+            }
+            if observer("Waiting for a merge", 0, 1).is_break() {
+                return Err(BackupError::Interrupted);
+            }
+            std::thread::sleep(LOCK_INTERVAL);
+        };
+        let content: Arc<dyn BlockFile> = image.file.clone();
+        let is_same = match &lun.layer {
+            // A merge may have put another file in its place, which then has the same identity and content.
+            Some(layer) => format.identity(&content).is_ok_and(|id| id.to_string() == layer.identity),
+            None => image.file.key().is_ok_and(|key| key.inode == lun.inode),
+        };
+        if !is_same || image.disk.geometry().size != lun.disk.size {
+            return Err(BackupError::SourceChanged(path.clone()));
+        }
+        if lun.temporary {
+            // The open file stays readable, and a kill leaves nothing. Otherwise the server removes it.
+            drop(std::fs::remove_file(path));
+        }
+        Ok(Self { lun, image, parents })
+    }
+
+    fn copy(
+        self,
+        directory: &Directory,
+        number: u64,
+        full: bool,
+        observer: Observer<'_>,
+    ) -> Result<(SavedLun, Copied), BackupError> {
+        let FrozenLun { disk, layer, .. } = self.lun;
+        let base = if full { Err("--full was given".into()) } else { self.base(directory, observer) };
+        let path = directory.image_path(number, &disk.name);
+        let new = NewImage::begin(&path)?;
+        new.format(disk, base.as_ref().ok().map(|base| &base.image))?;
+        let (mode, scope) = match &base {
+            Ok(Base { layers: Some(layers), .. }) => ("incremental", Scope::HeldBy(layers)),
+            Ok(_) => ("compared", Scope::Differences),
+            Err(_) => ("full", Scope::Differences),
+        };
+        let read = new.fill(&self.image, scope, observer)?;
+        let (file, stored) = (new.finish(observer)?, disk_usage(&partial(&path)));
+        let (base, reason) =
+            base.map_or_else(|reason| (None, Some(reason)), |base| (Some(base.number), None));
+        Ok((
+            SavedLun { disk: disk.clone(), layer: layer.clone(), base, file, replacement: None },
+            Copied { lun: disk.lun.clone(), file: path, mode, reason, size: disk.size, read, stored },
+        ))
+    }
+
+    /// The LUN's newest backup, or why the new one cannot be based on it.
+    fn base(&self, directory: &Directory, observer: Observer<'_>) -> Result<Base, String> {
+        let disk = &self.lun.disk;
+        let mut earlier =
+            directory.intact().filter_map(|backup| Some((backup.number, backup.lun(&disk.state.naa)?)));
+        let (number, old) = earlier.next().ok_or("it has no earlier backup")?;
+        if (old.disk.logical_block, old.disk.physical_block) != (disk.logical_block, disk.physical_block)
+            || old.disk.size > disk.size
+        {
+            return Err(format!("it has another block size than in backup {number}, or has shrunk"));
+        }
+        let unusable = |error: BackupError| format!("backup {number} is not intact: {error}");
+        let chain = directory.chain(number, old).map_err(unusable)?;
+        if chain.len() >= MAX_CHAIN_DEPTH {
+            return Err(format!("the chain of backup {number} has reached {MAX_CHAIN_DEPTH} files"));
+        }
+        let layers = self.lun.layer.as_ref().map(|_| {
+            let layers = old.layer.as_ref().and_then(|layer| self.layers_above(layer));
+            layers.ok_or_else(|| format!("it is no longer based on the snapshot of backup {number}"))
+        });
+        let layers = layers.transpose()?;
+        chain.iter().try_for_each(|link| check_base(directory, link, observer)).map_err(unusable)?;
+        let image = image::open_saved(&directory.image_path(number, &old.disk.name)).map_err(unusable)?;
+        Ok(Base { number, image, layers })
+    }
+
+    /// The files between the source, which is included, and its ancestor `base`.
+    fn layers_above(&self, base: &Layer) -> Option<Vec<Arc<dyn Disk>>> {
+        let OpenImage { format, disk, file } = &self.image;
+        let content: Arc<dyn BlockFile> = file.clone();
+        let (ancestors, _) = chain::ancestors(*format, &content, &self.parents.lineage(file).ok()?);
+        // The identity alone is not enough: a copy of a VHD keeps it when it is written, and so does a parent
+        // that a merge has not finished. Neither is a snapshot with this name.
+        let is_base = |member: &chain::Member| {
+            format.identity(&member.file).is_ok_and(|id| id.to_string() == base.identity)
+                && Path::new(&member.label)
+                    .file_name()
+                    .is_some_and(|name| name.to_string_lossy().split('.').any(|part| part == base.snapshot))
+        };
+        let between = ancestors.get(..ancestors.iter().position(is_base)?)?;
+        let open = |member: &chain::Member| {
+            image::open(member.label.as_ref(), *format, None, &self.parents).ok().map(|open| open.disk)
+        };
+        std::iter::once(Some(disk.clone())).chain(between.iter().map(open)).collect()
+    }
+}
+
+/// The bytes that a file takes on its file system.
+pub(crate) fn disk_usage(path: &Path) -> u64 {
+    path.metadata().map_or(0, |found| found.blocks().saturating_mul(512))
+}

@@ -1,0 +1,309 @@
+//! The layout of a backup directory, and its locks.
+//!
+//! | Name | Content |
+//! |---|---|
+//! | `lunkeep-backups.json` | The series, which names this directory's snapshots on the server |
+//! | `backup-N.json` | The manifest of backup N |
+//! | `N-NAME.vhdx` | One of its images |
+//! | `backup-N.damaged` | `verify` has found damage, so `create` checks these images before it builds on them |
+//! | `*.partial` | Incomplete. Without `backup-N.json`, `backup-N.json.partial` also marks the images of N as garbage. |
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::error::{BackupError, at, damaged};
+use super::manifest::{self, Checksum, Manifest, SavedLun};
+use crate::backend::file::{HostFile, host_children};
+use crate::image::Format;
+use crate::limits::BACKUP_MANIFEST_LEN_MAX;
+use crate::store::record::{self, Record};
+
+const SERIES: &str = "lunkeep-backups.json";
+const PARTIAL: &str = ".partial";
+/// Held by `create` and `prune`.
+const WRITE_LOCK: &str = "write.lock";
+/// Shared by `verify` and `restore`, and held by `prune`.
+const READ_LOCK: &str = "read.lock";
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Series {
+    series: String,
+}
+
+impl Record for Series {
+    const KIND: &'static str = "backup directory";
+    const VERSION: u32 = 1;
+}
+
+/// What a command does with the directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    List,
+    Read,
+    /// The directory is created if necessary.
+    Add,
+    Remove,
+}
+
+pub(crate) struct Directory {
+    /// Canonical.
+    pub(crate) path: PathBuf,
+    /// Each backup, or why its manifest cannot be read.
+    pub(crate) backups: BTreeMap<u64, Result<Manifest, String>>,
+    _locks: Vec<File>,
+}
+
+/// One image of a backup.
+pub(super) struct Link<'a> {
+    pub(super) number: u64,
+    pub(super) path: PathBuf,
+    pub(super) checksum: &'a Checksum,
+}
+
+impl Directory {
+    pub(crate) fn open(named: &Path, purpose: Purpose) -> Result<Self, BackupError> {
+        if purpose == Purpose::Add {
+            make_private(named)?;
+        }
+        let path = named.canonicalize().map_err(at(named))?;
+        let names = names_in(&path)?;
+        // A directory that has lost the file of its series can still be restored from.
+        if !names.iter().any(|name| name == SERIES || manifest_number(name).is_some()) {
+            let is_ours =
+                |name: &String| name.starts_with(SERIES) || [WRITE_LOCK, READ_LOCK].contains(&&**name);
+            match purpose {
+                Purpose::Add if names.iter().all(is_ours) => {}
+                Purpose::Add => return Err(BackupError::NotEmpty(named.into())),
+                _ => return Err(BackupError::NoDirectory(named.into())),
+            }
+        }
+        let locks = lock(&path, purpose)?;
+        let mut directory = Self { path, backups: BTreeMap::new(), _locks: locks };
+        if matches!(purpose, Purpose::Add | Purpose::Remove) {
+            directory.remove_garbage()?;
+        }
+        for number in names_in(&directory.path)?.iter().filter_map(|name| manifest_number(name)) {
+            let manifest = Manifest::load(&directory.manifest_path(number), number);
+            directory.backups.insert(number, manifest.map_err(|error| error.to_string()));
+        }
+        Ok(directory)
+    }
+
+    pub(super) fn series(&self) -> Result<String, BackupError> {
+        manifest::load(&self.path.join(SERIES)).map(|Series { series }| series)
+    }
+
+    /// The series. If its file is missing or damaged, it is written again from the name of a snapshot, or drawn
+    /// at random.
+    pub(super) fn ensure_series(&self) -> Result<String, BackupError> {
+        let path = self.path.join(SERIES);
+        match self.series() {
+            Err(BackupError::Damaged { .. }) => {}
+            Err(_) if !path.exists() => {}
+            found => return found,
+        }
+        let mut layers = self.intact().flat_map(|backup| &backup.luns).filter_map(|lun| lun.layer.as_ref());
+        let known = layers.next().and_then(|layer| layer.snapshot.split('-').nth(1)).map(str::to_owned);
+        let series = known.map_or_else(random_tag, Ok).map_err(at(&path))?;
+        write_record(&partial(&path), &Series { series: series.clone() })?;
+        rename(&partial(&path), &path).map(|()| series)
+    }
+
+    /// The backups whose manifests can be read, the newest first.
+    pub(super) fn intact(&self) -> impl Iterator<Item = &Manifest> {
+        self.backups.values().rev().flatten()
+    }
+
+    pub(super) fn backup(&self, number: u64) -> Result<&Manifest, BackupError> {
+        match self.backups.get(&number) {
+            Some(found) => found.as_ref().map_err(|reason| BackupError::Named(reason.clone().into())),
+            None => Err(BackupError::Absent { path: self.path.clone(), number: Some(number) }),
+        }
+    }
+
+    /// A number that no file has, so that the images of a lost manifest are not overwritten.
+    pub(super) fn next_number(&self) -> Result<u64, BackupError> {
+        let names = names_in(&self.path)?;
+        let numbers = names.iter().filter_map(|name| manifest_number(name).or_else(|| image_number(name)));
+        Ok(numbers.max().unwrap_or(0).saturating_add(1))
+    }
+
+    fn manifest_path(&self, number: u64) -> PathBuf {
+        self.path.join(format!("backup-{number}.json"))
+    }
+
+    pub(super) fn damage_marker(&self, number: u64) -> PathBuf {
+        self.path.join(format!("backup-{number}.damaged"))
+    }
+
+    pub(crate) fn image_path(&self, number: u64, name: &str) -> PathBuf {
+        self.path.join(format!("{number}-{name}.vhdx"))
+    }
+
+    /// The image of `lun` in backup `number`, followed by its parents.
+    pub(super) fn chain<'a>(&'a self, number: u64, lun: &'a SavedLun) -> Result<Vec<Link<'a>>, BackupError> {
+        let (mut number, mut lun, mut chain) = (number, lun, Vec::new());
+        // Ends because each base has a lower number.
+        loop {
+            let path = self.image_path(number, &lun.disk.name);
+            let is_replaced = || host_children::link_at(&path, Format::Vhdx).is_ok_and(|link| link.is_none());
+            let (checksum, base) = match &lun.replacement {
+                Some(replacement) if is_replaced() => (replacement, None),
+                _ => (&lun.file, lun.base),
+            };
+            chain.push(Link { number, path, checksum });
+            let Some(base) = base else { return Ok(chain) };
+            let lacks = || damaged(&self.manifest_path(base), format_args!("it lacks LUN {}", lun.disk.lun));
+            (number, lun) = (base, self.backup(base)?.lun(&lun.disk.state.naa).ok_or_else(lacks)?);
+        }
+    }
+
+    /// Gives the partial images of a new backup their names, and then its manifest.
+    pub(super) fn add(&mut self, manifest: Manifest) -> Result<(), BackupError> {
+        let path = self.manifest_path(manifest.number);
+        write_record(&partial(&path), &manifest)?;
+        for lun in &manifest.luns {
+            let image = self.image_path(manifest.number, &lun.disk.name);
+            rename(&partial(&image), &image)?;
+        }
+        let renamed = rename(&partial(&path), &path);
+        // Even if only the sync failed, the backup is there, and its snapshots are needed.
+        if path.exists() {
+            self.backups.insert(manifest.number, Ok(manifest));
+        }
+        renamed
+    }
+
+    pub(super) fn update(&mut self, manifest: Manifest) -> Result<(), BackupError> {
+        let path = self.manifest_path(manifest.number);
+        write_record(&partial(&path), &manifest)?;
+        rename(&partial(&path), &path)?;
+        self.backups.insert(manifest.number, Ok(manifest));
+        Ok(())
+    }
+
+    pub(super) fn remove(&mut self, number: u64) -> Result<(), BackupError> {
+        let path = self.manifest_path(number);
+        rename(&path, &partial(&path))?;
+        self.backups.remove(&number);
+        self.remove_garbage()
+    }
+
+    /// Removes what failed or killed commands have left. The caller holds the write lock.
+    pub(super) fn remove_garbage(&self) -> Result<(), BackupError> {
+        let names = names_in(&self.path)?;
+        let remove = |name: &String| {
+            let path = self.path.join(name);
+            fs::remove_file(&path).map_err(at(&path))
+        };
+        let partials = || names.iter().filter_map(|name| Some((name, name.strip_suffix(PARTIAL)?)));
+        let unfinished = partials().filter(|(_, whole)| !names.iter().any(|name| name == whole));
+        for number in unfinished.filter_map(|(_, whole)| manifest_number(whole)) {
+            names.iter().filter(|name| image_number(name) == Some(number)).try_for_each(remove)?;
+            drop(fs::remove_file(self.damage_marker(number)));
+            HostFile::sync_folder_of(&self.manifest_path(number)).map_err(at(&self.path))?;
+        }
+        let is_ours =
+            |whole| manifest_number(whole).or_else(|| image_number(whole)).is_some() || whole == SERIES;
+        partials().filter(|(_, whole)| is_ours(whole)).try_for_each(|(name, _)| remove(name))
+    }
+}
+
+fn lock(directory: &Path, purpose: Purpose) -> Result<Vec<File>, BackupError> {
+    let checked = |file: File, path: &Path, locked| match locked {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(BackupError::Busy(directory.into())),
+        Err(TryLockError::Error(error)) => Err(at(path)(error)),
+    };
+    let open = |path: &Path| OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path);
+    let exclusive = |name| {
+        let path = directory.join(name);
+        let file = open(&path).map_err(at(&path))?;
+        let locked = file.try_lock();
+        checked(file, &path, locked)
+    };
+    match purpose {
+        Purpose::List => Ok(Vec::new()),
+        Purpose::Add => Ok(vec![exclusive(WRITE_LOCK)?]),
+        Purpose::Remove => Ok(vec![exclusive(WRITE_LOCK)?, exclusive(READ_LOCK)?]),
+        Purpose::Read => {
+            let path = directory.join(READ_LOCK);
+            // Read-only media need no lock.
+            let Ok(file) = open(&path).or_else(|_| File::open(&path)) else { return Ok(Vec::new()) };
+            let locked = file.try_lock_shared();
+            Ok(vec![checked(file, &path, locked)?])
+        }
+    }
+}
+
+/// The names in a directory, without the one that an empty ext4 file system has.
+pub(super) fn names_in(directory: &Path) -> Result<Vec<String>, BackupError> {
+    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
+    let names: io::Result<Vec<_>> = directory.read_dir().and_then(|entries| entries.map(name).collect());
+    Ok(names.map_err(at(directory))?.into_iter().filter(|name| name != "lost+found").collect())
+}
+
+fn number(digits: &str) -> Option<u64> {
+    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
+}
+
+fn manifest_number(name: &str) -> Option<u64> {
+    number(name.strip_prefix("backup-")?.strip_suffix(".json")?)
+}
+
+fn image_number(name: &str) -> Option<u64> {
+    number(name.strip_suffix(".vhdx")?.split_once('-')?.0)
+}
+
+pub(super) fn partial(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(PARTIAL);
+    name.into()
+}
+
+/// Eight random hexadecimal digits.
+pub(crate) fn random_tag() -> io::Result<String> {
+    getrandom::u32()
+        .map(|number| format!("{number:08x}"))
+        .map_err(|error| io::Error::other(error.to_string()))
+}
+
+/// Creates a directory that only its owner can enter, unless it exists. Its parent must exist, since it may be
+/// a missing mount.
+pub(super) fn make_private(path: &Path) -> Result<(), BackupError> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        made => made.and_then(|()| File::open(path.join(".."))?.sync_all()).map_err(at(path)),
+    }
+}
+
+/// Creates a file that only its owner can read.
+pub(super) fn create_private(path: &Path) -> Result<File, BackupError> {
+    OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path).map_err(at(path))
+}
+
+/// As [`create_private`], with durable content and name.
+pub(super) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
+    let mut file = create_private(path)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    let written = written.and_then(|()| HostFile::sync_folder_of(path));
+    written.inspect_err(|_| drop(fs::remove_file(path))).map_err(at(path))
+}
+
+fn write_record(path: &Path, record: &impl Record) -> Result<(), BackupError> {
+    let bytes = record::encode(record, 0).map_err(at(path))?;
+    if bytes.len() as u64 > BACKUP_MANIFEST_LEN_MAX {
+        return Err(at(path)(io::Error::from(io::ErrorKind::FileTooLarge)));
+    }
+    write_private(path, &bytes)
+}
+
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), BackupError> {
+    fs::rename(from, to).and_then(|()| HostFile::sync_folder_of(to)).map_err(at(to))
+}

@@ -1,0 +1,49 @@
+//! Reflink copies of served raw and qcow2 images, which cannot have snapshots.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::ioctl_ficlone;
+
+use crate::image::BlockFile as _;
+use crate::settings::paths::folder_of;
+use crate::volume::error::{VolumeError, at};
+use crate::volume::lun::PreparedLun;
+use crate::volume::media;
+use crate::volume::snapshots::transaction::Voter;
+
+/// Checks that the file system of `image` has reflinks. Changes no file.
+pub(crate) fn probe(image: &Path) -> io::Result<()> {
+    let empty = || tempfile::tempfile_in(folder_of(image));
+    Ok(ioctl_ficlone(empty()?, empty()?)?)
+}
+
+/// The copy of the LUN's image for the backup `name`.
+pub(crate) fn copy_of(lun: &PreparedLun, name: &str) -> PathBuf {
+    lun.path.with_file_name(format!(".lunkeep-{}-{name}", lun.naa))
+}
+
+/// Removes the copies whose backup's name begins with `prefix`. A process that has one open can still read it.
+pub(crate) fn remove_copies(lun: &PreparedLun, prefix: &str) {
+    let start = copy_of(lun, prefix);
+    let files = folder_of(&start).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let is_copy = |file: &PathBuf| file.to_string_lossy().starts_with(&*start.to_string_lossy());
+    files.filter(is_copy).for_each(|file| drop(fs::remove_file(file)));
+}
+
+/// Clones the LUN's image to the new file `copy`, and keeps its I/O paused until the transaction is decided.
+pub(crate) fn reflink(lun: &PreparedLun, copy: &Path, voter: &Voter) -> Result<(), VolumeError> {
+    let image = lun.image().clone();
+    let file = image.file.clone().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;
+    media::named(&image, &file)?;
+    let source = file.host_file().and_then(|file| file.ok_or_else(|| io::ErrorKind::Unsupported.into()));
+    let source: File = source.map_err(at(&image.spec.path))?;
+    let new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(copy).map_err(at(copy))?;
+    media::exchange(lun, |disk| {
+        let clone = || ioctl_ficlone(&new, &source).map_err(io::Error::from).map_err(at(copy));
+        let done = disk.flush().map_err(VolumeError::from).and_then(|()| clone());
+        (Some(disk), done.and_then(|()| voter.commit()))
+    })
+}

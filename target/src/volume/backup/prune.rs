@@ -1,0 +1,139 @@
+//! Removes backups. An image that stays, and whose parent goes, is first replaced by a copy without a parent.
+//! The copy has the same identity, so its own children stay valid.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroUsize;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::Observer;
+use super::directory::{Directory, Link, partial, rename};
+use super::error::{BackupError, at, named};
+use super::image::{self, NewImage, Scope};
+use super::manifest::{Checksum, SavedLun};
+use super::verify::Checker;
+use crate::image::{BlockFile, Format};
+
+/// Which backups to remove.
+pub(crate) enum Choice<'a> {
+    /// Those in which every LUN has this many newer backups.
+    Keep(NonZeroUsize),
+    Remove(&'a [u64]),
+}
+
+/// The numbers of the backups that `choice` removes.
+pub(crate) fn select(directory: &Directory, choice: &Choice<'_>) -> Result<BTreeSet<u64>, BackupError> {
+    let keep = match choice {
+        Choice::Keep(keep) => keep.get(),
+        Choice::Remove(numbers) => {
+            return match numbers.iter().find(|number| !directory.backups.contains_key(number)) {
+                Some(number) => {
+                    Err(BackupError::Absent { path: directory.path.clone(), number: Some(*number) })
+                }
+                None => Ok(numbers.iter().copied().collect()),
+            };
+        }
+    };
+    let (mut seen, mut removed) = (BTreeMap::<&str, usize>::new(), BTreeSet::new());
+    for backup in directory.intact() {
+        backup.luns.iter().for_each(|lun| *seen.entry(&lun.disk.state.naa).or_default() += 1);
+        if backup.luns.iter().all(|lun| seen.get(&*lun.disk.state.naa).is_some_and(|count| *count > keep)) {
+            removed.insert(backup.number);
+        }
+    }
+    Ok(removed)
+}
+
+/// Removes what `choice` selects, and returns the numbers. Every backup that exists is whole at every step.
+pub(crate) fn prune(
+    directory: &mut Directory,
+    choice: &Choice<'_>,
+    observer: Observer<'_>,
+) -> Result<BTreeSet<u64>, BackupError> {
+    let removed = select(directory, choice)?;
+    let loses_base = |lun: &SavedLun| lun.base.is_some_and(|base| removed.contains(&base));
+    let kept: Vec<_> =
+        directory.intact().filter(|backup| !removed.contains(&backup.number)).cloned().collect();
+    // Old backups go only if those that replace them are intact, and a copy must not give damage a new checksum.
+    let is_by_age = matches!(choice, Choice::Keep(_)) && !removed.is_empty();
+    let (mut checker, mut needed) = (Checker::new(observer), BTreeSet::new());
+    for backup in kept.iter().filter(|backup| is_by_age || backup.luns.iter().any(loses_base)) {
+        checker.backup(directory, backup.number).map_err(|error| match error {
+            BackupError::Interrupted => error,
+            error => BackupError::KeptIsDamaged { number: backup.number, source: Box::new(error) },
+        })?;
+        for lun in &backup.luns {
+            needed.extend(directory.chain(backup.number, lun)?.iter().map(|link| link.number));
+        }
+    }
+    // Another LUN of a needed backup may have a base of its own.
+    for backup in directory.intact() {
+        if needed.contains(&backup.number) {
+            needed.extend(backup.luns.iter().filter_map(|lun| lun.base));
+        }
+    }
+    // First free the space that costs nothing. Children go before their parents.
+    let (later, first): (Vec<u64>, Vec<u64>) =
+        removed.iter().rev().partition(|number| needed.contains(number));
+    first.into_iter().try_for_each(|number| directory.remove(number))?;
+    for backup in kept.iter().rev() {
+        for (index, lun) in backup.luns.iter().enumerate().filter(|(_, lun)| loses_base(lun)) {
+            let done = detach(directory, backup.number, (index, lun), observer);
+            done.inspect_err(|_| drop(directory.remove_garbage()))?;
+        }
+    }
+    later.into_iter().try_for_each(|number| directory.remove(number))?;
+    Ok(removed)
+}
+
+/// Replaces the image of a backup's LUN by one without a parent. Meanwhile the manifest accepts both.
+fn detach(
+    directory: &mut Directory,
+    number: u64,
+    (index, lun): (usize, &SavedLun),
+    observer: Observer<'_>,
+) -> Result<(), BackupError> {
+    let path = directory.image_path(number, &lun.disk.name);
+    let update = |directory: &mut Directory, new: SavedLun| {
+        let mut manifest = directory.backup(number)?.clone();
+        manifest.luns.get_mut(index).into_iter().for_each(|own| *own = new.clone());
+        directory.update(manifest)
+    };
+    let file = match &directory.chain(number, lun)?[..] {
+        // An interrupted run has got this far.
+        [only] => only.checksum.clone(),
+        [] => return Ok(()),
+        [children @ .., root] => {
+            let file = flatten(&path, children, &root.path, observer)?;
+            update(directory, SavedLun { replacement: Some(file.clone()), ..lun.clone() })?;
+            rename(&partial(&path), &path).map(|()| file)?
+        }
+    };
+    update(directory, SavedLun { base: None, file, replacement: None, ..lun.clone() })
+}
+
+/// Writes the content of the image at `path` under its partial name. Its chain is `children` and `root`.
+fn flatten(
+    path: &Path,
+    children: &[Link<'_>],
+    root: &Path,
+    observer: Observer<'_>,
+) -> Result<Checksum, BackupError> {
+    let (top, new) = (image::open_saved(path)?, NewImage::begin(path)?);
+    // Starting from the root keeps the Virtual Disk ID, which all files of a chain share (MS-VHDX 2.6.1.2).
+    new.duplicate(root, observer)?;
+    let (content, top_content): (Arc<dyn BlockFile>, Arc<dyn BlockFile>) =
+        (new.file.clone(), top.file.clone());
+    let (size, environment) = (top.disk.geometry().size, image::environment());
+    if Format::Vhdx.inspect(&content).map_err(at(root))?.virtual_size < size {
+        Format::Vhdx.resize(&content, size, &environment).map_err(at(&new.path))?;
+    }
+    let parents = Arc::default();
+    let open = |link: &Link<'_>| image::open(&link.path, Format::Vhdx, None, &parents).map(|open| open.disk);
+    let layers: Vec<_> = children.iter().map(open).collect::<Result<_, _>>().map_err(named)?;
+    new.fill(&top, Scope::HeldBy(&layers), observer)?;
+    let id = Format::Vhdx.identity(&top_content).map_err(at(path))?;
+    Format::Vhdx.set_identity(&content, id, &environment).map_err(at(&new.path))?;
+    drop(content);
+    new.finish(observer)
+}

@@ -1,0 +1,186 @@
+//! Writes a backup as images, state directories and a configuration file.
+//!
+//! An image gets its name only after its state exists, and `lab.toml` comes last. So whatever an interrupted
+//! restore leaves, no image can be served without the state that keeps fenced nodes out.
+
+use std::fs;
+use std::io::IoSlice;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use data_encoding::BASE64;
+use lunkeep_common::claim_format::ClaimRecord;
+use serde::Serialize;
+use toml_edit::DocumentMut;
+
+use super::directory::{Directory, make_private, names_in, partial, random_tag, rename, write_private};
+use super::error::{BackupError, at, damaged};
+use super::image::{self, NewImage, Scope};
+use super::manifest::Manifest;
+use super::model::SavedDisk;
+use super::verify::Checker;
+use super::{Observer, config};
+use crate::backend::file::HostEnvironment;
+use crate::image::{Disk, DiskError, Environment as _};
+use crate::store::lun_folder::saved::RestoredState;
+use crate::store::{LunFolder, Naa, StateLocation};
+use crate::volume::recovery::claim_record_at;
+
+/// How many epochs of a claim are skipped, besides one for each second since the backup. The original may have
+/// granted any of them.
+const EPOCH_GAP: u64 = 1 << 20;
+
+/// The identities and reservations of the restored LUNs.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Fencing {
+    /// The original identities. Each LUN refuses I/O until an initiator replaces its lost reservations.
+    ReservationsLost,
+    /// The original identities, without reservations.
+    ReservationsCleared,
+    /// New identities and target names, which no node knows.
+    NewIdentities,
+}
+
+pub(crate) struct Options {
+    /// Default: the newest.
+    pub(crate) number: Option<u64>,
+    pub(crate) fencing: Fencing,
+    pub(crate) listen: Option<SocketAddr>,
+    /// Restore the identities of LUNs that are being served.
+    pub(crate) force: bool,
+}
+
+/// The result of `backup restore`.
+#[derive(Serialize)]
+pub(crate) struct Restored {
+    pub(crate) number: u64,
+    pub(crate) created: u64,
+    pub(crate) config: PathBuf,
+    pub(crate) fencing: Fencing,
+    pub(crate) images: Vec<PathBuf>,
+}
+
+/// Restores into the new or empty directory `to`, which a failure leaves empty.
+pub(crate) fn restore(
+    directory: &Directory,
+    to: &Path,
+    options: &Options,
+    observer: Observer<'_>,
+) -> Result<Restored, BackupError> {
+    let number = options.number.or(directory.backups.keys().next_back().copied());
+    let Some(number) = number.filter(|number| directory.backups.contains_key(number)) else {
+        return Err(BackupError::Absent { path: directory.path.clone(), number });
+    };
+    let unusable = |error| match error {
+        BackupError::Interrupted => error,
+        error => BackupError::Unusable { number, source: Box::new(error) },
+    };
+    let backup = directory.backup(number).map_err(unusable)?;
+    let is_served = |disk: &&SavedDisk| {
+        disk.state.naa.parse().is_ok_and(|naa| LunFolder::is_serving(&disk.state_directory, naa))
+    };
+    if options.fencing != Fencing::NewIdentities
+        && !options.force
+        && let Some(disk) = backup.luns.iter().map(|lun| &lun.disk).find(is_served)
+    {
+        return Err(BackupError::StillServed(disk.lun.clone()));
+    }
+    make_private(to)?;
+    let to = to.canonicalize().map_err(at(to))?;
+    if !names_in(&to)?.is_empty() {
+        return Err(BackupError::NotEmpty(to));
+    }
+    // Creating this file also keeps a second restore out of the directory.
+    let file = to.join(config::FILE);
+    let text = text(backup, options).map_err(at(&file))?;
+    write_private(&partial(&file), text.as_bytes())?;
+    let images: Vec<_> = backup.luns.iter().map(|lun| to.join(format!("{}.vhdx", lun.disk.name))).collect();
+    let write = || {
+        Checker::new(observer).backup(directory, number).map_err(unusable)?;
+        let gap = EPOCH_GAP + HostEnvironment.unix_time().saturating_sub(backup.created);
+        for (lun, path) in backup.luns.iter().zip(&images) {
+            let source = directory.image_path(number, &lun.disk.name);
+            restore_lun(&source, &lun.disk, path, (options.fencing, gap), observer)?;
+        }
+        for (number, secret) in (1u32..).zip(&backup.config.secrets) {
+            let path = to.join(config::SECRETS).join(number.to_string());
+            make_private(&to.join(config::SECRETS))?;
+            write_private(&path, &BASE64.decode(secret.as_bytes()).map_err(|error| damaged(&path, error))?)?;
+        }
+        rename(&partial(&file), &file)
+    };
+    write().inspect_err(|_| {
+        for image in &images {
+            drop(fs::remove_file(partial(image)));
+            if fs::remove_file(image).is_ok() || !image.exists() {
+                drop(fs::remove_dir_all(StateLocation::BesideImage.folder_of(image)));
+            }
+        }
+        drop((fs::remove_dir_all(to.join(config::SECRETS)), fs::remove_file(partial(&file))));
+    })?;
+    Ok(Restored { number, created: backup.created, config: file, fencing: options.fencing, images })
+}
+
+fn text(backup: &Manifest, options: &Options) -> std::io::Result<String> {
+    let mut document: DocumentMut = backup.config.text.parse().map_err(std::io::Error::other)?;
+    if let Some(address) = options.listen {
+        config::listen_on(&mut document, address);
+    }
+    if options.fencing == Fencing::NewIdentities {
+        config::make_copy(&mut document, &random_tag()?);
+    }
+    Ok(document.to_string())
+}
+
+fn restore_lun(
+    source: &Path,
+    disk: &SavedDisk,
+    path: &Path,
+    (fencing, gap): (Fencing, u64),
+    observer: Observer<'_>,
+) -> Result<(), BackupError> {
+    let new = NewImage { leaves_margin: false, ..NewImage::begin(path)? };
+    new.format(disk, None)?;
+    new.fill(&image::open_saved(source)?, Scope::Differences, observer)?;
+    let mut area = disk.state.area().ok_or("its metadata area is not valid").map_err(at(source))?;
+    let (naa, serial) = if fencing == Fencing::NewIdentities {
+        let random = getrandom::u64().map_err(|error| error.to_string()).map_err(at(path))?;
+        let naa = Naa::generate(random.to_be_bytes());
+        (naa, naa.to_string())
+    } else {
+        // Under a whole-disk claim the last MiB holds the user's data.
+        if !skip_epochs(area.get_mut(..512).unwrap_or_default(), gap) {
+            skip_epochs_in_last_mib(&*new.open()?, gap).map_err(at(path))?;
+        }
+        (disk.state.naa.parse().map_err(at::<String>(source))?, disk.state.serial.clone())
+    };
+    let (parameters, is_lost) =
+        (disk.state.parameters.as_deref(), fencing == Fencing::ReservationsLost && disk.fenceable);
+    LunFolder::restore(path, new.id(), RestoredState { naa, serial, parameters, area, is_lost })?;
+    rename(&new.path, path)
+}
+
+/// Raises the epoch if `block` is a claim record, and returns whether it is one.
+fn skip_epochs(block: &mut [u8], gap: u64) -> bool {
+    let (Ok(Some(ClaimRecord { key, epoch })), Ok(len)) =
+        (ClaimRecord::decode(block), block.len().try_into())
+    else {
+        return false;
+    };
+    // Half of the remaining epochs stay available, whatever the clock says.
+    let epoch = epoch + u32::try_from(gap).unwrap_or(u32::MAX).min((u32::MAX - epoch) / 2);
+    block.copy_from_slice(&ClaimRecord { key, epoch }.encode(len));
+    true
+}
+
+fn skip_epochs_in_last_mib(disk: &dyn Disk, gap: u64) -> Result<(), DiskError> {
+    if let Some(at) = claim_record_at(disk.geometry()) {
+        let mut block = vec![0; disk.geometry().logical_block as usize];
+        disk.read_at(&mut block, at)?;
+        if skip_epochs(&mut block, gap) {
+            disk.write_at(&[IoSlice::new(&block)], at)?;
+        }
+    }
+    disk.close()
+}

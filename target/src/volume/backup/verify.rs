@@ -1,0 +1,127 @@
+//! Checks the images of backups against their manifests.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::Serialize;
+
+use super::Observer;
+use super::directory::{Directory, Link};
+use super::error::{BackupError, damaged};
+use super::image;
+use super::manifest::SavedLun;
+
+/// The result of `backup verify`.
+#[derive(Serialize)]
+pub(crate) struct Verified {
+    pub(crate) intact: bool,
+    /// Damage that belongs to no backup.
+    pub(crate) errors: Vec<String>,
+    pub(crate) backups: Vec<Verdict>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Verdict {
+    pub(crate) number: u64,
+    /// Why it cannot be restored.
+    pub(crate) errors: Vec<String>,
+}
+
+/// Reads each file once, however many backups depend on it.
+pub(super) struct Checker<'a> {
+    observer: Observer<'a>,
+    /// The damage of each file that was read.
+    known: HashMap<PathBuf, Option<String>>,
+}
+
+impl<'a> Checker<'a> {
+    pub(super) fn new(observer: Observer<'a>) -> Self {
+        Self { observer, known: HashMap::new() }
+    }
+
+    pub(super) fn backup(&mut self, directory: &Directory, number: u64) -> Result<(), BackupError> {
+        directory.backup(number)?.luns.iter().try_for_each(|lun| self.lun(directory, number, lun))
+    }
+
+    fn lun(&mut self, directory: &Directory, number: u64, lun: &SavedLun) -> Result<(), BackupError> {
+        for link in directory.chain(number, lun)? {
+            if !self.known.contains_key(&link.path) {
+                let damage = match check(directory, &link, self.observer) {
+                    Err(BackupError::Interrupted) => return Err(BackupError::Interrupted),
+                    checked => checked.err().map(|error| error.to_string()),
+                };
+                self.known.insert(link.path.clone(), damage);
+            }
+            if let Some(Some(damage)) = self.known.get(&link.path) {
+                return Err(BackupError::Named(damage.clone().into()));
+            }
+        }
+        // Opening checks that each parent is the one that its child was made from.
+        image::open_saved(&directory.image_path(number, &lun.disk.name)).map(drop)
+    }
+}
+
+fn check(directory: &Directory, link: &Link<'_>, observer: Observer<'_>) -> Result<(), BackupError> {
+    let error = match image::checksum(&link.path, observer) {
+        Ok(found) if (found.length, &found.digest) == (link.checksum.length, &link.checksum.digest) => {
+            return Ok(());
+        }
+        Ok(_) => damaged(&link.path, "its checksum does not match the manifest"),
+        Err(BackupError::Interrupted) => return Err(BackupError::Interrupted),
+        Err(error) => error,
+    };
+    // The directory may be read-only.
+    drop(File::create(directory.damage_marker(link.number)));
+    Err(error)
+}
+
+/// Checks an image before a new one is based on it, but reads it only if there is a sign of a change.
+pub(super) fn check_base(
+    directory: &Directory,
+    link: &Link<'_>,
+    observer: Observer<'_>,
+) -> Result<(), BackupError> {
+    let is_untouched = image::modified(&link.path) == link.checksum.modified
+        && link.path.metadata().is_ok_and(|found| found.len() == link.checksum.length);
+    if is_untouched && !directory.damage_marker(link.number).exists() {
+        return Ok(());
+    }
+    check(directory, link, observer)?;
+    // The file was only copied. With its old time, the next run need not read it again.
+    let time = UNIX_EPOCH + Duration::from_nanos(link.checksum.modified);
+    drop(File::open(&link.path).and_then(|file| file.set_modified(time)));
+    Ok(())
+}
+
+/// Checks one backup or all, with the images that they are based on.
+pub(crate) fn verify(
+    directory: &Directory,
+    only: Option<u64>,
+    observer: Observer<'_>,
+) -> Result<Verified, BackupError> {
+    if only.is_some_and(|number| !directory.backups.contains_key(&number)) || directory.backups.is_empty() {
+        return Err(BackupError::Absent { path: directory.path.clone(), number: only });
+    }
+    let (mut checker, mut backups) = (Checker::new(observer), Vec::new());
+    for (&number, manifest) in
+        directory.backups.iter().filter(|(own, _)| only.is_none_or(|only| only == **own))
+    {
+        let mut errors = Vec::from_iter(manifest.as_ref().err().cloned());
+        for lun in manifest.iter().flat_map(|manifest| &manifest.luns) {
+            match checker.lun(directory, number, lun) {
+                Err(BackupError::Interrupted) => return Err(BackupError::Interrupted),
+                checked => errors.extend(checked.err().map(|error| error.to_string())),
+            }
+        }
+        if errors.is_empty() {
+            drop(fs::remove_file(directory.damage_marker(number)));
+        }
+        backups.push(Verdict { number, errors });
+    }
+    let series =
+        directory.series().err().map(|error| format!("{error}; the next `backup create` replaces it"));
+    let intact = series.is_none() && backups.iter().all(|backup| backup.errors.is_empty());
+    Ok(Verified { intact, errors: Vec::from_iter(series), backups })
+}

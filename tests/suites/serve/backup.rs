@@ -1,0 +1,396 @@
+//! `backup`: what a restore holds, and how little later backups copy.
+
+#[path = "backup/failures.rs"]
+mod failures;
+#[path = "backup/fencing.rs"]
+mod fencing;
+#[path = "backup/history.rs"]
+mod history;
+
+use std::fs;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use lunkeep_tests::mount::Mount;
+use lunkeep_tests::random::{self, Random};
+use lunkeep_tests::{foreign, process, report};
+
+use super::control::{ctl, ctl_refused};
+use super::dependents::{run, shell};
+use super::hung::wait_until;
+use super::*;
+
+const IQN: &str = "iqn.2026-11.org.example:lab";
+const MIB: u64 = 1 << 20;
+
+fn serve(folder: &Folder, disks: &[&str]) -> Target {
+    let mut command = Command::new(PROGRAMS.target);
+    command.args(["serve", "--json", "--listen", "127.0.0.1:0", "--iqn", IQN]).current_dir(folder.path());
+    command.args(disks.iter().flat_map(|disk| ["--disk", disk]));
+    Target::start(command)
+}
+
+fn socket(target: &Target) -> &str {
+    target.document()["control"].as_str().unwrap()
+}
+
+fn try_create(folder: &Folder, target: &Target, line: &str) -> Outcome {
+    run(folder, &format!("backup create --json --socket {} {line}", socket(target)))
+}
+
+#[track_caller]
+fn create(folder: &Folder, target: &Target, line: &str) -> Value {
+    serde_json::from_str(&try_create(folder, target, line).expect_success()).unwrap()
+}
+
+#[track_caller]
+fn backup(folder: &Folder, line: &str) -> Value {
+    serde_json::from_str(&run(folder, &format!("backup --json {line}")).expect_success()).unwrap()
+}
+
+#[track_caller]
+fn assert_fails(outcome: &Outcome, part: &str) {
+    assert!(outcome.code() == Some(1) && outcome.stderr.contains(part), "{part}: {outcome}");
+}
+
+fn modes(created: &Value) -> Vec<&str> {
+    created["luns"].as_array().unwrap().iter().map(|lun| lun["mode"].as_str().unwrap()).collect()
+}
+
+fn numbers(folder: &Folder, directory: &str) -> Vec<u64> {
+    let listed = backup(folder, &format!("list {directory}"));
+    listed["backups"].as_array().unwrap().iter().map(|backup| backup["number"].as_u64().unwrap()).collect()
+}
+
+fn snapshots(target: &Target) -> Vec<String> {
+    let listed = ctl(target, &["snapshot", "list"]);
+    listed["snapshots"].as_array().unwrap().iter().map(|own| own["name"].as_str().unwrap().into()).collect()
+}
+
+fn names(directory: &Path) -> Vec<String> {
+    let mut names: Vec<_> = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect();
+    names.sort();
+    names
+}
+
+fn login(target: &Target, lun: u8) -> Peer {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(lun));
+    peer
+}
+
+/// What a LUN should hold.
+#[derive(Clone)]
+struct Model {
+    lun: u8,
+    block: usize,
+    bytes: Vec<u8>,
+}
+
+impl Model {
+    fn new(lun: u8, mib: usize) -> Self {
+        Self { lun, block: 512, bytes: vec![0; mib << 20] }
+    }
+
+    /// Fills `len` KiB at `at` KiB, without a flush.
+    fn write(&mut self, target: &Target, at: usize, len: usize, byte: u8) {
+        let (range, mut peer) = (at << 10..(at + len) << 10, login(target, self.lun));
+        self.bytes[range.clone()].copy_from_slice(&vec![byte; len << 10]);
+        let lba = (range.start / self.block) as u64;
+        assert_eq!(peer.write16(self.lun, lba, &self.bytes[range], self.block).status, 0);
+        peer.logout();
+    }
+
+    fn unmap(&mut self, target: &Target, at: usize, len: usize) {
+        self.bytes[at << 10..(at + len) << 10].copy_from_slice(&vec![0; len << 10]);
+        let mut list = vec![0, 22, 0, 16, 0, 0, 0, 0];
+        list.extend((((at << 10) / self.block) as u64).to_be_bytes());
+        list.extend(u32::try_from((len << 10) / self.block).unwrap().to_be_bytes());
+        list.extend([0; 4]);
+        let mut peer = login(target, self.lun);
+        assert_eq!(peer.command_out(self.lun, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list).status, 0);
+        peer.logout();
+    }
+
+    #[track_caller]
+    fn assert_served(&self, target: &Target) {
+        let (mut peer, block) = (login(target, self.lun), u32::try_from(self.block).unwrap());
+        for (mib, expected) in (0..).zip(self.bytes.chunks(1 << 20)) {
+            let read = peer.read16(self.lun, mib * MIB / u64::from(block), (1 << 20) / block, block);
+            assert!(read.status == 0 && read.data == expected, "MiB {mib} of LUN {} differs", self.lun);
+        }
+        peer.logout();
+    }
+
+    /// Flattens `image` with `image convert`.
+    #[track_caller]
+    fn assert_in(&self, folder: &Folder, image: &str) {
+        run(folder, &format!("image convert {image} flat.raw")).expect_success();
+        assert!(fs::read(folder.file("flat.raw")).unwrap() == self.bytes, "{image} differs");
+        fs::remove_file(folder.file("flat.raw")).unwrap();
+    }
+}
+
+/// Restores a copy, and serves it.
+fn serve_copy(folder: &Folder, line: &str) -> Target {
+    drop(fs::remove_dir_all(folder.file("copy")));
+    backup(folder, &format!("restore {line} --to copy --new-identities"));
+    Target::configured(PROGRAMS, &folder.file("copy/lab.toml"), &[])
+}
+
+fn xfs(folder: &Folder) -> Option<Mount> {
+    let backing = folder.name("xfs.img");
+    fs::File::create(&backing).unwrap().set_len(512 * MIB).unwrap();
+    foreign::available(&["mkfs.xfs"]).then_some(())?;
+    process::run(foreign::command("mkfs.xfs").args(["-q", "-m", "reflink=1", &backing]), PATIENCE)
+        .expect_success();
+    Mount::new(folder.file("xfs"), &["-o", "loop", &backing])
+}
+
+#[test]
+fn each_backup_restores_its_own_content() {
+    let folder = Folder::new();
+    folder.write("cd.iso", vec![7; 1 << 20]);
+    let target =
+        serve(&folder, &["a.vhdx,size=8M", "b.vhd,size=8M", "c.vhdx,size=8M,block=4096", "cd.iso,ro"]);
+    let mut models = [Model::new(0, 8), Model::new(1, 8), Model { block: 4096, ..Model::new(2, 8) }];
+    models.iter_mut().for_each(|model| model.write(&target, 1024, 4096, model.lun + 1));
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["full"; 4]);
+    let first = models.clone();
+    for model in &mut models {
+        model.write(&target, 1028, 4, 9);
+        model.write(&target, 1040, 8, 0);
+        model.unmap(&target, 2048, 2052);
+    }
+    ctl(&target, &["lun", "grow", "0", "12M"]);
+    models[0].bytes.resize(12 << 20, 0);
+    models[0].write(&target, 11 << 10, 4, 8);
+    assert_eq!(
+        modes(&create(&folder, &target, "dir")),
+        ["incremental", "incremental", "incremental", "compared"]
+    );
+    assert_eq!(snapshots(&target).len(), 1);
+    models.iter().for_each(|model| model.assert_served(&target));
+    models[0].assert_in(&folder, "dir/2-a.vhdx");
+
+    for (line, models) in [("dir --backup 1", &first), ("dir", &models)] {
+        let copy = serve_copy(&folder, line);
+        models.iter().for_each(|model| model.assert_served(&copy));
+        Model { bytes: vec![7; 1 << 20], ..Model::new(3, 0) }.assert_served(&copy);
+        assert_ne!(login(&copy, 3).write_blocks(3, 0, &[1; 512], 512).status, 0);
+        copy.stop();
+    }
+    if foreign::available_for("a second reader", &["qemu-img"]) {
+        folder.write("a.raw", &models[0].bytes);
+        shell(
+            &folder,
+            "qemu-img compare -f raw -F vhdx a.raw copy/a.vhdx; qemu-img check -f vhdx dir/1-a.vhdx",
+        );
+    }
+    assert_eq!(modes(&create(&folder, &target, "dir --full")), ["full"; 4]);
+    target.stop();
+}
+
+/// One writer counts up through three LUNs of two targets, so at any instant their counters differ by at most one,
+/// and none is ahead of an earlier one.
+fn ordered_writes_restore_consistently(folder: &Folder, disks: [&str; 3], rounds: usize) {
+    let [a, b, c] = disks.map(|disk| format!("{{ path = \"{disk}\", size = \"4M\" }}"));
+    let config = format!(
+        "portal = [{{ listen = \"127.0.0.1:0\" }}]\n\
+         target = [{{ name = \"{IQN}\", lun = [{a}, {b}] }}, {{ name = \"{IQN}2\", lun = [{c}] }}]"
+    );
+    let target = Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]);
+    let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let mut bounds = Vec::new();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let mut peers =
+                [IQN.into(), format!("{IQN}2")].map(|name| Peer::login(target.portal(), &name, 1));
+            let places = [(0, 0), (0, 1), (1, 0)];
+            assert!(places.iter().all(|(peer, lun)| peers[*peer].is_ready(*lun)));
+            for count in (1..10_000_000_u64).take_while(|_| !stop.load(Ordering::Relaxed)) {
+                let (lba, data) = (u32::try_from(count % 64).unwrap() * 128, count.to_be_bytes().repeat(64));
+                for (peer, lun) in places {
+                    assert_eq!(peers[peer].write_blocks(lun, lba, &data, 512).status, 0);
+                }
+                written.store(count, Ordering::Relaxed);
+            }
+        });
+        let backups = scope.spawn(|| {
+            for _ in 0..rounds {
+                let before = written.load(Ordering::Relaxed);
+                wait_until("the writer goes on", || written.load(Ordering::Relaxed) > before + 64);
+                create(folder, &target, "dir");
+                bounds.push((before + 64, written.load(Ordering::Relaxed) + 1));
+            }
+        });
+        let done = backups.join();
+        stop.store(true, Ordering::Relaxed);
+        done.and(writer.join()).unwrap();
+    });
+    for (number, (least, most)) in (1..).zip(bounds) {
+        backup(folder, &format!("restore dir --backup {number} --to copy --new-identities"));
+        let newest = ["a", "b", "c"].map(|name| {
+            run(folder, &format!("image convert copy/{name}.vhdx copy/{name}.raw")).expect_success();
+            let bytes = fs::read(folder.file(&format!("copy/{name}.raw"))).unwrap();
+            let mut counts: Vec<_> =
+                bytes.chunks(64 << 10).map(|slot| u64::from_be_bytes(*slot.first_chunk().unwrap())).collect();
+            counts.sort_unstable();
+            assert_eq!(
+                counts,
+                Vec::from_iter(counts[0]..counts[0] + 64),
+                "backup {number} lacks writes to {name}"
+            );
+            counts[63]
+        });
+        let [a, b, c] = newest;
+        assert!(a >= b && b >= c && c + 1 >= a, "backup {number} is not of one instant: {newest:?}");
+        assert!(least <= c && a <= most, "backup {number}: {newest:?} is not within {least}..={most}");
+        fs::remove_dir_all(folder.file("copy")).unwrap();
+    }
+    target.stop();
+}
+
+#[test]
+fn snapshots_are_of_one_instant() {
+    let rounds = if report::full() { 50 } else { 2 };
+    ordered_writes_restore_consistently(&Folder::new(), ["a.vhdx", "b.vhd", "c.vhdx"], rounds);
+}
+
+#[test]
+fn reflinks_are_of_the_same_instant() {
+    let folder = Folder::new();
+    let Some(host) = xfs(&folder) else { return };
+    let rounds = if report::full() { 50 } else { 2 };
+    ordered_writes_restore_consistently(&folder, ["xfs/a.raw", "b.vhdx", "xfs/c.raw"], rounds);
+    assert_eq!(names(host.path().as_ref()), ["a.raw", "a.raw.lunkeep", "c.raw", "c.raw.lunkeep"]);
+}
+
+#[test]
+fn raw_lun_stores_only_differences() {
+    let folder = Folder::new();
+    let Some(_host) = xfs(&folder) else { return };
+    let target = serve(&folder, &["xfs/a.raw,size=16M,block=4096"]);
+    let mut model = Model { block: 4096, ..Model::new(0, 16) };
+    model.write(&target, 0, 16 << 10, 1);
+    create(&folder, &target, "dir");
+    model.write(&target, 5000, 4, 2);
+    model.unmap(&target, 8192, 2048);
+    let created = create(&folder, &target, "dir");
+    assert!(
+        modes(&created) == ["compared"] && created["luns"][0]["stored"].as_u64() < Some(8 * MIB),
+        "{created}"
+    );
+    let copy = serve_copy(&folder, "dir");
+    model.assert_served(&copy);
+    copy.stop();
+    target.stop();
+}
+
+#[test]
+fn qcow2_lun_is_reflinked_with_its_backing_file() {
+    let folder = Folder::new();
+    if !foreign::available(&["qemu-img", "qemu-nbd"]) {
+        return;
+    }
+    let Some(_host) = xfs(&folder) else { return };
+    let mut model = Model { bytes: vec![5; 4 << 20], ..Model::new(0, 0) };
+    folder.write("base.raw", &model.bytes);
+    shell(
+        &folder,
+        "qemu-img create -f qcow2 -b \"$PWD/base.raw\" -F raw xfs/a.qcow2; qemu-img create -f vdi xfs/b.vdi 4M",
+    );
+    let line = format!(
+        "serve --json --listen 127.0.0.1:0 --parent-dir . --disk xfs/a.qcow2 --disk xfs/b.vdi --iqn {IQN}"
+    );
+    let mut command = Command::new(PROGRAMS.target);
+    command.args(line.split(' ')).current_dir(folder.path());
+    let target = Target::start(command);
+    assert_fails(&try_create(&folder, &target, "dir"), "only QEMU reads");
+    for (round, mode) in [(1, "full"), (2, "compared")] {
+        model.write(&target, usize::from(round) << 10, 4, round);
+        assert_eq!(modes(&create(&folder, &target, "dir --exclude 1")), [mode]);
+        model.assert_in(&folder, &format!("dir/{round}-a.vhdx"));
+    }
+    model.assert_served(&target);
+    target.stop();
+}
+
+#[test]
+fn unsuitable_lun_is_refused_before_any_change() {
+    let folder = Folder::new();
+    let Some(_host) = Mount::tmpfs(&folder, "32M") else { return };
+    let target = serve(&folder, &["a.vhdx,size=4M", "tmpfs/b.raw,size=4M", "missing.vhdx,optional"]);
+    let mut model = Model::new(1, 4);
+    model.write(&target, 0, 4, 1);
+    let mut line = String::from("dir");
+    for reason in ["it is not served", "no reflink copy"] {
+        let outcome = try_create(&folder, &target, &line);
+        assert_fails(&outcome, reason);
+        assert!(snapshots(&target).is_empty() && numbers(&folder, "dir").is_empty());
+        line = format!("{line} {}", outcome.stderr.rsplit('`').nth(1).unwrap());
+    }
+    assert_eq!(modes(&create(&folder, &target, &line)), ["full"]);
+    assert_eq!(modes(&create(&folder, &target, "dir --only 0")), ["incremental"]);
+    assert_fails(&try_create(&folder, &target, "dir --only 7"), "has no LUN 7");
+    assert_fails(&try_create(&folder, &target, &format!("dir --exclude {IQN}")), "0 are selected");
+    assert_fails(&try_create(&folder, &target, "tmpfs --only 0"), "is not empty");
+    target.stop();
+    assert_eq!(run(&folder, "backup create other --socket none.sock").code(), Some(4));
+    assert_eq!(run(&folder, "backup prune dir --keep 0").code(), Some(2));
+    assert!(!folder.file("other").exists());
+
+    run(&folder, "image convert tmpfs/b.raw b.vhdx").expect_success();
+    let target = serve(&folder, &["a.vhdx", "b.vhdx"]);
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental", "full"]);
+    model.assert_in(&folder, "dir/3-b.vhdx");
+    target.stop();
+}
+
+fn bytes_read(io: &str) -> u64 {
+    io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+}
+
+#[test]
+fn small_change_makes_small_backup() {
+    let (folder, size) = (Folder::new(), if report::full() { 10 << 30 } else { 64 * MIB });
+    let mut target = serve(&folder, &[&format!("a.vhdx,size={size}")]);
+    let (mut peer, mut random) = (login(&target, 0), Random::new(random::seed("small_change")));
+    let mut data = vec![0; 1 << 20];
+    random.fill(&mut data);
+    (0..size / MIB).for_each(|mib| assert_eq!(peer.write16(0, mib * 2048, &data, 512).status, 0));
+    let (io, socket) = (format!("/proc/{}/io", target.daemon().id()), socket(&target).to_owned());
+    // The shell's counters include those of the child that it has waited for.
+    let measured = || {
+        let line = format!("{} backup create dir --socket {socket} >&2; cat /proc/$$/io", PROGRAMS.target);
+        let (mut command, before) = (Command::new("sh"), bytes_read(&fs::read_to_string(&io).unwrap()));
+        let limit = std::time::Duration::from_secs(1800);
+        let client =
+            process::run(command.args(["-ec", &line]).current_dir(folder.path()), limit).expect_success();
+        (bytes_read(&client), bytes_read(&fs::read_to_string(&io).unwrap()) - before)
+    };
+    assert!(measured().0 >= size);
+    peer = login(&target, 0);
+    for _ in 0..size / 100 / 4096 {
+        random.fill(&mut data[..4096]);
+        assert_eq!(peer.write16(0, random.below(size / 4096) * 8, &data[..4096], 512).status, 0);
+    }
+    let (client, server) = measured();
+    let file = folder.file("dir/2-a.vhdx").metadata().unwrap();
+    let stored = file.blocks() * 512;
+    println!(
+        "of {size} bytes: command read {client}, server read {server}, stored {stored}, length {}",
+        file.len()
+    );
+    // The tables of a VHDX take a few MiB whatever its size, and the server opens its images several times.
+    let fixed = if report::full() { 0 } else { 8 * MIB };
+    assert!(client + server < size / 20 + 3 * fixed && stored < size / 20 + fixed);
+    target.stop();
+    let line = "$0 image convert a.vhdx a.raw; $0 image convert dir/2-a.vhdx b.raw; cmp a.raw b.raw";
+    let mut compare = Command::new("sh");
+    compare.args(["-ec", line, PROGRAMS.target]).current_dir(folder.path());
+    process::run(&mut compare, std::time::Duration::from_secs(1800)).expect_success();
+}

@@ -1,0 +1,268 @@
+//! Killed commands, full disks and damaged backups.
+
+use super::*;
+
+/// The system calls that separate the steps of a command.
+const STEPS: [&str; 5] = ["/^rename", "/^unlink", "connect", "fsync", "fdatasync"];
+
+/// Runs `backup LINE` under strace, which sends `signal` when the system call `call` is entered for the `nth` time.
+fn traced(folder: &Folder, line: &str, (call, nth): (&str, usize), signal: &str) -> Command {
+    let mut command = foreign::command("strace");
+    command.args(["-o", "strace.log", "-e", &format!("trace={call}")]);
+    command.args(["-e", &format!("inject={call}:signal={signal}:when={nth}"), PROGRAMS.target, "backup"]);
+    command.args(line.split(' ')).current_dir(folder.path());
+    command
+}
+
+/// Calls `attempt` for each step, until it reports that the command has ended by itself.
+fn at_each_step(mut attempt: impl FnMut((&str, usize)) -> bool) {
+    for call in if report::full() { &STEPS[..] } else { &STEPS[..1] } {
+        let kills = (1..200).position(|nth| attempt((call, nth))).unwrap();
+        println!("{kills} kills at {call}");
+        assert!(kills > 0 || *call != STEPS[0]);
+    }
+}
+
+fn succeeds(folder: &Folder, line: &str, step: (&str, usize)) -> bool {
+    let outcome = process::run(&mut traced(folder, line, step, "KILL"), PATIENCE);
+    assert!(matches!(outcome.code(), None | Some(0 | 137)), "{outcome}");
+    outcome.success()
+}
+
+#[test]
+fn killed_create_harms_nothing() {
+    if !foreign::available(&["strace"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M", "b.vhd,size=4M"]), Model::new(0, 4));
+    create(&folder, &target, "dir");
+    let (line, mut round) = (format!("create dir --socket {}", socket(&target)), 0);
+    at_each_step(|step| {
+        round += 1;
+        model.write(&target, usize::from(round) * 4, 8, round);
+        let before = numbers(&folder, "dir");
+        let ended = succeeds(&folder, &line, step);
+        let after = numbers(&folder, "dir");
+        assert!(after.starts_with(&before) && snapshots(&target).len() <= 2, "{step:?}");
+        if let Some(number) = after.get(before.len()) {
+            model.assert_in(&folder, &format!("dir/{number}-a.vhdx"));
+        }
+        ended
+    });
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental"; 2]);
+    backup(&folder, "verify dir");
+    let images = names(&folder.file("dir")).into_iter().filter(|name| name.contains(".vhdx"));
+    assert_eq!((images.count(), snapshots(&target).len()), (2 * numbers(&folder, "dir").len(), 1));
+    model.assert_served(&target);
+    target.stop();
+}
+
+#[test]
+fn killed_prune_and_restore_leave_whole_backups() {
+    if !foreign::available(&["strace"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
+    for round in 1..=3 {
+        model.write(&target, usize::from(round) * 4, 8, round);
+        create(&folder, &target, "all");
+    }
+    target.stop();
+    at_each_step(|step| {
+        shell(&folder, "rm -rf dir; cp -a all dir");
+        let ended = succeeds(&folder, "prune dir --keep 2", step);
+        backup(&folder, "verify dir");
+        backup(&folder, "prune dir --keep 2");
+        assert_eq!(numbers(&folder, "dir"), [2, 3]);
+        backup(&folder, "verify dir");
+        model.assert_in(&folder, "dir/3-a.vhdx");
+        ended
+    });
+    at_each_step(|step| {
+        shell(&folder, "rm -rf new");
+        let ended = succeeds(&folder, "restore dir --to new", step);
+        let has = |name: &str| folder.file("new").join(name).exists();
+        assert!(has("a.vhdx") || !has("lab.toml"), "{step:?}");
+        assert!(has("a.vhdx.lunkeep/identity.json") || !has("a.vhdx"), "{step:?}");
+        ended
+    });
+}
+
+/// Starts `backup create` and stops it before it writes its first image.
+fn paused_create(folder: &Folder, target: &Target) -> (Daemon, impl Fn() + use<>) {
+    drop(fs::remove_file(folder.file("strace.log")));
+    let line = format!("create dir --socket {}", socket(target));
+    let daemon = Daemon::start(&mut traced(folder, &line, ("fdatasync", 1), "STOP"));
+    let log = || fs::read_to_string(folder.file("strace.log")).unwrap_or_default();
+    wait_until("the command stops", || log().contains("stopped by SIGSTOP"));
+    let child = fs::read_to_string(format!("/proc/{0}/task/{0}/children", daemon.id())).unwrap();
+    let child = rustix::process::Pid::from_raw(child.trim().parse().unwrap()).unwrap();
+    (daemon, move || rustix::process::kill_process(child, Signal::CONT).unwrap())
+}
+
+#[test]
+fn backup_outlasts_changes_to_its_server() {
+    if !foreign::available(&["strace"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
+    ctl(&target, &["snapshot", "create", "mine"]);
+    create(&folder, &target, "dir");
+    model.write(&target, 0, 8, 1);
+    let (mut command, resume) = paused_create(&folder, &target);
+    let saved = model.clone();
+    assert_fails(&try_create(&folder, &target, "dir"), "another backup command");
+    snapshots(&target).iter().for_each(|name| drop(ctl_refused(&target, &["snapshot", "delete", name])));
+    ctl(&target, &["lun", "grow", "0", "8M"]);
+    model.bytes.resize(8 << 20, 0);
+    model.write(&target, 4, 8, 2);
+    target.kill();
+    resume();
+    assert!(
+        command.wait(PATIENCE).unwrap().success() && command.log().contains("snapshot stays"),
+        "{command}"
+    );
+    saved.assert_in(&folder, "dir/2-a.vhdx");
+
+    let target = serve(&folder, &["a.vhdx"]);
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental"]);
+    model.assert_in(&folder, "dir/3-a.vhdx");
+    assert_eq!(snapshots(&target).len(), 2);
+    target.stop();
+}
+
+#[test]
+fn server_is_killed_at_any_time() {
+    let (folder, mut random) = (Folder::new(), Random::new(random::seed("server_is_killed")));
+    let disks = ["a.vhdx,size=4M", "b.vhd,size=4M"];
+    let (mut target, mut models) = (serve(&folder, &disks), [Model::new(0, 4), Model::new(1, 4)]);
+    let began = std::time::Instant::now();
+    create(&folder, &target, "dir");
+    let span = began.elapsed();
+    for round in 1..=if report::full() { 40 } else { 2 } {
+        models.iter_mut().for_each(|model| model.write(&target, usize::from(round) * 4, 8, round));
+        let line = format!("backup create dir --socket {}", socket(&target));
+        std::thread::scope(|scope| {
+            scope.spawn(|| run(&folder, &line));
+            std::thread::sleep(span * u32::try_from(random.below(200)).unwrap() / 100);
+            target.kill();
+        });
+        target = serve(&folder, &disks);
+        models.iter().for_each(|model| model.assert_served(&target));
+    }
+    let created = create(&folder, &target, "dir");
+    assert_eq!((modes(&created), snapshots(&target).len()), (vec!["incremental"; 2], 1), "{created}");
+    backup(&folder, "verify dir");
+    let copy = serve_copy(&folder, "dir");
+    models.iter().for_each(|model| model.assert_served(&copy));
+    copy.stop();
+    target.stop();
+}
+
+#[test]
+fn full_disk_harms_nothing() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "64M") else { return };
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=32M"]), Model::new(0, 32));
+    model.write(&target, 0, 16 << 10, 1);
+    create(&folder, &target, "tmpfs/dir");
+    create(&folder, &target, "tmpfs/dir --full");
+    model.write(&target, 0, 20 << 10, 2);
+    let before = names(&folder.file("tmpfs/dir"));
+    assert_fails(&try_create(&folder, &target, "tmpfs/dir"), "`backup prune`");
+    assert!(fs::write(host.name("filler"), vec![1; 64 << 20]).is_err());
+    assert_fails(&try_create(&folder, &target, "tmpfs/dir"), "space");
+    assert_eq!((names(&folder.file("tmpfs/dir")), snapshots(&target).len()), (before, 1));
+    backup(&folder, "verify tmpfs/dir");
+    assert_fails(&run(&folder, "backup restore tmpfs/dir --to tmpfs/new --new-identities"), "pace");
+    assert_eq!(names(&folder.file("tmpfs/new")), [""; 0]);
+
+    backup(&folder, "prune tmpfs/dir --keep 1");
+    fs::remove_file(host.name("filler")).unwrap();
+    assert_eq!(modes(&create(&folder, &target, "tmpfs/dir")), ["incremental"]);
+    model.assert_in(&folder, "tmpfs/dir/3-a.vhdx");
+    model.assert_served(&target);
+    target.stop();
+}
+
+/// Flips one bit, as failing media do: without a new modification time.
+fn flip(path: &Path, at: u64) {
+    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
+    let time = file.metadata().unwrap().modified().unwrap();
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+    file.set_modified(time).unwrap();
+}
+
+#[test]
+fn verify_finds_a_flipped_byte() {
+    let (folder, mut random) = (Folder::new(), Random::new(random::seed("flipped_byte")));
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
+    for round in 1..=2 {
+        model.write(&target, usize::from(round) * 4, 8, round);
+        create(&folder, &target, "dir");
+    }
+    target.stop();
+    for name in ["1-a.vhdx", "2-a.vhdx", "backup-1.json", "backup-2.json", "lunkeep-backups.json"] {
+        let path = folder.file("dir").join(name);
+        let len = path.metadata().unwrap().len();
+        let mut places = vec![0, len - 1];
+        if name.ends_with(".json") {
+            places.push(fs::read_to_string(&path).unwrap().find("1,").unwrap() as u64);
+            places.extend((0..len).filter(|_| report::full()));
+        } else {
+            // A header, the log, the BAT and the first block.
+            places.extend([(64 << 10) + 100, MIB + 5, 3 * MIB, 4 * MIB + 8192]);
+        }
+        places.extend((0..if report::full() { 100 } else { 2 }).map(|_| random.below(len)));
+        for at in places {
+            flip(&path, at);
+            let outcome = run(&folder, "backup verify dir --backup 2");
+            assert!(
+                outcome.code() == Some(1) && outcome.stdout.contains(name),
+                "byte {at} of {name}: {outcome}"
+            );
+            flip(&path, at);
+        }
+    }
+    assert_eq!(backup(&folder, "verify dir")["intact"], true);
+}
+
+#[test]
+fn nothing_is_built_on_damage() {
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
+    model.write(&target, 0, 8, 1);
+    create(&folder, &target, "dir");
+    create(&folder, &target, "dir --full");
+    create(&folder, &target, "dir");
+    flip(&folder.file("dir/2-a.vhdx"), 4 * MIB);
+    assert_fails(&run(&folder, "backup restore dir --to copy --new-identities"), "select one with --backup");
+    assert_fails(&run(&folder, "backup prune dir --keep 1"), "`backup prune --remove 3`");
+    assert_fails(&run(&folder, "backup prune dir --remove 2"), "`backup prune --remove 3`");
+    assert!(run(&folder, "backup verify dir").stdout.starts_with("Backup 1: intact\nBackup 2: DAMAGED"));
+    backup(&folder, "restore dir --to copy --new-identities --backup 1");
+    model.assert_in(&folder, "copy/a.vhdx");
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["full"]);
+    backup(&folder, "prune dir --remove 3");
+    backup(&folder, "prune dir --keep 1");
+
+    // These leave a trace, so `create` finds them by itself.
+    for (line, number) in [
+        ("printf x | dd of=dir/4-a.vhdx bs=1 seek=4194304 conv=notrunc", 5),
+        ("rm dir/5-a.vhdx dir/lunkeep-backups.json", 6),
+        ("echo >> dir/backup-6.json", 7),
+        ("rm dir/backup-7.json", 8),
+    ] {
+        shell(&folder, line);
+        let created = create(&folder, &target, "dir");
+        assert!(modes(&created) == ["full"] && created["number"] == number, "{line}: {created}");
+        backup(&folder, &format!("verify dir --backup {number}"));
+    }
+    model.assert_in(&folder, "dir/7-a.vhdx");
+    assert_eq!(snapshots(&target).len(), 1);
+    target.stop();
+}

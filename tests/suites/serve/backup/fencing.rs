@@ -1,0 +1,183 @@
+//! The identities, reservations, claims and configuration of restored LUNs.
+
+use std::io::{Read as _, Write as _};
+
+use super::super::faults::reserve;
+use super::*;
+
+const REGISTER: u8 = 0;
+const RESERVE: u8 = 1;
+const PREEMPT: u8 = 4;
+const CONFLICT: u8 = 0x18;
+
+fn restored(folder: &Folder, to: &str, flags: &str) -> Target {
+    backup(folder, format!("restore dir --to {to} {flags}").trim());
+    Target::configured(PROGRAMS, &folder.file(to).join("lab.toml"), &[])
+}
+
+fn lun_facts(target: &Target, member: &str) -> Vec<Value> {
+    let targets = target.document()["targets"].as_array().unwrap().iter();
+    targets.flat_map(|own| own["luns"].as_array().unwrap()).map(|lun| lun[member].clone()).collect()
+}
+
+fn qemu_writes(target: &Target) -> bool {
+    let mut command = foreign::command("qemu-io");
+    process::run(command.args(["-f", "raw", "-c", "write -P 9 0 4k", &target.url(0)]), PATIENCE).success()
+}
+
+#[test]
+fn node_fenced_after_the_backup_stays_out() {
+    let folder = Folder::new();
+    folder.write("cd.iso", vec![7; 1 << 20]);
+    let target = serve(&folder, &["a.vhdx,size=4M", "cd.iso,ro"]);
+    let node = |target: &Target, isid| {
+        let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
+        peer.is_ready(0);
+        peer
+    };
+    // Backup 1 has no registration, and in backup 2 the later victim holds the reservation.
+    create(&folder, &target, "dir");
+    let (mut victim, mut survivor) = (node(&target, 1), node(&target, 2));
+    assert_eq!(
+        [reserve(&mut victim, 0, REGISTER, 0, 1, 1), reserve(&mut victim, 0, RESERVE, 1, 0, 1)],
+        [0; 2]
+    );
+    create(&folder, &target, "dir");
+    assert_eq!(
+        [reserve(&mut survivor, 0, REGISTER, 0, 2, 1), reserve(&mut survivor, 0, PREEMPT, 2, 1, 1)],
+        [0; 2]
+    );
+    assert_fails(&run(&folder, "backup restore dir --to new"), "still being served");
+    assert!(!folder.file("new").exists());
+    backup(&folder, "restore dir --to forced --force");
+    let identities = [lun_facts(&target, "naa"), lun_facts(&target, "serial")];
+    drop((victim, survivor));
+    target.stop();
+
+    let has_qemu = foreign::available_for("QEMU as a client", &["qemu-io"]);
+    for (to, flags) in [("one", "--backup 1"), ("two", "")] {
+        restored(&folder, to, flags).kill();
+        let target = Target::configured(PROGRAMS, &folder.file(to).join("lab.toml"), &[]);
+        assert_eq!([lun_facts(&target, "naa"), lun_facts(&target, "serial")], identities);
+        let mut victim = node(&target, 1);
+        assert_eq!(victim.write_blocks(0, 0, &[1; 512], 512).sense_code(), Some((7, 0x44, 1)));
+        assert_ne!(reserve(&mut victim, 0, REGISTER, 0, 1, 1), 0);
+        assert!(!has_qemu || !qemu_writes(&target));
+        initiator(&folder, &["pr", "replace-lost", &target.url(0), "--key", "2", "--type", "1"])
+            .expect_success();
+        victim.is_ready(0);
+        assert_eq!(victim.write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
+        drop(victim);
+        Model::new(0, 4).assert_served(&target);
+        Model { bytes: vec![7; 1 << 20], ..Model::new(1, 0) }.assert_served(&target);
+        target.stop();
+    }
+    let target = restored(&folder, "cleared", "--clear-reservations");
+    assert!(!has_qemu || qemu_writes(&target));
+    assert_eq!(node(&target, 1).write_blocks(0, 0, &[1; 512], 512).status, 0);
+    target.stop();
+    assert_fails(&run(&folder, "backup restore dir --to cleared"), "is not empty");
+}
+
+#[test]
+fn no_epoch_is_granted_twice() {
+    for layout in ["whole-disk", "last-mib"] {
+        let folder = Folder::new();
+        let claim = |target: &Target, more: &[&str]| {
+            let line = ["claim", &target.url(0), "--state", &folder.name("initiator"), "--layout", layout];
+            PROGRAMS.initiator([&line[..], more, &["--", "sh", "-c", "echo $LUNKEEP_EPOCH"]].concat())
+        };
+        let epoch = |outcome: Outcome| {
+            outcome.expect_success().lines().find_map(|line| line.parse::<u32>().ok()).unwrap()
+        };
+        let target = serve(&folder, &["a.vhdx,size=4M"]);
+        epoch(claim(&target, &[]));
+        create(&folder, &target, "dir");
+        let later = epoch(claim(&target, &[]));
+        target.stop();
+        let target = restored(&folder, "new", "");
+        assert!(claim(&target, &[]).expect_failure().contains("--force"));
+        assert!(epoch(claim(&target, &["--force"])) > later, "{layout}");
+        target.stop();
+    }
+}
+
+#[test]
+fn settings_in_force_are_restored() {
+    let folder = Folder::new();
+    let secret = folder.write("alice.secret", "correct horse battery\n");
+    folder.write("token", "0123456789abcdef");
+    fs::create_dir(folder.file("other")).unwrap();
+    let config = r#"
+        state = "state"
+        chap_algorithms = ["md5", "sha3-256"]
+        portal = [{ listen = "127.0.0.1:0", group = 7 }]
+        web = { listen = "127.0.0.1:0", token_file = "token" }
+        limits = { queue_depth = 17, session_memory = "32M", drain_timeout = 7 }
+        reservations = { cold_reset = "nobody" }
+        discovery = { chap = [{ user = "finder", secret_env = "FINDER" }], allow_from = ["127.0.0.0/8"] }
+        [[target]]
+        name = "iqn.2026-11.org.example:a"
+        alias = "First"
+        portal_groups = [7]
+        login = { max_burst_length = 65536 }
+        chap = [{ user = "alice", secret_file = "alice.secret" }]
+        lun = [{ path = "a.vhdx", size = "4M", serial = "A-0", vendor = "ACME" }, { path = "gone.vhdx", size = "4M" }]
+        initiator = [{ name = "iqn.2026-11.org.example:node", luns = { 0 = 0, 5 = 1 }, read_only = [5] }]
+        [[target]]
+        name = "iqn.2026-11.org.example:b"
+        lun = [{ same_as = "iqn.2026-11.org.example:a/0" }]
+    "#;
+    let target = Target::configured(
+        PROGRAMS,
+        &folder.write("lab.toml", config),
+        &[("FINDER", "a secret for finding")],
+    );
+    let added = format!("{},size=8M", folder.name("other/a.vhdx"));
+    ctl(&target, &["lun", "add", "--target", "iqn.2026-11.org.example:b", &added]);
+    ctl(&target, &["lun", "limit", "iqn.2026-11.org.example:a/0", "--iops", "500"]);
+    let created = create(&folder, &target, "dir --exclude iqn.2026-11.org.example:a/1");
+    assert!(modes(&created).len() == 2 && created["notes"].to_string().contains("[web]"), "{created}");
+
+    // The response has the secrets, which no token may read.
+    let web = target.document()["web"].as_str().unwrap().trim_start_matches("http://").trim_end_matches('/');
+    let (mut stream, mut reply) = (std::net::TcpStream::connect(web).unwrap(), String::new());
+    let head =
+        "POST /v1/backups/freeze HTTP/1.0\r\nAuthorization: Bearer 0123456789abcdef\r\nContent-Length: 21";
+    write!(stream, "{head}\r\n\r\n{{\"series\":\"00000000\"}}").unwrap();
+    stream.read_to_string(&mut reply).unwrap();
+    assert!(reply.contains(" 403 "), "{reply}");
+
+    let copy = restored(&folder, "copy", "--new-identities --listen 127.0.0.1:0");
+    for member in ["naa", "serial"] {
+        assert!(lun_facts(&copy, member).iter().all(|own| !lun_facts(&target, member).contains(own)));
+    }
+    assert!(Peer::login_with(copy.portal(), "iqn.2026-11.org.example:b", 1, &[]).is_err());
+    copy.stop();
+    target.stop();
+
+    let target = restored(&folder, "new", "--clear-reservations");
+    let url = format!("iscsi://alice@{}/iqn.2026-11.org.example:a/0", target.portal());
+    let login =
+        ["--initiator-name", "iqn.2026-11.org.example:node", "--chap-secret-file", secret.to_str().unwrap()];
+    let seen = info(&folder, &url, &login);
+    assert!(seen["device"]["serial"] == "A-0" && seen["session"]["target_alias"] == "First", "{seen}");
+    assert_eq!(lun_facts(&target, "size"), [4 * MIB, 4 * MIB, 8 * MIB]);
+    let text = fs::read_to_string(folder.file("new/lab.toml")).unwrap();
+    for part in [
+        "queue_depth = 17",
+        "\"nobody\"",
+        "iops = 500",
+        "ACME",
+        "65536",
+        "127.0.0.0/8",
+        "sha3-256",
+        "group = 7",
+    ] {
+        assert!(text.contains(part) && !text.contains("horse"), "{part}: {text}");
+    }
+    for name in ["dir", "dir/backup-1.json", "dir/1-a.vhdx", "new", "new/lab.toml.secrets/1", "new/a.vhdx"] {
+        assert_eq!(folder.file(name).metadata().unwrap().mode() & 0o77, 0, "{name}");
+    }
+    target.stop();
+}

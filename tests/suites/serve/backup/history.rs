@@ -1,0 +1,170 @@
+//! What happens to a LUN or a backup directory between backups.
+
+use super::*;
+
+#[test]
+fn users_snapshots_and_restarts_keep_backups_right() {
+    let folder = Folder::new();
+    let mut target = serve(&folder, &["a.vhdx,size=8M"]);
+    let (mut model, mut number) = (Model::new(0, 8), 0);
+    let mut check = |target: &Target, model: &mut Model, mode| {
+        number += 1;
+        model.write(target, 4096 + usize::from(number) * 4, 4, number);
+        assert_eq!(modes(&create(&folder, target, "dir")), [mode], "backup {number}");
+        model.assert_in(&folder, &format!("dir/{number}-a.vhdx"));
+        assert_eq!(snapshots(target).iter().filter(|name| name.starts_with("backup-")).count(), 1);
+    };
+    check(&target, &mut model, "full");
+    assert!(ctl_refused(&target, &["lun", "reset", "0"]).contains("no parent to reset to"));
+
+    model.write(&target, 0, 8, 101);
+    ctl(&target, &["snapshot", "create", "mine"]);
+    let mine = model.clone();
+    check(&target, &mut model, "incremental");
+    target.kill();
+    target = serve(&folder, &["a.vhdx"]);
+    check(&target, &mut model, "incremental");
+
+    assert_eq!(ctl(&target, &["snapshot", "revert"])["name"], "mine");
+    model = mine;
+    check(&target, &mut model, "full");
+    ctl(&target, &["snapshot", "delete", "mine"]);
+    check(&target, &mut model, "incremental");
+    model.write(&target, 16, 8, 102);
+    ctl(&target, &["snapshot", "delete", &snapshots(&target)[0]]);
+    check(&target, &mut model, "full");
+    model.assert_served(&target);
+    target.stop();
+}
+
+#[test]
+fn clone_is_reset_to_its_golden_image() {
+    let folder = Folder::new();
+    fs::create_dir(folder.file("gold")).unwrap();
+    fs::create_dir(folder.file("vm")).unwrap();
+    let (target, mut model) = (serve(&folder, &["gold/g.vhdx,size=4M"]), Model::new(0, 4));
+    model.write(&target, 0, 64, 1);
+    target.stop();
+    let golden = model.clone();
+    let target = serve(&folder, &["vm/a.vhdx,from=gold/g.vhdx"]);
+    model.write(&target, 4, 4, 2);
+    create(&folder, &target, "dir");
+    ctl(&target, &["lun", "reset", "0"]);
+    golden.assert_served(&target);
+    let created = create(&folder, &target, "dir");
+    assert!(created["luns"][0]["reason"].as_str().unwrap().contains("no longer based on"), "{created}");
+    assert_eq!(snapshots(&target).len(), 1);
+    model.clone().write(&target, 8, 4, 3);
+    create(&folder, &target, "dir");
+    target.stop();
+    run(&folder, "image reset vm/a.vhdx --parent-dir gold").expect_success();
+    golden.assert_in(&folder, "--parent-dir gold vm/a.vhdx");
+    shell(&folder, "rm -r gold vm");
+    model.assert_in(&folder, "dir/1-a.vhdx");
+    golden.assert_in(&folder, "dir/2-a.vhdx");
+}
+
+/// A VHD keeps its identity when it is written.
+#[test]
+fn changed_copy_of_a_snapshot_is_no_base() {
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhd,size=4M"]), Model::new(0, 4));
+    create(&folder, &target, "dir");
+    target.stop();
+    shell(&folder, "cat a.backup-*.vhd > a.vhd; rm a.backup-*.vhd");
+    let target = serve(&folder, &["a.vhd"]);
+    model.write(&target, 0, 4, 1);
+    ctl(&target, &["snapshot", "create", "mine"]);
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["full"]);
+    model.assert_in(&folder, "dir/2-a.vhdx");
+    target.stop();
+}
+
+#[test]
+fn directories_are_independent_and_can_move() {
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
+    for (round, mode) in [(1, "full"), (2, "incremental"), (3, "incremental")] {
+        model.write(&target, usize::from(round) * 4, 4, round);
+        std::thread::scope(|scope| {
+            for name in ["one", "two"] {
+                let (folder, target) = (&folder, &target);
+                scope.spawn(move || assert_eq!(modes(&create(folder, target, name)), [mode]));
+            }
+        });
+    }
+    model.assert_in(&folder, "two/3-a.vhdx");
+    shell(&folder, "cp -r one copy; mv one moved");
+    for (name, byte, mode) in [("two", 4, "incremental"), ("copy", 5, "incremental"), ("moved", 6, "full")] {
+        model.write(&target, usize::from(byte) * 4, 4, byte);
+        assert_eq!(modes(&create(&folder, &target, name)), [mode], "{name}");
+        model.assert_in(&folder, &format!("{name}/4-a.vhdx"));
+        backup(&folder, &format!("verify {name}"));
+    }
+    assert_eq!(snapshots(&target).len(), 2);
+
+    let lock = fs::File::open(folder.file("two/write.lock")).unwrap();
+    lock.lock().unwrap();
+    assert_fails(&try_create(&folder, &target, "two"), "another backup command");
+    assert_fails(&run(&folder, "backup prune two --keep 1"), "another backup command");
+    target.stop();
+}
+
+#[test]
+fn prune_keeps_the_newest_backups_of_each_lun() {
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M", "b.vhdx,size=4M"]), Model::new(0, 4));
+    let mut models = Vec::new();
+    for round in 1..=5 {
+        model.write(&target, 4096 * usize::from(round > 3) + usize::from(round) * 4, 8, round);
+        create(&folder, &target, "dir");
+        models.push(model.clone());
+        match round {
+            1 => model.unmap(&target, 4, 4),
+            2 => {
+                ctl(&target, &["lun", "remove", "1"]);
+            }
+            3 => {
+                ctl(&target, &["lun", "grow", "0", "8M"]);
+                model.bytes.resize(8 << 20, 0);
+            }
+            _ => {}
+        }
+    }
+    assert_eq!(backup(&folder, "prune dir --keep 1 --check")["removed"], serde_json::json!([1, 3, 4]));
+    for (line, left) in [("--remove 3", &[1, 2, 4, 5][..]), ("--keep 1", &[2, 5])] {
+        backup(&folder, &format!("prune dir {line}"));
+        assert_eq!(numbers(&folder, "dir"), left);
+        backup(&folder, "verify dir");
+        for &number in left {
+            models[usize::try_from(number).unwrap() - 1].assert_in(&folder, &format!("dir/{number}-a.vhdx"));
+        }
+    }
+    let images = names(&folder.file("dir")).into_iter().filter(|name| name.contains(".vhdx"));
+    assert_eq!(Vec::from_iter(images), ["2-a.vhdx", "2-b.vhdx", "5-a.vhdx"]);
+    model.write(&target, 0, 4, 9);
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental"]);
+    model.assert_in(&folder, "dir/6-a.vhdx");
+    target.stop();
+}
+
+#[test]
+fn chains_stay_within_their_limit() {
+    if !report::full_only() {
+        return;
+    }
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
+    for round in 1..=66 {
+        model.write(&target, usize::from(round) * 4, 4, round);
+        let mode = if round % 64 == 1 { "full" } else { "incremental" };
+        assert_eq!(modes(&create(&folder, &target, "dir")), [mode], "{round}");
+        model.assert_in(&folder, &format!("dir/{round}-a.vhdx"));
+    }
+    backup(&folder, "verify dir");
+    (0..62).for_each(|_| drop(ctl(&target, &["snapshot", "create"])));
+    assert_fails(&try_create(&folder, &target, "dir"), "64");
+    ctl(&target, &["snapshot", "delete", "62"]);
+    assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental"]);
+    target.stop();
+}
