@@ -15,6 +15,7 @@ mod images {
     mod libvhdi;
     mod model;
     mod operations;
+    mod ova;
     mod power_cuts;
     mod qcow2;
     mod qcow2_chains;
@@ -22,6 +23,7 @@ mod images {
     mod qemu;
     mod reuse;
     mod shell;
+    mod sources;
     mod tails;
     mod together;
     mod vhd_cases;

@@ -228,6 +228,35 @@ fn samples_match_manifest_over_iscsi() {
     assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
 }
 
+/// Each compressed file is converted as it is. The copy has the content that QEMU reads from the image.
+#[test]
+fn samples_are_converted_from_their_compressed_files() {
+    let Some(folder) = folder().filter(|_| foreign::available(&["qemu-nbd"])) else { return };
+    let (mut table, mut wrong) = (String::new(), 0);
+    for sample in samples(&folder) {
+        let own = tempfile::tempdir().unwrap();
+        let (from, to) =
+            (own.path().join(Path::new(&sample.file).file_name().unwrap()), own.path().join("copy.vhdx"));
+        fs::copy(folder.join(&sample.file), &from).unwrap();
+        if sample.file.contains("-child") {
+            unpack(&folder.join("generated/gen-parent.vhdx.xz"), own.path());
+        }
+        let outcome =
+            programs!().target(["image".as_ref(), "convert".as_ref(), from.as_path(), to.as_path()]);
+        let (is_right, text) = if outcome.success() {
+            let (_, _, copy) = open(&to, Access::ReadOnly).unwrap();
+            let found = (Some(copy.geometry().size), nz4k(&*copy).ok());
+            (!sample.refuse && found == (sample.virtual_size, sample.nz4k), "content as given".to_owned())
+        } else {
+            (sample.refuse && outcome.code() == Some(1), format!("refused: {}", outcome.stderr.trim()))
+        };
+        wrong += usize::from(!is_right);
+        writeln!(table, "{:<6}{:<40}{text}", if is_right { "ok" } else { "WRONG" }, sample.file).unwrap();
+    }
+    report::table("samples-compressed", &table);
+    assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
+}
+
 /// The conversions to test: file name, options, and QEMU's format name if it can read the result.
 const COPIES: [(&str, &[&str], &str); 6] = [
     ("copy.raw", &[], "raw"),

@@ -70,11 +70,13 @@ pub(super) fn copy_container(path: &Path, inner: &Path) -> String {
     let copy = inner.with_extension("vhdx");
     // `from` would serve an existing file of that name, so avoid the name that decompressing gives.
     let copy = if copy == inner { copy_of(inner) } else { copy };
+    let is_cloud = inner.extension().is_some_and(|extension| extension == "img");
     format!(
-        "serve a copy with {}, or make one with `lunkeep-target image convert {} {}`",
+        "serve a copy with {}, or make one with `lunkeep-target image convert {} {}`{}",
         serve(&format!("{},from={}", value(&copy), value(path))),
         argument(path),
-        argument(&copy)
+        argument(&copy),
+        if is_cloud { "; for a qcow2 image named .img, add from_format=qcow2 or -f qcow2" } else { "" }
     )
 }
 

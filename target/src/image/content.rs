@@ -78,16 +78,6 @@ fn has_vmdk_signature(head: &[u8]) -> bool {
     [b"KDMV", b"COWD", vmdk::SIGNATURE].iter().any(|signature| head.starts_with(signature))
 }
 
-/// Whether the file `path`, which begins with `head`, is a VMDK descriptor or sparse extent.
-pub(crate) fn is_vmdk(head: &[u8], path: &Path) -> bool {
-    vmdk::has_extension(path) && has_vmdk_signature(head)
-}
-
-/// Whether the file `path`, which begins with `head`, is a VDI image.
-pub(crate) fn is_vdi(head: &[u8], path: &Path) -> bool {
-    is_named(path, "vdi") && has(head, VDI)
-}
-
 /// Whether `head` begins a tar archive.
 pub(crate) fn is_tar(head: &[u8]) -> bool {
     has(head, TAR)

@@ -494,9 +494,8 @@ impl FromStr for Format {
     type Err = String;
 
     fn from_str(s: &str) -> Result<Self, String> {
-        let by_name = ["vmdk", "vdi", "ova"].into_iter().find(|name| s.eq_ignore_ascii_case(name));
-        let hint =
-            by_name.map(|name| format!(" (omit the format to read a .{name} file)")).unwrap_or_default();
+        let is_qemu = ["vmdk", "vdi"].iter().any(|name| s.eq_ignore_ascii_case(name));
+        let hint = if is_qemu { " (VMDK and VDI images can only be copied or served)" } else { "" };
         Self::ALL
             .into_iter()
             .find(|f| f.name().eq_ignore_ascii_case(s))

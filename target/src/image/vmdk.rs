@@ -27,11 +27,6 @@ fn error(kind: OpenErrorKind, detail: impl ToString) -> OpenError {
     OpenError::new(kind, None, "VMDK", detail.to_string())
 }
 
-/// Whether `path` has the extension of a VMDK image.
-pub(crate) fn has_extension(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vmdk"))
-}
-
 /// Opens the VMDK image in `file`, with the extents that `lineage` finds. `None` if it is sparse or a snapshot,
 /// which only QEMU reads.
 pub(crate) fn open(file: &dyn BlockFile, lineage: &Lineage) -> Result<Option<Arc<dyn Disk>>, OpenError> {

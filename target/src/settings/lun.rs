@@ -26,7 +26,7 @@ pub(crate) struct LunSettings {
     pub(crate) size: Option<u64>,
     pub(crate) fixed: bool,
     pub(crate) from: Option<PathBuf>,
-    pub(crate) from_format: Option<Format>,
+    pub(crate) from_format: Option<DiskFormat>,
     pub(crate) block_size: Option<u32>,
     pub(crate) physical_block: Option<u32>,
     pub(crate) read_only: bool,
@@ -204,7 +204,6 @@ fields! {
     Option<u32>: |number| number.map(|number| number.to_string());
     Option<u64>: |number| number.map(|number| number.to_string());
     Option<NonZeroU64>: |number| number.map(|number| number.to_string());
-    Option<Format>: |format| format.map(|format| format.name().into());
     Option<DiskFormat>: |format| format.map(|format| format.name().into());
     Option<Driver>: |driver| driver.map(|Driver::Qemu| "qemu".into());
     Option<PathBuf>: |path| path.as_ref().map(|path| path.to_string_lossy().into());
@@ -223,7 +222,7 @@ impl<const MAX: usize> Field for Option<Ascii<MAX>> {
 pub(crate) struct Golden {
     pub(crate) path: PathBuf,
     /// `None`: detected from name and content.
-    pub(crate) format: Option<Format>,
+    pub(crate) format: Option<DiskFormat>,
 }
 
 impl LunSettings {

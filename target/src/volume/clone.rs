@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use super::error::VolumeError;
 use super::images::{self, ImageError};
-use super::source::{Kind, Progress, Request, Source};
+use super::source::{Progress, Request, Source};
 use super::{child, displaced};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, host_children};
 use crate::image::copy::copy_with;
 use crate::image::{
-    Access, Allocation, BlockFile, CreateOptions, Environment, FileKey, Format, Geometry, decide, raw,
+    Access, Allocation, BlockFile, CreateOptions, DiskFormat, Environment, FileKey, Format, Geometry, decide,
+    raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::settings::lun::Golden;
@@ -43,7 +44,7 @@ impl Golden {
             return Ok(None);
         }
         let source = self.open(lun, parents).map_err(|reason| self.failed(lun, reason))?;
-        let (format, _) = self.plan(lun, source.disk.geometry())?;
+        let (format, _) = self.plan(lun, source.geometry(lun.logical_block))?;
         if let Ok(id) = host_children::identity_at(&self.path, format) {
             displaced::refuse_earlier_clone(&self.path, id, &lun.path)
                 .map_err(|reason| self.failed(lun, reason))?;
@@ -76,7 +77,7 @@ impl Golden {
             child::make_whole(&self.path).map_err(failed)?;
         }
         let source = self.open(lun, parents).map_err(failed)?;
-        let geometry = source.disk.geometry();
+        let geometry = source.geometry(lun.logical_block);
         let (format, mut options) = self.plan(lun, geometry)?;
         let physical = physical_block.unwrap_or(geometry.physical_block).max(geometry.logical_block);
         options.physical_sector = (format == Format::Vhdx).then_some(physical);
@@ -120,7 +121,7 @@ impl Golden {
     fn open(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Source, VolumeError> {
         snapshots::refuse_deleted(&self.path).map_err(VolumeError::Reported)?;
         let source = self.request(lun, parents).open(&mut logger(&lun.path))?;
-        if let Kind::Native(format) = source.kind {
+        if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
         }
         Ok(source)
@@ -171,7 +172,7 @@ impl Source {
         };
         // A parent is recognised by its name and content alone.
         let is_same = self.containers.is_empty()
-            && self.kind == Kind::Native(format)
+            && self.format == DiskFormat::Builtin(format)
             && decide(&*self.file, self.file.path(), None).is_ok_and(|found| found == format);
         fits && options.allocation == Allocation::Dynamic && is_same
     }
@@ -179,8 +180,8 @@ impl Source {
     /// Shares the blocks of a raw image with the empty file `to` (ioctl_ficlone(2)). False if that is not
     /// possible.
     fn reflink(&self, to: &HostFile, format: Format, options: &CreateOptions) -> io::Result<bool> {
-        if (self.kind, format, options.allocation)
-            != (Kind::Native(Format::Raw), Format::Raw, Allocation::Dynamic)
+        if (self.format, format, options.allocation)
+            != (DiskFormat::Builtin(Format::Raw), Format::Raw, Allocation::Dynamic)
         {
             return Ok(false);
         }

@@ -55,16 +55,10 @@ pub(crate) fn of_new(lun: &LunSettings, state: &StateLocation) -> LunSpec {
     LunSpec { logical_block: lun.block_size.or(kept), ..lun.image() }
 }
 
-/// The `geometry` of the file at `path`, with the sector size that it was served with if it is a raw image.
-pub(crate) fn as_served(path: &Path, format: Option<Format>, geometry: Geometry) -> Geometry {
-    let is_raw = format.or_else(|| Format::of_extension(path)) == Some(Format::Raw);
+/// The sector size that is recorded beside the image at `path`.
+pub(crate) fn as_served(path: &Path) -> Option<u32> {
     // The state may be unreadable to this user.
-    let kept =
-        LunFolder::peek_sector_size(&StateLocation::BesideImage, path, Access::ReadOnly).ok().flatten();
-    match kept.filter(|block| is_raw && geometry.size.is_multiple_of((*block).into())) {
-        Some(logical_block) => Geometry { logical_block, ..geometry },
-        None => geometry,
-    }
+    LunFolder::peek_sector_size(&StateLocation::BesideImage, path, Access::ReadOnly).ok().flatten()
 }
 
 /// Refuses a `physical_block` that is smaller than the logical blocks of the LUN's disk.

@@ -12,7 +12,6 @@ mod space;
 #[cfg(feature = "cli")]
 mod unpack;
 
-use std::fmt;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -21,31 +20,15 @@ use std::sync::Arc;
 pub(crate) use self::space::Space;
 use super::error::{VolumeError, at};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::backend::nbd;
+use crate::backend::qemu::Chain;
 use crate::image::content::{self, Container};
 use crate::image::format::head_of;
 use crate::image::{
-    Access, BlockFile, Disk, Environment, Format, Lineage, OpenError, OpenErrorKind, advice, decide,
-    padded_file, qcow2, raw, vmdk,
+    Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, Lineage, OpenError, OpenErrorKind,
+    QemuFormat, advice, padded_file, qcow2, raw, vmdk,
 };
 use crate::limits::CONTAINERS_MAX;
-
-/// The format of a source.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Native(Format),
-    Vmdk,
-    Vdi,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Native(format) => format.fmt(f),
-            Self::Vmdk => f.write_str("VMDK"),
-            Self::Vdi => f.write_str("VDI"),
-        }
-    }
-}
 
 /// How far a step of opening or copying has got, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +45,7 @@ pub(crate) type Report<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 /// A read-only disk, whose files are locked against writers.
 pub(crate) struct Source {
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) kind: Kind,
+    pub(crate) format: DiskFormat,
     /// The image's own file. If it was unpacked, it has no name, and its path is that of the outermost container.
     pub(crate) file: Arc<HostFile>,
     pub(crate) lineage: Lineage,
@@ -71,10 +54,24 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    /// The disk's geometry, with logical blocks of `block` bytes if its format does not record their size.
+    pub(crate) fn geometry(&self, block: Option<u32>) -> Geometry {
+        let geometry = self.disk.geometry();
+        let is_recorded = self.format == Format::Vhd || self.format == Format::Vhdx;
+        match block.filter(|block| !is_recorded && geometry.size.is_multiple_of((*block).into())) {
+            Some(block) => Geometry {
+                logical_block: block,
+                physical_block: geometry.physical_block.max(block),
+                ..geometry
+            },
+            None => geometry,
+        }
+    }
+
     /// Watches the space that a copy takes in `folder`, if the source's length says nothing about that.
     pub(crate) fn space(&self, folder: &Path) -> Space {
         let may_expand = !self.containers.is_empty()
-            || !matches!(self.kind, Kind::Native(Format::Raw | Format::Vhd | Format::Vhdx));
+            || !matches!(self.format, DiskFormat::Builtin(Format::Raw | Format::Vhd | Format::Vhdx));
         if may_expand { Space::of(folder) } else { Space::default() }
     }
 }
@@ -84,7 +81,7 @@ impl Source {
 pub(crate) struct Request<'a> {
     pub(crate) path: &'a Path,
     /// The format of the image, inside any containers. `None`: detected from name and content.
-    pub(crate) format: Option<Format>,
+    pub(crate) format: Option<DiskFormat>,
     /// What the user writes before a format, for errors.
     pub(crate) format_option: &'static str,
     /// The logical block size of a raw image.
@@ -126,10 +123,10 @@ enum UnpackError {
 
 /// Whether the file at `path` is a container, or an image that has no [`Format`].
 #[cfg(feature = "cli")]
-pub(crate) fn is_foreign(path: &Path, format: Option<Format>) -> Result<bool, VolumeError> {
-    let head = head_of(&HostFile::open(path, Access::ReadOnly)?).map_err(at(path))?;
-    let is_image = content::is_vmdk(&head, path) || content::is_vdi(&head, path);
-    Ok(Container::of(&head, path).is_some() || is_image && format.is_none())
+pub(crate) fn is_foreign(path: &Path, format: Option<DiskFormat>) -> Result<bool, VolumeError> {
+    let outer = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
+    let found = DiskFormat::decide(&outer.file, path, format, Access::ReadOnly);
+    Ok(outer.container().map_err(at(path))?.is_some() || matches!(found, Ok(DiskFormat::Qemu(_))))
 }
 
 impl Request<'_> {
@@ -158,27 +155,33 @@ impl Request<'_> {
             current = self.unpack(container, &current, report).map_err(at(path))?;
             containers.push(container);
         }
-        let kind = self.identify(&current.file, &current.name, !containers.is_empty()).map_err(at(path))?;
+        let format = self.identify(&current.file, &current.name, !containers.is_empty()).map_err(at(path))?;
         let file = Arc::new(current.file);
-        let disk = self.disk(&file, kind, &lineage).map_err(at(path))?;
-        Ok(Source { disk, kind, file, lineage, containers })
+        let disk = self.disk((&file, format), &lineage, &containers).map_err(at(path))?;
+        if format == Format::Qcow2 {
+            qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
+        }
+        Ok(Source { disk, format, file, lineage, containers })
     }
 
     /// The format of `file`, which is called `name`.
-    fn identify(&self, file: &dyn BlockFile, name: &Path, is_unpacked: bool) -> Result<Kind, OpenError> {
-        let head =
-            head_of(file).map_err(|e| OpenError::new(OpenErrorKind::Io, None, "content", e.to_string()))?;
-        let option = self.format_option;
-        let error = match decide(file, name, self.format) {
-            _ if self.format.is_none() && content::is_vmdk(&head, name) => return Ok(Kind::Vmdk),
-            _ if self.format.is_none() && content::is_vdi(&head, name) => return Ok(Kind::Vdi),
-            Ok(format) => return Ok(Kind::Native(format)),
+    fn identify(
+        &self,
+        file: &dyn BlockFile,
+        name: &Path,
+        is_unpacked: bool,
+    ) -> Result<DiskFormat, OpenError> {
+        let error = match DiskFormat::decide(file, name, self.format, Access::ReadOnly) {
+            Ok(format) => return Ok(format),
             Err(error) => error,
         };
+        let (head, option) = (head_of(file).unwrap_or_default(), self.format_option);
         let specify = format!("specify its format with {option}FORMAT");
         // The usual advice for the inner file would name a file that does not exist.
         Err(match (error.kind(), is_unpacked) {
-            (OpenErrorKind::NotRecognised, false) => error.advise_also(&format!("to copy it, {specify}")),
+            (OpenErrorKind::NotRecognised, false) if !head.starts_with(qcow2::SIGNATURE) => {
+                error.advise_also(&format!("to copy it, {specify}"))
+            }
             (OpenErrorKind::NotRecognised, true) if head.starts_with(qcow2::SIGNATURE) => {
                 error.advise(format!(
                     "if it is a cloud image, specify {option}qcow2; if it is a raw disk, specify {option}raw"
@@ -197,29 +200,46 @@ impl Request<'_> {
 
     fn disk(
         &self,
-        file: &Arc<HostFile>,
-        kind: Kind,
+        (file, format): (&Arc<HostFile>, DiskFormat),
         lineage: &Lineage,
+        containers: &[Container],
     ) -> Result<Arc<dyn Disk>, VolumeError> {
         let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-        let open = |format: Format| format.open_in(file.clone(), Access::ReadOnly, &environment, lineage);
-        match kind {
-            Kind::Native(Format::Raw) => {
+        let through_qemu = |format| self.through_qemu(file, format, containers);
+        match format {
+            DiskFormat::Builtin(Format::Raw) => {
                 Ok(raw::open_with_blocks(padded_file::pad(file.clone()), Access::ReadOnly, self.raw_block)?)
             }
-            Kind::Native(Format::Qcow2) => {
-                let disk = if qcow2::needs_qemu(&**file, lineage) {
-                    through_qemu(kind)?
-                } else {
-                    open(Format::Qcow2)?
-                };
-                qcow2::check_complete(&**file, lineage)?;
-                Ok(disk)
+            DiskFormat::Builtin(Format::Qcow2) if qcow2::needs_qemu(&**file, lineage) => {
+                through_qemu(QemuFormat::Qcow2)
             }
-            Kind::Native(format) => Ok(open(format)?),
-            Kind::Vmdk => vmdk::open(&**file, lineage)?.map_or_else(|| through_qemu(kind), Ok),
-            Kind::Vdi => through_qemu(kind),
+            DiskFormat::Builtin(format) => {
+                Ok(format.open_in(file.clone(), Access::ReadOnly, &environment, lineage)?)
+            }
+            DiskFormat::Qemu(QemuFormat::Vmdk) => {
+                vmdk::open(&**file, lineage)?.map_or_else(|| through_qemu(QemuFormat::Vmdk), Ok)
+            }
+            DiskFormat::Qemu(format) => through_qemu(format),
+            DiskFormat::Nbd => Err(io::Error::from(io::ErrorKind::Unsupported).into()),
         }
+    }
+
+    fn through_qemu(
+        &self,
+        file: &Arc<HostFile>,
+        format: QemuFormat,
+        containers: &[Container],
+    ) -> Result<Arc<dyn Disk>, VolumeError> {
+        let chain = Chain::open(file.clone(), format, Access::ReadOnly, self.parents)?;
+        let has_extents = chain.own_files().count() > 1;
+        if containers.contains(&Container::Ova) && (has_extents || chain.members.len() > 1) {
+            return Err(VolumeError::Reported("the OVA's disk refers to a file outside it".into()));
+        }
+        // QEMU looks for extents beside the descriptor's name.
+        if has_extents && !containers.is_empty() {
+            return Err(VolumeError::Reported("a VMDK descriptor must be decompressed first".into()));
+        }
+        Ok(chain.serve(nbd::Options { access: Access::ReadOnly, logical_block: None })?)
     }
 
     #[cfg(not(feature = "cli"))]
@@ -237,8 +257,4 @@ impl Named {
     fn container(&self) -> io::Result<Option<Container>> {
         Ok(Container::of(&head_of(&self.file)?, &self.name))
     }
-}
-
-fn through_qemu(kind: Kind) -> Result<Arc<dyn Disk>, VolumeError> {
-    Err(VolumeError::Reported(format!("this kind of {kind} image is not supported")))
 }

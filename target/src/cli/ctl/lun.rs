@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use super::client::Failure;
 use super::{CtlContext, absolute, list, of_target, save, show};
 use crate::cli::output;
-use crate::image::Format;
+use crate::image::{DiskFormat, Format};
 use crate::manager::detach::DetachLun;
 use crate::manager::health::Status;
 use crate::manager::io::LunLimits;
@@ -88,7 +88,7 @@ pub(super) struct CloneArgs {
     snapshot: Option<String>,
     /// Format of the golden image [default: detected from name and content]
     #[arg(long, value_name = "FORMAT")]
-    from_format: Option<Format>,
+    from_format: Option<DiskFormat>,
     /// The target; optional if only one is served
     #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     target: Option<IscsiName>,

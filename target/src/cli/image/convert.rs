@@ -17,7 +17,9 @@ use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::image::copy::{CopyError, Sink, copy_with};
-use crate::image::{Access, BlockFile, Disk, Environment, Format, Geometry, OpenErrorKind, decide};
+use crate::image::{
+    Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind, decide,
+};
 use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
 use crate::volume::sector_size;
@@ -33,7 +35,7 @@ pub(super) struct ConvertArgs {
     output: PathBuf,
     /// Input format [default: detected from name and content]
     #[arg(short = 'f', long, value_name = "FORMAT")]
-    input_format: Option<Format>,
+    input_format: Option<DiskFormat>,
     /// Overwrite the output file if it exists
     #[arg(long)]
     force: bool,
@@ -52,7 +54,7 @@ pub(super) struct ConvertArgs {
 /// The image that is read.
 struct Input {
     disk: Arc<dyn Disk>,
-    /// The geometry of `disk`. For a raw image it has the sector size with which the image was served.
+    /// The geometry of `disk`. An image that records no sector size has the one with which it was served.
     geometry: Geometry,
     file: Option<Source>,
     rbd: Option<rbd::Source>,
@@ -75,7 +77,7 @@ impl Input {
         let source = args.source.read(from, (args.input_format, "-f "), scratch, stop)?;
         let disk = source.disk.clone();
         Ok(Self {
-            geometry: sector_size::as_served(from, args.input_format, disk.geometry()),
+            geometry: source.geometry(sector_size::as_served(from)),
             disk,
             file: Some(source),
             rbd: None,

@@ -12,7 +12,7 @@ use super::open::{SourceArgs, open};
 use super::{bytes, rbd};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
-use crate::image::{Access, Format, ImageInfo, chain};
+use crate::image::{Access, DiskFormat, ImageInfo, chain};
 use crate::volume::dependents::Dependents;
 use crate::volume::source::{self, Source};
 
@@ -23,7 +23,7 @@ pub(super) struct InfoArgs {
     path: PathBuf,
     /// Image format [default: detected from name and content]
     #[arg(short = 'f', long, value_name = "FORMAT")]
-    format: Option<Format>,
+    format: Option<DiskFormat>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -68,8 +68,8 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     if source::is_foreign(path, args.format)? {
         return foreign(args, &args.source.read(path, (args.format, "-f "), None, &AtomicBool::new(false))?);
     }
-    let opened =
-        open(path, args.format, Access::ReadOnly, &args.source.parents).map_err(|refused| refused.message)?;
+    let opened = open(path, args.format.and_then(DiskFormat::known), Access::ReadOnly, &args.source.parents)
+        .map_err(|refused| refused.message)?;
     let info = opened.format.inspect(&opened.file).map_err(|e| format!("{}: {e}", path.display()))?;
     let disk_usage = std::fs::metadata(path).ok().map(|m| m.blocks().saturating_mul(512));
     let (members, broken) = chain::ancestors(opened.format, &opened.file, &opened.lineage);
@@ -88,17 +88,16 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     Ok(())
 }
 
-/// Describes an image that is in a container, or has no [`Format`].
+/// Describes an image that is in a container, or has no built-in driver.
 fn foreign(args: &InfoArgs, source: &Source) -> Result<(), String> {
     let (file, size) = (args.path.display().to_string(), source.disk.geometry().size);
     let containers: Vec<_> = source.containers.iter().map(|container| container.name()).collect();
     if args.json {
-        let format = source.kind.to_string().to_lowercase();
         return output::json(
-            &json!({ "file": file, "format": format, "virtual_size": size, "containers": containers }),
+            &json!({ "file": file, "format": source.format, "virtual_size": size, "containers": containers }),
         );
     }
-    let rows = [("file:", file), ("format:", source.kind.to_string()), ("virtual size:", bytes(size))];
+    let rows = [("file:", file), ("format:", source.format.to_string()), ("virtual size:", bytes(size))];
     for (name, value) in rows.into_iter().chain(containers.iter().map(|name| ("container:", (*name).into())))
     {
         output::row(format_args!("{name:<17} {value}"));

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::open::SourceArgs;
 use super::{NewImageArgs, OutputArgs, bytes, work};
-use crate::image::{Format, measure};
+use crate::image::{DiskFormat, Format, measure};
 use lunkeep_common::config::size;
 
 /// Calculate the space needed for a conversion, or for a new image of a given size
@@ -19,7 +19,7 @@ pub(super) struct MeasureArgs {
     path: Option<PathBuf>,
     /// Input format [default: detected from name and content]
     #[arg(short = 'f', long, value_name = "FORMAT")]
-    input_format: Option<Format>,
+    input_format: Option<DiskFormat>,
     /// Size of a new, empty image instead, such as 10G
     #[arg(long, value_parser = size::parse, conflicts_with = "path")]
     size: Option<u64>,

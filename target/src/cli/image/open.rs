@@ -11,12 +11,12 @@ use super::work;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::cli::output;
 use crate::image::{
-    Access, BlockFile, Disk, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind, decide,
-    padded_file, raw,
+    Access, BlockFile, Disk, DiskFormat, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind,
+    decide, padded_file, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::volume::images;
-use crate::volume::source::{Kind, Request, Source};
+use crate::volume::source::{Request, Source};
 
 /// Where parents of differencing disks may be.
 #[derive(Clone, Debug, Default, Args)]
@@ -77,7 +77,7 @@ impl SourceArgs {
     pub(super) fn read(
         &self,
         path: &Path,
-        (format, option): (Option<Format>, &'static str),
+        (format, option): (Option<DiskFormat>, &'static str),
         scratch: Option<&Path>,
         stop: &AtomicBool,
     ) -> Result<Source, String> {
@@ -96,7 +96,7 @@ impl SourceArgs {
             size_option: "--max-unpacked",
         };
         let source = work::with_activities(stop, |progress| request.open(progress))?;
-        if let Kind::Native(format) = source.kind {
+        if let DiskFormat::Builtin(format) = source.format {
             if source.containers.is_empty() {
                 note_unflushed(&source.file, format);
             }

@@ -12,7 +12,7 @@ use super::dependents::ChildrenArgs;
 use super::open::{Opened, ParentArgs, SourceArgs, open};
 use super::{OutputArgs, bytes, work};
 use crate::cli::output;
-use crate::image::{Access, Format, chain, qcow2, tools};
+use crate::image::{Access, DiskFormat, Format, chain, qcow2, tools};
 use crate::volume::source::Source;
 
 /// An image that a command works on.
@@ -57,7 +57,7 @@ struct InputArg {
     path: PathBuf,
     /// Image format [default: detected from name and content]
     #[arg(short = 'f', long, value_name = "FORMAT")]
-    format: Option<Format>,
+    format: Option<DiskFormat>,
     #[command(flatten)]
     source: SourceArgs,
 }
@@ -117,7 +117,7 @@ pub(super) struct CompareArgs {
     other: PathBuf,
     /// Image format [default: detected from name and content]
     #[arg(short = 'F', long, value_name = "FORMAT")]
-    other_format: Option<Format>,
+    other_format: Option<DiskFormat>,
     #[command(flatten)]
     output: OutputArgs,
 }

@@ -1,0 +1,242 @@
+//! Images that only QEMU reads, as the sources of copies, and what a copy keeps of its source.
+
+use lunkeep_tests::target::Target;
+use lunkeep_tests::wire::Peer;
+use lunkeep_tests::{process, programs};
+use serde_json::Value;
+
+use super::shell::{Shell, advised};
+
+/// File name, format, and further arguments of `qemu-img convert`.
+const KINDS: [(&str, &str, &str); 8] = [
+    ("sparse.vmdk", "vmdk", ""),
+    ("stream.vmdk", "vmdk", "-o subformat=streamOptimized"),
+    ("split.vmdk", "vmdk", "-o subformat=twoGbMaxExtentSparse"),
+    ("dynamic.vdi", "vdi", ""),
+    ("static.vdi", "vdi", "-o static=on"),
+    ("zstd.qcow2", "qcow2", "-c -o compression_type=zstd"),
+    ("sub.qcow2", "qcow2", "-o extended_l2=on"),
+    ("both.qcow2", "qcow2", "-c -o extended_l2=on,compression_type=zstd"),
+];
+
+fn shell() -> Option<Shell> {
+    let shell = Shell::with(&["qemu-img", "qemu-io", "qemu-nbd", "zstd"])?;
+    for (name, format, more) in KINDS {
+        shell.ok(&format!("qemu-img convert -f raw -O {format} {more} want.raw {name}"));
+    }
+    Some(shell)
+}
+
+#[test]
+fn copies_match_qemu() {
+    let Some(shell) = shell() else { return };
+    let mut serve = "lunkeep-target serve".to_owned();
+    for (name, format, _) in KINDS {
+        shell.ok(&format!(
+            "cp {name} before; lunkeep-target image convert --force {name} copy.vhdx
+             qemu-img compare -f {format} -F vhdx {name} copy.vhdx; cmp {name} before; zstd -q {name}"
+        ));
+        if name == "split.vmdk" {
+            shell.cannot_copy("split.vmdk.zst", "decompressed first");
+        } else {
+            shell.converts(&format!("{name}.zst"));
+        }
+        let info: Value =
+            serde_json::from_str(&shell.ok(&format!("lunkeep-target image info --json {name}"))).unwrap();
+        assert_eq!((&info["format"], &info["virtual_size"]), (&format.into(), &(4 << 20).into()));
+        serve += &format!(" --disk {name}.vhdx,from={name}");
+    }
+    shell.serves_wanted(shell.serve(&serve), 8);
+    shell.ok("qemu-img create -q -f qcow2 -b zstd.qcow2 -F qcow2 a.qcow2; qemu-img create -q -f qcow2 -b stream.vmdk -F vmdk b.qcow2
+              qemu-img create -q -f vmdk -b sparse.vmdk -F vmdk c.vmdk");
+    ["a.qcow2", "b.qcow2", "c.vmdk"].into_iter().for_each(|name| shell.converts(name));
+    shell.ok("cp dynamic.vdi unnamed; zstd -q unnamed");
+    shell.converts("-f vdi unnamed.zst");
+    // Several extents, and holes that are not read.
+    shell.ok("qemu-img create -q -f vmdk -o subformat=twoGbMaxExtentSparse big.vmdk 5G
+              qemu-io -f vmdk -c 'write -P 1 2047M 2M' -c 'write -P 2 5119M 1M' big.vmdk
+              lunkeep-target image convert big.vmdk big.raw; qemu-img compare -f vmdk -F raw big.vmdk big.raw");
+}
+
+#[test]
+fn guest_header_does_not_select_a_driver() {
+    let Some(shell) = shell() else { return };
+    for name in ["sparse.vmdk", "dynamic.vdi", "zstd.qcow2"] {
+        shell.ok(&format!("cp {name} guest.img; zstd -qf guest.img"));
+        shell.cannot_copy("guest.img", "raw");
+        shell.cannot_copy("guest.img.zst", "raw");
+        shell.ok(&format!(
+            "lunkeep-target image convert --force -f raw {name} a.raw; cmp -n $(wc -c < {name}) {name} a.raw"
+        ));
+    }
+}
+
+#[test]
+fn truncated_image_is_refused() {
+    let Some(shell) = shell() else { return };
+    shell.ok("qemu-img convert -f raw -O qcow2 want.raw plain.qcow2; qemu-img convert -f raw -O qcow2 -c want.raw deflate.qcow2");
+    let single = KINDS.iter().map(|(name, ..)| *name).filter(|name| *name != "split.vmdk");
+    for name in single.chain(["plain.qcow2", "deflate.qcow2"]) {
+        let short = format!("short-{name}");
+        // QEMU pads the last grain of a stream to its uncompressed size.
+        let end = std::fs::read(shell.at(name)).unwrap().iter().rposition(|byte| *byte != 0).unwrap();
+        for len in [end - 1024, end - 40_000] {
+            shell.cut(name, &short, |_| len);
+            shell.cannot_copy(&short, "truncated");
+        }
+        shell.cut(name, &short, |_| 600);
+        shell.cannot_copy(&short, "bytes");
+    }
+    shell.ok("truncate -s -512 split-s001.vmdk");
+    shell.cannot_copy("split.vmdk", "truncated");
+    for (name, format) in [("plain.qcow2", "qcow2"), ("sub.qcow2", "qcow2"), ("sparse.vmdk", "vmdk")] {
+        shell.ok(&format!(
+            "qemu-img create -q -f qcow2 -b {name} -F {format} top.qcow2; truncate -s -512 {name}"
+        ));
+        shell.cannot_copy("top.qcow2", "truncated");
+    }
+}
+
+/// VMware writes the grain directory's offset only in a footer.
+#[test]
+fn stream_with_footer_needs_it() {
+    let Some(shell) = shell() else { return };
+    shell.edit("stream.vmdk", |bytes| {
+        let (footer, mut marker) = (bytes[..512].to_vec(), vec![0; 512]);
+        (marker[0], marker[12]) = (1, 3);
+        bytes[56..64].fill(0xff);
+        bytes.resize(bytes.len().next_multiple_of(512), 0);
+        bytes.extend([marker, footer, vec![0; 512]].concat());
+    });
+    shell.converts("stream.vmdk");
+    shell.cut("stream.vmdk", "short.vmdk", |len| len - 2048);
+    shell.cannot_copy("short.vmdk", "truncated");
+}
+
+#[test]
+fn qemu_opens_only_allowed_files() {
+    let Some(shell) = shell() else { return };
+    shell.ok(r#"mkdir d; qemu-img create -q -f qcow2 -o extended_l2=on -b ../want.raw -F raw d/a.qcow2
+                sed 's|"split-|"../split-|' split.vmdk > d/b.vmdk; sed 's/^RW/RDONLY/' split.vmdk > skipped.vmdk
+                qemu-img create -q -f qcow2 -o extended_l2=on,data_file=data.raw data.qcow2 4M
+                qemu-img create -q -f qcow2 -o extended_l2=on -u -F raw -b 'json:{"driver":"null-co"}' json.qcow2 4M"#);
+    for name in ["d/a.qcow2", "d/b.vmdk"] {
+        shell.cannot_copy(name, "--parent-dir");
+        shell.converts(&format!("--parent-dir . {name}"));
+    }
+    shell.cannot_copy("data.qcow2", "external data file");
+    shell.cannot_copy("json.qcow2", "not found");
+    shell.cannot_copy("skipped.vmdk", "RDONLY");
+}
+
+#[test]
+fn missing_qemu_is_named() {
+    let Some(shell) = shell() else { return };
+    for name in ["stream.vmdk", "dynamic.vdi", "zstd.qcow2"] {
+        let mut convert = std::process::Command::new(programs!().target);
+        convert
+            .args(["image", "convert"])
+            .args([shell.at(name), shell.at("a.raw")])
+            .env("PATH", shell.at("none"));
+        let error = process::run(&mut convert, process::PATIENCE).expect_failure();
+        assert!(error.contains("qemu-utils") && error.contains(name), "{error}");
+    }
+}
+
+/// Before 5.1, QEMU wrote no compression type, and the extensions began at its offset.
+#[test]
+fn qcow2_header_of_104_bytes_is_read() {
+    let Some(shell) = Shell::with(&["qemu-img"]) else { return };
+    shell.ok("qemu-img convert -f raw -O qcow2 want.raw base.qcow2; qemu-img create -q -f qcow2 -b base.qcow2 -F qcow2 top.qcow2");
+    for name in ["base.qcow2", "top.qcow2"] {
+        shell.edit(name, |bytes| {
+            assert_eq!(bytes[100..104], 112u32.to_be_bytes());
+            bytes[103] = 104;
+            bytes.copy_within(112..4096, 104);
+            assert_ne!(bytes[104], 0);
+            let backing = u64::from_be_bytes(bytes[8..16].try_into().unwrap());
+            bytes[8..16].copy_from_slice(&backing.saturating_sub(8).to_be_bytes());
+        });
+        shell.ok(&format!("qemu-img check {name}; qemu-img compare -F raw {name} want.raw"));
+        shell.converts(name);
+    }
+    shell.serves_wanted(shell.serve("lunkeep-target serve --disk top.qcow2,ro"), 1);
+}
+
+/// The physical block size that READ CAPACITY (16) reports for a LUN with blocks of 512 bytes.
+fn physical(target: &Target, lun: u8) -> u32 {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!(peer.is_ready(lun));
+    512 << (peer.command_in(lun, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data[13] & 15)
+}
+
+#[test]
+fn physical_sector_size_is_kept_or_set() {
+    let Some(shell) = Shell::with(&[]) else { return };
+    shell.ok("lunkeep-target image create --size 8M --phys-sector-size 512 gold.vhdx
+              lunkeep-target image create --size 8M --sector-size 4096 native.vhdx
+              lunkeep-target image convert gold.vhdx converted.vhdx; cp converted.vhdx overridden.vhdx
+              lunkeep-target image convert --phys-sector-size 4096 gold.vhdx changed.vhdx
+              lunkeep-target image convert --sector-size 4096 gold.vhdx large.vhdx");
+    let note = shell.run("lunkeep-target image convert gold.vhdx converted.raw").stderr;
+    assert!(note.contains("physical_block=512"), "{note}");
+    let disks = [
+        ("child.vhdx,from=gold.vhdx", 512),
+        ("fixed.vhdx,from=gold.vhdx,fixed,size=8M", 512),
+        ("converted.vhdx", 512),
+        ("changed.vhdx", 4096),
+        ("overridden.vhdx,physical_block=4096", 4096),
+        ("converted.raw,physical_block=512", 512),
+        ("new.vhdx,size=8M,physical_block=512", 512),
+        ("copy.vhdx,from=want.raw,physical_block=512", 512),
+        ("new.vhd,size=8M,physical_block=512", 512),
+        ("default.vhdx,size=8M", 4096),
+    ];
+    let flags: Vec<_> = disks.iter().map(|(disk, _)| format!("--disk {disk}")).collect();
+    let target = shell.serve(&format!("lunkeep-target serve {}", flags.join(" ")));
+    for (lun, (disk, expected)) in (0..).zip(disks) {
+        assert_eq!(physical(&target, lun), expected, "{disk}");
+    }
+    programs!().ctl(&target, &["lun", "grow", "4", "16M"]);
+    programs!().ctl(&target, &["lun", "snapshot", "4"]);
+    assert_eq!(physical(&target, 4), 4096);
+    target.stop();
+    for name in ["new.vhdx", "copy.vhdx"] {
+        assert!(shell.ok(&format!("lunkeep-target image info {name}")).contains("512 physical"), "{name}");
+    }
+    shell.refused(
+        "lunkeep-target serve --check --disk native.vhdx,physical_block=512",
+        "less than its logical",
+    );
+    let contradictory =
+        shell.run("lunkeep-target serve --check --disk a.raw,size=1M,block=4096,physical_block=512");
+    assert!(contradictory.expect_failure().contains("at least the logical"));
+}
+
+/// Partition tables count in the sectors that initiators saw, which these formats do not record.
+#[test]
+fn copy_has_the_sector_size_that_was_served() {
+    let Some(shell) = shell() else { return };
+    for name in ["sub.qcow2", "sparse.vmdk"] {
+        shell.serve(&format!("lunkeep-target serve --disk {name},block=4096")).stop();
+        shell.ok(&format!("lunkeep-target image convert {name} a.{name}.vhdx"));
+        shell.serve(&format!("lunkeep-target serve --disk b.{name}.vhdx,from={name}")).stop();
+        for copy in [format!("a.{name}.vhdx"), format!("b.{name}.vhdx")] {
+            assert!(
+                shell.ok(&format!("lunkeep-target image info {copy}")).contains("4096 logical"),
+                "{copy}"
+            );
+            shell.ok(&format!("lunkeep-target image compare {copy} want.raw"));
+        }
+    }
+}
+
+#[test]
+fn advice_for_an_image_that_is_not_changed_gives_its_disk() {
+    let Some(shell) = shell() else { return };
+    for name in ["stream.vmdk", "dynamic.vdi"] {
+        let error = shell.refused(&format!("lunkeep-target image resize --size 1G {name}"), "only be copied");
+        let [serve] = advised(&error)[..] else { panic!("{error}") };
+        shell.serves_wanted(shell.serve(serve), 1);
+    }
+}
