@@ -21,7 +21,7 @@ use crate::backend::nbd::{NbdBackend, NbdUrl, Options};
 use crate::device::Properties;
 use crate::image::{Access, Disk, DiskFormat};
 use crate::settings::lun::LunSettings;
-use crate::settings::paths::{local_state, real_name};
+use crate::settings::paths::{absolute, folder_of, local_state, real_name};
 use crate::settings::spec::{LunSpec, Serial};
 use crate::store::{LunFolder, StateLocation, StoreError};
 
@@ -34,21 +34,30 @@ fn failed(url: &Path, source: io::Error) -> ImageError {
 /// Connects to the export of `lun`. Blocks.
 pub(crate) fn connect(lun: &LunSpec) -> Result<Arc<dyn Disk>, ImageError> {
     let options = Options { access: access_of(lun), logical_block: lun.logical_block };
-    let url = NbdUrl::parse(&lun.path.to_string_lossy(), Path::new("")).map_err(io::Error::other);
-    url.and_then(|url| NbdBackend::connect(&url, options)).map_err(|source| failed(&lun.path, source))
+    NbdBackend::connect(&parse(&lun.path)?, options).map_err(|source| failed(&lun.path, source))
 }
 
-/// `STATE/nbd/HASH`, for the canonical `url`.
-fn placeholder(url: &Path, state: &StateLocation) -> Result<PathBuf, ImageError> {
+fn parse(url: &Path) -> Result<NbdUrl, ImageError> {
+    NbdUrl::parse(&url.to_string_lossy(), Path::new(""))
+        .map_err(|reason| failed(url, io::Error::other(reason)))
+}
+
+/// `STATE/nbd/HASH` for the canonical `url`, and the URL that is hashed. As for an image, a socket below the parent
+/// of `--state` is named relative to that, so that the whole tree can be moved.
+fn placeholder(url: &Path, state: &StateLocation) -> Result<(PathBuf, String), ImageError> {
     let base = local_state(state).map_err(|reason| failed(url, io::Error::other(reason)))?;
-    let hash = Sha256::digest(url.as_os_str().as_encoded_bytes());
-    Ok(base.join("nbd").join(data_encoding::HEXLOWER.encode(&hash[..16])))
+    let mut name = parse(url)?;
+    if *state != StateLocation::BesideImage {
+        name = name.relative_to(folder_of(&real_name(&absolute(&base))));
+    }
+    let name = name.to_string();
+    Ok((base.join("nbd").join(data_encoding::HEXLOWER.encode(&Sha256::digest(&name)[..16])), name))
 }
 
 /// The identity of the export at the canonical `url`, if it has one that can be read.
 #[cfg(feature = "cli")]
 pub(crate) fn peek(url: &Path, state: &StateLocation) -> Option<crate::store::Naa> {
-    let found = LunFolder::peek(BESIDE, &placeholder(url, state).ok()?, Access::ReadWrite);
+    let found = LunFolder::peek(BESIDE, &placeholder(url, state).ok()?.0, Access::ReadWrite);
     Some(found.ok()??.naa)
 }
 
@@ -74,7 +83,7 @@ pub(super) fn open(
 ) -> Result<PreparedLun, PrepareError> {
     let path = real_name(&settings.path);
     seen.new_image(place, &path)?;
-    let file = placeholder(&path, state)?;
+    let (file, name) = placeholder(&path, state)?;
     let mut spec = LunSpec { path: path.clone(), format: Some(DiskFormat::Nbd), ..settings.image() };
     // A read-only LUN shares the state, so that it has the export's one identity and its reservations.
     let access = Access::ReadWrite;
@@ -88,7 +97,7 @@ pub(super) fn open(
     }
     let disk = Arc::new(SwappableDisk::new(connect(&spec)?).physical_block(settings.physical_block));
     sector_size::check_physical(settings, disk.geometry())?;
-    create(&file, &path).map_err(|source| StoreError::Host {
+    create(&file, &name).map_err(|source| StoreError::Host {
         action: "create",
         path: file.clone(),
         source,
@@ -122,13 +131,12 @@ pub(super) fn open(
 }
 
 /// Creates the placeholder, which holds the URL for the operator.
-fn create(file: &Path, url: &Path) -> io::Result<()> {
+fn create(file: &Path, url: &str) -> io::Result<()> {
     if file.exists() {
         return Ok(());
     }
-    let directory = crate::settings::paths::folder_of(file);
-    std::fs::create_dir_all(directory)?;
-    std::fs::write(file, format!("{}\n", url.display()))?;
+    std::fs::create_dir_all(folder_of(file))?;
+    std::fs::write(file, format!("{url}\n"))?;
     // The state is lost with any of these names.
     let real = file.canonicalize()?;
     real.ancestors()

@@ -89,19 +89,29 @@ fn fence_survives_restart_and_spelling() {
     lab.stop();
 }
 
-/// Later releases must find the state under the same name.
 #[test]
-fn state_is_named_after_the_url() {
+fn state_moves_with_the_socket() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }
-    let folder = Folder::new();
-    let _server = nbdkit(&folder, "memory 8M");
-    serve(&folder, "").stop();
-    let url = format!("nbd+unix:///?socket={}", folder.file("nbd.sock").canonicalize().unwrap().display());
-    let name = &lunkeep_tests::content::sha256(&folder.write("url", &url))[..32];
-    assert_eq!(fs::read_to_string(folder.file(&format!("state/nbd/{name}"))).unwrap(), url + "\n");
-    assert!(folder.file(&format!("state/nbd/{name}.lunkeep/identity.json")).exists());
+    let (before, after) = (Folder::new(), Folder::new());
+    let _server = nbdkit(&before, "memory 8M");
+    let mut lab = serve(&before, "");
+    reserve_out(&mut lab.peer, REGISTER, 0, 1);
+    reserve_out(&mut lab.peer, RESERVE, 1, 0);
+    lab.stop();
+    // Later releases must find it under this name.
+    let url = "nbd+unix:///?socket=nbd.sock";
+    let name = &lunkeep_tests::content::sha256(&before.write("url", url))[..32];
+    assert!(before.file(&format!("state/nbd/{name}.lunkeep/identity.json")).exists());
+
+    fs::rename(before.file("state"), after.file("state")).unwrap();
+    fs::rename(before.file("nbd.sock"), after.file("nbd.sock")).unwrap();
+    std::os::unix::fs::symlink("nbd.sock", after.file("link")).unwrap();
+    let url = format!("nbd+unix:///?socket={}", after.name("link"));
+    let lab = Lab::serve_with(&[url], &["--state", &after.name("state")]);
+    assert_eq!(login(&lab.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
+    lab.stop();
 }
 
 #[test]

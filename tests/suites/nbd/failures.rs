@@ -181,3 +181,24 @@ fn full_disk_keeps_flushed_writes() {
     assert_eq!((write(&mut lab, 15), lab.flush(0)), (None, None));
     lab.stop();
 }
+
+/// QEMU would acknowledge a second write to the block, and never store its map entry.
+#[test]
+fn failed_vdi_allocation_needs_reopen() {
+    let folder = Folder::new();
+    let Some(mount) = has_qemu().then(|| Mount::tmpfs(&folder, "4m")).flatten() else { return };
+    let image = [mount.name("a.vdi")];
+    qemu(&folder, &format!("qemu-img create -f vdi {} 16M", image[0])).expect_success();
+    let mut lab = Lab::serve(&image);
+    fs::write(mount.name("filler"), vec![1; 7 * MIB / 2]).unwrap();
+    assert!((0..3).any(|_| lab.write(0, 1) == Some((7, 0x27, 7))));
+    fs::remove_file(mount.name("filler")).unwrap();
+    clear_attentions(&mut lab.peer, 0);
+    assert!(lab.write(0, 2).is_some());
+    lab.await_health(0, "failed", "until it is reopened");
+    lab.reopen(0, &[]);
+    assert!(lab.flush(0).is_some());
+    assert_eq!((lab.write(0, 3), lab.flush(0)), (None, None));
+    lab.stop();
+    assert_eq!(content_of(&folder, &image[0])[0], 3);
+}

@@ -81,6 +81,7 @@ fn backing_files_are_read_and_locked() {
     for line in [
         "convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse base.raw base.vmdk",
         "create -f vmdk -b base.vmdk -F vmdk snapshot.vmdk",
+        "create -f qcow2 -b snapshot.vmdk -F vmdk on-vmdk.qcow2",
         "create -f qcow2 -b base.raw -F raw middle.qcow2",
         "create -f qcow2 -b middle.qcow2 -F qcow2 top.qcow2",
         "convert -f raw -O vhdx base.raw base.vhdx",
@@ -89,7 +90,7 @@ fn backing_files_are_read_and_locked() {
         qemu(&folder, &format!("qemu-img {line}")).expect_success();
     }
     for (top, base) in
-        [("top.qcow2", "middle.qcow2"), ("snapshot.vmdk", "base.vmdk"), ("on-vhdx.qcow2", "base.vhdx")]
+        [("top.qcow2", "middle.qcow2"), ("on-vmdk.qcow2", "snapshot.vmdk"), ("on-vhdx.qcow2", "base.vhdx")]
     {
         assert!(refusal(&["--disk", &folder.name(base)]).contains(&format!("{top} is based on it")));
         let (mut lab, mut model) = (Lab::serve(&[folder.name(top)]), sample());

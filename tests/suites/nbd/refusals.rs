@@ -119,7 +119,11 @@ fn advice_for_unwritable_images_works() {
     qemu(&folder, "qemu-img convert -f raw -O vdi sample.raw b.vdi").expect_success();
     // The count of allocated blocks, as a power cut may leave it.
     patch(&folder.name("b.vdi"), 0x184, &1_u32.to_le_bytes());
-    for name in ["a.vmdk", "b.vdi"] {
+    qemu(&folder, "qemu-img create -f vmdk -F vmdk -b a.vmdk c.vmdk").expect_success();
+    for name in ["c.vmdk", "b.vdi", "a.vmdk"] {
+        if name == "a.vmdk" {
+            fs::remove_file(folder.file("c.vmdk")).unwrap();
+        }
         let error = refusal(&["--disk", &folder.name(name)]);
         let disks: Vec<_> =
             error.split('`').filter_map(|it| it.strip_prefix("lunkeep-target serve --disk ")).collect();
@@ -156,7 +160,7 @@ fn parents_of_snapshots_are_not_written() {
     let mut lab = Lab::serve(&[format!("{base},break_children")]);
     assert_eq!(lab.write(0, 1), None);
     lab.stop();
-    assert_refused(&folder.name("child.vmdk"), "modified or replaced");
+    assert_refused(&format!("{},ro", folder.name("child.vmdk")), "modified or replaced");
 }
 
 #[test]

@@ -51,7 +51,7 @@ struct State {
     /// Counts the changes that have completed without FUA, and how many of them were flushed.
     changes: u64,
     flushed: u64,
-    /// A sync has failed. A server's next one may succeed although the data is gone (fsync(2)).
+    /// Writes are no longer safe. After a failed sync, the next may succeed although data is gone (fsync(2)).
     is_poisoned: bool,
     /// Waits for an orderly end.
     closing: Option<Completer<()>>,
@@ -263,13 +263,18 @@ impl Connection {
         // A flush that overlapped the failed one proves nothing.
         let is_void = state.is_poisoned && syncs;
         match job.action {
-            _ if has_failed => state.is_poisoned |= syncs,
+            _ if has_failed => {
+                state.is_poisoned |= syncs || (job.changes_data() && !self.server.survives_failed_write());
+            }
             Action::Flush { covers, .. } if !is_void => state.flushed = state.flushed.max(covers),
             _ => state.changes += u64::from(job.changes_data() && !syncs),
         }
         state.in_flight -= 1;
+        let queued = if has_failed { std::mem::take(&mut state.queued) } else { VecDeque::new() };
         self.wake_sender(state);
         if has_failed {
+            // These may have to be refused now.
+            queued.into_iter().for_each(|job| self.submit(job));
             return job.fail_as_replied();
         }
         if is_void {

@@ -43,6 +43,11 @@ pub(super) trait Server: Send + Sync {
         usize::MAX
     }
 
+    /// Whether it can safely be written again after a write has failed.
+    fn survives_failed_write(&self) -> bool {
+        true
+    }
+
     /// See [`Backend::emulates_fua`].
     fn emulates_fua(&self) -> bool {
         false

@@ -12,6 +12,8 @@ use socket2::{Domain, SockAddr, Socket, Type};
 const DEFAULT_PORT: u16 = 10809;
 /// The protocol's limit for strings ("Values").
 const NAME_LEN_MAX: usize = 4096;
+/// As in Linux (path_resolution(7)).
+const LINKS_MAX: usize = 40;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// An export of an NBD server. `Display` gives its canonical URL.
@@ -59,13 +61,24 @@ impl NbdUrl {
         Ok(Self { server, export })
     }
 
-    /// The same export, with the symbolic links and `..` in the socket's directory resolved. Blocks.
+    /// The same export, with the symbolic links and `..` in the socket's path resolved. The socket need not
+    /// exist. Blocks.
     pub(crate) fn resolved(mut self) -> Self {
+        if let Address::Unix(path) = &mut self.server {
+            let follow = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
+            let last = std::iter::successors(Some(path.clone()), follow).take(LINKS_MAX).last();
+            let resolve = |path: PathBuf| Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+            *path = last.and_then(resolve).unwrap_or_else(|| path.clone());
+        }
+        self
+    }
+
+    /// The same export, with a socket below `directory` named relative to that.
+    pub(crate) fn relative_to(mut self, directory: &Path) -> Self {
         if let Address::Unix(path) = &mut self.server
-            && let (Some(Ok(directory)), Some(name)) =
-                (path.parent().map(Path::canonicalize), path.file_name())
+            && let Ok(relative) = path.strip_prefix(directory)
         {
-            *path = directory.join(name);
+            *path = relative.into();
         }
         self
     }

@@ -122,6 +122,11 @@ impl Server for Qemu {
         if self.format == QemuFormat::Vdi && self.written.is_some() { 1 } else { usize::MAX }
     }
 
+    /// After a failed allocation the VDI driver takes the block for allocated, and never stores its map entry.
+    fn survives_failed_write(&self) -> bool {
+        self.format != QemuFormat::Vdi
+    }
+
     fn emulates_fua(&self) -> bool {
         true
     }

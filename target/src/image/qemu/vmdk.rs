@@ -156,6 +156,11 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
         (None, Some(_)) => return Err(damaged("it is a snapshot, but does not name its parent")),
         (None, None) => None,
     };
+    // QEMU does not sync between copying the rest of a grain from the parent and linking that grain.
+    if parent.is_some() && access == Access::ReadWrite {
+        let detail = "it is a snapshot, in which a power failure during a write could hide the parent's data";
+        return Err(VMDK.error(OpenErrorKind::NotWritable, detail));
+    }
     let extent_lines = lines.filter(|line| setting(line).is_none());
     let (sectors, extents) = if is_embedded {
         // QEMU ignores the extents of an embedded descriptor.
@@ -202,6 +207,9 @@ fn check_sparse(file: &dyn BlockFile, access: Access) -> Result<u64, OpenError> 
     // The position and the length of the grain that is last in the file.
     let mut last = None;
     let directory = read(VMDK, file, le64(&header, 56).saturating_mul(SECTOR), tables * 4)?;
+    if access == Access::ReadWrite && entries(&directory).any(|table| table == 0) {
+        return Err(VMDK.error(OpenErrorKind::NotWritable, "it lacks grain tables, which QEMU cannot add"));
+    }
     for (table, index) in entries(&directory).zip(0_u64..).filter(|(table, _)| *table != 0) {
         let table = read(VMDK, file, u64::from(table) * SECTOR, per_table * 4)?;
         // The entry 1 marks a grain of zeros.
