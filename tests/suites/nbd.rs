@@ -9,7 +9,6 @@ mod formats;
 #[path = "nbd/kills.rs"]
 mod kills;
 #[path = "health/lab.rs"]
-#[expect(dead_code, reason = "the suite `health` uses the rest")]
 mod lab;
 #[path = "nbd/protocol.rs"]
 mod protocol;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 
 pub(crate) use self::vdi::identifiers as vdi_identifiers;
-pub(crate) use self::vmdk::Extent;
+pub(crate) use self::vmdk::{Extent, extent_names};
 use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, decide, qcow2};
 
 /// A format that QEMU reads and writes for us.

@@ -3,7 +3,7 @@
 //! A logical unit is built once, however many targets export it, so they share its reservations, tasks and
 //! unit attentions.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use lunkeep_common::login::target_side::LoginRefusal;
@@ -35,6 +35,8 @@ pub(crate) struct Topology {
     /// Non-persistent reservations are not stored, yet must survive removing and re-adding a LUN. Each unit
     /// has state on the host, which bounds their number.
     retired: BTreeMap<Vec<u8>, Arc<Unit>>,
+    /// The initiators that may have lost writes on such a unit. Their flushes fail if it is added again.
+    lost_writes: BTreeMap<Vec<u8>, HashSet<IscsiName>>,
     /// The portal groups of the server.
     groups: Vec<PortalGroupTag>,
     /// Incremented when a unit stops being served, which can outdate state that is being loaded.
@@ -51,8 +53,18 @@ impl Topology {
         context: Arc<Context>,
         transport: Weak<dyn Transport>,
     ) -> Self {
-        let (targets, removed, retired) = Default::default();
-        Self { targets, port_numbers, removed, retired, groups, departures: 0, context, transport }
+        let (targets, removed, retired, lost_writes) = Default::default();
+        Self {
+            targets,
+            port_numbers,
+            removed,
+            retired,
+            lost_writes,
+            groups,
+            departures: 0,
+            context,
+            transport,
+        }
     }
 
     /// The target of that name.
@@ -232,8 +244,23 @@ impl Topology {
             // elsewhere.
             self.retired.retain(|_, other| Arc::strong_count(other) > 1 || is_registered(other));
             self.retired.insert(unit.config.device.identity.naa.clone(), unit.clone());
+            let affected = std::mem::take(unit.lock().with_lost_writes());
+            if !affected.is_empty() {
+                self.lost_writes.insert(unit.config.device.identity.naa.clone(), affected);
+            }
         }
         last
+    }
+
+    /// Records that the retired unit with this designator could not be flushed. That affects the initiators that
+    /// it remembers, and those that are `logged_in`.
+    pub(crate) fn lose_writes(&mut self, naa: &[u8], logged_in: impl Iterator<Item = IscsiName>) {
+        let affected = self.lost_writes.entry(naa.into()).or_default();
+        affected.extend(logged_in);
+        if let Some(mut unit) = self.retired.get(naa).map(|unit| unit.lock()) {
+            unit.lose_unflushed_writes();
+            affected.extend(unit.with_lost_writes().drain());
+        }
     }
 
     /// Whether the unit with this designator has registrations. Includes retired units, whose registrations
@@ -297,10 +324,11 @@ impl Topology {
                 &self.context,
                 self.transport.clone(),
             );
+            *unit.lock().with_lost_writes() = self.lost_writes.get(&naa).cloned().unwrap_or_default();
             units.insert(Arc::as_ptr(&export.unit), Arc::new(unit));
             returned.push(naa);
         }
-        returned.iter().for_each(|naa| drop(self.retired.remove(naa)));
+        returned.iter().for_each(|naa| drop((self.retired.remove(naa), self.lost_writes.remove(naa))));
         Ok(units)
     }
 

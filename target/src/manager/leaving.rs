@@ -57,11 +57,13 @@ impl Leaving {
     }
 
     /// Closes the LUN's image and releases its state directory in the background, once `remaining` has
-    /// drained. The result goes to the returned receiver, or to the log if that was dropped.
+    /// drained. The result goes to the returned receiver, or to the log if that was dropped. If the disk
+    /// cannot be flushed, `on_loss` gets its designator before the image can be opened again.
     pub(crate) fn close(
         &self,
         lun: Arc<PreparedLun>,
         remaining: Remaining,
+        on_loss: impl FnOnce(&[u8]) + Send + 'static,
     ) -> oneshot::Receiver<Result<(), CloseError>> {
         self.lock().push(lun.clone());
         let (told, closing) = oneshot::channel();
@@ -77,6 +79,9 @@ impl Leaving {
                     closed => break closed,
                 }
             };
+            if matches!(disk, Err(ExchangeError::Work(_))) {
+                on_loss(&lun.naa.to_bytes());
+            }
             // The LUN still holds the file open.
             let file = lun.close();
             // Release explicitly: a change stuck on another disk may hold a reference to the LUN
@@ -130,7 +135,7 @@ mod tests {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _context = runtime.enter();
         let leaving = Leaving::default();
-        drop(leaving.close(lun.clone(), Remaining::default()));
+        drop(leaving.close(lun.clone(), Remaining::default(), |_| ()));
         assert_eq!(leaving.wait(Instant::now()).len(), 1);
         assert!(lun.image().file.is_some());
         assert!(leaving.refuse(&spec.path).is_err());

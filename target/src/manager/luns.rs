@@ -146,12 +146,22 @@ impl Manager {
         Ok(named.changed())
     }
 
+    /// See [`Leaving::close`](super::leaving::Leaving::close).
+    pub(super) fn close_later(
+        &self,
+        lun: Arc<PreparedLun>,
+        remaining: Remaining,
+    ) -> tokio::sync::oneshot::Receiver<Result<(), CloseError>> {
+        let server = self.server.clone();
+        self.leaving.close(lun, remaining, move |naa| server.closed_with_loss(naa))
+    }
+
     /// Closes the images of removed LUNs, continuing after errors.
     pub(super) async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), Refusal> {
         let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
         let close = |lun: Arc<PreparedLun>| {
             let path = lun.image().spec.path.clone();
-            (path, self.leaving.close(lun, Remaining::default()))
+            (path, self.close_later(lun, Remaining::default()))
         };
         let mut failed = Vec::new();
         for (path, closing) in luns.into_iter().map(close).collect::<Vec<_>>() {
@@ -191,7 +201,7 @@ impl Manager {
             }
             Err(error) => {
                 if let ChangeError::StillBusy { last: true, remaining, .. } = &error {
-                    drop(self.leaving.close(named.lun, remaining.clone()));
+                    drop(self.close_later(named.lun, remaining.clone()));
                 }
                 Err(error.into())
             }

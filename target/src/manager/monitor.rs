@@ -189,7 +189,7 @@ impl Manager {
             let parent = self.parents.files.of(child.key)?;
             Watch::new(&parent, parent.path(), Role::Parent)
         };
-        let extents = lun.disk.with_nbd(NbdBackend::extents).unwrap_or_default();
+        let extents = lun.extents();
         let extents = extents.iter().filter_map(|file| {
             let writer = (!geometry.read_only).then(|| health.clone());
             Watch::new(file, file.path(), Role::Extent { writer })
@@ -215,6 +215,14 @@ impl Manager {
 /// The state of the NBD server behind a LUN. A backend that has lost it refuses requests by itself.
 fn server_finding(backend: &NbdBackend) -> Finding {
     let Some(failure) = backend.failure() else { return Finding::default() };
+    if backend.is_overwritten() {
+        return Finding {
+            state: State::Failed,
+            block: Block::Everything,
+            overwritten: true,
+            reason: failure,
+        };
+    }
     let loss = if backend.is_intact() { "" } else { ", and unflushed writes may be lost" };
     let reason = format!("{failure}{loss}; `ctl lun reopen` resumes the LUN");
     Finding { state: State::Failed, reason, ..Finding::default() }

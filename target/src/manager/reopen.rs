@@ -32,8 +32,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 enum ReopenError {
     #[error(
-        "{} does not exist. Put an image there first; `lunkeep-initiator copy` can still read a deleted \
-         one from the LUN",
+        "{} does not exist. Move it back, or put an image there. While the LUN is readable, \
+         `lunkeep-initiator copy` can save a deleted one",
         .0.display()
     )]
     Missing(PathBuf),
@@ -120,23 +120,25 @@ fn plan(
         // The server may export another disk by now.
         return Ok(Plan { spec, other: None, size: None, replaces_content: true });
     }
-    // The open disk can still read a deleted extent or backing file.
-    let parents_of_qemu = lun.files(parents).into_iter().skip(1).filter(|_| format.builtin().is_none());
-    let lost_extent = lun.lost_extent();
-    let needed = parents_of_qemu.map(|file| file.path().to_owned()).chain(lost_extent.clone());
-    for path in needed.chain([path.clone()]) {
-        if !path.try_exists().map_err(at(&path))? {
-            return Err(ReopenError::Missing(path));
+    // Extents and backing files have no identity by which a new open would notice another file.
+    let has_identity = format == Format::Vhd || format == Format::Vhdx;
+    let backing = lun.files(parents).into_iter().skip(1).filter(|_| !has_identity);
+    let others: Vec<_> = backing.chain(lun.extents()).collect();
+    for path in [&**path].into_iter().chain(others.iter().map(|file| file.path())) {
+        if !path.try_exists().map_err(at(path))? {
+            return Err(ReopenError::Missing(path.into()));
         }
     }
+    let replaced =
+        others.into_iter().find(|file| !file.is_at(file.path())).map(|file| file.path().to_owned());
     // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
     // later writes.
     settle(path).map_err(VolumeError::from)?;
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
     let objection = if is_other {
         Some(Objection::OtherFile(path.clone()))
-    } else if let Some(extent) = &lost_extent {
-        Some(Objection::OtherFile(extent.clone()))
+    } else if let Some(replaced) = &replaced {
+        Some(Objection::OtherFile(replaced.clone()))
     } else if health.finding().block == Block::Everything {
         Some(Objection::Overwritten { finding: health.finding().reason })
     } else {
@@ -156,7 +158,7 @@ fn plan(
         });
     }
     let replaces_content =
-        file.is_none() || lost_extent.is_some() || health.finding().block == Block::Everything;
+        file.is_none() || replaced.is_some() || health.finding().block == Block::Everything;
     // A raw LUN covers its whole file or device, which may have been enlarged.
     let len = File::open(&spec.path).and_then(|mut file| file.seek(SeekFrom::End(0))).ok();
     let block = u64::from(lun.disk.geometry().logical_block);

@@ -163,7 +163,7 @@ impl Manager {
             Err(error) => {
                 if let ChangeError::SessionsRemain { last, remaining, .. } = &error {
                     let luns = self.take_out(name, last).into_iter();
-                    luns.for_each(|lun| drop(self.leaving.close(lun, remaining.clone())));
+                    luns.for_each(|lun| drop(self.close_later(lun, remaining.clone())));
                 }
                 Err(error.into())
             }

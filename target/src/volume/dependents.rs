@@ -17,7 +17,7 @@ use uuid::Uuid;
 use crate::backend::file::new_file::imitate;
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, bounded, host_children, host_parents};
 use crate::image::advice::shell;
-use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind};
+use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat};
 use crate::settings::paths::{folder_of, real_name, relative};
 use crate::store::children::ChildRecord;
 use crate::store::mounts::is_mount_point;
@@ -40,6 +40,8 @@ pub(crate) enum DependentsError {
     Missing { parent: PathBuf, children: Vec<PathBuf> },
     #[error("it is snapshot {name} of {}", image.display())]
     Snapshot { name: String, image: PathBuf },
+    #[error("{} has the same extent files, and would change too", .0.display())]
+    SharedExtent(PathBuf),
     #[error("it has other hard links, whose content would change too")]
     HardLinked,
     #[error("cannot look for images that are based on it: {0}")]
@@ -138,13 +140,18 @@ impl Dependents {
 
     /// Checks that the content of `image`, which QEMU is to write, may change.
     pub(crate) fn protect_for_qemu(&mut self, image: &Path) -> Result<(), DependentsError> {
-        let mut overlays = self.overlays(image, true)?;
-        // Initiators control the content of a raw LUN, which could pose as an overlay.
-        overlays.retain(|overlay| {
-            let served =
-                LunFolder::peek_image(&StateLocation::BesideImage, overlay, crate::image::Access::ReadOnly);
-            served.ok().flatten().is_none_or(|served| served.format == Format::Qcow2)
-        });
+        let image = image.canonicalize()?;
+        let mut descriptors = host_children::descriptors(folder_of(&image))?;
+        let own = descriptors.extract_if(.., |(descriptor, _)| real_name(descriptor) == image);
+        let extents: Vec<_> = own.flat_map(|(_, extents)| extents).collect();
+        let shares = |(_, others): &(_, Vec<PathBuf>)| others.iter().any(|other| extents.contains(other));
+        if let Some((other, _)) = descriptors.into_iter().find(shares) {
+            return Err(DependentsError::SharedExtent(other));
+        }
+        let mut overlays = Vec::new();
+        for file in extents.iter().chain([&image]) {
+            overlays.extend(self.overlays(file, true)?);
+        }
         if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
     }
 
@@ -160,7 +167,15 @@ impl Dependents {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(host_children::overlays(folder_of(&image), any_name)?),
         };
-        Ok(all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay.clone()).collect())
+        // Initiators control the content of a raw LUN, which could pose as an overlay.
+        let is_overlay = |path: &&PathBuf| {
+            let served =
+                LunFolder::peek_image(&StateLocation::BesideImage, path, crate::image::Access::ReadOnly);
+            QemuFormat::of_extension(path).is_some()
+                || served.ok().flatten().map_or(any_name, |served| served.format == Format::Qcow2)
+        };
+        let own = all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay);
+        Ok(own.filter(is_overlay).cloned().collect())
     }
 
     /// All images that are known to be based on `file`.

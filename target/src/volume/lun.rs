@@ -228,7 +228,10 @@ impl PreparedLun {
     /// # Errors
     /// Fails if the disk cannot be closed, or a writable image was replaced or deleted while it was served.
     pub(crate) fn close(&self) -> Result<(), CloseError> {
-        let has_lost_extent = !self.disk.geometry().read_only && self.lost_extent().is_some();
+        let is_lost = |file: &Arc<HostFile>| {
+            !file.is_at(file.path()) && (file.path().exists() || file.current_path().is_none())
+        };
+        let has_lost_extent = !self.disk.geometry().read_only && self.extents().iter().any(is_lost);
         let closed = self.disk.close();
         #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());
@@ -251,12 +254,9 @@ impl PreparedLun {
         if has_lost_extent { Err(CloseError::Gone) } else { Ok(closed?) }
     }
 
-    /// An extent of its VMDK image that was deleted or replaced. Blocks.
-    pub(crate) fn lost_extent(&self) -> Option<PathBuf> {
-        let is_lost = |file: &Arc<HostFile>| {
-            !file.is_at(file.path()) && (file.path().exists() || file.current_path().is_none())
-        };
-        self.disk.with_nbd(NbdBackend::extents)?.into_iter().find(is_lost).map(|file| file.path().into())
+    /// The extents of its VMDK image. Does not block.
+    pub(crate) fn extents(&self) -> Vec<Arc<HostFile>> {
+        self.disk.with_nbd(NbdBackend::extents).unwrap_or_default()
     }
 }
 

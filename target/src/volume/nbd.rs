@@ -61,7 +61,8 @@ pub(crate) fn peek(url: &Path, state: &StateLocation) -> Option<crate::store::Na
     Some(found.ok()??.naa)
 }
 
-/// Checks the LUN's settings. It does not connect, because `qemu-nbd` exits after its first client.
+/// Checks the LUN's settings, and that its server listens. There is no handshake, because `qemu-nbd` exits after
+/// its first client.
 pub(super) fn check(
     settings: &LunSettings,
     state: &StateLocation,
@@ -71,6 +72,7 @@ pub(super) fn check(
     seen.new_image(place, &settings.path)?;
     seen.identity(place, &settings.identity, settings.serial.as_ref().map(Serial::as_str))?;
     placeholder(&real_name(&settings.path), state)?;
+    NbdBackend::reach(&parse(&settings.path)?).map_err(|source| failed(&settings.path, source))?;
     Ok(())
 }
 
@@ -83,7 +85,19 @@ pub(super) fn open(
 ) -> Result<PreparedLun, PrepareError> {
     let path = real_name(&settings.path);
     seen.new_image(place, &path)?;
-    let (file, name) = placeholder(&path, state)?;
+    // Symbolic links to the socket come and go, so both names lead to the state.
+    let ((real, name), (given, _)) =
+        (placeholder(&path, state)?, placeholder(&absolute(&settings.path), state)?);
+    let file = match (real.canonicalize(), given.canonicalize()) {
+        (Ok(real), Ok(before)) if real != before => {
+            let reason = format!(
+                "a link in its path has led to another LUN before; if that is intended, delete {}",
+                given.display()
+            );
+            return Err(failed(&settings.path, io::Error::other(reason)).into());
+        }
+        (real_file, given) => real_file.or(given).unwrap_or_else(|_| real.clone()),
+    };
     let mut spec = LunSpec { path: path.clone(), format: Some(DiskFormat::Nbd), ..settings.image() };
     // A read-only LUN shares the state, so that it has the export's one identity and its reservations.
     let access = Access::ReadWrite;
@@ -97,7 +111,7 @@ pub(super) fn open(
     }
     let disk = Arc::new(SwappableDisk::new(connect(&spec)?).physical_block(settings.physical_block));
     sector_size::check_physical(settings, disk.geometry())?;
-    create(&file, &name).map_err(|source| StoreError::Host {
+    create(&file, &name, [&real, &given]).map_err(|source| StoreError::Host {
         action: "create",
         path: file.clone(),
         source,
@@ -130,17 +144,21 @@ pub(super) fn open(
     })
 }
 
-/// Creates the placeholder, which holds the URL for the operator.
-fn create(file: &Path, url: &str) -> io::Result<()> {
-    if file.exists() {
+/// Creates the placeholder, which holds the URL for the operator, and links to it under its other `names`.
+fn create(file: &Path, url: &str, names: [&Path; 2]) -> io::Result<()> {
+    if names.iter().all(|name| name.exists()) {
         return Ok(());
     }
-    std::fs::create_dir_all(folder_of(file))?;
-    std::fs::write(file, format!("{url}\n"))?;
+    if !file.exists() {
+        std::fs::create_dir_all(folder_of(file))?;
+        std::fs::write(file, format!("{url}\n"))?;
+    }
+    for name in names.into_iter().filter(|name| !name.exists()) {
+        drop(std::fs::remove_file(name));
+        std::os::unix::fs::symlink(file.file_name().unwrap_or_default(), name)?;
+    }
     // The state is lost with any of these names.
     let real = file.canonicalize()?;
-    real.ancestors()
-        .filter_map(|path| std::fs::File::open(path).ok())
-        .take(5)
-        .try_for_each(|open| open.sync_all())
+    let mut created = real.ancestors().take(5).filter_map(|path| std::fs::File::open(path).ok());
+    created.try_for_each(|open| open.sync_all())
 }

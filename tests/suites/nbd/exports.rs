@@ -109,9 +109,16 @@ fn state_moves_with_the_socket() {
     fs::rename(before.file("nbd.sock"), after.file("nbd.sock")).unwrap();
     std::os::unix::fs::symlink("nbd.sock", after.file("link")).unwrap();
     let url = format!("nbd+unix:///?socket={}", after.name("link"));
-    let lab = Lab::serve_with(&[url], &["--state", &after.name("state")]);
-    assert_eq!(login(&lab.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
-    lab.stop();
+    let assert_fenced = || {
+        let lab = Lab::serve_with(std::slice::from_ref(&url), &["--state", &after.name("state")]);
+        assert_eq!(login(&lab.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
+        lab.stop();
+    };
+    assert_fenced();
+    fs::rename(after.file("nbd.sock"), after.file("new.sock")).unwrap();
+    fs::remove_file(after.file("link")).unwrap();
+    std::os::unix::fs::symlink("new.sock", after.file("link")).unwrap();
+    assert_fenced();
 }
 
 #[test]
@@ -174,5 +181,25 @@ fn read_only_export_needs_ro() {
     );
     let mut lab = serve(&folder, ",ro");
     assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
+    lab.stop();
+}
+
+#[test]
+fn optional_export_waits_for_its_server() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let config = "state = 'state'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n";
+    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 0);
+    folder.write("lab.toml", format!("{config}[[target.lun]]\noptional = true\npath = '{}'\n", url(&folder)));
+    lab.ctl(&["reload"]).expect_success();
+    let _server = nbdkit(&folder, "--filter=limit memory 8M limit=1");
+    lab.reopen(0, &[]);
+    // Each connects while the server may still count the last connection.
+    for _ in 0..10 {
+        lab.reopen(0, &["--force"]);
+        assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    }
     lab.stop();
 }

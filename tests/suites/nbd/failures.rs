@@ -202,3 +202,103 @@ fn failed_vdi_allocation_needs_reopen() {
     lab.stop();
     assert_eq!(content_of(&folder, &image[0])[0], 3);
 }
+
+#[test]
+fn lost_writes_outlast_a_removal() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let image = [create(&folder, "a.qcow2", "8M")];
+    let mut lab = Lab::serve(&image);
+    let process = qemu_of(&mut lab.target);
+    assert_eq!(lab.write(0, 1), None);
+    kill_process(process, Signal::KILL).unwrap();
+    lab.await_health(0, "failed", "writes may be lost");
+    assert_eq!(lab.health(0)["reads_refused"], true);
+    lab.ctl(&["lun", "remove", "0"]).expect_failure();
+    lab.ctl(&["lun", "add", &image[0]]).expect_success();
+    // The second removal finds a clean disk.
+    lab.ctl(&["lun", "remove", "0"]).expect_success();
+    lab.ctl(&["lun", "add", &image[0]]).expect_success();
+    clear_attentions(&mut lab.peer, 0);
+    assert_eq!((lab.flush(0), lab.write(0, 2), lab.flush(0)), (WRITES_LOST, None, None));
+    lab.stop();
+}
+
+#[test]
+fn replaced_files_need_force() {
+    if !has_qemu() {
+        return;
+    }
+    for (image, options, replaced) in [
+        ("a.qcow2", "-f qcow2 -F raw -b base.raw", "base.raw"),
+        ("a.vmdk", "-f vmdk -o subformat=monolithicFlat", "a-flat.vmdk"),
+    ] {
+        let folder = Folder::new();
+        folder.write("base.raw", vec![1; MIB]);
+        qemu(&folder, &format!("qemu-img create {options} {image} 1M")).expect_success();
+        let mut lab = Lab::serve(&[folder.name(image)]);
+        fs::rename(folder.write("other", vec![2; MIB]), folder.file(replaced)).unwrap();
+        kill_process(qemu_of(&mut lab.target), Signal::KILL).unwrap();
+        assert!(lab.target.wait_for_log("cannot restart QEMU").contains("is another file now"));
+        assert_eq!(lab.read(0), Err(READ_ERROR));
+        lab.reopen(0, &["--force"]);
+        assert_eq!(lab.read(0), Ok(2));
+        lab.stop();
+    }
+}
+
+#[test]
+fn truncation_is_not_read_as_zeros() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let image = create(&folder, "a.qcow2", "8M");
+    let mut lab = Lab::serve(std::slice::from_ref(&image));
+    let empty = fs::metadata(&image).unwrap().len();
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    fs::File::options().write(true).open(&image).unwrap().set_len(empty + (128 << 10)).unwrap();
+    assert_eq!(lab.read(0), Err(READ_ERROR));
+    lab.await_health(0, "failed", "truncated");
+    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
+    lab.target.kill();
+}
+
+#[test]
+fn restored_extent_changes_the_cache_identifier() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    qemu(&folder, "qemu-img create -f vmdk -o subformat=monolithicFlat a.vmdk 1M").expect_success();
+    let identifier = |disk: &str| {
+        let mut lab = Lab::serve(&[folder.name(disk)]);
+        assert_eq!(lab.write(0, 1), None);
+        let page = lab.peer.command_in(0, &[0x12, 1, 0xd4, 0, 255, 0], 255).data;
+        lab.stop();
+        page
+    };
+    let (first, raw) = (identifier("a.vmdk"), identifier("control.raw,size=1M"));
+    if identifier("control.raw") != raw {
+        return lunkeep_tests::report::skip("", "this file system keeps no cache identifier");
+    }
+    assert_eq!(identifier("a.vmdk"), first);
+    fs::rename(folder.write("backup", vec![2; MIB]), folder.file("a-flat.vmdk")).unwrap();
+    assert_ne!(identifier("a.vmdk"), first);
+}
+
+#[test]
+fn shutdown_of_all_processes_is_clean() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&[create(&folder, "a.qcow2", "8M")]);
+    assert_eq!(lab.write(0, 1), None);
+    kill_process(qemu_of(&mut lab.target), Signal::TERM).unwrap();
+    assert_eq!(lab.write(0, 2), None);
+    lab.stop();
+    assert_eq!(content_of(&folder, "a.qcow2")[0], 2);
+}

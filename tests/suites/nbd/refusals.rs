@@ -149,6 +149,15 @@ fn parents_of_snapshots_are_not_written() {
     Lab::serve(&[format!("{},format=raw", folder.name("base.1700000000"))]).stop();
     Lab::serve(&[base]).stop();
 
+    let base = folder.write("base.raw", vec![0; MIB]);
+    qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw cloud.img").expect_success();
+    Lab::serve(&[format!("{},format=qcow2", folder.name("cloud.img"))]).stop();
+    assert_refused(base.to_str().unwrap(), "cloud.img is based on it");
+
+    qemu(&folder, "qemu-img create -f vmdk -o subformat=monolithicFlat flat.vmdk 1M").expect_success();
+    fs::copy(folder.file("flat.vmdk"), folder.file("copy.vmdk")).unwrap();
+    assert_refused(&folder.name("copy.vmdk"), "flat.vmdk has the same extent files");
+
     fs::create_dir(folder.file("Snapshots")).unwrap();
     let (base, child) = (create(&folder, "base.vdi", "8M"), create(&folder, "Snapshots/child.vdi", "8M"));
     patch(&child, 0x1a8, &fs::read(&base).unwrap()[0x188..0x198]);

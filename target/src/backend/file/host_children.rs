@@ -18,7 +18,7 @@ use super::bounded;
 use super::host_file::HostFile;
 use super::host_parents::NAMES_MAX;
 use super::new_file::{ATTRIBUTE_LEN_MAX, folder_of, is_temporary};
-use crate::image::qemu::vdi_identifiers;
+use crate::image::qemu::{extent_names, vdi_identifiers};
 use crate::image::{BlockFile, DiskFormat, Format, Link, OpenErrorKind, QemuFormat};
 use crate::store::replace::probe;
 
@@ -122,13 +122,17 @@ pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Ve
 }
 
 /// The qcow2, VMDK and VDI images in `folder` that have a backing file, each with the canonical path of that.
-/// With `any_name`, files without a known extension count too: libvirt names its overlays so.
+/// Files named `.img` count too, as cloud images are. So does with `any_name` every file but a VHD or VHDX, since
+/// libvirt gives its overlays any extension.
 pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let is_wanted = |path: &Path| match DiskFormat::of_extension(path) {
         // Initiators control the content of a flat extent, which could pose as an overlay.
         Some(DiskFormat::Qemu(_)) => !is_flat_extent(path),
-        Some(format) => format == Format::Qcow2,
-        None => any_name && !is_temporary(path),
+        Some(DiskFormat::Builtin(Format::Qcow2)) => true,
+        Some(DiskFormat::Builtin(Format::Vhd | Format::Vhdx)) => false,
+        // A link may lead to a file system that hangs.
+        _ if path.is_symlink() || is_temporary(path) => false,
+        _ => any_name || path.extension().is_some_and(|extension| extension == "img"),
     };
     let parent_name = |path: &Path| {
         let format = QemuFormat::of_extension(path).unwrap_or(QemuFormat::Qcow2);
@@ -140,6 +144,16 @@ pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf
         found.extend(backing.map(|backing| (overlay, backing)));
     }
     Ok(found)
+}
+
+/// The VMDK descriptors in `folder`, each with the canonical paths of its extents.
+pub(crate) fn descriptors(folder: &Path) -> io::Result<Vec<(PathBuf, Vec<PathBuf>)>> {
+    let is_wanted =
+        |path: &Path| QemuFormat::of_extension(path) == Some(QemuFormat::Vmdk) && !is_flat_extent(path);
+    let found = scan(folder, is_wanted, |path| extent_names(&*unlocked(path)?).map(Some))?;
+    let resolve =
+        |names: Vec<String>| names.iter().filter_map(|name| folder.join(name).canonicalize().ok()).collect();
+    Ok(found.into_iter().map(|(descriptor, names)| (descriptor, resolve(names))).collect())
 }
 
 /// Whether `path` is named `NAME-flat.vmdk` or `NAME-f001.vmdk`, as VMware and QEMU do.

@@ -68,6 +68,13 @@ impl Wake for Connection {
     }
 }
 
+impl io::Read for &Connection {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = (&self.socket).read(buffer)?;
+        self.server.check(false).map(|()| len)
+    }
+}
+
 impl Connection {
     pub(super) fn start(socket: Socket, export: Export, server: Box<dyn Server>) -> io::Result<Arc<Self>> {
         let (state, has_work, has_ended) = Default::default();
@@ -145,10 +152,7 @@ impl Connection {
     fn send(&self) {
         let mut out = Vec::new();
         while let Some(writes) = self.take_requests(&mut out) {
-            if writes {
-                self.server.prepare_write();
-            }
-            if self.send_all(&out).is_err() {
+            if self.server.check(writes).and_then(|()| self.send_all(&out)).is_err() {
                 // The receiver fails the jobs when the server has closed its end too.
                 return drop(self.socket.shutdown(Shutdown::Write));
             }
@@ -208,7 +212,7 @@ impl Connection {
     }
 
     fn receive(self: Arc<Self>) {
-        let mut stream = BufReader::with_capacity(RECEIVE_BUFFER_LEN, &self.socket);
+        let mut stream = BufReader::with_capacity(RECEIVE_BUFFER_LEN, &*self);
         let error = loop {
             if let Err(error) = self.receive_reply(&mut stream) {
                 break error;
@@ -227,7 +231,7 @@ impl Connection {
 
         drop(self.socket.shutdown(Shutdown::Write));
         let ended = self.server.wait(is_orderly);
-        drop(io::copy(&mut stream, &mut io::sink()));
+        drop(io::copy(&mut &self.socket, &mut io::sink()));
         if let Err(ended) = &ended {
             reason.clone_from(ended);
         }

@@ -30,6 +30,8 @@ use crate::image::{Access, BlockStatus, Disk, DiskError, Environment as _, Geome
 
 /// Limits the connection attempt, and each step of the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRIES: u32 = 10;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The process at the other end. The defaults describe one that this process did not start.
 pub(super) trait Server: Send + Sync {
@@ -56,18 +58,16 @@ pub(super) trait Server: Send + Sync {
     /// See [`Backend::cache_id`].
     fn cache_id(&self) -> Option<NonZeroU128>;
 
-    /// See [`Backend::chain_depth`].
-    fn chain_depth(&self) -> usize {
-        1
+    /// Called before requests are sent, which with `writes` may make it write, and after replies have arrived.
+    /// Fails if the replies cannot be trusted. May block.
+    fn check(&self, _writes: bool) -> io::Result<()> {
+        Ok(())
     }
 
-    /// The files beside the image that hold its data.
-    fn extents(&self) -> Vec<Arc<HostFile>> {
-        Vec::new()
+    /// Whether [`Self::check`] has failed.
+    fn is_overwritten(&self) -> bool {
+        false
     }
-
-    /// Called before requests that make it write. May block.
-    fn prepare_write(&self) {}
 
     /// Makes it stop without writing anything more.
     fn kill(&self) {}
@@ -96,20 +96,41 @@ pub(crate) struct Options {
     pub(crate) logical_block: Option<u32>,
 }
 
+/// The files beside the image that a server of ours uses. They stay locked and watched if it dies.
+#[derive(Default)]
+pub(super) struct Files {
+    pub(super) backing: Vec<Arc<HostFile>>,
+    pub(super) extents: Vec<Arc<HostFile>>,
+}
+
 pub(crate) struct NbdBackend {
     connection: Arc<Connection>,
+    files: Files,
     geometry: Geometry,
 }
 
 impl NbdBackend {
     /// Connects to the export at `url`. Blocks.
     pub(crate) fn connect(url: &NbdUrl, options: Options) -> io::Result<Arc<dyn Disk>> {
-        let socket = url.connect(CONNECT_TIMEOUT);
-        let socket =
-            socket.map_err(|error| io::Error::new(error.kind(), format!("cannot connect: {error}")))?;
-        let export = Self::negotiate(&socket, &url.export, CONNECT_TIMEOUT)?;
+        // A server with a limit of one client may not have noticed yet that the last one has left.
+        let mut retries = 0..RETRIES;
+        let (socket, export) = loop {
+            let socket = Self::reach(url)?;
+            match Self::negotiate(&socket, &url.export, CONNECT_TIMEOUT) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset && retries.next().is_some() => {
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+                export => break (socket, export?),
+            }
+        };
         let id = HostEnvironment.random_guid().ok().and_then(|id| NonZeroU128::new(id.as_u128()));
-        Self::start(socket, export, options, Box::new(Foreign(id)))
+        Self::start(socket, export, options, Box::new(Foreign(id)), Files::default())
+    }
+
+    /// Connects to the server of `url`, without a handshake. Blocks.
+    pub(crate) fn reach(url: &NbdUrl) -> io::Result<Socket> {
+        url.connect(CONNECT_TIMEOUT)
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot connect: {error}")))
     }
 
     pub(super) fn negotiate(mut socket: &Socket, name: &str, timeout: Duration) -> io::Result<Export> {
@@ -121,7 +142,9 @@ impl NbdBackend {
                 "the server has not answered within {} seconds; it may be busy with another client",
                 timeout.as_secs()
             )),
-            io::ErrorKind::UnexpectedEof => io::Error::other("the server has closed the connection"),
+            io::ErrorKind::UnexpectedEof => {
+                io::Error::new(io::ErrorKind::ConnectionReset, "the server has closed the connection")
+            }
             _ => error,
         })?;
         socket.set_read_timeout(None).and_then(|()| socket.set_write_timeout(None)).map(|()| export)
@@ -132,10 +155,11 @@ impl NbdBackend {
         export: Export,
         options: Options,
         server: Box<dyn Server>,
+        files: Files,
     ) -> io::Result<Arc<dyn Disk>> {
         let geometry = geometry(&export, options).map_err(io::Error::other)?;
         let connection = Connection::start(socket, export, server)?;
-        Ok(Arc::new(BlockingDisk(Arc::new(Self { connection, geometry }))))
+        Ok(Arc::new(BlockingDisk(Arc::new(Self { connection, files, geometry }))))
     }
 
     /// The backend behind `disk`, if that is an NBD export.
@@ -148,14 +172,19 @@ impl NbdBackend {
         self.connection.failure()
     }
 
+    /// Whether another process has destroyed some of its data.
+    pub(crate) fn is_overwritten(&self) -> bool {
+        self.connection.server.is_overwritten()
+    }
+
     /// Whether no completed write can have been lost.
     pub(crate) fn is_intact(&self) -> bool {
         self.connection.is_intact()
     }
 
-    /// See [`Server::extents`].
+    /// The files that hold the data of its VMDK descriptors.
     pub(crate) fn extents(&self) -> Vec<Arc<HostFile>> {
-        self.connection.server.extents()
+        self.files.extents.clone()
     }
 
     fn submit<T>(&self, offset: u64, len: u64, action: impl FnOnce(Completer<T>) -> Action) -> Request<T> {
@@ -301,7 +330,7 @@ impl Backend for NbdBackend {
     }
 
     fn chain_depth(&self) -> usize {
-        self.connection.server.chain_depth()
+        1 + self.files.backing.len()
     }
 
     fn close(&self) -> Request<()> {

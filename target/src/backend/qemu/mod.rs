@@ -1,7 +1,7 @@
 //! qcow2, VMDK and VDI images, read and written by a `qemu-nbd` process of their own.
 //!
 //! The process inherits our open files, and with them the image's lock. So no other target can open the image,
-//! let alone answer a fence, before the process has exited. If this process dies, QEMU gets SIGTERM, writes
+//! let alone answer a fence, before the process has exited. If this process dies, QEMU gets SIGHUP, writes
 //! out its cached metadata and exits.
 
 mod chain;
@@ -12,15 +12,17 @@ use std::io;
 use std::num::NonZeroU128;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use rustix::fs::{AtFlags, StatxFlags, statx};
 use socket2::Socket;
 
 pub(crate) use self::chain::Chain;
 use self::process::Process;
 use super::file::HostFile;
-use super::nbd::{NbdBackend, Options, Server, connect_unix};
+use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
 
 /// Opening a dirty qcow2 image rebuilds its reference counts, which reads all its tables.
@@ -28,27 +30,36 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a process whose connection has failed gets to exit before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Each costs a system call per batch of requests. Further files are left to the health monitor.
+const CHECKED_FILES_MAX: usize = 16;
 
 impl Chain {
     /// Starts QEMU for the image. `options` may ask for less access than the chain was opened with. Blocks.
     pub(crate) fn serve(self, options: Options) -> Result<Arc<dyn Disk>, OpenError> {
         let graph = self.options()?;
-        let name = self.format.name();
-        self.start(&graph, options)
-            .map_err(|error| OpenError::new(OpenErrorKind::Io, None, name, error.to_string()))
+        let failed =
+            |error: io::Error| OpenError::new(OpenErrorKind::Io, None, self.format.name(), error.to_string());
+        let image = self.own_files().next().ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
+        if options.access == Access::ReadOnly {
+            return self.start(image, &graph, options).map_err(failed);
+        }
+        self.own_files().try_for_each(|file| file.check_lock_inheritance()).map_err(failed)?;
+        self.files().iter().skip(1).for_each(|other| image.compare_with_record(other));
+        // What a killed QEMU had only in memory is gone.
+        image.track_cache(|| false);
+        image.renew_cache_record();
+        // QEMU skips a flush until it has written, but the page cache may hold its predecessor's writes.
+        self.own_files().try_for_each(|file| file.sync_data()).map_err(failed)?;
+        self.start(image, &graph, options).inspect_err(|_| image.close_cache_record()).map_err(failed)
     }
 
-    fn start(self, graph: &serde_json::Value, options: Options) -> io::Result<Arc<dyn Disk>> {
-        let image = self.own_files().next().cloned().ok_or(io::ErrorKind::NotFound)?;
-        let is_writable = options.access == Access::ReadWrite;
-        if is_writable {
-            self.own_files().try_for_each(|file| file.check_lock_inheritance())?;
-            // What a killed QEMU had only in memory is gone.
-            image.track_cache(|| false);
-            image.renew_cache_record();
-            // QEMU skips a flush until it has written, but the page cache may hold its predecessor's writes.
-            self.own_files().try_for_each(|file| file.sync_data())?;
-        }
+    fn start(
+        &self,
+        image: &Arc<HostFile>,
+        graph: &serde_json::Value,
+        options: Options,
+    ) -> io::Result<Arc<dyn Disk>> {
+        let (files, is_writable) = (self.files(), options.access == Access::ReadWrite);
         let private = std::fs::Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new().prefix("lunkeep-").permissions(private).tempdir();
         let directory = directory
@@ -58,12 +69,13 @@ impl Chain {
         // With io_uring or native AIO a write could outlive the process, and so the lock.
         command.args(["--aio=threads", "--cache=writeback", "--socket"]).arg(&path);
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(format!("json:{graph}"));
+        let with_length = |file| (Arc::downgrade(file), AtomicU64::new(length(file).unwrap_or(0)));
         let server = Qemu {
-            process: Process::spawn(command, self.files(), image.path())?,
+            process: Process::spawn(command, files.clone(), image.path())?,
             format: self.format,
-            written: is_writable.then(|| Arc::downgrade(&image)),
-            extents: self.extents.iter().flatten().map(Arc::downgrade).collect(),
-            depth: self.members.len(),
+            written: is_writable.then(|| Arc::downgrade(image)),
+            lengths: files.iter().take(CHECKED_FILES_MAX).map(with_length).collect(),
+            stopped_for: OnceLock::new(),
         };
         let connected = server.connect(&path).and_then(|socket| {
             // The socket has no name from here on, so it stays private.
@@ -82,7 +94,9 @@ impl Chain {
                 export.size
             )));
         }
-        NbdBackend::start(socket, export, options, Box::new(server))
+        let backing = self.members.iter().skip(1).map(|(file, _)| file.clone()).collect();
+        let files = Files { backing, extents: self.extents.concat() };
+        NbdBackend::start(socket, export, options, Box::new(server), files)
     }
 }
 
@@ -90,9 +104,17 @@ impl Chain {
 struct Qemu {
     process: Arc<Process>,
     format: QemuFormat,
-    written: Option<std::sync::Weak<HostFile>>,
-    extents: Vec<std::sync::Weak<HostFile>>,
-    depth: usize,
+    written: Option<Weak<HostFile>>,
+    /// The greatest length that each file has had.
+    lengths: Vec<(Weak<HostFile>, AtomicU64)>,
+    /// Why we have killed it.
+    stopped_for: OnceLock<String>,
+}
+
+/// Asks for no time stamp, which would make NFS write back all dirty pages.
+fn length(file: &HostFile) -> Option<u64> {
+    let found = statx(&*file.descriptor().upgrade()?, "", AtFlags::EMPTY_PATH, StatxFlags::SIZE);
+    found.ok().map(|found| found.stx_size)
 }
 
 impl Qemu {
@@ -135,16 +157,26 @@ impl Server for Qemu {
         self.written()?.cache_id()
     }
 
-    fn chain_depth(&self) -> usize {
-        self.depth
+    /// QEMU reads the missing end of a truncated file as zeros, and its next allocation would hide the truncation
+    /// from the health monitor.
+    fn check(&self, writes: bool) -> io::Result<()> {
+        for (file, longest) in &self.lengths {
+            let Some(file) = file.upgrade() else { continue };
+            let before = longest.load(Ordering::Acquire);
+            let Some(len) = length(&file) else { continue };
+            if len < before {
+                let reason = format!("{} was truncated by another process", file.path().display());
+                self.process.kill();
+                return Err(io::Error::other(self.stopped_for.get_or_init(|| reason).clone()));
+            }
+            longest.fetch_max(len, Ordering::AcqRel);
+        }
+        self.written().filter(|_| writes).inspect(|image| image.renew_cache_record());
+        Ok(())
     }
 
-    fn extents(&self) -> Vec<Arc<HostFile>> {
-        self.extents.iter().filter_map(std::sync::Weak::upgrade).collect()
-    }
-
-    fn prepare_write(&self) {
-        self.written().inspect(|image| image.renew_cache_record());
+    fn is_overwritten(&self) -> bool {
+        self.stopped_for.get().is_some()
     }
 
     fn kill(&self) {
@@ -162,7 +194,7 @@ impl Server for Qemu {
             return Ok(());
         }
         image.inspect(|image| image.revoke_cache_id());
-        Err(self.process.describe_end())
+        Err(self.stopped_for.get().cloned().unwrap_or_else(|| self.process.describe_end()))
     }
 }
 

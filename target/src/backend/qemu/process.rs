@@ -16,7 +16,7 @@ use crate::backend::file::lock_holder::QEMU_NAME;
 
 const PROGRAM: &str = "qemu-nbd";
 /// Bounds on what is kept and logged of its output.
-const LINE_LEN_MAX: u64 = 4096;
+const LINE_LEN_MAX: u64 = 256 << 10;
 const LOGGED_LINES_MAX: usize = 100;
 
 /// Finds `qemu-nbd` in `PATH`.
@@ -97,6 +97,11 @@ impl Process {
                 let text = String::from_utf8_lossy(line.trim_ascii()).replace(char::is_control, " ");
                 let text =
                     text.strip_prefix(QEMU_NAME).map_or(&*text, |rest| rest.trim_start_matches([':', ' ']));
+                // QEMU names the image by its whole graph of nodes.
+                let text = match text.split_once("json:{").zip(text.rsplit_once('}')) {
+                    Some(((before, _), (_, after))) => &format!("{before}{}{after}", image.display()),
+                    None => text,
+                };
                 count += 1;
                 if count <= LOGGED_LINES_MAX {
                     tracing::warn!(image = %image.display(), "{PROGRAM}: {text}");

@@ -6,6 +6,7 @@
 )]
 
 use std::fs::File;
+use std::mem::MaybeUninit;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::Arc;
@@ -13,11 +14,21 @@ use std::sync::Arc;
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 
-/// Makes the child inherit `files` under their numbers, and get SIGTERM when the thread that spawns it ends.
+/// Makes the child inherit `files` under their numbers, and get SIGHUP when the thread that spawns it ends.
+/// SIGTERM is blocked: a shutdown sends it to every process, and the child must outlast our last flush.
 pub(super) fn bind_to_parent(command: &mut Command, files: Vec<Arc<File>>) {
     let parent = getpid();
     let prepare = move || {
-        set_parent_process_death_signal(Some(Signal::TERM))?;
+        let mut blocked = MaybeUninit::uninit();
+        // SAFETY: these calls are async-signal-safe (signal-safety(7)), and the first initialises the set.
+        unsafe {
+            libc::sigemptyset(blocked.as_mut_ptr());
+            libc::sigaddset(blocked.as_mut_ptr(), libc::SIGTERM);
+            libc::sigprocmask(libc::SIG_SETMASK, blocked.as_ptr(), std::ptr::null_mut());
+            // It is ignored under nohup.
+            libc::signal(libc::SIGHUP, libc::SIG_DFL);
+        }
+        set_parent_process_death_signal(Some(Signal::HUP))?;
         if getppid() != Some(parent) {
             return Err(Errno::SRCH.into());
         }

@@ -38,6 +38,11 @@ impl LogicalUnit {
         self.lost.affected = self.attentions.initiators().map(|port| port.name.clone()).collect();
     }
 
+    /// The initiators whose flushes fail.
+    pub(crate) fn with_lost_writes(&mut self) -> &mut HashSet<IscsiName> {
+        &mut self.lost.affected
+    }
+
     /// Checks an operation that is about to start.
     pub(super) fn check_lost_writes(&mut self, nexus: NexusId, op: &MediaOp, then: &Then) -> Option<Sense> {
         if self.lost.affected.is_empty() {

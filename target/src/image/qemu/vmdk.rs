@@ -139,6 +139,17 @@ pub(super) fn parent_name(file: &dyn BlockFile) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
+/// The files that a descriptor names as its extents. Empty for any other file.
+pub(crate) fn extent_names(file: &dyn BlockFile) -> io::Result<Vec<String>> {
+    match descriptor(file) {
+        Ok((text, false)) => {
+            Ok(text.lines().filter_map(|line| Some(Extent::parse(line).ok()?.name)).collect())
+        }
+        Err(error) if error.kind() == OpenErrorKind::Io => Err(io::Error::other(error)),
+        _ => Ok(Vec::new()),
+    }
+}
+
 pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, OpenError> {
     let (text, is_embedded) = descriptor(file)?;
     let lines = text.lines().map(str::trim_ascii).filter(|line| !line.is_empty() && !line.starts_with('#'));

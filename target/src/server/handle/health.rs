@@ -31,6 +31,13 @@ impl ServerHandle {
         }
     }
 
+    /// Records that the disk of a removed LUN could not be flushed. If it is added again, flushes fail as after
+    /// [`Self::reopened`].
+    pub(crate) fn closed_with_loss(&self, naa: &[u8]) {
+        let logged_in = self.sessions().into_iter().map(|session| session.initiator.name);
+        self.shared.topology_mut().lose_writes(naa, logged_in);
+    }
+
     /// Records that a LUN has a freshly opened disk. Call it before the medium change ends. With
     /// `writes_lost`, the previous disk could not be flushed, and each initiator's next flush fails.
     pub(crate) fn reopened(&self, target: &IscsiName, number: u16, writes_lost: bool) {

@@ -165,6 +165,15 @@ impl HostFile {
         }
     }
 
+    /// Counts a later change of `other`, an extent or backing file, as a change of this file. Call it before
+    /// [`Self::track_cache`].
+    pub(crate) fn compare_with_record(&self, other: &Self) {
+        let found = Record::read(&self.file).zip(other.file.metadata().ok());
+        if found.is_some_and(|(record, other)| record.excludes(&other)) {
+            self.cache.changed_elsewhere.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Adopts the identifier from a valid record. Returns `None` if the file cannot have a record, so that
     /// its identifier lasts only as long as this process.
     fn continue_cache_record(&self, is_recoverable: impl FnOnce() -> bool) -> Option<()> {
@@ -172,9 +181,11 @@ impl HostFile {
         let found = self.file.metadata().ok()?;
         let identity = identity(&found, mount, HostEnvironment.boot_id())?;
         let record = Record::read(&self.file);
-        let is_untouched = |record: &Record| record.identity == identity && record.covers(&found);
+        let is_untouched = |record: &Record| {
+            record.identity == identity && record.covers(&found) && !self.was_changed_elsewhere()
+        };
         let closed = record.filter(|record| record.is_closed && is_untouched(record));
-        if record.is_some_and(|record| record.excludes(&found)) {
+        if record.is_some_and(|record| record.excludes(&found) || self.was_changed_elsewhere()) {
             self.cache.changed_elsewhere.store(true, Ordering::Relaxed);
         } else if record != closed {
             // Remove the record first. The checks clear the errors that they detect, so after a kill during
