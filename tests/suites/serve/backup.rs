@@ -269,6 +269,15 @@ fn reflinks_are_of_the_same_instant() {
     assert_eq!(names(host.path().as_ref()), ["a.raw", "a.raw.lunkeep", "c.raw", "c.raw.lunkeep"]);
 }
 
+/// Without a snapshot among them, no other LUN holds up the writer.
+#[test]
+fn reflinks_pause_each_other() {
+    let folder = Folder::new();
+    let Some(_host) = xfs(&folder) else { return };
+    let rounds = if report::full() { 50 } else { 3 };
+    ordered_writes_restore_consistently(&folder, ["xfs/a.raw", "xfs/b.raw", "xfs/c.raw"], rounds);
+}
+
 #[test]
 fn raw_lun_stores_only_differences() {
     let folder = Folder::new();

@@ -170,7 +170,8 @@ fn full_disk_harms_nothing() {
     model.write(&target, 0, 16 << 10, 1);
     create(&folder, &target, "tmpfs/dir");
     create(&folder, &target, "tmpfs/dir --full");
-    model.write(&target, 0, 20 << 10, 2);
+    // This would just fit, and leave no room for other files.
+    model.write(&target, 0, 16 << 10, 2);
     let before = names(&folder.file("tmpfs/dir"));
     assert_fails(&try_create(&folder, &target, "tmpfs/dir"), "`backup prune`");
     assert!(fs::write(host.name("filler"), vec![1; 64 << 20]).is_err());
