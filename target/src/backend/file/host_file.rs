@@ -323,7 +323,7 @@ impl HostFile {
 
     /// Checks that a child process that writes the file through a descriptor of its own keeps other writers
     /// out by inheriting this one.
-    pub(in crate::backend) fn check_lock_inheritance(&self) -> io::Result<()> {
+    pub(crate) fn check_lock_inheritance(&self) -> io::Result<()> {
         // SMB's locks are mandatory, and would shut out the child itself.
         if lock_holder::is_locked(&self.file) && !is_smb(fstatfs(&self.file)) {
             return Ok(());

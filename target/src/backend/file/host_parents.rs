@@ -88,7 +88,7 @@ impl ParentFolders {
     }
 
     /// Finds the files that the open file `child` names.
-    pub(in crate::backend) fn of(self: &Arc<Self>, child: &HostFile) -> io::Result<HostParents> {
+    pub(crate) fn of(self: &Arc<Self>, child: &HostFile) -> io::Result<HostParents> {
         let path = child.path().canonicalize()?;
         let folder = path.parent().unwrap_or(Path::new("/")).to_owned();
         let mut allowed = vec![folder.clone()];
@@ -151,7 +151,7 @@ pub fn record(parent: &Path, child_folder: &Path, id: Uuid) -> io::Result<Parent
 
 /// The parents of one file.
 #[derive(Debug)]
-pub(in crate::backend) struct HostParents {
+pub(crate) struct HostParents {
     child: FileKey,
     /// The child's directory.
     folder: PathBuf,
@@ -219,7 +219,7 @@ pub(crate) fn candidates<'a>(
 
 impl HostParents {
     /// As [`ParentSource::find_exact`]. Also returns the source of the file's own parents.
-    pub(in crate::backend) fn open_exact(
+    pub(crate) fn open_exact(
         &self,
         name: &str,
         below: &[FileKey],
@@ -230,7 +230,7 @@ impl HostParents {
     }
 
     /// Records that the file of `parent` is the parent of this one.
-    pub(in crate::backend) fn link(&self, parent: &Self) {
+    pub(crate) fn link(&self, parent: &Self) {
         self.folders.files.link(self.child, parent.child);
     }
 

@@ -14,7 +14,7 @@ use procfs::process::{Process, Stat, all_processes};
 use crate::limits::LOCK_HOLDERS_NAMED_MAX;
 
 /// The `argv[0]` of the QEMU processes that a target starts.
-pub(in crate::backend) const QEMU_NAME: &str = "lunkeep-qemu-nbd";
+pub(crate) const QEMU_NAME: &str = "lunkeep-qemu-nbd";
 
 /// Describes the holders, as in `qemu-system-x86 (process 1234)`, joined by "and". Returns `None` if none is
 /// found.

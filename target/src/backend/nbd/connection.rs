@@ -21,7 +21,8 @@ use super::Server;
 use super::handshake::{Export, violation};
 use super::job::{Action, Job, Next};
 use super::reply::Header;
-use crate::backend::{Completer, batch};
+use crate::backend::batch;
+use crate::backend::request::Completer;
 use crate::image::DiskError;
 
 /// Holds the replies to a queue of short reads. Longer data bypasses it.

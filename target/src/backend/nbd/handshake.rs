@@ -15,8 +15,8 @@ const ERROR_BIT: u32 = 1 << 31;
 
 /// What the server has said about its export.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::backend) struct Export {
-    pub(in crate::backend) size: u64,
+pub(crate) struct Export {
+    pub(crate) size: u64,
     flags: u16,
     pub(super) min_block: u32,
     pub(super) preferred_block: u32,

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use lunkeep_common::nbd_wire::{Command, Request, allocation, command, transmission};
 
 use super::handshake::Export;
-use crate::backend::{Buffer, Completer};
+use crate::backend::buffer::Buffer;
+use crate::backend::request::Completer;
 use crate::image::{BlockStatus, DiskError};
 
 /// The longest range of a request without payload, whose length field has 32 bits.

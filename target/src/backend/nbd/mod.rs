@@ -24,8 +24,10 @@ use self::job::{Action, Done, Job};
 pub(crate) use self::url::NbdUrl;
 pub(super) use self::url::connect_unix;
 use super::blocking::BlockingDisk;
+use super::buffer::Buffer;
 use super::file::{HostEnvironment, HostFile};
-use super::{Backend, Buffer, Completer, Request};
+use super::interface::Backend;
+use super::request::{Completer, Request};
 use crate::image::{Access, BlockStatus, Disk, DiskError, Environment as _, Geometry};
 
 /// Limits the connection attempt, and each step of the handshake.

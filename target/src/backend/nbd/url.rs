@@ -100,7 +100,7 @@ impl NbdUrl {
     }
 }
 
-pub(in crate::backend) fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Socket> {
+pub(crate) fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // Also limits the wait for room in the server's backlog.
     socket.set_write_timeout(Some(timeout))?;
