@@ -12,12 +12,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lab::*;
-use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::programs;
-use lunkeep_tests::target::{Folder, Programs, Target};
+use lunkeep_tests::target::{Folder, Programs};
 use lunkeep_tests::wire::Peer;
 use rustix::process::Signal;
-use serde_json::Value;
 
 const PROGRAMS: Programs = programs!();
 

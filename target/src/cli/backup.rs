@@ -16,7 +16,7 @@ use lunkeep_common::config::size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
 use super::ctl::Place;
 use super::ctl::client::{Client, Failure};
@@ -141,6 +141,8 @@ struct Console {
 impl Console {
     fn new(json: bool) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
+        // With a handler, exceeding the file size limit is an error and not the end of the process.
+        drop(signal_hook::flag::register(SIGXFSZ, Arc::default()));
         for signal in [SIGINT, SIGTERM] {
             // A second signal, or one without a handler, ends the process, which is safe at any step.
             drop(signal_hook::flag::register_conditional_default(signal, stop.clone()));
@@ -321,5 +323,8 @@ fn restore(args: &RestoreArgs, console: &Console, observer: Observer<'_>) -> Res
     ];
     console.print(&restored, lines)?;
     output::note(note);
+    for lun in &restored.omitted {
+        output::note(format_args!("LUN {lun} of another backup is not in this one, and was not restored"));
+    }
     Ok(())
 }

@@ -23,9 +23,12 @@ fn serve(disk: &str) -> String {
     format!("`lunkeep-target serve --disk {}`", shell(disk))
 }
 
-/// A file name for a VHDX copy of `path`, always different from `path`.
+/// A file name for a VHDX copy of `path`. It keeps the extension, since `from` would serve an unrelated
+/// `NAME.vhdx` that exists.
 fn copy_of(path: &Path) -> PathBuf {
-    path.with_extension(if Format::of_extension(path) == Some(Format::Vhdx) { "new.vhdx" } else { "vhdx" })
+    let mut name = path.as_os_str().to_owned();
+    name.push(".vhdx");
+    name.into()
 }
 
 /// The command that serves a writable copy of `path`, with `options` appended.
@@ -67,9 +70,7 @@ fn argument(path: &Path) -> String {
 
 /// Advice on the container at `path`, which holds the image `inner`.
 pub(super) fn copy_container(path: &Path, inner: &Path) -> String {
-    let copy = inner.with_extension("vhdx");
-    // `from` would serve an existing file of that name, so avoid the name that decompressing gives.
-    let copy = if copy == inner { copy_of(inner) } else { copy };
+    let copy = copy_of(path);
     let is_cloud = inner.extension().is_some_and(|extension| extension == "img");
     format!(
         "serve a copy with {}, or make one with `lunkeep-target image convert {} {}`{}",

@@ -270,6 +270,12 @@ impl Topology {
         own.any(|unit| unit.config.device.identity.naa == naa && is_registered(unit))
     }
 
+    /// Whether the served unit with this designator keeps any initiator out, or may do so.
+    pub(crate) fn may_fence(&self, naa: &[u8]) -> bool {
+        let mut own = self.units().filter(|unit| unit.config.device.identity.naa == naa);
+        own.any(|unit| is_registered(unit) || unit.lock().reservation_record().lost)
+    }
+
     /// Drops the retired units and their unstored reservations, for a simulated power failure.
     pub(crate) fn forget_retired(&mut self) {
         self.retired.clear();

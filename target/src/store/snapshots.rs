@@ -165,6 +165,13 @@ pub(crate) fn is_backup_of(image: &Path, file: &Path) -> bool {
     name_of(image, file).is_some_and(|name| is_backup(&name))
 }
 
+/// The image of which `file` is named as a backup's snapshot.
+pub(crate) fn backed_up_image(file: &Path) -> Option<PathBuf> {
+    let parts: Vec<_> = file.file_name()?.to_str()?.split('.').collect();
+    let own: Vec<_> = parts.iter().copied().filter(|part| !is_backup(part)).collect();
+    (own.len() < parts.len()).then(|| file.with_file_name(own.join(".")))
+}
+
 /// The images whose catalog may list `file` as a snapshot, each with that catalog and the snapshot's name.
 pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError> {
     let Ok(file) = file.canonicalize() else { return Ok(Vec::new()) };

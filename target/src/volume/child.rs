@@ -197,7 +197,7 @@ impl Current<'_> {
         proceed: impl FnOnce() -> Result<(), VolumeError>,
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
-        self.revert(&self.parent()?, None, proceed, open)
+        self.revert(&self.base()?, None, proceed, open)
     }
 
     /// Puts an empty child of `parent` in its place, and keeps the image as `keep` if that is given.
@@ -225,14 +225,32 @@ impl Current<'_> {
         self.replace(None, |_| Ok((0, new)), open)
     }
 
-    /// The path of its parent, apart from the snapshots of backups.
+    /// The path of its parent.
     pub(crate) fn parent(&self) -> Result<PathBuf, VolumeError> {
+        self.ancestor(|_| true)
+    }
+
+    /// The path of the image that a reset returns to: its parent, apart from the snapshots of backups.
+    pub(crate) fn base(&self) -> Result<PathBuf, VolumeError> {
+        let image = real_name(self.path);
+        let base = self.ancestor(|file| !snapshots::is_backup_of(&image, file))?;
+        match snapshots::backed_up_image(&base).filter(|owner| !owner.exists()) {
+            // This may be that image under a new name, or a clone of the snapshot.
+            Some(owner) => Err(VolumeError::Reported(format!(
+                "{} is based on {}, which a backup has taken of the missing {}; nothing was changed. If it was renamed, rename it back",
+                self.path.display(),
+                base.display(),
+                owner.display()
+            ))),
+            None => Ok(base),
+        }
+    }
+
+    fn ancestor(&self, is_wanted: impl Fn(&Path) -> bool) -> Result<PathBuf, VolumeError> {
         let lineage = self.parents.lineage(self.file).map_err(at(self.path))?;
         let content: Arc<dyn BlockFile> = self.file.clone();
         let (ancestors, broken) = chain::ancestors(self.format, &content, &lineage);
-        let image = real_name(self.path);
-        let is_chosen = |parent: &chain::Member| !snapshots::is_backup_of(&image, parent.label.as_ref());
-        match (ancestors.into_iter().find(is_chosen), broken) {
+        match (ancestors.into_iter().find(|parent| is_wanted(parent.label.as_ref())), broken) {
             (Some(parent), _) => Ok(parent.label.into()),
             (None, Some(error)) => Err(at(self.path)(error)),
             (None, None) => Err(VolumeError::NoParent(self.path.into())),

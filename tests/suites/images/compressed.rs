@@ -252,7 +252,7 @@ fn advice_for_unsupported_files_gives_their_disk() {
         let error = shell.cannot_copy(&format!("{format}:a.img"), "not supported");
         let [convert] = advised(&error)[..] else { panic!("{error}") };
         shell.ok(convert);
-        shell.converts(&format!("{format}:a.vhdx"));
+        shell.converts(&format!("{format}:a.img.vhdx"));
     }
     shell.ok("cp want.raw disk.raw; tar -cf a.tar disk.raw; gzip -k a.tar; cp a.tar backup.img");
     for archive in ["a.tar", "a.tar.gz"] {

@@ -42,7 +42,7 @@ fn single_disk_is_copied() {
     shell.converts("c.ova");
     let error = shell.refused("lunkeep-target serve --check --disk a.ova", "OVA");
     let [serve, convert] = advised(&error)[..] else { panic!("{error}") };
-    shell.ok(&format!("{convert}; qemu-img compare -f vhdx -F vmdk a.vhdx disk*.vmdk; rm a.vhdx"));
+    shell.ok(&format!("{convert}; qemu-img compare -f vhdx -F vmdk a.ova.vhdx disk*.vmdk; rm a.ova.vhdx"));
     shell.serves_wanted(shell.serve(serve), 1);
 }
 

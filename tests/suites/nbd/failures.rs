@@ -302,3 +302,22 @@ fn shutdown_of_all_processes_is_clean() {
     lab.stop();
     assert_eq!(content_of(&folder, "a.qcow2")[0], 2);
 }
+
+#[test]
+fn bad_cluster_fails_only_its_read() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("sample.raw", vec![1; MIB]);
+    qemu(&folder, "qemu-img convert -c -f raw -O qcow2 -o compression_type=zstd sample.raw a.qcow2")
+        .expect_success();
+    let mut image = fs::read(folder.file("a.qcow2")).unwrap();
+    let frame = image.windows(4).position(|magic| magic == b"\x28\xb5\x2f\xfd").unwrap();
+    image[frame] = 0;
+    folder.write("a.qcow2", image);
+    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    assert_eq!(lab.read(0), Err(READ_ERROR));
+    assert_eq!(lab.peer.read_blocks(0, 1024, 1, 512).data, [1; 512]);
+    lab.stop();
+}

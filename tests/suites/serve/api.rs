@@ -230,6 +230,9 @@ fn every_route_matches_openapi() {
         ("POST", "/v1/gateways/move", Some(r#"{"lun": "0", "gateway": "a"}"#), 409),
         ("POST", "/v1/gateways/drain", Some(r#"{"gateway": "a"}"#), 404),
         ("GET", "/v1/group", None, 409),
+        // `backup.rs` has the requests that succeed.
+        ("POST", "/v1/backups/freeze", Some("{}"), 400),
+        ("POST", "/v1/backups/release", Some("{}"), 400),
         ("POST", "/v1/group", Some(r#"{"file": "/site.toml"}"#), 409),
     ] {
         let reply = lab.local().ask(method, path, body);

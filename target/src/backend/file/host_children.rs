@@ -130,9 +130,9 @@ pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf
         Some(DiskFormat::Qemu(_)) => !is_flat_extent(path),
         Some(DiskFormat::Builtin(Format::Qcow2)) => true,
         Some(DiskFormat::Builtin(Format::Vhd | Format::Vhdx)) => false,
+        _ if !any_name && path.extension().is_none_or(|extension| extension != "img") => false,
         // A link may lead to a file system that hangs.
-        _ if path.is_symlink() || is_temporary(path) => false,
-        _ => any_name || path.extension().is_some_and(|extension| extension == "img"),
+        _ => !is_temporary(path) && !path.is_symlink(),
     };
     let parent_name = |path: &Path| {
         let format = QemuFormat::of_extension(path).unwrap_or(QemuFormat::Qcow2);
@@ -193,7 +193,7 @@ fn scan<T: Send + 'static>(
         let entry = entry?;
         // The entry's type needs no stat(2), which hangs on the mount point of a hung file system.
         let (path, kind) = (entry.path(), entry.file_type().ok());
-        if !is_wanted(&path) || kind.is_some_and(|kind| kind.is_dir()) {
+        if kind.is_some_and(|kind| kind.is_dir()) || !is_wanted(&path) {
             continue;
         }
         let read = move |path: &Path| if path.is_file() { read(path) } else { Ok(None) };

@@ -23,6 +23,8 @@ pub(crate) struct Export {
     pub(super) max_payload: u32,
     /// The identifier of the metadata context `base:allocation`.
     pub(super) allocation: Option<u32>,
+    /// Whether to ask for each read in one chunk. Not every server can do that for a long one.
+    pub(crate) reads_whole: bool,
 }
 
 impl Export {
@@ -92,6 +94,7 @@ pub(super) fn negotiate(stream: &mut (impl Read + Write), name: &str) -> io::Res
         preferred_block,
         max_payload: max_payload.min(PAYLOAD_MAX),
         allocation,
+        reads_whole: false,
     })
 }
 

@@ -116,7 +116,10 @@ impl Job {
     pub(super) fn encode(&mut self, cookie: u64, export: &Export, out: &mut Vec<Bytes>) {
         let flag = |flag, is_set| if is_set { flag } else { 0 };
         let (command, flags, max) = match self.action {
-            Action::Read { .. } | Action::Compare { .. } => (Command::Read, 0, export.max_payload),
+            Action::Read { .. } | Action::Compare { .. } => {
+                let is_whole = export.reads_whole && export.has(transmission::SEND_DF);
+                (Command::Read, flag(command::DF, is_whole), export.max_payload)
+            }
             Action::Write { .. } => {
                 (Command::Write, flag(command::FUA, self.syncs(export)), export.max_payload)
             }

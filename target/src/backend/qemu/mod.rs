@@ -82,7 +82,7 @@ impl Chain {
             drop(directory);
             Ok((NbdBackend::negotiate(&socket, "", START_TIMEOUT)?, socket))
         });
-        let (export, socket) =
+        let (mut export, socket) =
             connected.map_err(|error| match server.process.wait(Duration::from_secs(1)) {
                 true => io::Error::other(server.process.describe_end()),
                 false => error,
@@ -94,6 +94,8 @@ impl Chain {
                 export.size
             )));
         }
+        // Otherwise QEMU ends the connection, and exits, when one cluster cannot be read.
+        export.reads_whole = true;
         let backing = self.members.iter().skip(1).map(|(file, _)| file.clone()).collect();
         let files = Files { backing, extents: self.extents.concat() };
         NbdBackend::start(socket, export, options, Box::new(server), files)

@@ -12,6 +12,7 @@ use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, vhd};
+use crate::store::snapshots::backed_up_image;
 use crate::volume::child::{make_whole, may_have_child};
 use crate::volume::dependents;
 
@@ -83,10 +84,17 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     let record = host_parents::record(&args.parent, folder, id).map_err(|e| of_parent(&e))?;
     let is_same_parent =
         format.link(&opened.file).is_ok_and(|link| link.is_some_and(|link| link.ids.contains(&id)));
+    let (before, _) = chain::ancestors(format, &opened.file, &opened.lineage);
+    let backups =
+        before.iter().map(|member| &member.label).take_while(|file| backed_up_image(file.as_ref()).is_some());
+    if let Some(snapshot) = backups.last().filter(|_| args.unchecked && !is_same_parent) {
+        return Err(failed(&format_args!(
+            "its earlier writes are in {snapshot}, the snapshot of a backup, and would be lost; rebase that file instead"
+        )));
+    }
     if args.unchecked && !is_same_parent && args.children.allow_change(&opened.host, format)? {
         break_children(&opened)?;
     }
-    let (before, _) = chain::ancestors(format, &opened.file, &opened.lineage);
     dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;
     let mut taken = 0;
     if !args.unchecked {

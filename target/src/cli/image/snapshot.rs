@@ -87,7 +87,7 @@ pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
     let current = current(&path, &opened);
-    let parent = current.parent()?;
+    let parent = current.base()?;
     args.children.allow_change(&opened.host, opened.format)?;
     current.reset(|| work::unless_stopped(stop, &path), |_, _| Ok(())).map_err(|failed| failed.error)?;
     drop(opened);

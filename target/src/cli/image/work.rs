@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
 use crate::volume::error::VolumeError;
 use crate::volume::source::{Progress, Report};
@@ -21,6 +21,8 @@ pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result<(), String>) -> Resul
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, stop.clone()).map_err(|error| error.to_string())?;
     }
+    // With a handler, exceeding the file size limit is an error and not the end of the process.
+    signal_hook::flag::register(SIGXFSZ, Arc::default()).map_err(|error| error.to_string())?;
     work(&stop)
 }
 

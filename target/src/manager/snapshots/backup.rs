@@ -357,7 +357,7 @@ fn describe(units: &[(Named, Method)], server: &ServerHandle) -> Result<Vec<Save
             size: geometry.size,
             logical_block: geometry.logical_block,
             physical_block: geometry.physical_block,
-            fenceable: !geometry.read_only || server.has_registrations(&lun.naa.to_bytes()),
+            fenceable: !geometry.read_only || server.may_fence(&lun.naa.to_bytes()),
             state: lun.folder.save().map_err(|reason| refused(&named.address(), reason))?,
             state_directory: lun.folder.path().into(),
         })

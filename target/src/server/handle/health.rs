@@ -31,6 +31,11 @@ impl ServerHandle {
         }
     }
 
+    /// Whether the LUN with this designator has registrations, or has lost them.
+    pub(crate) fn may_fence(&self, naa: &[u8]) -> bool {
+        self.shared.topology().may_fence(naa)
+    }
+
     /// Records that the disk of a removed LUN could not be flushed. If it is added again, flushes fail as after
     /// [`Self::reopened`].
     pub(crate) fn closed_with_loss(&self, naa: &[u8]) {

@@ -134,6 +134,12 @@ impl Directory {
         Ok(numbers.max().unwrap_or(0).saturating_add(1))
     }
 
+    /// Every image, also those of a manifest that cannot be read, with the number of its backup.
+    pub(super) fn images(&self) -> Result<Vec<(u64, PathBuf)>, BackupError> {
+        let names = names_in(&self.path)?.into_iter();
+        Ok(names.filter_map(|name| Some((image_number(&name)?, self.path.join(name)))).collect())
+    }
+
     fn manifest_path(&self, number: u64) -> PathBuf {
         self.path.join(format!("backup-{number}.json"))
     }
@@ -230,7 +236,11 @@ fn lock(directory: &Path, purpose: Purpose) -> Result<Vec<File>, BackupError> {
     };
     match purpose {
         Purpose::List => Ok(Vec::new()),
-        Purpose::Add => Ok(vec![exclusive(WRITE_LOCK)?]),
+        Purpose::Add => {
+            // Created now, so that a later reader with other permissions does not own it.
+            drop(open(&directory.join(READ_LOCK)));
+            Ok(vec![exclusive(WRITE_LOCK)?])
+        }
         Purpose::Remove => Ok(vec![exclusive(WRITE_LOCK)?, exclusive(READ_LOCK)?]),
         Purpose::Read => {
             let path = directory.join(READ_LOCK);

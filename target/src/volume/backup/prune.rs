@@ -12,7 +12,9 @@ use super::error::{BackupError, at, named};
 use super::image::{self, NewImage, Scope};
 use super::manifest::{Checksum, SavedLun};
 use super::verify::Checker;
-use crate::image::{BlockFile, Format};
+use crate::backend::file::{HostFile, HostFileError, host_children};
+use crate::image::{Access, BlockFile, Format};
+use crate::volume::dependents::Dependents;
 
 /// Which backups to remove.
 pub(crate) enum Choice<'a> {
@@ -51,6 +53,7 @@ pub(crate) fn prune(
     observer: Observer<'_>,
 ) -> Result<BTreeSet<u64>, BackupError> {
     let removed = select(directory, choice)?;
+    check_unused(directory, &removed)?;
     let loses_base = |lun: &SavedLun| lun.base.is_some_and(|base| removed.contains(&base));
     let kept: Vec<_> =
         directory.intact().filter(|backup| !removed.contains(&backup.number)).cloned().collect();
@@ -84,6 +87,34 @@ pub(crate) fn prune(
     }
     later.into_iter().try_for_each(|number| directory.remove(number))?;
     Ok(removed)
+}
+
+/// Checks that nothing but the directory's own backups needs the images of those that are `removed`.
+fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), BackupError> {
+    let Some(oldest) = removed.first() else { return Ok(()) };
+    // Such a backup may be based on any earlier one.
+    for (number, manifest) in
+        directory.backups.range(oldest..).filter(|(number, _)| !removed.contains(number))
+    {
+        if let Err(reason) = manifest {
+            let source = Box::new(BackupError::Named(reason.clone().into()));
+            return Err(BackupError::KeptIsDamaged { number: *number, source });
+        }
+    }
+    let (images, mut dependents) = (directory.images()?, Dependents::default());
+    let own: Vec<_> = images.iter().map(|(_, path)| path.clone()).collect();
+    for (_, path) in images.iter().filter(|(number, _)| removed.contains(number)) {
+        // A damaged image is of no use to anything.
+        let Ok(id) = host_children::identity_at(path, Format::Vhdx) else { continue };
+        let children = dependents.protect_children(path, Format::Vhdx, id, &own);
+        children
+            .map_err(|error| format!("nothing was removed: {error}{}", error.advice()))
+            .map_err(at(path))?;
+        if let Err(in_use @ HostFileError::InUse { .. }) = HostFile::open(path, Access::ReadWrite) {
+            return Err(named(in_use));
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the image of a backup's LUN by one without a parent. Meanwhile the manifest accepts both.

@@ -3,6 +3,7 @@
 //! An image gets its name only after its state exists, and `lab.toml` comes last. So whatever an interrupted
 //! restore leaves, no image can be served without the state that keeps fenced nodes out.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::IoSlice;
 use std::net::SocketAddr;
@@ -59,6 +60,8 @@ pub(crate) struct Restored {
     pub(crate) config: PathBuf,
     pub(crate) fencing: Fencing,
     pub(crate) images: Vec<PathBuf>,
+    /// The LUNs that only other backups have.
+    pub(crate) omitted: BTreeSet<String>,
 }
 
 /// Restores into the new or empty directory `to`, which a failure leaves empty.
@@ -98,7 +101,10 @@ pub(crate) fn restore(
     let images: Vec<_> = backup.luns.iter().map(|lun| to.join(format!("{}.vhdx", lun.disk.name))).collect();
     let write = || {
         Checker::new(observer).backup(directory, number).map_err(unusable)?;
-        let gap = EPOCH_GAP + HostEnvironment.unix_time().saturating_sub(backup.created);
+        // Each later backup may come from a restore, which has skipped as many.
+        let backups = directory.next_number()?.saturating_sub(number);
+        let gap = EPOCH_GAP.saturating_mul(backups.min(u32::MAX.into()))
+            + HostEnvironment.unix_time().saturating_sub(backup.created);
         for (lun, path) in backup.luns.iter().zip(&images) {
             let source = directory.image_path(number, &lun.disk.name);
             restore_lun(&source, &lun.disk, path, (options.fencing, gap), observer)?;
@@ -119,7 +125,10 @@ pub(crate) fn restore(
         }
         drop((fs::remove_dir_all(to.join(config::SECRETS)), fs::remove_file(partial(&file))));
     })?;
-    Ok(Restored { number, created: backup.created, config: file, fencing: options.fencing, images })
+    let others = directory.intact().flat_map(|other| &other.luns).map(|lun| &lun.disk);
+    let omitted =
+        others.filter(|disk| backup.lun(&disk.state.naa).is_none()).map(|disk| disk.lun.clone()).collect();
+    Ok(Restored { number, created: backup.created, config: file, fencing: options.fencing, images, omitted })
 }
 
 fn text(backup: &Manifest, options: &Options) -> std::io::Result<String> {

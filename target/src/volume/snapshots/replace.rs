@@ -43,7 +43,7 @@ pub(crate) fn revert(
     let record = record.and_then(|(_, block)| ClaimRecord::decode(&block).ok().flatten());
     media::replace(lun, parents, |current, open| {
         let backup = participant.pending.backup(current.path);
-        let snapshot = snapshot.map_or_else(|| current.parent(), Ok)?;
+        let snapshot = snapshot.map_or_else(|| current.base(), Ok)?;
         // End the claims only once all LUNs are ready, so that they survive a revert which one LUN refuses.
         let proceed = || participant.wait_for_all().and_then(|()| end_claims());
         let open = |file, size| {

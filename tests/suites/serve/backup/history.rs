@@ -168,3 +168,67 @@ fn chains_stay_within_their_limit() {
     assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental"]);
     target.stop();
 }
+
+#[test]
+fn prune_keeps_what_others_need() {
+    let folder = Folder::new();
+    let target = serve(&folder, &["a.vhdx,size=1M"]);
+    (0..3).for_each(|_| drop(create(&folder, &target, "dir")));
+    target.stop();
+    let assert_refused = |reason| {
+        assert_fails(&run(&folder, "backup prune dir --keep 1"), reason);
+        assert!(folder.file("dir/1-a.vhdx").exists());
+    };
+    let reader = serve(&folder, &["dir/1-a.vhdx,ro"]);
+    assert_refused("is in use");
+    reader.stop();
+
+    let manifest = fs::read(folder.file("dir/backup-2.json")).unwrap();
+    folder.write("dir/backup-2.json", "unreadable");
+    assert_refused("--remove 2");
+    folder.write("dir/backup-2.json", manifest);
+
+    run(&folder, "image create --parent dir/1-a.vhdx clone.vhdx").expect_success();
+    assert_refused("clone.vhdx is based on it");
+}
+
+#[test]
+fn renamed_images_keep_their_earlier_writes() {
+    let folder = Folder::new();
+    run(&folder, "image create --size 1M gold.vhdx").expect_success();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,from=gold.vhdx"]), Model::new(0, 1));
+    model.write(&target, 4, 4, 1);
+    create(&folder, &target, "dir");
+    let snapshot = format!("a.{}.vhdx", snapshots(&target)[0]);
+    target.stop();
+
+    fs::rename(folder.file("gold.vhdx"), folder.file("new.vhdx")).unwrap();
+    assert_fails(&run(&folder, "image rebase --unsafe --parent new.vhdx a.vhdx"), &snapshot);
+    run(&folder, &format!("image rebase --unsafe --parent new.vhdx {snapshot}")).expect_success();
+    model.assert_in(&folder, "a.vhdx");
+
+    fs::rename(folder.file("a.vhdx"), folder.file("b.vhdx")).unwrap();
+    assert_fails(&run(&folder, "image reset b.vhdx"), "rename it back");
+    fs::rename(folder.file("b.vhdx"), folder.file("a.vhdx")).unwrap();
+    run(&folder, "image reset a.vhdx").expect_success();
+    Model::new(0, 1).assert_in(&folder, "a.vhdx");
+}
+
+#[test]
+fn lost_reservations_of_a_read_only_lun_stay_lost() {
+    let folder = Folder::new();
+    let target = serve(&folder, &["a.vhdx,size=1M", "b.vhdx,size=1M"]);
+    create(&folder, &target, "dir");
+    create(&folder, &target, "dir --only 0");
+    target.stop();
+    assert_eq!(backup(&folder, "restore dir --to one")["omitted"], serde_json::json!([format!("{IQN}/1")]));
+    let target = serve(&folder, &["one/a.vhdx,ro"]);
+    create(&folder, &target, "other");
+    target.stop();
+    backup(&folder, "restore other --to two");
+    let target = serve(&folder, &["two/a.vhdx"]);
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+    assert!((0..4).all(|_| peer.write_blocks(0, 0, &[1; 512], 512).status != 0));
+    drop(peer);
+    target.stop();
+}
