@@ -61,15 +61,43 @@ fn killed_target_keeps_acknowledged_writes() {
     qemu(&folder, "qemu-img check a.qcow2").expect_success();
 }
 
-/// `strace` holds a write of the old QEMU process back while the next target starts.
 #[test]
 fn late_write_lands_before_the_fence() {
+    if has_qemu() && foreign::available(&["strace"]) {
+        assert_eq!(read_after_late_write(&Folder::new()), Ok(3));
+    }
+}
+
+/// The control: a wrapper opens the image again, which takes the inherited lock from QEMU.
+#[test]
+fn late_write_breaks_the_fence_without_the_lock() {
     if !has_qemu() || !foreign::available(&["strace"]) {
         return;
     }
-    let folder = Folder::new();
-    let image = [create(&folder, "a.qcow2", "8M")];
-    let mut lab = Lab::serve(&image);
+    let (folder, real) = (Folder::new(), foreign::find("qemu-nbd").unwrap());
+    let script = format!(
+        "#!/bin/bash\n[[ $* =~ /proc/self/fd/([0-9]+) ]]\n\
+         eval \"exec ${{BASH_REMATCH[1]}}<>${{BASH_REMATCH[0]}}\"\nexec {real:?} \"$@\"\n"
+    );
+    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    fs::set_permissions(folder.write("qemu-nbd", script), executable).unwrap();
+    // On a slow machine the write may come too early to do harm.
+    let mut rounds = (0..5).map(|_| {
+        drop(fs::remove_dir_all(folder.file("a.qcow2.lunkeep")));
+        drop(fs::remove_file(folder.file("strace.log")));
+        read_after_late_write(&folder)
+    });
+    assert!(rounds.any(|read| read == Ok(2)));
+}
+
+/// `strace` holds a write of the value 2 back in the old QEMU process. Meanwhile the next target fences its
+/// initiator, and writes 3.
+fn read_after_late_write(folder: &Folder) -> Result<u8, Sense> {
+    let image = [create(folder, "a.qcow2", "8M")];
+    let mut first = std::process::Command::new(PROGRAMS.target);
+    first.args(["serve", "--json", "--listen", "127.0.0.1:0", "--disk", &image[0]]);
+    first.env("PATH", format!("{}:{}", folder.path().display(), std::env::var("PATH").unwrap()));
+    let mut lab = Lab::log_in(Target::start(first), 1);
     reserve_out(&mut lab.peer, REGISTER, 0, 1);
     reserve_out(&mut lab.peer, RESERVE, 1, 0);
     assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
@@ -98,8 +126,9 @@ fn late_write_lands_before_the_fence() {
     assert_eq!((lab.write(0, 3), lab.flush(0)), (None, None));
     wait_for_exit(old);
     assert!(fs::read_to_string(&log).unwrap().contains("= 4096 (DELAYED)"));
-    assert_eq!(lab.read(0), Ok(3));
-    lab.stop();
+    let read = lab.read(0);
+    lab.target.kill();
+    read
 }
 
 #[test]
