@@ -179,7 +179,9 @@ const READ_MAX: [u64; 2] = [300 << 20, 2 << 30];
 /// Serves one image to our initiator, and compares the data read with its manifest entry.
 fn verify_over_iscsi(sample: &Sample, image: &Path, folder: &Folder) -> Result<String, String> {
     let disk = format!("{},ro", image.display());
-    if open(image, Access::ReadOnly).is_err() {
+    // The library does not open VMDK, but the program serves it through QEMU.
+    let through_qemu = sample.file.contains(".vmdk") && foreign::available(&["qemu-nbd"]);
+    if !through_qemu && open(image, Access::ReadOnly).is_err() {
         let outcome = programs!().target(["serve", "--listen", "127.0.0.1:0", "--disk", &disk]);
         let named =
             image.file_name().and_then(|name| name.to_str()).is_some_and(|n| outcome.stderr.contains(n));

@@ -8,7 +8,7 @@ use super::lun::{Kind, LunOption, LunSettings, OPTIONS};
 use super::spec::LunSpec;
 use crate::image::Format;
 
-/// A `--disk` flag with only the options of a [`LunSpec`].
+/// A `--disk` flag with only the options of a `LunSpec`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskFlag(pub LunSpec<Format>);
 
