@@ -151,7 +151,7 @@ pub trait LunStateStore: Debug + Send + Sync {
         None
     }
 
-    /// Under `tgtd`, tells apart the files that have had this state.
+    /// Under `tgtd`, distinguishes the files that have used this state.
     #[doc(hidden)]
     fn medium(&self) -> Option<u64> {
         None

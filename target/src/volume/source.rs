@@ -95,7 +95,7 @@ pub(crate) struct Request<'a> {
     pub(crate) size_option: &'static str,
 }
 
-/// A file, and the name that tells its format.
+/// A file, and the name from which its format is detected.
 struct Named {
     file: HostFile,
     name: PathBuf,

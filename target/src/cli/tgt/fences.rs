@@ -41,7 +41,7 @@ pub(super) struct Store {
     pub(super) opened_as: PathBuf,
     location: StateLocation,
     folder: PathBuf,
-    /// Tells it from other files and devices.
+    /// Identifies the file or device.
     key: String,
     /// False for a device that the kernel does not identify.
     is_identified: bool,

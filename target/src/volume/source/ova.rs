@@ -169,7 +169,7 @@ impl Expected {
 
 /// An OVA with one disk.
 pub(super) struct Appliance {
-    /// The name that tells the disk's format.
+    /// The name from which the disk's format is detected.
     pub(super) disk_name: PathBuf,
     pub(super) disk: Range<u64>,
     manifest: Vec<Expected>,

@@ -44,7 +44,7 @@ impl Space {
 
     /// The space above the reserve, which must be at least `bytes`.
     fn spare(&self, bytes: u64) -> io::Result<u64> {
-        // Not every file system tells its size.
+        // Not every file system reports its size.
         let found = self.folder.as_ref().and_then(|folder| statvfs(folder).ok());
         let Some(found) = found.filter(|found| found.f_blocks > 0) else { return Ok(STEP) };
         let reserve = RESERVE.min(found.f_blocks.saturating_mul(found.f_frsize) / RESERVE_DIVISOR);
