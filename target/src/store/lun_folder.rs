@@ -4,7 +4,7 @@ use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use sha2::{Digest, Sha256};
 
@@ -16,6 +16,7 @@ use super::error::StoreError;
 use super::files::followed::FollowedFiles;
 use super::files::{Files, HostFiles, can_make_files_in};
 use super::identity::{LunIdentity, LunNumbers, Naa, SectorSize, ServedImage, TargetName};
+use super::identity_lock::IdentityLock;
 use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
@@ -42,6 +43,8 @@ const LOCK: &str = "lock";
 const MOVED: &str = "moved.json";
 /// Marker for state that was created for read-only serving.
 const READER: &str = "reader";
+/// Marker for state that `backup restore` has given the identity of another LUN.
+const RESTORED: &str = "restored";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
 
@@ -139,13 +142,21 @@ pub struct LunFolder {
     identity: LunIdentity,
     access: Access,
     lock: Arc<File>,
+    identity_lock: Arc<Mutex<Option<IdentityLock>>>,
     files: FollowedFiles,
 }
 
 impl LunFolder {
     fn new(path: PathBuf, identity: LunIdentity, access: Access, lock: File) -> Self {
         let lock = Arc::new(lock);
-        Self { path, identity, access, files: FollowedFiles::beside(&lock), lock }
+        Self {
+            path,
+            identity,
+            access,
+            files: FollowedFiles::beside(&lock),
+            lock,
+            identity_lock: Arc::default(),
+        }
     }
 
     /// Finds and locks the state directory of the existing `image`, which will be served with `access`.
@@ -194,12 +205,13 @@ impl LunFolder {
 
     /// Another handle to the directory, which shares its lock.
     pub(crate) fn share(&self) -> Self {
-        let Self { path, identity, access, lock, files } = self;
+        let Self { path, identity, access, lock, identity_lock, files } = self;
         Self {
             path: path.clone(),
             identity: identity.clone(),
             access: *access,
             lock: lock.clone(),
+            identity_lock: identity_lock.clone(),
             files: files.clone(),
         }
     }
@@ -208,6 +220,7 @@ impl LunFolder {
     pub fn let_go(&self) {
         // If this fails, closing the file releases the lock.
         let _ = self.lock.unlock();
+        *self.identity_lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Whether this is the authoritative state, with which the image may be written. The state of a read-only
@@ -479,6 +492,26 @@ impl Settled<'_> {
         folder.reservations().allocate();
         FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
+    }
+
+    /// Takes the [`IdentityLock`], which lasts as long as the directory's lock.
+    pub(crate) fn lock_identity(&self) -> Result<(), StoreError> {
+        let LunFolder { path, identity, identity_lock, .. } = &self.folder;
+        // A reader's copy of the state has the marker too.
+        let is_restored = path.join(RESTORED).exists() && self.folder.counts();
+        let Some(lock) = IdentityLock::take(identity.naa, is_restored) else {
+            let other = if is_restored {
+                "the LUN that it was restored from, or another restore"
+            } else {
+                "a restored backup of it"
+            };
+            return Err(StoreError::host("serve", &identity.image)(std::io::Error::other(format!(
+                "another server on this host serves {other}, and initiators would take both for one disk. Stop that \
+                 server, or restore a copy with --new-identities"
+            ))));
+        };
+        *identity_lock.lock().unwrap_or_else(PoisonError::into_inner) = Some(lock);
+        Ok(())
     }
 
     /// See [`LunFolder::keep_sector_size`].

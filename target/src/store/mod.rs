@@ -31,6 +31,7 @@ pub mod error;
 pub mod files;
 #[doc(hidden)]
 pub mod identity;
+mod identity_lock;
 pub(crate) mod known_disks;
 #[doc(hidden)]
 pub mod lun_folder;

@@ -274,6 +274,7 @@ impl Opening {
         let serial = spec.serial.as_ref().map_or(&*identity.serial, |serial| serial.as_str()).to_owned();
         self.seen.naa(place, identity.naa)?;
         self.seen.identity(place, &settings.identity, Some(&serial))?;
+        state.lock_identity()?;
         // For a device this is the real node, which differs from the name in its state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
         if needs_traces {

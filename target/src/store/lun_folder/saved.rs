@@ -9,13 +9,14 @@ use data_encoding::BASE64;
 use lunkeep_common::claim_format::Layout;
 use serde::{Deserialize, Serialize};
 
-use super::{IDENTITY, LunFolder, PARAMETERS, StateLocation, make_folder};
+use super::{IDENTITY, LunFolder, PARAMETERS, RESTORED, StateLocation, make_folder};
 use crate::device::reservation::Record;
 use crate::store::claims::{AREA, ClaimStore as _, FileClaims, ImageId};
 use crate::store::error::StoreError;
 use crate::store::files::followed::FollowedFiles;
 use crate::store::files::{Files as _, HostFiles};
 use crate::store::identity::{LunIdentity, Naa};
+use crate::store::identity_lock::IdentityLock;
 use crate::store::record;
 use crate::store::reservations::{self, Kept, MARKER};
 
@@ -38,6 +39,8 @@ pub(crate) struct SavedState {
 pub(crate) struct RestoredState<'a> {
     pub(crate) naa: Naa,
     pub(crate) serial: String,
+    /// Whether no other LUN has had this identity.
+    pub(crate) is_new: bool,
     pub(crate) parameters: Option<&'a str>,
     /// The whole metadata area.
     pub(crate) area: Vec<u8>,
@@ -74,16 +77,18 @@ impl LunFolder {
         Ok(SavedState { naa: naa.to_string(), serial, parameters, claims: BASE64.encode(&area) })
     }
 
-    /// Whether a running server has the LUN `naa` open with the state directory `folder`.
+    /// Whether the LUN `naa` is being served: by this user on this host, or by anyone with the state directory
+    /// `folder`.
     pub(crate) fn is_serving(folder: &Path, naa: Naa) -> bool {
         let identity = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY));
-        identity.is_ok_and(|found| found.is_some_and(|found| found.naa == naa)) && Self::is_in_use(folder)
+        let is_there = identity.is_ok_and(|found| found.is_some_and(|found| found.naa == naa));
+        (is_there && Self::is_in_use(folder)) || IdentityLock::take(naa, true).is_none()
     }
 
     /// Creates the state directory for the file `id`, which is about to get the canonical name `image`. It has
     /// no content identifier, so the first start ends all claims.
     pub(crate) fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
-        let RestoredState { naa, serial, parameters, area, is_lost } = state;
+        let RestoredState { naa, serial, is_new, parameters, area, is_lost } = state;
         let folder = StateLocation::BesideImage.folder_of(image);
         make_folder(&HostFiles, &folder)?;
         let write = |name, text: &str| {
@@ -94,6 +99,9 @@ impl LunFolder {
         let record = if is_lost { Record::lost() } else { Record::default() };
         record::save(&HostFiles, &reservations::file_in(&folder), &Kept::new(naa, 0, &record))?;
         write(MARKER, "")?;
+        if !is_new {
+            write(RESTORED, "")?;
+        }
         parameters.map_or(Ok(()), |text| write(PARAMETERS, text))?;
         if area != empty_area() {
             let disk = FileClaims::new(FollowedFiles::FIXED, &folder, naa).open_area();

@@ -166,7 +166,8 @@ fn restore_lun(
     };
     let (parameters, is_lost) =
         (disk.state.parameters.as_deref(), fencing == Fencing::ReservationsLost && disk.fenceable);
-    LunFolder::restore(path, new.id(), RestoredState { naa, serial, parameters, area, is_lost })?;
+    let is_new = fencing == Fencing::NewIdentities;
+    LunFolder::restore(path, new.id(), RestoredState { naa, serial, is_new, parameters, area, is_lost })?;
     rename(&new.path, path)
 }
 

@@ -181,3 +181,41 @@ fn settings_in_force_are_restored() {
     }
     target.stop();
 }
+
+#[test]
+fn identity_is_served_from_one_disk() {
+    let folder = Folder::new();
+    let command = |line: &str| {
+        let mut command = Command::new(PROGRAMS.target);
+        command
+            .args(line.split(' '))
+            .current_dir(folder.path())
+            .env("LUNKEEP_RUNTIME_DIR", folder.file("run"));
+        command
+    };
+    let refused =
+        |line: &str, reason: &str| assert_fails(&process::run(&mut command(line), PATIENCE), reason);
+    fs::create_dir(folder.file("lab")).unwrap();
+    let target = serve(&folder, &["lab/a.vhdx,size=4M"]);
+    create(&folder, &target, "dir");
+    target.stop();
+
+    fs::rename(folder.file("lab"), folder.file("moved")).unwrap();
+    let moved = Target::start(command("serve --json --listen 127.0.0.1:0 --disk moved/a.vhdx"));
+    refused("backup restore dir --to one", "still being served");
+    for line in ["one --force", "two --force", "copy --new-identities"] {
+        process::run(&mut command(&format!("backup restore dir --to {line}")), PATIENCE).expect_success();
+    }
+    refused("serve one/lab.toml", "serves the LUN that it was restored from");
+    Target::start(command("serve --json copy/lab.toml")).stop();
+    ctl(&moved, &["lun", "remove", "0"]);
+
+    let one = Target::start(command("serve --json one/lab.toml"));
+    refused("backup restore dir --to three", "still being served");
+    refused("serve two/lab.toml", "or another restore");
+    let add = ["lun", "add", &folder.name("moved/a.vhdx")];
+    assert!(ctl_refused(&moved, &add).contains("a restored backup of it"));
+    one.kill();
+    ctl(&moved, &add);
+    moved.stop();
+}
