@@ -90,6 +90,18 @@ pub(super) fn refuse(head: &[u8], path: &Path) -> Option<OpenError> {
     Some(error.advise(advice))
 }
 
+/// The error for a file that cannot have the format that was given for it, because it is compressed.
+pub(super) fn refuse_compressed(head: &[u8], path: &Path) -> Option<OpenError> {
+    compression(head).and_then(|_| refuse(head, path))
+}
+
+/// The compression whose signature begins `head`.
+pub(super) fn compression(head: &[u8]) -> Option<Container> {
+    Container::ALL
+        .into_iter()
+        .find(|container| *container != Container::Ova && has(head, container.facts().2))
+}
+
 fn describe(head: &[u8], path: &Path) -> Option<(String, String)> {
     let or_raw = |advice: &str| format!("{advice}; if it is a raw disk, specify the format raw");
     let misnamed = |what: &str, extension: &str| {
@@ -113,9 +125,7 @@ fn describe(head: &[u8], path: &Path) -> Option<(String, String)> {
             (false, _) => {}
         }
     }
-    let mut compressions = Container::ALL.into_iter().filter(|container| *container != Container::Ova);
-    if let Some((name, extension, _)) = compressions.find(|it| has(head, it.facts().2)).map(Container::facts)
-    {
+    if let Some((name, extension, _)) = compression(head).map(Container::facts) {
         return misnamed(&format!("a file compressed by {name}"), extension);
     }
     if let Some((_, what, qemu)) = UNSUPPORTED.iter().find(|(signature, ..)| has(head, *signature)) {

@@ -252,7 +252,10 @@ impl Header {
         let there = usize::try_from(len).unwrap_or(HEADER_LEN).min(HEADER_LEN);
         file.read_exact_at(bytes.get_mut(..there).unwrap_or_default(), 0).map_err(failed)?;
         if !bytes.starts_with(SIGNATURE) {
-            return Err(damaged("signature", "the file does not start with \"QFI\\xfb\"".to_owned()));
+            let cause =
+                super::content::compression(&bytes).map(|it| format!("; it is compressed by {}", it.name()));
+            let detail = format!("the file does not start with \"QFI\\xfb\"{}", cause.unwrap_or_default());
+            return Err(damaged("signature", detail));
         }
         let version = be32(&bytes, 4);
         if !matches!(version, 2 | 3) {

@@ -16,7 +16,7 @@ use serde::{Serialize, Serializer};
 
 pub(crate) use self::vdi::identifiers as vdi_identifiers;
 pub(crate) use self::vmdk::{Extent, extent_names};
-use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, decide, qcow2};
+use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, content, decide, qcow2};
 
 /// A format that QEMU reads and writes for us.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,6 +131,12 @@ impl DiskFormat {
                 named.map(Self::Qemu).ok_or(error)
             })
         };
+        // A raw disk may begin with anything.
+        if wanted.is_some_and(|format| format != Format::Raw && !format.may_be_in(file).unwrap_or(true))
+            && let Some(error) = head(file).ok().and_then(|head| content::refuse_compressed(&head, path))
+        {
+            return Err(error);
+        }
         Ok(match wanted.map_or_else(detect, Ok)? {
             Self::Builtin(Format::Qcow2) if access == Access::ReadWrite => Self::Qemu(QemuFormat::Qcow2),
             format => format,

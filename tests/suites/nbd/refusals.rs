@@ -203,3 +203,54 @@ fn maintenance_commands_give_the_reason() {
     assert_eq!((lab.read(0), lab.flush(0)), (Ok(9), None));
     lab.stop();
 }
+
+#[test]
+fn link_with_another_backing_file_is_refused() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    fs::create_dir(folder.file("store")).unwrap();
+    folder.write("store/base.raw", sample());
+    qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw store/a.qcow2").expect_success();
+    std::os::unix::fs::symlink("store/a.qcow2", folder.file("a.qcow2")).unwrap();
+    qemu(&folder, "qemu-img create -u -f qcow2 -F qcow2 -b a.qcow2 top.qcow2 8M").expect_success();
+    let (link, top) = (folder.name("a.qcow2"), folder.name("top.qcow2"));
+    let serves_sample = |disk: String| {
+        let mut lab = Lab::serve(&[disk]);
+        assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
+        lab.stop();
+    };
+    serves_sample(format!("{link},ro"));
+    serves_sample(top.clone());
+    // QEMU reads this one.
+    folder.write("base.raw", vec![1; 8 * MIB]);
+    assert_eq!(content_of(&folder, "top.qcow2")[0], 1);
+    for disk in [format!("{link},ro"), format!("{link},ro,driver=qemu"), format!("{top},ro"), top] {
+        assert_refused(&disk, "symbolic link");
+    }
+    let error = PROGRAMS.target(["image", "convert", &link, &folder.name("copy.vhdx")]).expect_failure();
+    assert!(error.contains("symbolic link"), "{error}");
+    serves_sample(folder.name("store/a.qcow2,ro"));
+}
+
+#[test]
+fn compressed_file_with_a_format_names_the_cause() {
+    if !has_qemu() || !foreign::available(&["gzip"]) {
+        return;
+    }
+    let folder = Folder::new();
+    create(&folder, "a.qcow2", "8M");
+    qemu(&folder, "gzip a.qcow2").expect_success();
+    for format in ["qcow2", "vhdx", "vmdk"] {
+        assert_refused(&format!("{},format={format}", folder.name("a.qcow2.gz")), "packed as gzip");
+    }
+    qemu(&folder, "qemu-img create -u -f qcow2 -F qcow2 -b a.qcow2.gz top.qcow2 8M").expect_success();
+    assert_refused(&folder.name("top.qcow2"), "compressed by gzip");
+    let misnamed = folder.name("cloud.img");
+    fs::rename(folder.file("a.qcow2.gz"), &misnamed).unwrap();
+    assert_refused(
+        &format!("{},from={misnamed},from_format=qcow2", folder.name("new.vhdx")),
+        "add .gz to its name",
+    );
+}

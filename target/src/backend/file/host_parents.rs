@@ -93,7 +93,13 @@ impl ParentFolders {
         let folder = path.parent().unwrap_or(Path::new("/")).to_owned();
         let mut allowed = vec![folder.clone()];
         allowed.extend(self.folders.iter().cloned());
-        Ok(HostParents { child: child.key()?, folder, allowed: Arc::new(allowed), folders: Arc::clone(self) })
+        Ok(HostParents {
+            child: child.key()?,
+            folder,
+            named_folder: child.path().with_file_name(""),
+            allowed: Arc::new(allowed),
+            folders: Arc::clone(self),
+        })
     }
 }
 
@@ -111,8 +117,13 @@ impl ParentFolders {
         let folder = path.parent().unwrap_or(Path::new("/")).to_owned();
         let mut allowed = vec![folder.clone()];
         allowed.extend(self.folders.iter().cloned());
-        let parents =
-            HostParents { child: key, folder, allowed: Arc::new(allowed), folders: Arc::clone(self) };
+        let parents = HostParents {
+            child: key,
+            folder,
+            named_folder: named.with_file_name(""),
+            allowed: Arc::new(allowed),
+            folders: Arc::clone(self),
+        };
         Ok(ParentFile {
             file: Arc::new(file),
             key,
@@ -155,6 +166,8 @@ pub(crate) struct HostParents {
     child: FileKey,
     /// The child's directory.
     folder: PathBuf,
+    /// The directory of the name by which the child was reached, which may be a symbolic link.
+    named_folder: PathBuf,
     /// The directories that may contain parents.
     allowed: Arc<Vec<PathBuf>>,
     folders: Arc<ParentFolders>,
@@ -226,7 +239,20 @@ impl HostParents {
         access: Access,
     ) -> Result<(Arc<HostFile>, Self), String> {
         let path = self.folder.join(name).canonicalize();
-        self.open_file(&path.map_err(|_| format!("{name:?} is needed and not found"))?, below, access)
+        let path = path.map_err(|_| format!("{name:?} is needed and not found"))?;
+        // QEMU starts at the directory of a link, so the child may have been written on top of either file.
+        let named = self.named_folder.join(name);
+        let key = |path: &Path| path.metadata().ok().map(|found| key_of(&found));
+        if key(&named).is_some_and(|other| Some(other) != key(&path)) {
+            return Err(format!(
+                "the image was reached through a symbolic link, so {name:?} can be {} or, as for QEMU, {}; use the \
+                 image's real path, or move it next to the right file",
+                path.display(),
+                named.display()
+            ));
+        }
+        let (file, parents) = self.open_file(&path, below, access)?;
+        Ok((file, Self { named_folder: named.with_file_name(""), ..parents }))
     }
 
     /// Records that the file of `parent` is the parent of this one.
@@ -235,13 +261,7 @@ impl HostParents {
     }
 
     fn open(&self, path: &Path, below: &[FileKey]) -> Result<ParentFile, String> {
-        let (file, parents) = self.open_file(path, below, Access::ReadOnly)?;
-        Ok(ParentFile {
-            file,
-            key: parents.child,
-            label: path.display().to_string(),
-            parents: Arc::new(parents),
-        })
+        self.open_file(path, below, Access::ReadOnly).map(parent_file)
     }
 
     fn open_file(
@@ -270,8 +290,14 @@ impl HostParents {
         if is_golden {
             Arc::make_mut(&mut allowed).push(folder.clone());
         }
-        Ok((file, Self { child: key, folder, allowed, folders: Arc::clone(&self.folders) }))
+        let (named_folder, folders) = (folder.clone(), Arc::clone(&self.folders));
+        Ok((file, Self { child: key, folder, named_folder, allowed, folders }))
     }
+}
+
+fn parent_file((file, parents): (Arc<HostFile>, HostParents)) -> ParentFile {
+    let label = file.path().display().to_string();
+    ParentFile { file, key: parents.child, label, parents: Arc::new(parents) }
 }
 
 impl ParentSource for HostParents {
@@ -295,7 +321,10 @@ impl ParentSource for HostParents {
     }
 
     fn find_exact(&self, name: &str, below: &[FileKey]) -> Option<Result<ParentFile, String>> {
-        Some(self.open(&self.folder.join(name).canonicalize().ok()?, below))
+        self.folder
+            .join(name)
+            .exists()
+            .then(|| self.open_exact(name, below, Access::ReadOnly).map(parent_file))
     }
 
     fn shared(&self, key: FileKey) -> Option<Arc<dyn Disk>> {
@@ -382,10 +411,7 @@ mod tests {
             let folders: Vec<PathBuf> = folders.iter().map(|f| self.root.join(f)).collect();
             let folders = ParentFolders::new(&folders).unwrap();
             let file = HostFile::open(&self.root.join(child), Access::ReadOnly).unwrap();
-            let folder = file.path().parent().unwrap().to_owned();
-            let mut allowed = vec![folder.clone()];
-            allowed.extend(folders.folders.iter().cloned());
-            HostParents { child: file.key().unwrap(), folder, allowed: Arc::new(allowed), folders }
+            folders.of(&file).unwrap()
         }
 
         fn found(&self, source: &HostParents, name: &str) -> Result<Option<String>, String> {
