@@ -350,3 +350,23 @@ fn bad_cluster_fails_only_its_read() {
     assert_eq!(lab.peer.read_blocks(0, 1024, 1, 512).data, [1; 512]);
     lab.stop();
 }
+
+#[test]
+fn truncation_of_any_extent_fails_reads() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let extents: String = (0..40).map(|number| format!("RW 8 FLAT \"{number}.vmdk\" 0\n")).collect();
+    let last = (0..40)
+        .map(|number| folder.write(&format!("{number}.vmdk"), vec![1; 4096]))
+        .collect::<Vec<_>>()
+        .remove(39);
+    let head = "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparentCID=ffffffff\ncreateType=\"twoGbMaxExtentFlat\"\n";
+    folder.write("a.vmdk", format!("{head}{extents}"));
+    let mut lab = Lab::serve(&[folder.name("a.vmdk")]);
+    assert_eq!(lab.peer.read_blocks(0, 39 * 8, 1, 512).data, [1; 512]);
+    fs::File::create(last).unwrap();
+    assert_eq!(sense(&lab.peer.read_blocks(0, 39 * 8, 1, 512)), READ_ERROR);
+    lab.target.kill();
+}

@@ -30,8 +30,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a process whose connection has failed gets to exit before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Each costs a system call per batch of requests. Further files are left to the health monitor.
-const CHECKED_FILES_MAX: usize = 16;
 
 impl Chain {
     /// Starts QEMU for the image. `options` may ask for less access than the chain was opened with. Blocks.
@@ -74,7 +72,7 @@ impl Chain {
             process: Process::spawn(command, files.clone(), image.path())?,
             format: self.format,
             written: is_writable.then(|| Arc::downgrade(image)),
-            lengths: files.iter().take(CHECKED_FILES_MAX).map(with_length).collect(),
+            lengths: files.iter().map(with_length).collect(),
             stopped_for: OnceLock::new(),
         };
         let connected = server.connect(&path).and_then(|socket| {
