@@ -134,6 +134,12 @@ impl SwappableDisk {
         Self { physical_block, ..self }
     }
 
+    /// The value that was given to [`Self::physical_block`].
+    #[cfg(feature = "cli")]
+    pub(crate) const fn chosen_physical_block(&self) -> Option<u32> {
+        self.physical_block
+    }
+
     /// Whether the current disk bypasses the host's page cache; see [`Disk::set_direct_io`].
     #[must_use]
     pub fn is_direct_io(&self) -> bool {

@@ -343,6 +343,7 @@ mod generate;
     may("golden", Text, "The image that it is a clone of"),
     must("number", Number(65535), "Its number"),
     must("path", Text, "The image"),
+    may("physical_block", Number(u32::MAX as u64), "Its option `physical_block`, if that is set"),
     may("progress", Fraction, "How far a running detach is, from 0 to 1"),
     must("read_only", Flag, "Whether it rejects writes"),
     may("size", Number(u64::MAX), "Its size; null if it could not be opened"),

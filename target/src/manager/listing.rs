@@ -55,6 +55,8 @@ pub(crate) struct ListedLun {
     pub(crate) read_only: bool,
     /// Its size; null if it could not be opened.
     pub(crate) size: Option<u64>,
+    /// Its option `physical_block`, if that is set.
+    pub(crate) physical_block: Option<u32>,
     /// Bytes that the image takes on the host; null for a block device, an RBD image, or storage that does not respond.
     pub(crate) disk_usage: Option<u64>,
     /// Bytes that its snapshots take; null as for `disk_usage`.
@@ -139,6 +141,7 @@ impl Manager {
                 state: state.name().into(),
                 read_only: geometry.read_only,
                 size: Some(geometry.size),
+                physical_block: lun.disk.chosen_physical_block(),
                 disk_usage: None,
                 snapshot_usage: None,
                 golden: others.into_iter().next(),
@@ -163,6 +166,7 @@ impl Manager {
                 state: State::Failed.name().into(),
                 read_only: failed.read_only,
                 size: None,
+                physical_block: None,
                 disk_usage: None,
                 snapshot_usage: None,
                 golden: None,

@@ -177,3 +177,15 @@ fn check_changes_nothing() {
     assert!(fs::read(&image).unwrap() == before);
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
 }
+
+#[test]
+fn clone_of_a_lun_keeps_its_physical_block() {
+    let folder = Folder::new();
+    folder.write("a.raw", sample());
+    let mut lab = Lab::serve(&[folder.name("a.raw,ro,physical_block=512")]);
+    lab.ctl(&["lun", "clone", "0", &folder.name("b.raw")]).expect_success();
+    clear_attentions(&mut lab.peer, 1);
+    let capacity = lab.peer.command_in(1, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
+    assert_eq!(capacity[13] & 0xf, 0, "logical blocks per physical block");
+    lab.stop();
+}

@@ -16,6 +16,7 @@ use crate::image::{DiskFormat, Format};
 use crate::manager::detach::DetachLun;
 use crate::manager::health::Status;
 use crate::manager::io::LunLimits;
+use crate::manager::listing::LunList;
 use crate::manager::model;
 use crate::manager::model::{AddLun, NewLun};
 use crate::manager::snapshots::model::{DeleteSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots};
@@ -140,6 +141,10 @@ impl CloneArgs {
             target.get_or_insert(own.clone());
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
             disk.block_size.get_or_insert(lun.block_size);
+            let listed: LunList =
+                context.send(Method::GET, &of_target("/v1/luns", Some(&own)), None::<&()>)?;
+            let listed = listed.luns.into_iter().find(|listed| listed.number == lun.number);
+            disk.physical_block = disk.physical_block.or(listed.and_then(|listed| listed.physical_block));
             disk.from = Some(match &self.snapshot {
                 // The server refuses to clone between files and RBD, so take no snapshot first.
                 _ if is_rbd(&lun.path) != is_rbd(&disk.path) => lun.path,
