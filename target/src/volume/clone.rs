@@ -7,6 +7,7 @@ use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::error::VolumeError;
@@ -31,6 +32,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What an image file may have beyond twice its disk's size: a VHDX's log and a block of the largest size.
 const METADATA_LEN: u64 = 512 << 20;
+
+static CANCELLED: AtomicBool = AtomicBool::new(false);
+
+/// Makes all copies of golden images in this process fail at their next step, for a shutdown.
+#[cfg(feature = "cli")]
+pub(crate) fn set_cancelled(is_cancelled: bool) {
+    CANCELLED.store(is_cancelled, Ordering::Relaxed);
+}
 
 impl Golden {
     /// Checks that the missing image of `lun` can be created. The golden image stays locked while the result
@@ -149,7 +158,7 @@ impl Golden {
     }
 }
 
-/// Logs the progress of making `image`.
+/// Logs the progress of making `image`, until that is cancelled.
 fn logger(image: &Path) -> impl FnMut(Progress) -> ControlFlow<()> {
     let mut logged = Instant::now();
     move |Progress { activity, done, total }| {
@@ -158,7 +167,7 @@ fn logger(image: &Path) -> impl FnMut(Progress) -> ControlFlow<()> {
             let percent = u128::from(done) * 100 / u128::from(total.max(1));
             tracing::info!(image = %image.display(), "{activity} the golden image: {percent} %");
         }
-        ControlFlow::Continue(())
+        if CANCELLED.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 }
 

@@ -285,3 +285,19 @@ fn advice_for_unsupported_files_gives_their_disk() {
         .replace("IMAGE", "b.qcow2"));
     shell.converts("b.qcow2");
 }
+
+#[test]
+fn signal_during_a_copy_leaves_no_file() {
+    let Some(shell) = Shell::with(&["strace"]) else { return };
+    // Each write is delayed, so the copy would take many seconds.
+    shell.ok("yes | head -c 100M > large.raw");
+    let before = shell.names();
+    let outcome = shell.run(
+        "strace -D -f -o /dev/null -e trace=pwrite64,pwritev -e inject=pwrite64,pwritev:delay_enter=100ms \
+             lunkeep-target serve --listen 127.0.0.1:0 --disk new.vhdx,from=large.raw &
+         for i in $(seq 3000); do if ls .lunkeep-new-* >/dev/null 2>&1; then break; fi; sleep 0.01; done
+         kill $!; wait $!",
+    );
+    assert!(outcome.code() == Some(1) && outcome.stderr.contains("stopped by a signal"), "{outcome}");
+    assert_eq!(shell.names(), before);
+}

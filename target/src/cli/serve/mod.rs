@@ -43,12 +43,16 @@ use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::spec::{Control, PortalSpec};
 use crate::store::StateLocation;
 use crate::store::files::descriptors;
+use crate::volume::clone;
 use crate::volume::error::CloseError;
 use crate::volume::lun::Prepared;
 use crate::volume::lun::gateway_of;
 
 /// How long the sessions that did not log out get to end.
 const GRACE: Duration = Duration::from_secs(5);
+
+/// How long a start that is interrupted gets to end.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time allowed for flushing the images before initiators are asked to log out.
 const EARLY_FLUSH: Duration = Duration::from_secs(20);
@@ -115,7 +119,7 @@ pub(super) fn launch(args: Launch) -> Exit {
     let runtime = match resources::runtime() {
         Ok(runtime) => runtime,
         Err(error) => {
-            output::error(format_args!("cannot start the worker threads: {error}"));
+            output::error(resources::advise(format!("cannot start the worker threads: {error}"), &spec));
             return Exit::Failure;
         }
     };
@@ -154,13 +158,17 @@ async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exi
             return Exit::Failure;
         }
     };
-    let opening = {
+    clone::set_cancelled(false);
+    let mut opening = {
         let spec = Arc::clone(spec);
         tokio::task::spawn_blocking(move || Prepared::open_all(&spec))
     };
     let prepared = tokio::select! {
-        opened = opening => opened,
+        opened = &mut opening => opened,
         () = signals.next() => {
+            // Let a copy of a golden image remove its partial file.
+            clone::set_cancelled(true);
+            drop(tokio::time::timeout(CANCEL_TIMEOUT, opening).await);
             output::error("stopped by a signal before anything was served");
             return Exit::Failure;
         }
@@ -251,6 +259,7 @@ async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exi
     stop_control.cancel();
     manager.stop_monitor();
     manager.cancel_merges();
+    clone::set_cancelled(true);
     tokio::spawn(report_waits(manager.clone()));
     let handle = server.handle();
     let ending = async {

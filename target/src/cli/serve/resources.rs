@@ -22,6 +22,9 @@ const CONTROL_THREADS: usize = 4;
 /// The threads of the first event loop, the pool, the health monitor, the known disks and the output.
 const OTHER_THREADS: usize = 16;
 
+/// The file descriptors that the runtime opens at its start.
+const RUNTIME_FILES: usize = 6;
+
 /// Free file descriptors below which the limit is reported.
 const FILES_FREE_MIN: u64 = 256;
 
@@ -46,6 +49,9 @@ pub(super) fn runtime() -> io::Result<Runtime> {
     probe_threads(workers + CONTROL_THREADS + OTHER_THREADS).map_err(|error| {
         io::Error::other(format!("{error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"))
     })?;
+    // It also panics if it has no descriptors for its signal handling.
+    let pipes: io::Result<Vec<_>> = (0..RUNTIME_FILES / 2).map(|_| io::pipe()).collect();
+    drop(pipes?);
     let mut builder = Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         builder.worker_threads(workers);
