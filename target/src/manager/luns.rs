@@ -295,6 +295,7 @@ impl Manager {
         let Some(root) = &self.fallback_state else { return setup };
         let UnitConfig { device, disk, reservations, parameters } = &*setup.unit;
         let store = Arc::new(MarkedState {
+            is_synced: false.into(),
             store: reservations.store.clone(),
             mark: lun.folder.counts().then(|| mark_of(root, lun.naa)),
             file: DiskId::of(lun).file.unwrap_or_default(),

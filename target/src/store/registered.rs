@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::claims::{ClaimStore, ImageId};
 use super::error::StoreError;
@@ -29,22 +30,22 @@ pub(crate) struct MarkedState {
     /// `None` for a LUN that was opened read-only, whose state may be a reader's copy.
     pub(crate) mark: Option<PathBuf>,
     pub(crate) file: ImageId,
+    /// Whether this process has made the mark durable.
+    pub(crate) is_synced: AtomicBool,
 }
 
 impl MarkedState {
     fn set(&self) -> Result<(), StoreError> {
         let Some(mark) = &self.mark else { return Ok(()) };
         let folder = mark.parent().unwrap_or(mark);
-        if mark.exists() {
+        // A process that was killed may have left the mark without syncing it.
+        if self.is_synced.load(Ordering::Relaxed) && mark.exists() {
             return Ok(());
         }
         make_folder(&HostFiles, folder)?;
         let made = File::create(mark).and_then(|_| File::open(folder)?.sync_all());
-        made.map_err(|error| {
-            // The next attempt must sync again.
-            self.clear();
-            StoreError::host("create", mark)(error)
-        })
+        self.is_synced.store(made.is_ok(), Ordering::Relaxed);
+        made.map_err(StoreError::host("create", mark))
     }
 
     /// A mark that stays costs only a needless refusal.
