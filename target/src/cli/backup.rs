@@ -92,8 +92,8 @@ struct PruneArgs {
     /// Keep this many of the newest backups of each LUN
     #[arg(long, value_name = "COUNT", group = "choice")]
     keep: Option<NonZeroUsize>,
-    /// Remove this backup; repeatable
-    #[arg(long, value_name = "NUMBER", group = "choice")]
+    /// Remove these backups
+    #[arg(long, value_name = "NUMBER", group = "choice", num_args = 1..)]
     remove: Vec<u64>,
     /// Only show what would be removed
     #[arg(long)]

@@ -10,6 +10,7 @@ use super::refusal::Refusal;
 use super::state::Manager;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
+use crate::store::snapshots::is_backup;
 use crate::volume::lun::PreparedLun;
 use crate::volume::recovery::settle;
 use crate::volume::snapshots::Volume;
@@ -43,10 +44,14 @@ impl Manager {
         named.refuse_rbd("use `rbd flatten`")?;
         let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
         settle(&image.spec.path)?;
-        detach::check(&named.lun, &Volume::load(&named.lun, &self.parents).map_err(Refusal::conflict)?)
-            .map_err(|error| {
-                Refusal::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
-            })?;
+        let volume = Volume::load(&named.lun, &self.parents).map_err(Refusal::conflict)?;
+        detach::check(&named.lun, &volume).map_err(|error| {
+            Refusal::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
+        })?;
+        // They would go on depending on the golden image.
+        for entry in volume.catalog.snapshots.iter().rev().filter(|entry| is_backup(&entry.name)) {
+            self.delete_own_snapshot(named.clone(), &change, &entry.name).await?;
+        }
         let progress = change.report_progress(Job::Detach(named.lun.naa));
         let work =
             move |lun: &PreparedLun, parents: &Arc<ParentFolders>| detach::run(lun, parents, &progress);

@@ -448,7 +448,13 @@ impl Manager {
             .for_each(|member| space::keep_reserve(&member.image, media::is_child(&member.named.lun)));
         let later =
             |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
-        errors.extend(unsettled.into_iter().map(later));
+        let unsettled = unsettled.into_iter().map(later);
+        // Only a deletion still needs the cleanup. Any other action is complete and durable by now.
+        if matches!(outcome, Some(Outcome::Committed)) && !matches!(action, Action::Delete { .. }) {
+            unsettled.for_each(|error| tracing::warn!("{}", error.reason));
+        } else {
+            errors.extend(unsettled);
+        }
         // Report the root cause first.
         errors.sort_by_key(|error| error.reason.contains(ABORTED));
         let Some(Refusal { status, .. }) = errors.first().cloned() else { return Ok(()) };
@@ -516,6 +522,20 @@ impl Manager {
             }
         }
         self.delete(group, &change, name).await
+    }
+
+    /// Deletes the snapshot `name` of one LUN, if it has that.
+    pub(super) async fn delete_own_snapshot(
+        &self,
+        named: Named,
+        change: &Change<'_>,
+        name: &str,
+    ) -> Result<(), Refusal> {
+        let group = self.alone(named)?;
+        if group.entries(name).next().is_none() {
+            return Ok(());
+        }
+        self.delete(group, change, name.into()).await.map(drop)
     }
 
     async fn delete(

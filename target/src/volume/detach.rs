@@ -16,12 +16,12 @@ use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
 use crate::image::tools::{self, Part};
 use crate::image::{Access, CreateOptions, Disk, Environment, Format};
 
-/// Checks that `lun`, whose files are `volume`, can be detached.
+/// Checks that `lun`, whose files are `volume`, can be detached once the snapshots of its backups are deleted.
 pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeError> {
-    if !media::is_child(lun) {
+    if !media::is_child(lun) || volume.chosen_parent().is_none() {
         return Err(VolumeError::NoParent(volume.image.clone()));
     }
-    if let Some(name) = volume.current() {
+    if let Some(name) = volume.chosen() {
         return Err(VolumeError::HasSnapshot(name));
     }
     new_file::remove_abandoned(new_file::folder_of(&volume.image));

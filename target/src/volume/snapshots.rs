@@ -62,11 +62,6 @@ impl Volume {
         Ok(Self { image, format, chain, depth, catalog })
     }
 
-    /// The snapshot that the image is based on.
-    pub(crate) fn current(&self) -> Option<String> {
-        name_of(&self.image, self.chain.first()?)
-    }
-
     /// The image's parent, apart from the snapshots of backups.
     pub(crate) fn chosen_parent(&self) -> Option<&PathBuf> {
         self.chain.iter().find(|file| !is_backup_of(&self.image, file))

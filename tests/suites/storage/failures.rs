@@ -19,7 +19,7 @@ use lunkeep_tests::{report, scratch, traced_folder};
 
 use crate::PROGRAMS;
 use crate::images::{MIB, PIECE, Pieces, holds, write};
-use crate::inject::{Effect, Features, Tracer};
+use crate::inject::{Effect, Fault, Features, Tracer};
 
 const EMPTY: &Pieces = &[];
 const BASE: &Pieces = &[(0, 1), (MIB, 2)];
@@ -35,7 +35,8 @@ const IN_DOUBT: &str = "a restart completes or undoes";
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
 const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
 
-/// Faults sampled per command in the default run, in addition to every rename that unlinks its destination.
+/// Faults sampled per command in the default run, in addition to every rename that unlinks its destination and
+/// every removal by an online command.
 const SAMPLE: usize = 3;
 
 /// An image's name, its content before the command (`None` if it is missing or need not be kept), its content
@@ -276,7 +277,10 @@ fn survives_every_fault(case: &Case) {
             if !report::full() {
                 let sample: Vec<_> = (0..SAMPLE).map(|_| random.index(faults.len())).collect();
                 let mut index = 0..;
-                faults.retain(|f| sample.contains(&index.next().unwrap()) || f.effect == Effect::Unlinked);
+                let cleans_up = |f: &Fault| case.kind == Kind::Online && f.removes_name() && !f.lasting;
+                faults.retain(|f| {
+                    sample.contains(&index.next().unwrap()) || f.effect == Effect::Unlinked || cleans_up(f)
+                });
             }
             for fault in &faults {
                 let tracer = Tracer { trace: trace.clone(), features, fault: Some(fault) };

@@ -72,6 +72,10 @@ impl Fault {
         NAME_CALLS.split(',').any(|call| call.trim_start_matches('?') == self.call)
     }
 
+    pub(crate) fn removes_name(&self) -> bool {
+        self.call.starts_with("unlink")
+    }
+
     pub(crate) fn changes_files(&self) -> bool {
         self.changes_names() || matches!(&*self.call, "write" | "pwritev" | "fsync" | "fdatasync")
     }

@@ -329,12 +329,7 @@ impl Manager {
 
     async fn delete_spent(&self, named: &Named, name: &str) -> Result<(), Refusal> {
         let (_, change) = self.wait_for(|| vec![named.clone()]).await?;
-        let named = self.still(named.clone())?;
-        let group = self.alone(named)?;
-        if group.entries(name).next().is_none() {
-            return Ok(());
-        }
-        self.delete(group, &change, name.into()).await.map(drop)
+        self.delete_own_snapshot(self.still(named.clone())?, &change, name).await
     }
 }
 

@@ -232,3 +232,29 @@ fn lost_reservations_of_a_read_only_lun_stay_lost() {
     drop(peer);
     target.stop();
 }
+
+#[test]
+fn backed_up_clone_can_be_detached() {
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M,physical_block=512"]), Model::new(0, 4));
+    model.write(&target, 0, 64, 1);
+    ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
+    let mut clone = Model { lun: 1, ..model.clone() };
+    for byte in [2, 3, 4] {
+        clone.write(&target, 32 * usize::from(byte), 8, byte);
+        create(&folder, &target, "dir");
+    }
+    assert!(ctl_refused(&target, &["snapshot", "delete", "for-b"]).contains("ctl lun detach"));
+    ctl(&target, &["lun", "detach", "1"]);
+    ctl(&target, &["snapshot", "delete", "for-b"]);
+    assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("nothing was changed"));
+    clone.write(&target, 1024, 8, 5);
+    assert_eq!(modes(&create(&folder, &target, "dir"))[1], "full");
+    backup(&folder, "prune dir --remove 1 2");
+    assert_eq!(numbers(&folder, "dir"), [3, 4]);
+    for served in [target, serve_copy(&folder, "dir")] {
+        model.assert_served(&served);
+        clone.assert_served(&served);
+        served.stop();
+    }
+}
