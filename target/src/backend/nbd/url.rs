@@ -14,6 +14,7 @@ const DEFAULT_PORT: u16 = 10809;
 const NAME_LEN_MAX: usize = 4096;
 /// As in Linux (path_resolution(7)).
 const LINKS_MAX: usize = 40;
+const SEND_BUFFER_LEN: usize = 1 << 20;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// An export of an NBD server. `Display` gives its canonical URL.
@@ -102,6 +103,9 @@ impl NbdUrl {
 
 pub(crate) fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // With the default of about 200 KiB, one long write takes many turns with the server. The kernel lowers the
+    // value to `wmem_max` (socket(7)).
+    socket.set_send_buffer_size(SEND_BUFFER_LEN)?;
     // Also limits the wait for room in the server's backlog.
     socket.set_write_timeout(Some(timeout))?;
     socket.connect(&SockAddr::unix(path)?).map(|()| socket)
