@@ -348,6 +348,7 @@ mod generate;
     must("read_only", Flag, "Whether it rejects writes"),
     may("size", Number(u64::MAX), "Its size; null if it could not be opened"),
     may("snapshot_usage", Number(u64::MAX), "Bytes that its snapshots take; null as for `disk_usage`"),
+    may("stale_name", Text, "Of a read-only LUN: a name that no longer leads to the image, backing file or extent that it has open"),
     must("state", Text, "`ok`, `low_space`, `stalled` or `failed`"),
     must("target", Text, "The target"),
 ]};

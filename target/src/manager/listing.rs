@@ -16,6 +16,8 @@ use super::state::Manager;
 use crate::image::{BlockFile as _, Disk as _};
 use crate::lun::health::State;
 use crate::store::snapshots::{Catalog, file_of, name_of};
+use crate::volume::lun::PreparedLun;
+use crate::volume::names::stale_name;
 
 /// How long a listing waits for a file system.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,6 +63,8 @@ pub(crate) struct ListedLun {
     pub(crate) disk_usage: Option<u64>,
     /// Bytes that its snapshots take; null as for `disk_usage`.
     pub(crate) snapshot_usage: Option<u64>,
+    /// Of a read-only LUN: a name that no longer leads to the image, backing file or extent that it has open.
+    pub(crate) stale_name: Option<PathBuf>,
     /// The image that it is a clone of.
     pub(crate) golden: Option<PathBuf>,
     /// How far a running detach is, from 0 to 1.
@@ -131,7 +135,9 @@ impl Manager {
             // Each request for a stalled file would leave a thread behind.
             let file = files.first().filter(|file| !file.is_device() && state != State::Stalled);
             if let Some(key) = file.and_then(|file| file.key().ok()) {
-                devices.entry(key.device).or_default().push((at.clone(), path.clone(), own));
+                // The files of a writable LUN are not held, since a snapshot may be replacing them.
+                let reader = lun.disk.geometry().read_only.then(|| lun.clone());
+                devices.entry(key.device).or_default().push((at.clone(), reader, path.clone(), own));
             }
             let geometry = lun.disk.geometry();
             let listed = ListedLun {
@@ -144,19 +150,28 @@ impl Manager {
                 physical_block: lun.disk.chosen_physical_block(),
                 disk_usage: None,
                 snapshot_usage: None,
+                stale_name: None,
                 golden: others.into_iter().next(),
                 progress: self.changes.progress(&Job::Detach(lun.naa)).map(|progress| progress.fraction()),
             };
             luns.insert(at, listed);
         }
-        let measure = |images: Vec<(_, PathBuf, _)>| {
-            let all =
-                || images.into_iter().map(|(at, path, own)| (at, usage(&path, own))).collect::<Vec<_>>();
+        let measure = |images: Vec<(_, Option<Arc<PreparedLun>>, PathBuf, _)>| {
+            let parents = self.parents.clone();
+            let all = move || {
+                let images = images.into_iter();
+                images
+                    .map(|(at, lun, path, own)| {
+                        (at, usage(&path, own), lun.and_then(|lun| stale_name(&lun, &parents)))
+                    })
+                    .collect::<Vec<_>>()
+            };
             tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(all))
         };
         let measured = join_all(devices.into_values().map(measure)).await;
-        for (at, used) in measured.into_iter().flatten().flatten().flatten() {
-            luns.entry(at).and_modify(|lun| (lun.disk_usage, lun.snapshot_usage) = used);
+        for (at, used, stale) in measured.into_iter().flatten().flatten().flatten() {
+            luns.entry(at)
+                .and_modify(|lun| ((lun.disk_usage, lun.snapshot_usage), lun.stale_name) = (used, stale));
         }
         for (at, failed) in self.failed_luns() {
             let listed = ListedLun {
@@ -169,6 +184,7 @@ impl Manager {
                 physical_block: None,
                 disk_usage: None,
                 snapshot_usage: None,
+                stale_name: None,
                 golden: None,
                 progress: None,
             };

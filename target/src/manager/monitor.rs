@@ -214,7 +214,11 @@ impl Manager {
 
 /// The state of the NBD server behind a LUN. A backend that has lost it refuses requests by itself.
 fn server_finding(backend: &NbdBackend) -> Finding {
-    let Some(failure) = backend.failure() else { return Finding::default() };
+    let Some(failure) = backend.failure() else {
+        let reason = "a write or flush has failed, and writes are rejected until it is reopened".into();
+        let failed = Finding { state: State::Failed, reason, ..Finding::default() };
+        return if backend.is_poisoned() { failed } else { Finding::default() };
+    };
     if backend.is_overwritten() {
         return Finding {
             state: State::Failed,

@@ -14,6 +14,7 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
+use crate::backend::nbd::NbdBackend;
 use crate::device::MediumChange;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
@@ -22,6 +23,7 @@ use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::names::stale_name;
 use crate::volume::nbd;
 use crate::volume::recovery::settle;
 
@@ -113,8 +115,11 @@ fn plan(
     // Initiators cannot follow a change of the block size.
     let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
     let path = &spec.path;
+    // The health monitor may not have seen the backend's failure yet.
+    let has_failed =
+        health.report().state == State::Failed || lun.disk.with_nbd(NbdBackend::is_intact) == Some(false);
     if format == DiskFormat::Nbd {
-        if health.report().state != State::Failed && !force {
+        if !has_failed && !force {
             return Err(ReopenError::NeedsForce(Objection::Healthy));
         }
         // The server may export another disk by now.
@@ -129,8 +134,7 @@ fn plan(
             return Err(ReopenError::Missing(path.into()));
         }
     }
-    let replaced =
-        others.into_iter().find(|file| !file.is_at(file.path())).map(|file| file.path().to_owned());
+    let replaced = if has_identity { None } else { stale_name(lun, parents) };
     // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
     // later writes.
     settle(path).map_err(VolumeError::from)?;
@@ -142,7 +146,7 @@ fn plan(
     } else if health.finding().block == Block::Everything {
         Some(Objection::Overwritten { finding: health.finding().reason })
     } else {
-        (health.report().state != State::Failed).then_some(Objection::Healthy)
+        (!has_failed).then_some(Objection::Healthy)
     };
     if let Some(objection) = objection.filter(|_| !force) {
         return Err(ReopenError::NeedsForce(objection));

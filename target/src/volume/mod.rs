@@ -17,6 +17,8 @@ pub(crate) mod images;
 pub(crate) mod lun;
 pub(crate) mod made;
 pub(crate) mod media;
+#[cfg(feature = "cli")]
+pub(crate) mod names;
 pub(crate) mod nbd;
 #[cfg(feature = "cli")]
 pub(crate) mod numbers;

@@ -223,8 +223,8 @@ fn failed_vdi_allocation_needs_reopen() {
     assert!((0..3).any(|_| lab.write(0, 1) == Some((7, 0x27, 7))));
     fs::remove_file(mount.name("filler")).unwrap();
     clear_attentions(&mut lab.peer, 0);
-    assert!(lab.write(0, 2).is_some());
     lab.await_health(0, "failed", "until it is reopened");
+    assert!(lab.write(0, 2).is_some());
     lab.reopen(0, &[]);
     assert!(lab.flush(0).is_some());
     assert_eq!((lab.write(0, 3), lab.flush(0)), (None, None));
@@ -368,5 +368,56 @@ fn truncation_of_any_extent_fails_reads() {
     assert_eq!(lab.peer.read_blocks(0, 39 * 8, 1, 512).data, [1; 512]);
     fs::File::create(last).unwrap();
     assert_eq!(sense(&lab.peer.read_blocks(0, 39 * 8, 1, 512)), READ_ERROR);
+    lab.target.kill();
+}
+
+#[test]
+fn changed_link_to_a_backing_file_is_not_followed() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let link = |to: &str| {
+        drop(fs::remove_file(folder.file("base.raw")));
+        std::os::unix::fs::symlink(to, folder.file("base.raw")).unwrap();
+    };
+    folder.write("one.raw", vec![1; MIB]);
+    folder.write("two.raw", vec![2; MIB]);
+    link("one.raw");
+    for name in ["a", "b"] {
+        qemu(&folder, &format!("qemu-img create -f qcow2 -F raw -b base.raw {name}.qcow2")).expect_success();
+    }
+    let mut lab = Lab::serve(&[folder.name("a.qcow2"), folder.name("b.qcow2,ro")]);
+    let socket = lab.target.document()["control"].as_str().unwrap().to_owned();
+    let backup =
+        || PROGRAMS.target(["backup", "create", &folder.name("dir"), "--only", "1", "--socket", &socket]);
+    backup().expect_success();
+    link("two.raw");
+    let clone = ["lun", "clone", "1", &folder.name("c.vhdx")];
+    for outcome in [backup(), lab.ctl(&clone)] {
+        assert!(outcome.expect_failure().contains("base.raw no longer leads"));
+    }
+    kill_process(qemu_of(&mut lab.target), Signal::KILL).unwrap();
+    assert!(lab.target.wait_for_log("cannot restart QEMU").contains("is another file now"));
+    assert_eq!(lab.read(0), Err(READ_ERROR));
+    link("one.raw");
+    lab.reopen(0, &[]);
+    lab.ctl(&clone).expect_success();
+    for lun in [0, 2] {
+        clear_attentions(&mut lab.peer, lun);
+        assert_eq!(lab.read(lun), Ok(1));
+    }
+    lab.stop();
+}
+
+#[test]
+fn lun_whose_file_was_replaced_is_not_cloned() {
+    let folder = Folder::new();
+    let image = folder.write("a.raw", vec![1; MIB]);
+    let lab = Lab::serve(&[folder.name("a.raw,ro")]);
+    fs::rename(&image, folder.file("old.raw")).unwrap();
+    folder.write("a.raw", vec![2; MIB]);
+    let error = lab.ctl(&["lun", "clone", "0", &folder.name("b.vhdx")]).expect_failure();
+    assert!(error.contains("a.raw no longer leads") && !folder.file("b.vhdx").exists(), "{error}");
     lab.target.kill();
 }

@@ -10,7 +10,7 @@ use std::net::Shutdown;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lunkeep_common::nbd_wire::{Command, Request};
@@ -18,6 +18,7 @@ use rustc_hash::FxHashMap;
 use socket2::Socket;
 
 use super::Server;
+use super::coalescing::Coalescing;
 use super::handshake::{Export, violation};
 use super::job::{Action, Job, Next};
 use super::reply::Header;
@@ -95,6 +96,10 @@ impl Connection {
     pub(super) fn is_dirty(&self) -> bool {
         let state = self.lock();
         state.changes > state.flushed
+    }
+
+    pub(super) fn is_poisoned(&self) -> bool {
+        self.lock().is_poisoned
     }
 
     /// Why the connection has ended, once the server is known to have stopped.
@@ -214,9 +219,15 @@ impl Connection {
 
     fn receive(self: Arc<Self>) {
         let mut stream = BufReader::with_capacity(RECEIVE_BUFFER_LEN, &*self);
+        let mut coalescing = Coalescing::new(Instant::now());
         let error = loop {
-            if let Err(error) = self.receive_reply(&mut stream) {
-                break error;
+            match self.receive_reply(&mut stream) {
+                Ok(len) => coalescing.count(len),
+                Err(error) => break error,
+            }
+            if stream.buffer().is_empty() {
+                let in_flight = self.lock().in_flight;
+                coalescing.pause(Instant::now(), in_flight).into_iter().for_each(thread::sleep);
             }
         };
         let has_closed = error.kind() == io::ErrorKind::UnexpectedEof;
@@ -249,17 +260,18 @@ impl Connection {
         closing.into_iter().for_each(|closing| closing.complete(Ok(())));
     }
 
-    fn receive_reply(self: &Arc<Self>, stream: &mut impl io::Read) -> io::Result<()> {
+    /// Returns the length of the request that the reply belongs to.
+    fn receive_reply(self: &Arc<Self>, stream: &mut impl io::Read) -> io::Result<u64> {
         let header = Header::read(stream)?;
         let cookie = header.cookie;
         let mut job = self.lock().sent.remove(&cookie).ok_or_else(|| violation("a reply to no request"))?;
-        let is_complete = header.read_payload(stream, &mut job);
+        let (len, is_complete) = (job.len(), header.read_payload(stream, &mut job));
         if matches!(is_complete, Ok(true)) {
             self.complete(job);
         } else {
             self.lock().sent.insert(cookie, job);
         }
-        is_complete.map(drop)
+        is_complete.map(|_| len)
     }
 
     fn complete(self: &Arc<Self>, job: Job) {

@@ -99,6 +99,10 @@ impl Job {
         Self { action, range: offset..offset + len, part: offset..offset, received: Vec::new(), error: None }
     }
 
+    pub(super) const fn len(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
     pub(super) const fn changes_data(&self) -> bool {
         matches!(self.action, Action::Write { .. } | Action::Zero { .. } | Action::Trim { .. })
     }
@@ -189,7 +193,7 @@ impl Job {
 
     /// Continues after the current request has succeeded.
     pub(super) fn advance(self, export: &Export) -> Next {
-        let (offset, len) = (self.range.start, self.range.end - self.range.start);
+        let (offset, len) = (self.range.start, self.len());
         if self.part.end < self.range.end && !matches!(self.action, Action::Status { .. }) {
             return Next::Send(self);
         }

@@ -3,6 +3,7 @@
 //! Comments quote the sections of `doc/proto.md` of the NetworkBlockDevice project. Not implemented: TLS,
 //! extended headers, and the handshakes before NBD_OPT_GO.
 
+mod coalescing;
 mod connection;
 mod handshake;
 mod job;
@@ -177,6 +178,11 @@ impl NbdBackend {
     /// Whether another process has destroyed some of its data.
     pub(crate) fn is_overwritten(&self) -> bool {
         self.connection.server.is_overwritten()
+    }
+
+    /// Whether it rejects writes, because an earlier write or flush has failed.
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.connection.is_poisoned()
     }
 
     /// Whether no completed write can have been lost.

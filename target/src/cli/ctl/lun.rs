@@ -144,6 +144,12 @@ impl CloneArgs {
             let listed: LunList =
                 context.send(Method::GET, &of_target("/v1/luns", Some(&own)), None::<&()>)?;
             let listed = listed.luns.into_iter().find(|listed| listed.number == lun.number);
+            if let Some(name) = listed.as_ref().and_then(|listed| listed.stale_name.as_ref()) {
+                let name = name.display();
+                return Err(Failure::Refused(format!(
+                    "{name} no longer leads to the file that LUN {origin} reads"
+                )));
+            }
             disk.physical_block = disk.physical_block.or(listed.and_then(|listed| listed.physical_block));
             disk.from = Some(match &self.snapshot {
                 // The server refuses to clone between files and RBD, so take no snapshot first.

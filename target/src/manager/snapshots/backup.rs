@@ -26,6 +26,7 @@ use crate::volume::backup::model::{BackupReleased, BackupRequest, Frozen, Frozen
 use crate::volume::backup::{config, freeze};
 use crate::volume::child;
 use crate::volume::lun::{LunImage, gateway_of};
+use crate::volume::names::stale_name;
 use crate::volume::parallel::parallel_map;
 use crate::volume::recovery::settle;
 use crate::volume::snapshots::replace;
@@ -131,6 +132,14 @@ impl Manager {
             return Err("it has an inserted medium".into());
         }
         bounded::call(&spec.path, bounded::ping).map_err(|error| error.to_string())?;
+        // Snapshots are checked by their identity, and a merge may be renaming them.
+        if format != Format::Vhd && format != Format::Vhdx {
+            let (lun, parents) = (named.lun.clone(), self.parents.clone());
+            let stale = bounded::call(&spec.path, move |_| stale_name(&lun, &parents));
+            if let Some(name) = stale.map_err(|error| error.to_string())? {
+                return Err(format!("{} no longer leads to the file that it reads", name.display()));
+            }
+        }
         let geometry = named.lun.disk.geometry();
         // The `backup` command reads the frozen file without QEMU.
         match format.known() {

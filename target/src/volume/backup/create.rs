@@ -124,6 +124,11 @@ impl<'a> Source<'a> {
             Some(layer) => format.identity(&content).is_ok_and(|id| id.to_string() == layer.identity),
             None => image.file.key().is_ok_and(|key| key.inode == lun.inode),
         };
+        // A backing file is known only by its name.
+        let backing =
+            std::iter::successors(Some(image.file.clone()), |file| parents.files.of(file.key().ok()?));
+        let backing = backing.skip(1).map(|file| file.path().to_owned());
+        let is_same = is_same && (format != Format::Qcow2 || backing.eq(lun.parents.iter().cloned()));
         if !is_same || image.disk.geometry().size != lun.disk.size {
             return Err(BackupError::SourceChanged(path.clone()));
         }

@@ -1,0 +1,44 @@
+//! Checks that opening a served LUN's path again would give the same files.
+//!
+//! Backups, clones and `lun reopen` rely on that. A VHD or VHDX records the identity of its parent, but backing
+//! files and extents are known only by name, and any symbolic link in that name may have been changed.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::lun::PreparedLun;
+use crate::backend::file::{HostFile, ParentFolders};
+use crate::image::qemu::extent_names;
+use crate::image::{DiskFormat, Format, QemuFormat};
+
+/// The first name that no longer leads to the file which `lun` has open under it. Blocks.
+pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<PathBuf> {
+    let (files, path, format) = {
+        let files = lun.files(parents);
+        let image = lun.image();
+        (files, image.spec.path.clone(), image.format)
+    };
+    let mut names = vec![(path.clone(), files.first()?.clone())];
+    // An initiator can write any header to a raw disk or a fixed VHD.
+    if ![Format::Raw, Format::Vhd, Format::Vhdx].into_iter().any(|own| format == own) {
+        let mut extents = lun.extents().into_iter();
+        for (index, file) in files.iter().enumerate() {
+            let own = if index == 0 { &path } else { file.path() };
+            let beside = |name: &[u8]| own.with_file_name("").join(OsStr::from_bytes(name));
+            let own_extents = extent_names(&**file).unwrap_or_default();
+            names.extend(own_extents.iter().map(|name| beside(name.as_bytes())).zip(&mut extents));
+            let parent =
+                files.get(index + 1).and_then(|parent| Some((beside(&parent_name(file)?), parent.clone())));
+            names.extend(parent);
+        }
+    }
+    let is_stale = |(name, file): &(PathBuf, Arc<HostFile>)| !file.is_at(name);
+    names.into_iter().find(is_stale).map(|(name, _)| name)
+}
+
+fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
+    let name = |format| DiskFormat::Qemu(format).parent_name(file).ok().flatten();
+    name(QemuFormat::Qcow2).or_else(|| name(QemuFormat::Vmdk))
+}
