@@ -14,7 +14,6 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
-use crate::backend::nbd::NbdBackend;
 use crate::device::MediumChange;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
@@ -116,8 +115,8 @@ fn plan(
     let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
     let path = &spec.path;
     // The health monitor may not have seen the backend's failure yet.
-    let has_failed =
-        health.report().state == State::Failed || lun.disk.with_nbd(NbdBackend::is_intact) == Some(false);
+    let has_failed = health.report().state == State::Failed
+        || lun.disk.with_nbd(|it| it.is_poisoned() || it.failure().is_some()) == Some(true);
     if format == DiskFormat::Nbd {
         if !has_failed && !force {
             return Err(ReopenError::NeedsForce(Objection::Healthy));

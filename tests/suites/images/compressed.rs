@@ -301,3 +301,11 @@ fn signal_during_a_copy_leaves_no_file() {
     assert!(outcome.code() == Some(1) && outcome.stderr.contains("stopped by a signal"), "{outcome}");
     assert_eq!(shell.names(), before);
 }
+
+#[test]
+fn too_few_descriptors_for_qemu_are_an_error() {
+    let Some(shell) = Shell::with(&["qemu-img", "qemu-nbd"]) else { return };
+    shell.ok("qemu-img convert -f raw -O vmdk want.raw a.vmdk");
+    shell.refused("ulimit -n 17; lunkeep-target image convert a.vmdk new.vhdx", "raise the limit");
+    shell.ok("ulimit -n 32; lunkeep-target image convert a.vmdk new.raw; cmp new.raw want.raw");
+}

@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::process::{Resource, getrlimit};
 use socket2::Socket;
 
 pub(crate) use self::chain::Chain;
@@ -30,6 +31,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a process whose connection has failed gets to exit before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// QEMU's own descriptors. It also inherits each file of the image, and opens it again.
+const FILES_NEEDED: u64 = 16;
 
 impl Chain {
     /// Starts QEMU for the image. `options` may ask for less access than the chain was opened with. Blocks.
@@ -58,6 +61,13 @@ impl Chain {
         options: Options,
     ) -> io::Result<Arc<dyn Disk>> {
         let (files, is_writable) = (self.files(), options.access == Access::ReadWrite);
+        // Without a descriptor for the connection QEMU would retry forever. It inherits our limit.
+        let needed = FILES_NEEDED + 2 * files.len() as u64;
+        if getrlimit(Resource::Nofile).current.is_some_and(|limit| limit < needed) {
+            return Err(io::Error::other(format!(
+                "qemu-nbd needs {needed} open files; raise the limit (ulimit -n)"
+            )));
+        }
         let private = std::fs::Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new().prefix("lunkeep-").permissions(private).tempdir();
         let directory = directory

@@ -18,6 +18,9 @@ use crate::volume::source::{Progress, Report};
 /// Returns the error of `work`, or of installing the signal handlers.
 pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result<(), String>) -> Result<(), String> {
     let stop = Arc::new(AtomicBool::new(false));
+    // A second Ctrl-C ends work that hangs. SIGTERM often comes twice, as from timeout(1).
+    signal_hook::flag::register_conditional_default(SIGINT, stop.clone())
+        .map_err(|error| error.to_string())?;
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, stop.clone()).map_err(|error| error.to_string())?;
     }

@@ -28,7 +28,8 @@ pub(crate) enum BackupError {
     #[error("{} has no backup{}", path.display(), number.map(|number| format!(" {number}")).unwrap_or_default())]
     Absent { path: PathBuf, number: Option<u64> },
     #[error(
-        "the file system of {} is almost full. Free some space, for example with `backup prune`",
+        "the file system of {} is almost full. Free some space. `backup prune` needs none to remove the newest \
+         backup, but needs room for a full copy to remove one that a later backup is based on",
         .0.display()
     )]
     NoSpace(PathBuf),
