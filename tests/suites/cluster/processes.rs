@@ -97,6 +97,8 @@ fn group_survives_hanging_event_log() {
     std::fs::remove_file(&log).unwrap();
     lab.wait_for("b can have it", b_is_able);
     lab.cluster("c", &["move", "data", "b"]).expect_success();
+    // A program counts as started before it has reported that itself.
+    lab.wait_for("it runs on b", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
     let begun = lab.begun();
     hanging.hang();
     signal(begun.last().unwrap().pid, Signal::KILL);
@@ -188,7 +190,7 @@ fn daemon_survives_binary_upgrade() {
     for node in ["b", "a", "b"] {
         lab.cluster("b", &["move", "data", node]).expect_success();
     }
-    assert_eq!(lab.begun().last().unwrap().node, "b");
+    lab.wait_for("it runs on b", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
 }
 
 #[test]

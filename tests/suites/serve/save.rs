@@ -249,5 +249,7 @@ fn ctl_finds_only_server() {
     std::fs::set_permissions(&directory, Permissions::from_mode(0o777)).unwrap();
     status(2, "only this user can write");
     second.stop();
-    assert_eq!(std::fs::read_dir(directory).unwrap().count(), 0);
+    let left: Vec<_> =
+        std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(left, ["identities.lock"]);
 }
