@@ -220,7 +220,10 @@ impl Connection {
         }
         let is_idle = !busy && wire.out.is_empty() && wire.framer.buffered() == 0;
         let next = busy_poll.next(&shared.activity, is_idle, Instant::now());
-        if let Next::Poll(until) = next {
+        // Only the `select!` below ends a cancelled connection, so polling must not bypass it.
+        if let Next::Poll(until) = next
+            && !link.cancel.is_cancelled()
+        {
             let received = wire.poll_until(until)?;
             busy_poll.polled(received.is_some());
             match received {
