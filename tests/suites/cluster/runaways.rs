@@ -98,11 +98,12 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
     // While `start` runs, its supervisor kills the process when the watchdog dies.
     lone.event(Kind::Online);
-    let guard = Pid::from_raw(guard.try_into().unwrap()).unwrap();
-    // Stop the watchdog first, so that neither reacts to the other's death.
-    kill_process(guard, Signal::STOP).unwrap();
+    // Neither may react to the other's death. A stopped watchdog could get SIGCONT when its parent dies (exit(3)).
+    node.signal(Signal::STOP);
+    wait_for_stop_of(node.id());
+    kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
+    wait_for_end_of(guard);
     node.kill();
-    kill_process(guard, Signal::KILL).unwrap();
     assert!(runs(runaway), "it has died by itself");
     let (node, [_, again]) = lone.boot(prefix, 2);
     let left = runs(runaway);
@@ -113,6 +114,18 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     drop(node);
     wait_for_end_of(again);
     Some(left)
+}
+
+/// Threads go on for a moment after SIGSTOP was sent.
+fn wait_for_stop_of(process: u32) {
+    let is_running = |thread: std::fs::DirEntry| {
+        std::fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| !stat.contains(") T "))
+    };
+    let end = Instant::now() + PATIENCE;
+    while std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten().any(is_running) {
+        assert!(Instant::now() < end, "{process} does not stop");
+        std::thread::sleep(Duration::from_millis(5));
+    }
 }
 
 #[track_caller]
