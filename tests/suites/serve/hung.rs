@@ -174,3 +174,24 @@ fn orphaned_write_blocks_restart() {
     assert_eq!(login(&target, 1, 0).read_blocks(0, 0, 8, 512).data, [7; 4096]);
     target.stop();
 }
+
+#[test]
+fn unlisted_lock_is_awaited() {
+    // `/proc/locks` omits the locks of processes outside its PID namespace.
+    let isolated = || {
+        let mut command = std::process::Command::new("unshare");
+        command.args(["--pid", "--kill-child", "--mount-proc"]);
+        command
+    };
+    if !isolated().arg("true").output().is_ok_and(|output| output.status.success()) {
+        return report::skip("", "only root can make PID namespaces");
+    }
+    let folder = Folder::new();
+    let image = folder.write("disk.raw", [1; 4096]);
+    let holder = fs::File::open(&image).unwrap();
+    holder.lock().unwrap();
+    let started = Instant::now();
+    let output = isolated().args([PROGRAMS.target, "image", "digest"]).arg(&image).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("is in use"), "{output:?}");
+    assert!(started.elapsed() >= Duration::from_secs(5), "it did not wait for the lock");
+}

@@ -2,7 +2,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::thread::{self, JoinHandle};
 
@@ -157,9 +156,9 @@ fn stalled_add_keeps_image_locked() {
         let reason = ctl_refused(&stalled.target, &["lun", "add", path.to_str().unwrap()]);
         assert!(reason.contains("b.raw is in progress"), "{reason}");
     }
-    let inode = format!(":{} ", image.metadata().unwrap().ino());
-    let locks = std::fs::read_to_string("/proc/locks").unwrap();
-    assert!(locks.lines().any(|lock| lock.contains("OFDLCK") && lock.contains(&inode)), "{locks}");
+    let shared = rustix::fs::FlockOperation::NonBlockingLockShared;
+    let locked = rustix::fs::fcntl_lock(std::fs::File::open(&image).unwrap(), shared);
+    assert_eq!(locked, Err(rustix::io::Errno::AGAIN));
     stalled.go_on().1.stop();
 }
 

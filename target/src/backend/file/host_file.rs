@@ -199,13 +199,10 @@ impl HostFile {
         if !is_taken {
             let holder = lock_holder::name(&file);
             // The last requests of a killed process keep its lock until they have ended.
+            let is_running = holder.is_some() || lock_holder::has_hidden_holder(&file);
             let until = Instant::now() + ORPHANED_LOCK_TIMEOUT;
-            loop {
-                let waits = holder.is_none() && lock_holder::is_orphaned(&file) && Instant::now() < until;
-                if take()? {
-                    break;
-                }
-                if !waits {
+            while !take()? {
+                if is_running || Instant::now() >= until {
                     return Err(HostFileError::InUse { path: path.to_owned(), access, holder });
                 }
                 std::thread::sleep(ORPHANED_LOCK_INTERVAL);

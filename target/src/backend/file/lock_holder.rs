@@ -39,8 +39,7 @@ pub(super) fn is_orphaned_qemu(file: &File) -> bool {
 fn holders(file: &File) -> Vec<u32> {
     let Ok(metadata) = file.metadata() else { return Vec::new() };
     let me = std::process::id();
-    let mut holders =
-        parse_lock_holders(&fs::read_to_string("/proc/locks").unwrap_or_default(), metadata.ino());
+    let mut holders = listed_holders(metadata.ino());
     // Another file system may have the same inode number.
     holders.retain(|process| has_open(*process, &metadata));
     if holders.is_empty() {
@@ -57,17 +56,20 @@ pub(super) fn is_locked(file: &File) -> bool {
     info.is_ok_and(|info| info.lines().any(|line| line.starts_with("lock:")))
 }
 
-/// Whether a file whose holder [`name`] cannot find is locked on this host, but not by a running process.
-pub(super) fn is_orphaned(file: &File) -> bool {
-    let Ok(inode) = file.metadata().map(|metadata| metadata.ino()) else { return false };
-    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-    // A process whose descriptors are visible does not have the file open: its lock is on the same inode
-    // number of another file system.
-    let may_hold = |process: &u32| {
-        stat(*process).is_some_and(|stat| stat.state != 'Z')
-            && fs::read_dir(format!("/proc/{process}/fd")).is_err()
+/// Whether a running process whose descriptors we may not see, and which [`name`] therefore misses, has a
+/// lock on the file's inode number.
+pub(super) fn has_hidden_holder(file: &File) -> bool {
+    let is_hidden = |process: &u32| {
+        fs::read_dir(format!("/proc/{process}/fd")).is_err()
+            && stat(*process).is_some_and(|stat| stat.state != 'Z')
     };
-    locks.contains(&format!(":{inode} ")) && !parse_lock_holders(&locks, inode).iter().any(may_hold)
+    file.metadata().is_ok_and(|metadata| listed_holders(metadata.ino()).iter().any(is_hidden))
+}
+
+/// The list may be incomplete: it omits other hosts and PID namespaces, and skips an entry if an earlier one
+/// is removed between two reads.
+fn listed_holders(inode: u64) -> Vec<u32> {
+    parse_lock_holders(&fs::read_to_string("/proc/locks").unwrap_or_default(), inode)
 }
 
 /// The processes with a lock on inode `inode`, from the text of `/proc/locks` (proc_locks(5)).

@@ -314,10 +314,8 @@ mod tests {
         let new = NewFile::beside(&path).unwrap();
         let _file = new.file();
         new.commit(Existing::Keep).unwrap();
-        let locks = std::fs::read_to_string("/proc/locks").unwrap();
-        let inode = format!(":{} ", path.metadata().unwrap().ino());
-        let own: Vec<_> = locks.lines().filter(|line| line.contains(&inode)).collect();
-        assert!(own.iter().any(|line| line.contains("OFDLCK")), "{own:?}");
+        let shared = rustix::fs::FlockOperation::NonBlockingLockShared;
+        assert_eq!(rustix::fs::fcntl_lock(File::open(&path).unwrap(), shared), Err(Errno::AGAIN));
     }
 
     #[test]
