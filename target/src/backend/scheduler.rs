@@ -23,7 +23,7 @@ pub(super) enum Class {
     Status,
 }
 
-/// The queues that hang together, because they use the same storage.
+/// Queues that use the same storage, and therefore stall at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Group {
     pub(super) class: Class,

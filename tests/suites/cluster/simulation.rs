@@ -153,7 +153,7 @@ fn formerly_isolated_node_waits_for_watchdog() {
 }
 
 #[test]
-fn clusters_need_their_safeguards() {
+fn disabled_safeguards_cause_violations() {
     let title = "clusters: runs until the oracle misses a safeguard";
     missed(title, "no guard kills what runs on beside its successor", "", |seed| live(seed, Without::Guard));
     missed(title, "nobody waits for the guard of a node that is gone", "", |seed| live(seed, Without::Wait));

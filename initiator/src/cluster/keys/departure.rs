@@ -68,7 +68,7 @@ impl Departure {
         self.directly
     }
 
-    /// The grounds for the proof.
+    /// The evidence that the node has left the cluster.
     #[must_use]
     pub const fn evidence(&self) -> &Evidence {
         &self.evidence

@@ -106,7 +106,7 @@ pub struct Wishes {
     /// By group and node.
     #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
     blocks: BTreeMap<String, BTreeMap<u16, BlockEntry>>,
-    /// The origins that nodes had before they were reinstalled, with their versions.
+    /// The identifiers of each node's earlier installations, with their versions.
     #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
     former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
 }

@@ -93,7 +93,7 @@ fn write_status(bench: &mut Bench) -> Status {
 }
 
 #[test]
-fn new_content_rejects_only_claim_writes() {
+fn content_id_change_fences_only_claim_keys() {
     for (key, content_id, expected) in [
         (claim_key(KeyKind::Exclusive), 8, Status::ReservationConflict),
         (claim_key(KeyKind::Shared), 8, Status::ReservationConflict),

@@ -203,7 +203,7 @@ fn late_registrant_with_preempted_key_is_fenced() {
 /// Node 4 writes before there is a reservation, so its write is in flight when it registers the preempted
 /// key.
 #[test]
-fn late_victim_causes_second_drain() {
+fn nexus_registered_during_preempt_is_drained() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.write(4);

@@ -109,7 +109,7 @@ fn every_gateway_reports_unserved_lun() {
 }
 
 #[test]
-fn short_blocklist_entry_is_no_fence() {
+fn expiring_blocklist_entry_delays_takeover() {
     if !full() {
         return skip("", "waits for a failed takeover: tests/run --full");
     }

@@ -353,7 +353,7 @@ impl Machine {
         }
     }
 
-    /// A reservation of this nexus continues under the new key. One of another nexus of this node does not.
+    /// The reservation continues under the new key only if this nexus holds it, not another of this node.
     fn inherit(&mut self, view: &View) {
         let exclusive = matches!(self.config.mode, Mode::Exclusive { .. });
         if self.holds(view) {

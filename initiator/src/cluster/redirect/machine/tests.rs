@@ -70,7 +70,7 @@ fn restart_between_routes_fails_one_flush() {
 }
 
 #[test]
-fn dropped_loss_is_reported_again() {
+fn undelivered_flush_error_is_repeated() {
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.submit(write(0), at(10));
     done(&mut owner, at(10));
