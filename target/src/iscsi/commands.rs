@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use lunkeep_common::scsi::{Lun, Status, vpd};
+use lunkeep_common::scsi::{Lun, Status};
 
 use super::faults::{IncomingCommand, Injected};
+use super::scan::Scan;
 use super::session::SessionHandle;
 use super::sessions::Sessions;
 use super::view::ViewState;
@@ -20,13 +21,9 @@ use crate::lun::unit::{Transport, Unit, Waits};
 use crate::lun::{copy, erase, request, reservations};
 use crate::session::{ScsiRequest, TaskHandle};
 
-const TEST_UNIT_READY: u8 = 0x00;
 const INQUIRY: u8 = 0x12;
-const READ_CAPACITY_10: u8 = 0x25;
 const PERSISTENT_RESERVE_IN: u8 = 0x5e;
 const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
-const SERVICE_ACTION_IN: u8 = 0x9e;
-const READ_CAPACITY_16: u8 = 0x10;
 
 pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     let task = TaskId(request.task.0);
@@ -82,31 +79,20 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     });
 }
 
-/// Whether a command may reach a unit whose LUN number belonged to another disk. An initiator that attaches
-/// the new disk first queries its type, identity or size. An initiator that only resumes I/O to the old disk
-/// does not.
+/// Whether a command may reach a unit whose LUN number belonged to another disk.
 fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest) -> bool {
-    match request.cdb[..] {
-        [INQUIRY, 0, ..]
-        | [INQUIRY, 1, vpd::DEVICE_IDENTIFICATION, ..]
-        | [READ_CAPACITY_10, ..]
-        | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..] => {
-            session.view.scanned(request.lun);
-        }
-        // Tools send these commands without attaching the disk, and the commands touch no data.
-        [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..] => {}
-        _ => {
-            if let Some(left_out) = unit.failures.admit(Instant::now()) {
-                let (lun, initiator) = (unit.health.label(), &session.initiator);
-                tracing::warn!(
-                    %lun, %initiator, left_out,
-                    "refusing I/O: the initiator knows another disk under this number; remove that there and rescan"
-                );
-            }
-            return false;
-        }
+    let (scan, is_admitted) = session.view.scan(request.lun, session.initiator.isid, &request.cdb);
+    if scan == Scan::Done {
+        session.scans.add();
     }
-    true
+    if !is_admitted && let Some(left_out) = unit.failures.admit(Instant::now()) {
+        let (lun, initiator) = (unit.health.label(), &session.initiator);
+        tracing::warn!(
+            %lun, %initiator, left_out,
+            "refusing I/O: the initiator knows another disk under this number; log it out and in again"
+        );
+    }
+    is_admitted
 }
 
 /// Applies injected faults, and returns whether one consumed the command.
@@ -218,6 +204,9 @@ fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, o
         if let Some(hold) = hold {
             // An injected delay counts as I/O in flight, so a fence waits for it.
             Box::pin(hold.over()).await;
+        }
+        if session.scans.are_unsaved() {
+            Box::pin(session.scans.save()).await;
         }
         let result =
             request::run(&unit, Some(task), op, since, Some(&session.account)).await.map_err(|error| {

@@ -5,8 +5,9 @@
 //! that logs out of its own accord has no writes to resume, and is forgotten.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort};
@@ -144,5 +145,34 @@ impl Savers {
             drop(saver.try_send(SaveRequest(done.clone())));
         }
         saves
+    }
+}
+
+/// Counts a session's completed scans. Its I/O waits until they are saved, so that a kill cannot bring back the
+/// record of a disk that the initiator has left.
+#[derive(Debug)]
+pub(super) struct Scans {
+    savers: Arc<Savers>,
+    completed: AtomicU32,
+    saved: AtomicU32,
+}
+
+impl Scans {
+    pub(super) const fn new(savers: Arc<Savers>) -> Self {
+        Self { savers, completed: AtomicU32::new(0), saved: AtomicU32::new(0) }
+    }
+
+    pub(super) fn add(&self) {
+        self.completed.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn are_unsaved(&self) -> bool {
+        self.saved.load(Ordering::SeqCst) < self.completed.load(Ordering::SeqCst)
+    }
+
+    pub(super) async fn save(&self) {
+        let completed = self.completed.load(Ordering::SeqCst);
+        self.savers.save_one().await;
+        self.saved.fetch_max(completed, Ordering::SeqCst);
     }
 }

@@ -268,6 +268,7 @@ async fn begin(
                     initiator: outcome.initiator.clone(),
                     target: port.clone(),
                     luns,
+                    savers: shared.sessions.savers.clone(),
                     grant,
                     credentials: outcome.authenticated_as.clone(),
                     peer: Arc::downgrade(&source),

@@ -20,6 +20,7 @@ mod lifecycle;
 mod login;
 pub(crate) mod logins;
 mod moves;
+mod scan;
 pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod shared;

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::Grant;
 use super::faults::{Disturbance, Disturbed, Faults};
+use super::known_disks::{Savers, Scans};
 use super::logins::LoginPlace;
 use super::single_path::Follower;
 use super::trace::{Route, Standing, Tap};
@@ -49,6 +50,7 @@ pub(crate) struct SessionHandle {
     /// `None` in a discovery session.
     pub(crate) target: Option<TargetPort>,
     pub(crate) view: View,
+    pub(super) scans: Scans,
     grant: Mutex<Grant>,
     /// The distinct credentials that its connections logged in with. `None` means unauthenticated.
     credentials: Mutex<Vec<Option<ChapCredentials>>>,
@@ -125,6 +127,7 @@ pub(crate) struct NewSession {
     pub(crate) initiator: InitiatorPort,
     pub(crate) target: Option<TargetPort>,
     pub(crate) luns: LunView,
+    pub(crate) savers: Arc<Savers>,
     pub(crate) grant: Grant,
     /// The credentials of its first connection.
     pub(crate) credentials: Option<ChapCredentials>,
@@ -152,6 +155,7 @@ impl SessionHandle {
             initiator: new.initiator,
             target: new.target,
             view: View::new(new.luns),
+            scans: Scans::new(new.savers),
             grant: Mutex::new(new.grant),
             credentials: Mutex::new(vec![new.credentials]),
             peers: Mutex::new(vec![new.peer]),

@@ -30,7 +30,7 @@ pub(crate) struct Sessions {
     tables: Mutex<Tables>,
     next_nexus: AtomicU64,
     max: usize,
-    pub(crate) savers: Savers,
+    pub(crate) savers: Arc<Savers>,
 }
 
 /// The result of adding a session.
@@ -50,7 +50,7 @@ impl Sessions {
     pub(crate) fn new(max: usize, known: KnownDisks) -> Self {
         let mut tables = Tables::default();
         known.nexuses.into_iter().for_each(|(nexus, disks)| tables.absent.keep(nexus, disks));
-        Self { tables: Mutex::new(tables), next_nexus: AtomicU64::new(1), max, savers: Savers::default() }
+        Self { tables: Mutex::new(tables), next_nexus: AtomicU64::new(1), max, savers: Arc::default() }
     }
 
     /// The disks of all nexuses that have a session or may return.

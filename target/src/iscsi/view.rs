@@ -1,11 +1,14 @@
 //! The LUNs that one session sees. They can change while it is logged in.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
+use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun;
 
 use super::access::Grant;
 use super::known_disks::disk_of;
+use super::scan::Scan;
 use crate::device::{Nexus, NexusId};
 use crate::lun::unit::{LunView, Unit};
 use crate::store::known_disks::Disks;
@@ -23,6 +26,8 @@ pub(crate) struct ViewState {
     /// The disks that an earlier session of this nexus knew, and that this session did not find under the
     /// same LUN numbers.
     former: Disks,
+    /// The progress in attaching the present disks under those numbers.
+    scans: BTreeMap<u16, Scan>,
     /// The disks that were removed during this session.
     removed: Disks,
 }
@@ -128,10 +133,10 @@ impl View {
         let kept: Vec<_> = units.values().map(Arc::as_ptr).collect();
         let gone = seen.units.iter().filter(|(_, unit)| !kept.contains(&Arc::as_ptr(unit)));
         let mut leaving: Vec<_> = gone.map(|(number, unit)| (*number, unit.clone())).collect();
-        let (former, mut removed) = (seen.former.clone(), seen.removed.clone());
+        let (former, scans, mut removed) = (seen.former.clone(), seen.scans.clone(), seen.removed.clone());
         removed.extend(leaving.iter().map(|(number, unit)| (*number, disk_of(unit))));
         leaving.extend(seen.leaving.iter().cloned());
-        *seen = Arc::new(ViewState { leaving, former, removed, ..ViewState::new(units) });
+        *seen = Arc::new(ViewState { leaving, former, scans, removed, ..ViewState::new(units) });
     }
 
     fn update(&self, change: impl FnOnce(&mut ViewState)) -> Arc<ViewState> {
@@ -148,9 +153,20 @@ impl View {
         });
     }
 
-    /// Records that the initiator has scanned `lun`, and so knows its present disk.
-    pub(super) fn scanned(&self, lun: Lun) {
-        self.update(|seen| seen.former.retain(|number, _| Some(*number) != lun.number()));
+    /// Applies [`Scan::advance`] to `lun`, and forgets its former disk once the scan is done.
+    pub(super) fn scan(&self, lun: Lun, isid: Isid, cdb: &[u8]) -> (Scan, bool) {
+        let number = lun.number().unwrap_or_default();
+        let before = self.hold().scans.get(&number).copied().unwrap_or_default();
+        let (scan, is_admitted) = before.advance(isid, cdb);
+        if scan != before {
+            self.update(|seen| {
+                seen.scans.insert(number, scan);
+                if scan == Scan::Done {
+                    seen.former.remove(&number);
+                }
+            });
+        }
+        (scan, is_admitted)
     }
 
     /// Forgets a removed unit once the session's tasks on it have drained.

@@ -58,3 +58,29 @@ fn target_restart_loses_no_data() {
     target.stop();
     lab.target(["image", "check", &image]);
 }
+
+#[test]
+fn rescan_does_not_move_a_device_to_another_disk() {
+    let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
+    let serve = |name| {
+        let disk = format!("{},size=8M", lab.folder.name(name));
+        lab.serve(["--state", &lab.folder.name("state"), "--disk", &disk])
+    };
+    let is_blank = || std::fs::read(lab.folder.file("b.raw")).unwrap().iter().all(|byte| *byte == 0);
+    let target = serve("a.raw");
+    let mut guest = lab.boot(1);
+    guest.run("login; realpath $(disk 0) >/run/device; udevadm settle");
+    target.kill();
+    let _target = serve("b.raw");
+    let write = "dd if=/dev/urandom bs=4k count=1 oflag=direct conv=nocreat";
+    guest.run(&format!(
+        "for round in 1 2 3; do
+            if {write} of=$(cat /run/device); then false; fi
+            iscsiadm -m session --rescan
+            udevadm settle
+        done"
+    ));
+    assert!(is_blank());
+    guest.run(&format!("logout; login; {write} of=$(disk 0); logout"));
+    assert!(!is_blank());
+}

@@ -264,6 +264,17 @@ fn swap_is_refused_after_an_immediate_kill() {
 }
 
 #[test]
+fn scan_survives_an_immediate_kill() {
+    let (folder, portal) = (Folder::new(), fixed_portal());
+    write_at_start(&folder, &[&portal], "a.raw").0.kill();
+    let (target, mut peer, status) = write_at_start(&folder, &[&portal], "b.raw");
+    assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    assert_eq!([status, peer.write_blocks(0, 0, &[7; 512], 512).status], [2, 0]);
+    target.kill();
+    assert_eq!(write_at_start(&folder, &[&portal], "a.raw").2, 2);
+}
+
+#[test]
 fn swap_is_refused_when_other_portals_change() {
     let (folder, [first, new, kept]) = (Folder::new(), [(); 3].map(|()| fixed_portal()));
     let (target, peer, status) = write_at_start(&folder, &[&first, &kept], "a.raw");

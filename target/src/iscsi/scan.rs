@@ -1,0 +1,92 @@
+//! Decides when an initiator that knows another disk under a LUN number has attached the present one.
+//!
+//! Most initiators ask for a disk's type, identity or size only when they attach it. Linux also asks on behalf
+//! of a device that it already has: at a rescan, and whenever udev sees a writer close it. Its new devices are
+//! recognized by their first command instead.
+
+use lunkeep_common::name::Isid;
+use lunkeep_common::scsi::vpd;
+
+const TEST_UNIT_READY: u8 = 0x00;
+const INQUIRY: u8 = 0x12;
+const START_STOP_UNIT: u8 = 0x1b;
+const READ_CAPACITY_10: u8 = 0x25;
+const PERSISTENT_RESERVE_IN: u8 = 0x5e;
+const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
+const SERVICE_ACTION_IN: u8 = 0x9e;
+const READ_CAPACITY_16: u8 = 0x10;
+const MAINTENANCE_IN: u8 = 0xa3;
+
+/// The start of every ISID of open-iscsi (`DRIVER_ISID_0` to `DRIVER_ISID_2`).
+const OPEN_ISCSI: [u8; 3] = [0x00, 0x02, 0x3d];
+/// The allocation length of the first INQUIRY in Linux's `scsi_probe_lun`.
+const PROBE_LEN: u8 = 36;
+
+/// A session's progress in attaching one LUN.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Scan {
+    #[default]
+    Pending,
+    /// Linux has begun to create a device.
+    Probed,
+    /// Linux has used its device for the old disk. Only a new session can attach the LUN.
+    Stale,
+    Done,
+}
+
+impl Scan {
+    /// The state after `cdb`, and whether that command may run.
+    pub(super) fn advance(self, isid: Isid, cdb: &[u8]) -> (Self, bool) {
+        let reads_capacity =
+            matches!(cdb, [READ_CAPACITY_10, ..] | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..]);
+        if isid.0.starts_with(&OPEN_ISCSI) {
+            return match (self, cdb) {
+                (Self::Probed, _) if reads_capacity => (Self::Done, true),
+                (Self::Pending, [INQUIRY, 0, 0, 0, PROBE_LEN, ..])
+                | (Self::Probed, [INQUIRY | TEST_UNIT_READY | START_STOP_UNIT | MAINTENANCE_IN, ..]) => {
+                    (Self::Probed, true)
+                }
+                _ => (Self::Stale, false),
+            };
+        }
+        if reads_capacity || matches!(cdb, [INQUIRY, 0, ..] | [INQUIRY, 1, vpd::DEVICE_IDENTIFICATION, ..]) {
+            return (Self::Done, true);
+        }
+        // Tools send these commands without attaching the disk, and the commands touch no data.
+        (
+            self,
+            matches!(cdb, [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..]),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PROBE: &[u8] = &[INQUIRY, 0, 0, 0, 36, 0];
+    const SCSI_ID: &[u8] = &[INQUIRY, 0, 0, 0, 254, 0];
+    const PAGES: &[u8] = &[INQUIRY, 1, 0, 0, 4, 0];
+    const READY: &[u8] = &[TEST_UNIT_READY; 6];
+    const CAPACITY: &[u8] = &[SERVICE_ACTION_IN, READ_CAPACITY_16];
+    const WRITE: &[u8] = &[0x2a];
+
+    fn after(isid: [u8; 6], commands: &[&[u8]]) -> Scan {
+        commands.iter().fold(Scan::Pending, |scan, cdb| scan.advance(Isid(isid), cdb).0)
+    }
+
+    #[test]
+    fn linux_attaches_only_with_a_new_device() {
+        let (linux, other) = ([0, 2, 0x3d, 0, 0, 1], [0x80, 0, 0, 0, 0, 1]);
+        assert_eq!(after(linux, &[PROBE, PAGES, READY, CAPACITY]), Scan::Done);
+        for commands in [
+            &[WRITE, PROBE, CAPACITY][..],
+            &[PROBE, WRITE, CAPACITY],
+            &[READY, CAPACITY],
+            &[PAGES, READY, CAPACITY],
+            &[SCSI_ID, CAPACITY],
+        ] {
+            assert_eq!([after(linux, commands), after(other, commands)], [Scan::Stale, Scan::Done]);
+        }
+    }
+}
