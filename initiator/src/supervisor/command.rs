@@ -8,12 +8,11 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use procfs::process::Process;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
+use rustix::process::{Pid, Signal, kill_process, setsid};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::UnixStream;
@@ -175,7 +174,8 @@ impl Supervised {
 
 fn spawn_supervisor(foreground: bool) -> io::Result<(Pid, UnixStream)> {
     // The IDs in the /proc of another PID namespace would name unrelated processes.
-    if !Process::myself().is_ok_and(|process| process.pid == getpid().as_raw_nonzero().get()) {
+    if !std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == &*std::process::id().to_string())
+    {
         return Err(io::Error::other("/proc is not mounted for this PID namespace"));
     }
     children::adopt_orphans()?;

@@ -47,6 +47,11 @@ fn flushes_zeroes_and_discards_reach_the_target() {
 }
 
 #[test]
+fn failed_write_back_is_reported() {
+    check("write_back");
+}
+
+#[test]
 fn failback_reads_no_stale_data() {
     check("failback");
 }

@@ -121,6 +121,22 @@ flushes() {
 	eventually is_gone
 }
 
+write_back() {
+	hold 1
+	mkfs.ext4 -q -E lazy_itable_init=0 dev/1
+	mkdir -p mnt
+	mount dev/1 mnt
+	touch mnt/file
+	sync -f mnt
+	fault error 3/0c/00 --operation write --times 1
+	pattern data 4K >mnt/file
+	kill "$holder"
+	exits 1 wait "$holder"
+	grep -q 'the final flush failed' node1.log
+	umount mnt
+	eventually is_gone
+}
+
 failback() {
 	hold 1
 	local first=$holder

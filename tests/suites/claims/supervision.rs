@@ -246,19 +246,23 @@ fn isolated_lock_stops_its_command() {
     });
 }
 
+/// Starts a standby whose COMMAND reports whether that of `owner` still runs.
+fn start_successor(rig: &Rig, owner: &Daemon) -> Daemon {
+    let worker = workers(owner)[0];
+    let probe =
+        format!("grep -qs sleep /proc/{}/comm && echo old runs || echo old dead", worker.as_raw_nonzero());
+    let words = "claim --standby --standby-timeout 4";
+    let standby = Daemon::start(&mut command(rig, &rig.target.url(0), "next", words, &probe));
+    standby.wait_for_log("standing by");
+    standby
+}
+
 #[test]
 fn self_fence_precedes_the_successor() {
     each([(" --self-fence=4", true), (" --self-fence=4", false), ("", true)], |rig, (flag, cut)| {
         let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
         let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
-        let worker = workers(&owner)[0];
-        let probe = format!(
-            "grep -qs sleep /proc/{}/comm && echo old runs || echo old dead",
-            worker.as_raw_nonzero()
-        );
-        let words = "claim --standby --standby-timeout 4";
-        let standby = Daemon::start(&mut command(rig, &rig.target.url(0), "next", words, &probe));
-        standby.wait_for_log("standing by");
+        let standby = start_successor(rig, &owner);
         // Longer than the timeout: heartbeats renew the lease.
         assert_eq!(owner.wait(Duration::from_millis(4500)), None, "{owner}");
         if cut {
@@ -273,6 +277,27 @@ fn self_fence_precedes_the_successor() {
             assert_eq!(exit_code(&mut owner), Some(10), "{owner}");
         }
     });
+}
+
+#[test]
+fn self_fence_covers_a_reset() {
+    each([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
+        PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
+        PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);
+        PROGRAMS.ctl(&rig.target, &["lun", "snapshot", "0"]);
+        let owner = start(rig, &format!("claim --standby --grace 600{flag}"), &format!("{STUBBORN} wait"));
+        let standby = start_successor(rig, &owner);
+        PROGRAMS.ctl(&rig.target, &["lun", "reset", "0", "--force"]);
+        assert_eq!(value(&standby, "old"), expected, "{owner}");
+    });
+}
+
+#[test]
+fn bad_socket_path_leaves_lun_available() {
+    let rig = Rig::new();
+    let failed = rig.run(1, &["--socket", &rig.folder.name("missing/socket"), "--", "true"]);
+    assert_eq!(failed.code(), Some(1), "{failed}");
+    rig.run(2, &["--", "true"]).expect_success();
 }
 
 #[test]

@@ -193,6 +193,7 @@ impl Arguments {
             heartbeat: self.standby,
             wait_for_target,
             replay_buffer: self.replay_buffer,
+            self_fences: self.supervision.self_fence.is_some(),
         };
         let config = self.config().await?;
         let lun = tokio::select! {

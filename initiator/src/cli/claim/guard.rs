@@ -33,15 +33,10 @@ pub(super) async fn run(
     reporter: &Reporter,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
-    let (place, socket) = Place::bind(arguments.socket.as_deref())?;
-    let geometry = lun.geometry();
-    let export = Export {
-        name: String::new(),
-        description: format!("{} at {}", geometry.identity, arguments.url.portal),
-        read_only: geometry.read_only,
-        device: Arc::new(lun.clone()),
+    let (place, server) = match export(arguments, lun) {
+        Ok(exported) => exported,
+        Err(failure) => return leave(arguments, lun, reporter, signals).await.and(Err(failure)),
     };
-    let server = Server::new(socket, export).map_err(|error| Failure::local(error.to_string()))?;
     let (end, writes_lost) = (server.end(), server.writes_lost());
     let serving = tokio::spawn(server.run());
 
@@ -115,6 +110,19 @@ pub(super) async fn run(
         leave(arguments, lun, reporter, signals).await?;
     }
     result.map(ExitCode::from)
+}
+
+fn export(arguments: &Arguments, lun: &Claimed) -> Result<(Place, Server), Failure> {
+    let (place, socket) = Place::bind(arguments.socket.as_deref())?;
+    let geometry = lun.geometry();
+    let export = Export {
+        name: String::new(),
+        description: format!("{} at {}", geometry.identity, arguments.url.portal),
+        read_only: geometry.read_only,
+        device: Arc::new(lun.clone()),
+    };
+    let server = Server::new(socket, export).map_err(|error| Failure::local(error.to_string()))?;
+    Ok((place, server))
 }
 
 /// The failure for a claim that could not be parked.

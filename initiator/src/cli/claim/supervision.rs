@@ -16,7 +16,7 @@ pub(super) struct SupervisionArguments {
     /// --standby-timeout of the other nodes [default: that of this node].
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, value_parser = standby_timeout)]
     #[arg(requires_all = ["standby", "command"], conflicts_with_all = ["early", "wait", "force"])]
-    self_fence: Option<Option<Duration>>,
+    pub(super) self_fence: Option<Option<Duration>>,
 }
 
 pub(super) fn limits(arguments: &Arguments, lun: &Claimed) -> Limits {

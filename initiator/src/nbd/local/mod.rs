@@ -18,6 +18,7 @@ mod link;
 mod netlink;
 mod session;
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -165,16 +166,25 @@ pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::R
         Provider::Other => return Ok(flushed),
         Provider::Nobody => {}
         Provider::Ready(mut control) => {
-            // A file system that is still mounted has its own cache, which BLKFLSBUF writes back and fsync
-            // does not.
-            drop(program("blockdev").arg("--flushbufs").arg(path).output());
-            flushed = File::open(path).and_then(|device| device.sync_all());
+            flushed = flush(path);
             // The process may have exited since.
             drop(control.write_u8(0).await);
         }
     }
     let _lock = lock_after_exit(&link).await?;
     release(&link).map(|()| flushed)
+}
+
+/// Writes back the device, and a file system that is still mounted on it.
+fn flush(path: &Path) -> io::Result<()> {
+    let device = File::open(path)?;
+    // Only syncfs(2) reports the file system's errors, and only BLKFLSBUF reaches other mount namespaces.
+    let mount = program("findmnt").args(["-nfo", "TARGET", "--source"]).arg(path.canonicalize()?).output();
+    let mount =
+        mount.ok().and_then(|found| File::open(OsStr::from_bytes(found.stdout.strip_suffix(b"\n")?)).ok());
+    let synced = mount.map_or(Ok(()), rustix::fs::syncfs);
+    drop(program("blockdev").arg("--flushbufs").arg(path).output());
+    device.sync_all().and(synced.map_err(io::Error::from))
 }
 
 /// Fails the requests that were in flight when the device's process was killed, and keeps the link. Only

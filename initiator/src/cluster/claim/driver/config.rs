@@ -52,6 +52,8 @@ pub struct ClaimOptions {
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
+    /// The owner needs a standby's whole timeout to stop, so a claim that ends by itself is not parked.
+    pub(crate) self_fences: bool,
 }
 
 impl Default for ClaimOptions {
@@ -61,6 +63,7 @@ impl Default for ClaimOptions {
             heartbeat: false,
             wait_for_target: Duration::ZERO,
             replay_buffer: REPLAY_BUFFER,
+            self_fences: false,
         }
     }
 }

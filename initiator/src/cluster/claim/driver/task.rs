@@ -182,7 +182,7 @@ impl Task {
                     // The LUN has failed permanently.
                     Ok(DeviceEvent::Dead { .. }) | Err(RecvError::Closed) => return self.machine.disconnected(),
                     Ok(DeviceEvent::WriteLost { sense }) if sense.asc == Asc::MEDIUM_MAY_HAVE_CHANGED => {
-                        self.machine.content_replaced();
+                        self.content_replaced();
                     }
                     _ => {}
                 },
@@ -200,11 +200,15 @@ impl Task {
         }
         match answer {
             Some(answer) => self.machine.answer(id, answer),
-            None => self.machine.content_replaced(),
+            None => self.content_replaced(),
         }
         if std::mem::take(&mut self.renewed) {
             self.reconnected();
         }
+    }
+
+    fn content_replaced(&mut self) {
+        if self.options.self_fences { self.machine.abandon() } else { self.machine.content_replaced() }
     }
 
     fn handle_suspension(&mut self, Suspension { number, what }: Suspension) {

@@ -284,6 +284,13 @@ impl Machine {
         self.send(Step::Abandon, Command::ChangeKey { own, new: self.key_of(KeyKind::Parked, self.epoch) });
     }
 
+    /// Ends the claim and leaves its key, as the node's death would.
+    pub(crate) fn abandon(&mut self) {
+        if matches!(self.phase, Phase::Owned | Phase::Verifying) {
+            self.lose(Loss::ReservationGone);
+        }
+    }
+
     pub(crate) const fn is_shared(&self) -> bool {
         matches!(self.config.mode, Mode::Shared { .. })
     }
