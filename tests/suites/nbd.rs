@@ -1,5 +1,7 @@
 //! LUNs behind NBD: qcow2, VMDK and VDI images through a supervised `qemu-nbd`, and exports of other servers.
 
+#[path = "nbd/clusters.rs"]
+mod clusters;
 #[path = "nbd/exports.rs"]
 mod exports;
 #[path = "nbd/failures.rs"]

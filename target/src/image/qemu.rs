@@ -231,6 +231,8 @@ pub(crate) struct Layout {
     pub(crate) parent: Option<Parent>,
     /// A VMDK's content identifier, which changes with its first write.
     pub(crate) id: Option<u32>,
+    /// The size of a qcow2 image's clusters, or of its subclusters if it has them.
+    pub(crate) cluster: Option<u32>,
 }
 
 /// An image's reference to its backing file.

@@ -50,6 +50,8 @@ struct State {
     sent: FxHashMap<u64, Job>,
     in_flight: usize,
     last_cookie: u64,
+    /// Whether the last request that was sent [is exclusive](Job::is_exclusive).
+    is_exclusive: bool,
     /// Counts the changes that have completed without FUA, and how many of them were flushed.
     changes: u64,
     flushed: u64,
@@ -177,8 +179,11 @@ impl Connection {
         let (mut state, mut writes) = (self.lock(), false);
         while state.end.is_none() {
             while state.in_flight < self.server.queue_depth()
+                && (state.in_flight == 0
+                    || !(state.is_exclusive || state.queued.front().is_some_and(Job::is_exclusive)))
                 && let Some(mut job) = state.queued.pop_front()
             {
+                state.is_exclusive = job.is_exclusive();
                 if let Action::Flush { covers, .. } = &mut job.action {
                     *covers = state.changes;
                     writes |= state.changes > state.flushed;

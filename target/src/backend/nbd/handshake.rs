@@ -25,6 +25,8 @@ pub(crate) struct Export {
     pub(super) allocation: Option<u32>,
     /// Whether to ask for each read in one chunk. Not every server can do that for a long one.
     pub(crate) reads_whole: bool,
+    /// The allocation unit, if the export is known to be a qcow2 image.
+    pub(crate) cluster: Option<u32>,
 }
 
 impl Export {
@@ -95,6 +97,7 @@ pub(super) fn negotiate(stream: &mut (impl Read + Write), name: &str) -> io::Res
         max_payload: max_payload.min(PAYLOAD_MAX),
         allocation,
         reads_whole: false,
+        cluster: None,
     })
 }
 

@@ -107,11 +107,21 @@ impl Job {
         matches!(self.action, Action::Write { .. } | Action::Zero { .. } | Action::Trim { .. })
     }
 
+    /// Whether no other request may be in flight. QEMU extends a zeroing to a whole qcow2 cluster whose rest
+    /// reads as zero, and can free that under a concurrent write (`qcow2_co_pwrite_zeroes`).
+    pub(super) const fn is_exclusive(&self) -> bool {
+        matches!(self.action, Action::Zero { .. })
+    }
+
     /// Whether the server syncs its storage for the current request.
     pub(super) const fn syncs(&self, export: &Export) -> bool {
         match self.action {
             Action::Flush { .. } => true,
             Action::Write { fua, .. } => fua && export.has(transmission::SEND_FUA),
+            // A freed cluster must not be reused while the file still maps it here.
+            Action::Zero { may_unmap: true, .. } => {
+                export.cluster.is_some() && export.has(transmission::SEND_FUA)
+            }
             _ => false,
         }
     }
@@ -124,19 +134,19 @@ impl Job {
                 let is_whole = export.reads_whole && export.has(transmission::SEND_DF);
                 (Command::Read, flag(command::DF, is_whole), export.max_payload)
             }
-            Action::Write { .. } => {
-                (Command::Write, flag(command::FUA, self.syncs(export)), export.max_payload)
-            }
             Action::Zero { may_unmap, .. } if export.has(transmission::SEND_WRITE_ZEROES) => {
                 (Command::WriteZeroes, flag(command::NO_HOLE, !may_unmap), RANGE_MAX)
             }
-            Action::Zero { .. } => (Command::Write, 0, export.max_payload),
+            Action::Write { .. } | Action::Zero { .. } => (Command::Write, 0, export.max_payload),
             Action::Trim { .. } => (Command::Trim, 0, RANGE_MAX),
             Action::Flush { .. } => (Command::Flush, 0, 0),
             Action::Status { .. } => (Command::BlockStatus, command::REQ_ONE, RANGE_MAX),
         };
         let (offset, max) = (self.part.end, max - max % export.min_block);
+        let flags = flags | flag(command::FUA, self.syncs(export));
         let len = u32::try_from(self.range.end - offset).map_or(max, |left| left.min(max));
+        let cluster = export.cluster.filter(|_| command == Command::Write);
+        let len = cluster.map_or(len, |cluster| aligned_len(offset, len, cluster));
         self.part = offset..offset + u64::from(len);
         self.received.clear();
         out.push(Request { flags, command, cookie, offset, len }.encode());
@@ -265,6 +275,15 @@ impl Job {
         if let Action::Flush { done, .. } = self.action {
             done.complete(Ok(()));
         }
+    }
+}
+
+/// Shortens a write to whole clusters, or to part of one. To allocate a partly written cluster, QEMU first zeroes
+/// the request's whole range (`handle_alloc_space`), so an interruption would destroy its other clusters.
+fn aligned_len(offset: u64, len: u32, cluster: u32) -> u32 {
+    match u32::try_from(offset % u64::from(cluster)).unwrap_or(0) {
+        0 if len >= cluster => len - len % cluster,
+        within => len.min(cluster - within),
     }
 }
 

@@ -25,6 +25,7 @@ pub(crate) struct Chain {
     /// The extents of each member.
     pub(super) extents: Vec<Vec<Arc<HostFile>>>,
     pub(super) size: Option<u64>,
+    pub(super) cluster: Option<u32>,
 }
 
 fn error(kind: OpenErrorKind, field: &'static str, detail: impl ToString) -> OpenError {
@@ -50,6 +51,7 @@ impl Chain {
             extents: vec![open_extents(&layout, &source, &below, access)?],
             members: vec![(file, DiskFormat::Qemu(format))],
             size: layout.size,
+            cluster: layout.cluster,
         };
         while let Some(parent) = layout.parent.take() {
             let needed = |detail| error(OpenErrorKind::ParentNeeded, "backing file", detail);

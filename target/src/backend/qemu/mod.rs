@@ -104,6 +104,7 @@ impl Chain {
         }
         // Otherwise QEMU ends the connection, and exits, when one cluster cannot be read.
         export.reads_whole = true;
+        export.cluster = self.cluster;
         let backing = self.members.iter().skip(1).map(|(file, _)| file.clone()).collect();
         let files = Files { backing, extents: self.extents.concat() };
         NbdBackend::start(socket, export, options, Box::new(server), files)

@@ -1,6 +1,7 @@
 //! Checks a qcow2 image that QEMU is to open.
 
-use super::{Header, Tail};
+use super::length::SUBCLUSTERS_PER_CLUSTER;
+use super::{EXTENDED_L2, Header, Tail};
 use crate::image::qemu::{Layout, Parent};
 use crate::image::{BlockFile, OpenError};
 
@@ -9,5 +10,7 @@ pub(in crate::image) fn layout(file: &dyn BlockFile) -> Result<Layout, OpenError
     header.check_length(file, Tail::MayBeShort)?;
     let parent =
         header.backing.map(|backing| Parent { name: backing.name, format: backing.format, id: None });
-    Ok(Layout { size: Some(header.size), parent, ..Layout::default() })
+    let parts = if header.features & EXTENDED_L2 == 0 { 1 } else { SUBCLUSTERS_PER_CLUSTER };
+    let cluster = u32::try_from(header.cluster_size / parts).ok();
+    Ok(Layout { size: Some(header.size), parent, cluster, ..Layout::default() })
 }

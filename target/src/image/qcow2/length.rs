@@ -10,7 +10,7 @@ use crate::image::BlockFile;
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 const COMPRESSED: u64 = 1 << 62;
 const READS_AS_ZERO: u64 = 1;
-const SUBCLUSTERS_PER_CLUSTER: u64 = 32;
+pub(super) const SUBCLUSTERS_PER_CLUSTER: u64 = 32;
 
 /// How much of the file's last cluster must exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
