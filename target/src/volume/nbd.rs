@@ -3,6 +3,7 @@
 //! Their state is that of a placeholder file, which is named after the URL. So it has the same records and
 //! checks as the state of an image, and its lock keeps a second target on this host from the export.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -42,22 +43,40 @@ fn parse(url: &Path) -> Result<NbdUrl, ImageError> {
         .map_err(|reason| failed(url, io::Error::other(reason)))
 }
 
-/// `STATE/nbd/HASH` for the canonical `url`, and the URL that is hashed. As for an image, a socket below the parent
-/// of `--state` is named relative to that, so that the whole tree can be moved.
-fn placeholder(url: &Path, state: &StateLocation) -> Result<(PathBuf, String), ImageError> {
+/// The names `STATE/nbd/HASH` that lead to the state of `url`.
+///
+/// Symbolic links to the socket come and go, so it counts both as given and resolved. As for an image, a socket below
+/// the parent of `--state` is also named relative to that, so that the state can be moved with it or alone.
+fn placeholders(url: &Path, state: &StateLocation) -> Result<Vec<PathBuf>, ImageError> {
     let base = local_state(state).map_err(|reason| failed(url, io::Error::other(reason)))?;
-    let mut name = parse(url)?;
+    let mut names = vec![parse(&real_name(url))?, parse(&absolute(url))?];
     if *state != StateLocation::BesideImage {
-        name = name.relative_to(folder_of(&real_name(&absolute(&base))));
+        let state = real_name(&absolute(&base));
+        names.extend(names.clone().into_iter().map(|name| name.relative_to(folder_of(&state))));
     }
-    let name = name.to_string();
-    Ok((base.join("nbd").join(data_encoding::HEXLOWER.encode(&Sha256::digest(&name)[..16])), name))
+    let hash = |name: &NbdUrl| data_encoding::HEXLOWER.encode(&Sha256::digest(name.to_string())[..16]);
+    Ok(names.iter().map(|name| base.join("nbd").join(hash(name))).collect())
+}
+
+/// The file that the existing `names` of `url` lead to, or else the first name.
+fn resolve(url: &Path, names: &[PathBuf]) -> Result<PathBuf, ImageError> {
+    let mut found = names.iter().filter_map(|name| Some((name, name.canonicalize().ok()?)));
+    let Some((_, file)) = found.next() else { return Ok(names[0].clone()) };
+    let others: BTreeSet<_> =
+        found.filter(|(_, other)| *other != file).map(|(name, _)| name.to_string_lossy()).collect();
+    if others.is_empty() {
+        return Ok(file);
+    }
+    let others = Vec::from_iter(others).join(" ");
+    let reason = format!("its path has led to another LUN before; if that is intended, delete {others}");
+    Err(failed(url, io::Error::other(reason)))
 }
 
 /// The identity of the export at the canonical `url`, if it has one that can be read.
 #[cfg(feature = "cli")]
 pub(crate) fn peek(url: &Path, state: &StateLocation) -> Option<crate::store::Naa> {
-    let found = LunFolder::peek(BESIDE, &placeholder(url, state).ok()?.0, Access::ReadWrite);
+    let found =
+        LunFolder::peek(BESIDE, &resolve(url, &placeholders(url, state).ok()?).ok()?, Access::ReadWrite);
     Some(found.ok()??.naa)
 }
 
@@ -71,7 +90,7 @@ pub(super) fn check(
 ) -> Result<(), PrepareError> {
     seen.new_image(place, &settings.path)?;
     seen.identity(place, &settings.identity, settings.serial.as_ref().map(Serial::as_str))?;
-    placeholder(&real_name(&settings.path), state)?;
+    resolve(&settings.path, &placeholders(&settings.path, state)?)?;
     NbdBackend::reach(&parse(&settings.path)?).map_err(|source| failed(&settings.path, source))?;
     Ok(())
 }
@@ -85,19 +104,8 @@ pub(super) fn open(
 ) -> Result<PreparedLun, PrepareError> {
     let path = real_name(&settings.path);
     seen.new_image(place, &path)?;
-    // Symbolic links to the socket come and go, so both names lead to the state.
-    let ((real, name), (given, _)) =
-        (placeholder(&path, state)?, placeholder(&absolute(&settings.path), state)?);
-    let file = match (real.canonicalize(), given.canonicalize()) {
-        (Ok(real), Ok(before)) if real != before => {
-            let reason = format!(
-                "a link in its path has led to another LUN before; if that is intended, delete {}",
-                given.display()
-            );
-            return Err(failed(&settings.path, io::Error::other(reason)).into());
-        }
-        (real_file, given) => real_file.or(given).unwrap_or_else(|_| real.clone()),
-    };
+    let names = placeholders(&settings.path, state)?;
+    let file = resolve(&settings.path, &names)?;
     let mut spec = LunSpec { path: path.clone(), format: Some(DiskFormat::Nbd), ..settings.image() };
     // A read-only LUN shares the state, so that it has the export's one identity and its reservations.
     let access = Access::ReadWrite;
@@ -111,7 +119,7 @@ pub(super) fn open(
     }
     let disk = Arc::new(SwappableDisk::new(connect(&spec)?).physical_block(settings.physical_block));
     sector_size::check_physical(settings, disk.geometry())?;
-    create(&file, &name, [&real, &given]).map_err(|source| StoreError::Host {
+    create(&file, &path.to_string_lossy(), &names).map_err(|source| StoreError::Host {
         action: "create",
         path: file.clone(),
         source,
@@ -145,7 +153,7 @@ pub(super) fn open(
 }
 
 /// Creates the placeholder, which holds the URL for the operator, and links to it under its other `names`.
-fn create(file: &Path, url: &str, names: [&Path; 2]) -> io::Result<()> {
+fn create(file: &Path, url: &str, names: &[PathBuf]) -> io::Result<()> {
     if names.iter().all(|name| name.exists()) {
         return Ok(());
     }
@@ -153,7 +161,7 @@ fn create(file: &Path, url: &str, names: [&Path; 2]) -> io::Result<()> {
         std::fs::create_dir_all(folder_of(file))?;
         std::fs::write(file, format!("{url}\n"))?;
     }
-    for name in names.into_iter().filter(|name| !name.exists()) {
+    for name in names.iter().filter(|name| !name.exists()) {
         drop(std::fs::remove_file(name));
         std::os::unix::fs::symlink(file.file_name().unwrap_or_default(), name)?;
     }

@@ -203,3 +203,22 @@ fn optional_export_waits_for_its_server() {
     }
     lab.stop();
 }
+
+#[test]
+fn moved_state_keeps_the_fence() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let (folder, elsewhere) = (Folder::new(), Folder::new());
+    let _server = nbdkit(&folder, "memory 8M");
+    let start = |state: &str| Target::serve(PROGRAMS, ["--state", state, "--disk", &url(&folder)]);
+    let target = start(&folder.name("state"));
+    let mut holder = login(&target, 1);
+    reserve_out(&mut holder, REGISTER, 0, 1);
+    reserve_out(&mut holder, RESERVE, 1, 0);
+    drop(holder);
+    target.stop();
+    fs::rename(folder.file("state"), elsewhere.file("state")).unwrap();
+    let target = start(&elsewhere.name("state"));
+    assert_eq!(login(&target, 2).write_blocks(0, 0, &[7; 512], 512).status, CONFLICT);
+}
