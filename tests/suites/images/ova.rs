@@ -102,6 +102,8 @@ fn broken_appliance_is_refused() {
         (&[][..], "a.ovf want.raw", "no disk"),
         (&[], "want.raw", "no .ovf descriptor"),
         (&["ovf:href='want.raw' ovf:chunkSize='9'"], "a.ovf want.raw", "chunks"),
+        (&["ovf:href='want.raw' ovf:size='999999999'"], "a.ovf want.raw", "is shorter"),
+        (&["ovf:href='want.raw'/><Disk ovf:parentRef='base'"], "a.ovf want.raw", "only the changes"),
         (&["<"], "a.ovf", "descriptor"),
         // These would reach files beside the OVA.
         (&["ovf:href='want.raw'"], "a.ovf", "lacks \"want.raw\""),

@@ -189,6 +189,13 @@ impl Appliance {
         let descriptor = Document::parse(&descriptor)
             .map_err(|error| invalid(format!("the OVA's descriptor: {error}")))?;
         let elements = |name| descriptor.descendants().filter(move |node| node.tag_name().name() == name);
+        if elements("Disk").any(|disk| attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()))
+        {
+            return Err(invalid(
+                "the OVA has a disk with only the changes to another, which is not supported",
+            ));
+        }
+        let checksums = members.text(file, "mf")?;
         let mut disks = Vec::new();
         // A disk without a file is empty.
         for id in elements("Disk").filter_map(|disk| attribute(disk, "fileRef")).take(OVA_FILES_MAX) {
@@ -201,7 +208,15 @@ impl Appliance {
                     "the OVA has split {name:?} into chunks, which is not supported"
                 )));
             }
-            disks.push((members.find(name)?, attribute(reference, "compression") == Some("gzip")));
+            let member = members.find(name)?;
+            // A digest is the better evidence, where there is one.
+            let size = attribute(reference, "size")
+                .filter(|_| checksums.is_none())
+                .and_then(|size| size.parse().ok());
+            if size > Some(member.data.end - member.data.start) {
+                return Err(invalid(format!("{name:?} is shorter than the OVA's descriptor says")));
+            }
+            disks.push((member, attribute(reference, "compression") == Some("gzip")));
         }
         let (disk, is_compressed) = match disks[..] {
             [] => return Err(invalid("the OVA has no disk")),
@@ -216,7 +231,7 @@ impl Appliance {
             }
         };
         let mut manifest: Vec<Expected> = Vec::new();
-        if let Some(text) = members.text(file, "mf")? {
+        if let Some(text) = checksums {
             for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
                 let expected = Expected::parse(line, &members)?;
                 // One for each algorithm is enough, and each costs a pass over the member.
