@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::client::Failure;
 use super::{CtlContext, access};
 use crate::cli::output;
-use crate::manager::group::{GroupConfiguration, STORED};
+use crate::manager::group::STORED;
 use crate::manager::health::Status;
 use crate::manager::save::{Save, Saved};
 
@@ -52,7 +52,7 @@ impl CtlContext {
                 if saved.saved.len() > 1 { format!(": {}", saved.saved.join("; ")) } else { String::new() };
             output::note(format_args!("saved in {}{all}", saved.file.display()));
             saved.notes.iter().for_each(output::note);
-        } else if is_shared && self.send::<GroupConfiguration>(Method::GET, "/v1/group", None::<&()>).is_ok()
+        } else if is_shared && self.fetch::<Value>("/health").is_ok_and(|health| health["group"].is_string())
         {
             output::note("saved in the group's configuration");
         } else {

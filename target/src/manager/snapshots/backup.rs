@@ -133,7 +133,7 @@ impl Manager {
         }
         bounded::call(&spec.path, bounded::ping).map_err(|error| error.to_string())?;
         // Snapshots are checked by their identity, and a merge may be renaming them.
-        if format != Format::Vhd && format != Format::Vhdx {
+        if spec.read_only || (format != Format::Vhd && format != Format::Vhdx) {
             let (lun, parents) = (named.lun.clone(), self.parents.clone());
             let stale = bounded::call(&spec.path, move |_| stale_name(&lun, &parents));
             if let Some(name) = stale.map_err(|error| error.to_string())? {
