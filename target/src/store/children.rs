@@ -16,7 +16,7 @@ use super::files::{Files, HostFiles};
 use super::lun_folder::make_folder;
 use super::record::{self, Record, hex};
 
-const FOLDER: &str = "lunkeep-children";
+pub(crate) const FOLDER: &str = "lunkeep-children";
 
 /// Where a child was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,11 +15,13 @@ use rustix::fs::{Access, access};
 use uuid::Uuid;
 
 use crate::backend::file::new_file::imitate;
-use crate::backend::file::{HostEnvironment, HostFile, HostFileError, bounded, host_children, host_parents};
+use crate::backend::file::{
+    HostEnvironment, HostFile, HostFileError, ParentFolders, bounded, host_children, host_parents,
+};
 use crate::image::advice::shell;
-use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat};
+use crate::image::{BlockFile, DiskFormat, Environment, Format, Link, OpenErrorKind, QemuFormat};
 use crate::settings::paths::{folder_of, real_name, relative};
-use crate::store::children::ChildRecord;
+use crate::store::children::{self, ChildRecord};
 use crate::store::mounts::is_mount_point;
 use crate::store::replace::{file_at, leads_to};
 use crate::store::{LunFolder, StateLocation, StoreError, snapshots};
@@ -42,6 +44,12 @@ pub(crate) enum DependentsError {
     Snapshot { name: String, image: PathBuf },
     #[error("{} has the same extent files, and would change too", .0.display())]
     SharedExtent(PathBuf),
+    #[error(
+        "it shares its data with {0}, which has its own reservations in {0}.lunkeep and should be used instead"
+    )]
+    OtherLun(PathBuf),
+    #[error("it is part of a backup, of which `backup restore` makes a writable copy")]
+    Backup,
     #[error("it has other hard links, whose content would change too")]
     HardLinked,
     #[error("cannot look for images that are based on it: {0}")]
@@ -91,8 +99,10 @@ pub(crate) struct Dependents {
 impl Dependents {
     /// Checks that the content of the locked `file` may change.
     pub(crate) fn protect(&mut self, file: &Arc<HostFile>, format: Format) -> Result<(), DependentsError> {
+        protect_vmdk_state(file.path())?;
         let Some((format, id)) = identity(file, format)? else { return self.protect_overlays(file.path()) };
         self.protect_children(file.path(), format, id, &[])?;
+        protect_backup(file.path())?;
         protect_snapshot(file.path(), id, |_| false)
     }
 
@@ -107,6 +117,7 @@ impl Dependents {
     ) -> Result<(), DependentsError> {
         let child = real_name(child);
         self.protect_children(parent, format, id, std::slice::from_ref(&child))?;
+        protect_backup(parent)?;
         if parent.metadata()?.nlink() > 1 {
             return Err(DependentsError::HardLinked);
         }
@@ -148,6 +159,7 @@ impl Dependents {
         if let Some((other, _)) = descriptors.into_iter().find(shares) {
             return Err(DependentsError::SharedExtent(other));
         }
+        protect_vmdk_state(&image)?;
         let mut overlays = Vec::new();
         for file in extents.iter().chain([&image]) {
             overlays.extend(self.overlays(file, true)?);
@@ -160,22 +172,29 @@ impl Dependents {
         if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
     }
 
-    /// The qcow2, VMDK and VDI images next to `image` that have it as their backing file.
+    /// The qcow2, VMDK and VDI images that have `image` as their backing file, in its directory or a noted one.
     fn overlays(&mut self, image: &Path, any_name: bool) -> io::Result<Vec<PathBuf>> {
         let image = image.canonicalize()?;
-        let all = match self.overlays.entry((folder_of(&image).to_owned(), any_name)) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(host_children::overlays(folder_of(&image), any_name)?),
-        };
+        let mut own = Vec::new();
+        for folder in
+            responding(&host_children::noted_folders(&image)?.into_iter().collect(), folder_of(&image))?
+        {
+            let all = match self.overlays.entry((folder.clone(), any_name)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(host_children::overlays(&folder, any_name)?),
+            };
+            own.extend(
+                all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay.clone()),
+            );
+        }
         // Initiators control the content of a raw LUN, which could pose as an overlay.
-        let is_overlay = |path: &&PathBuf| {
+        let is_overlay = |path: &PathBuf| {
             let served =
                 LunFolder::peek_image(&StateLocation::BesideImage, path, crate::image::Access::ReadOnly);
             QemuFormat::of_extension(path).is_some()
                 || served.ok().flatten().map_or(any_name, |served| served.format == Format::Qcow2)
         };
-        let own = all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay);
-        Ok(own.filter(is_overlay).cloned().collect())
+        Ok(own.into_iter().filter(is_overlay).collect())
     }
 
     /// All images that are known to be based on `file`.
@@ -231,6 +250,30 @@ impl Dependents {
         });
         Ok(Family { children: linked.into_keys().collect(), missing })
     }
+}
+
+/// Refuses a VMDK extent whose descriptor has been a LUN, and the reverse. Its fences would not apply.
+fn protect_vmdk_state(image: &Path) -> Result<(), DependentsError> {
+    let image = real_name(image);
+    if QemuFormat::of_extension(&image) != Some(QemuFormat::Vmdk) {
+        return Ok(());
+    }
+    let descriptors = host_children::descriptors(folder_of(&image))?.into_iter();
+    let mut others = descriptors.flat_map(|(descriptor, extents)| match real_name(&descriptor) {
+        own if own == image => extents,
+        other => Vec::from_iter(extents.contains(&image).then_some(other)),
+    });
+    let other = others.find(|other| *other != image && StateLocation::BesideImage.folder_of(other).exists());
+    other.map_or(Ok(()), |other| Err(DependentsError::OtherLun(other)))
+}
+
+/// Refuses the images `N-NAME.vhdx` that have a manifest `backup-N.json`.
+fn protect_backup(image: &Path) -> Result<(), DependentsError> {
+    let image = real_name(image);
+    let number = image.file_name().and_then(|name| name.to_str()?.split_once('-')?.0.parse::<u64>().ok());
+    let is_saved =
+        number.is_some_and(|number| image.with_file_name(format!("backup-{number}.json")).exists());
+    if is_saved { Err(DependentsError::Backup) } else { Ok(()) }
 }
 
 /// The canonical paths of those `folders` that exist. Fails if one other than `own` hangs, since it may
@@ -339,6 +382,30 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
             Ok(())
         }
         saved => saved,
+    }
+}
+
+/// Records the links between directories in the open chain of `image`, which may have been moved or copied, or
+/// made by another program. A failure does not keep the image from being served.
+pub(super) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskFormat, parents: &ParentFolders) {
+    let files = std::iter::successors(Some(image.clone()), |child| parents.files.of(child.key().ok()?));
+    let paths: Vec<_> = files.take(depth).map(|file| real_name(file.path())).collect();
+    for (child, parent) in paths.iter().zip(paths.iter().skip(1)) {
+        if folder_of(child) == folder_of(parent) {
+            continue;
+        }
+        let (image, child, parent) = (real_name(image.path()), child.clone(), parent.clone());
+        let records = parent.with_file_name(children::FOLDER);
+        let add = move |_: &Path| {
+            host_children::note_folder(&parent, folder_of(&child));
+            let is_own = child == image || snapshots::name_of(&image, &child).is_some();
+            let id = format.builtin().and_then(|format| host_children::identity_at(&parent, format).ok());
+            let id = id.filter(|id| is_own && !record_file(&parent, *id, &image).exists());
+            id.map_or(Ok(()), |id| record(&parent, id, &image).map_err(io::Error::other))
+        };
+        if let Err(error) = bounded::call(&records, add).flatten() {
+            tracing::warn!(%error, "cannot record a child in {}", records.display());
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use super::snapshots::space;
-use super::{displaced, nbd, probe, sector_size, swapped};
+use super::{dependents, displaced, nbd, probe, sector_size, swapped};
 #[cfg(feature = "cli")]
 use super::{numbers, rbd};
 use crate::backend::SwappableDisk;
@@ -277,6 +277,7 @@ impl Opening {
         state.lock_identity()?;
         // For a device this is the real node, which differs from the name in its state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
+        dependents::record_chain(&image.file, disk.chain_depth(), image.format, &self.parents);
         if needs_traces {
             mounts::remember(&path);
             let clone = golden.iter().zip(image.format.builtin());

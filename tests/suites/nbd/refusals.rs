@@ -254,3 +254,16 @@ fn compressed_file_with_a_format_names_the_cause() {
         "add .gz to its name",
     );
 }
+
+#[test]
+fn vmdk_is_not_served_under_two_names() {
+    if !has_qemu() {
+        return;
+    }
+    for [first, second] in [["a.vmdk", "a-flat.vmdk,format=raw"], ["a-flat.vmdk,format=raw", "a.vmdk"]] {
+        let folder = Folder::new();
+        qemu(&folder, "qemu-img create -f vmdk -o subformat=monolithicFlat a.vmdk 4M").expect_success();
+        Target::serve(PROGRAMS, ["--disk", &folder.name(first)]).stop();
+        assert!(refusal(&["--disk", &folder.name(second)]).contains("has its own reservations"));
+    }
+}

@@ -49,6 +49,37 @@ fn moved_clone_is_not_created_again() {
 }
 
 #[test]
+fn serving_a_moved_clone_records_it() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir gold lab");
+    run(&folder, "image create --size 8M gold/g.vhdx").expect_success();
+    assert_creates(&folder, "lab/a.vhdx,from=gold/g.vhdx");
+    shell(&folder, "mv lab moved");
+    Target::start(serve(&folder, "--disk moved/a.vhdx,from=gold/g.vhdx")).stop();
+    // The copy has no extended attributes.
+    shell(&folder, "cp gold/g.vhdx copy; mv copy gold/g.vhdx");
+    run(&folder, "image forget gold/g.vhdx").expect_success();
+    let error = run(&folder, "image resize --size 16M gold/g.vhdx").expect_failure();
+    assert!(error.contains("moved/a.vhdx is based on it"), "{error}");
+}
+
+#[test]
+fn served_overlay_protects_base_in_another_directory() {
+    if !lunkeep_tests::foreign::available(&["qemu-img", "qemu-nbd"]) {
+        return;
+    }
+    for (format, options) in [("raw", ""), ("qcow2", ""), ("qcow2", ",ro")] {
+        let (folder, base) = (Folder::new(), format!("gold/base.{format}"));
+        shell(&folder, &format!("mkdir gold lab; qemu-img create -f {format} {base} 8M"));
+        shell(&folder, &format!("qemu-img create -f qcow2 -F {format} -b ../{base} lab/a.qcow2"));
+        Target::start(serve(&folder, &format!("--parent-dir gold --disk lab/a.qcow2{options}"))).stop();
+        assert_refuses(&folder, &base, "lab/a.qcow2 is based on it");
+        shell(&folder, "rm -r lab");
+        Target::start(serve(&folder, &format!("--disk {base}"))).stop();
+    }
+}
+
+#[test]
 fn disk_is_not_created_below_an_earlier_mount_point() {
     let (folder, disk) = (Folder::new(), "tmpfs/a.raw,size=1M");
     let Some(host) = Mount::tmpfs(&folder, "8M") else { return };

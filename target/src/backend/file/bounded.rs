@@ -31,7 +31,7 @@ pub(crate) struct Call<T> {
 }
 
 impl<T: Send + 'static> Call<T> {
-    /// Starts `work` on `path`. It may outlive its caller, so it must not change images or state.
+    /// Starts `work` on `path`. It may outlive its caller, so a late effect must be harmless.
     pub(crate) fn start(
         path: &Path,
         storage: Storage,

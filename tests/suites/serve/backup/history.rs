@@ -258,3 +258,13 @@ fn backed_up_clone_can_be_detached() {
         served.stop();
     }
 }
+
+#[test]
+fn backup_image_is_not_changed() {
+    let folder = Folder::new();
+    create(&folder, &serve(&folder, &["a.vhdx,size=4M"]), "dir");
+    for line in ["serve --check --disk dir/1-a.vhdx", "image resize --size 8M dir/1-a.vhdx"] {
+        let error = crate::dependents::run(&folder, line).expect_failure();
+        assert!(error.contains("part of a backup"), "{error}");
+    }
+}
