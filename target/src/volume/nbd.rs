@@ -52,7 +52,8 @@ fn placeholders(url: &Path, state: &StateLocation) -> Result<Vec<PathBuf>, Image
     let mut names = vec![parse(&real_name(url))?, parse(&absolute(url))?];
     if *state != StateLocation::BesideImage {
         let state = real_name(&absolute(&base));
-        names.extend(names.clone().into_iter().map(|name| name.relative_to(folder_of(&state))));
+        names =
+            names.clone().into_iter().map(|name| name.relative_to(folder_of(&state))).chain(names).collect();
     }
     let hash = |name: &NbdUrl| data_encoding::HEXLOWER.encode(&Sha256::digest(name.to_string())[..16]);
     Ok(names.iter().map(|name| base.join("nbd").join(hash(name))).collect())

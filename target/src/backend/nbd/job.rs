@@ -143,7 +143,7 @@ impl Job {
             Action::Status { .. } => (Command::BlockStatus, command::REQ_ONE, RANGE_MAX),
         };
         let (offset, max) = (self.part.end, max - max % export.min_block);
-        let flags = flags | flag(command::FUA, self.syncs(export));
+        let flags = flags | flag(command::FUA, self.changes_data() && self.syncs(export));
         let len = u32::try_from(self.range.end - offset).map_or(max, |left| left.min(max));
         let cluster = export.cluster.filter(|_| command == Command::Write);
         let len = cluster.map_or(len, |cluster| aligned_len(offset, len, cluster));
