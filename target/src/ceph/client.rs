@@ -245,6 +245,12 @@ impl Client {
             .map_err(|errno| self.failed(errno, "write", object))
     }
 
+    pub(crate) fn remove_xattr(&self, object: &str, name: &str) -> Result<()> {
+        self.io
+            .change(object, &[Change::RemoveXattr(name)])
+            .map_err(|errno| self.failed(errno, "write", object))
+    }
+
     /// Atomically sets the data and the attribute `version` if that is `expected`, or with `None` if the
     /// object does not exist. Also sets `attributes`. Returns whether it did.
     pub(crate) fn replace(

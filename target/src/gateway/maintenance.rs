@@ -1,4 +1,7 @@
 //! Resizes, snapshots and reverts from any gateway.
+//!
+//! librbd lets a snapshot be removed during a rollback to it, which then zeroes the remaining objects. So a
+//! revert and a deletion each record themselves and then look for the other: at least one of them gives way.
 
 use std::sync::atomic::Ordering;
 
@@ -33,6 +36,48 @@ impl GatewayLun {
         }
     }
 
+    /// Must precede a resize or a snapshot. Without the feature `exclusive-lock` librbd does not pass those to the
+    /// owner, which orders them, so the LUN moves here. Blocks.
+    pub(crate) fn prepare_change(&self) -> Result<(), String> {
+        if self.maintain(|image| Ok(image.has_exclusive_lock()))? { Ok(()) } else { self.take_over() }
+    }
+
+    /// Returns whether the snapshot existed. Blocks.
+    pub(crate) fn remove_snapshot(&self, name: &str) -> Result<bool, String> {
+        let link = self.shared.link().map_err(|error| error.to_string())?;
+        let (client, image_id) = (&link.object.client, &self.shared.image_id);
+        let Some(id) = self.snapshot_id(client, name).map_err(|error| error.to_string())? else {
+            return Ok(false);
+        };
+        let begun = recovery::begin_deletion(client, image_id, id);
+        let removed = match begun.and_then(|()| recovery::reverting(client, image_id)) {
+            Ok(Some(other)) if other == name => Err(format!("the revert to snapshot {name} has not ended")),
+            Ok(_) => self.maintain(|image| image.remove_snapshot(name)),
+            Err(error) => Err(error.to_string()),
+        };
+        recovery::end_deletion(client, image_id, id);
+        removed.map(|()| true)
+    }
+
+    /// Opens the image again, since an open one learns of other clients' changes only later.
+    fn snapshot_id(&self, client: &Client, name: &str) -> Result<Option<u64>, GatewayError> {
+        let block_len = self.shared.state().block_len;
+        let snapshots = client.attach_image(&self.shared.image_id, block_len, true)?.snapshots()?;
+        Ok(snapshots.iter().find(|snapshot| snapshot.name == name).map(|snapshot| snapshot.id))
+    }
+
+    /// Keeps other gateways from deleting a snapshot, and returns its identifier. `None` if that is too late.
+    fn hold_snapshot(&self, client: &Client, name: &str) -> Result<Option<u64>, GatewayError> {
+        let image_id = &self.shared.image_id;
+        let Some(id) = self.snapshot_id(client, name)? else { return Ok(None) };
+        let before = recovery::reverting(client, image_id)?;
+        recovery::record_revert(client, image_id, Some(name))?;
+        if recovery::is_being_deleted(client, image_id, id)? || self.snapshot_id(client, name)? != Some(id) {
+            return recovery::record_revert(client, image_id, before.as_deref()).map(|()| None);
+        }
+        Ok(Some(id))
+    }
+
     /// The snapshot of a revert that has not ended.
     pub(crate) fn reverting(&self) -> Option<String> {
         self.shared.state().reverting.clone()
@@ -45,21 +90,36 @@ impl GatewayLun {
     pub(crate) fn revert(&self, snapshot: &str) -> Result<(), String> {
         let gate = &self.shared.gate;
         let (open, _token) = gate.enter().ok_or("another gateway has just taken the LUN; try again")?;
+        let client = &open.link.object.client;
+        let id = self.hold_snapshot(client, snapshot).map_err(|error| error.to_string())?;
+        let id = id.ok_or_else(|| format!("snapshot {snapshot} is being deleted"))?;
         let record = |snapshot: Option<&str>| {
             let change = |state: &mut State| {
                 state.reverting = snapshot.map(str::to_owned);
                 Ok(())
             };
-            recovery::record_revert(&open.link.object.client, &self.shared.image_id, snapshot)?;
+            recovery::record_revert(client, &self.shared.image_id, snapshot)?;
             open.link.update(change).map(drop)
         };
         // Set the flag first, since a record whose write reports failure may still have been stored.
         gate.is_reverting.store(true, Ordering::SeqCst);
-        let reverted: Result<(), GatewayError> = record(Some(snapshot))
-            .and_then(|()| Ok(open.image.roll_back(snapshot)?))
-            .and_then(|()| record(None));
-        gate.is_reverting.store(reverted.is_err(), Ordering::SeqCst);
+        let reverted: Result<bool, GatewayError> = record(Some(snapshot)).and_then(|()| {
+            open.image.roll_back(snapshot)?;
+            // `rbd snap rm` does not look for the record.
+            if self.snapshot_id(client, snapshot)? == Some(id) {
+                record(None).map(|()| true)
+            } else {
+                Ok(false)
+            }
+        });
+        gate.is_reverting.store(!matches!(reverted, Ok(true)), Ordering::SeqCst);
         self.shared.coordinator.wake();
-        reverted.map_err(|error| format!("{error}; the LUN refuses I/O until you repeat the command"))
+        match reverted {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(format!(
+                "snapshot {snapshot} was removed meanwhile; the LUN refuses I/O until you revert to another"
+            )),
+            Err(error) => Err(format!("{error}; the LUN refuses I/O until you repeat the command")),
+        }
     }
 }

@@ -38,6 +38,9 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
     let open = || client.open_image(&config.image.image, block_len, true);
     let image = match open() {
         Err(error) if error.is_not_found() && (config.create.is_some() || config.golden.is_some()) => {
+            if config.golden.is_none() && config.create < Some(block_len.into()) {
+                return Err(GatewayError::Refused("its size must be at least one block".into()));
+            }
             numbers::check_name(client, config, None)?;
             numbers::check(client, config, None)?;
             numbers::check_history(config, None)?;

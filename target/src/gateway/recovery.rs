@@ -1,5 +1,5 @@
 //! Records, apart from a LUN's state, what a state that replaces a lost or damaged one must know: the last owner,
-//! which may only be paused, and an unfinished revert.
+//! which may only be paused, and an unfinished revert. Snapshots that are being deleted are recorded beside them.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +24,43 @@ pub(super) fn record_revert(client: &Client, image_id: &str, snapshot: Option<&s
     Ok(client.set_xattr(&claims_object(image_id), REVERTING, snapshot.unwrap_or_default().as_bytes())?)
 }
 
+/// The snapshot of an unfinished revert.
+pub(super) fn reverting(client: &Client, image_id: &str) -> Result<Option<String>> {
+    Ok(text(&attributes(client, image_id)?, REVERTING))
+}
+
+fn deletion_of(snapshot: u64) -> String {
+    format!("deleting.{snapshot}")
+}
+
+pub(super) fn begin_deletion(client: &Client, image_id: &str, snapshot: u64) -> Result<()> {
+    Ok(client.set_xattr(&claims_object(image_id), &deletion_of(snapshot), b"1")?)
+}
+
+/// A record that stays only keeps the snapshot from being reverted to.
+pub(super) fn end_deletion(client: &Client, image_id: &str, snapshot: u64) {
+    drop(client.remove_xattr(&claims_object(image_id), &deletion_of(snapshot)));
+}
+
+pub(super) fn is_being_deleted(client: &Client, image_id: &str, snapshot: u64) -> Result<bool> {
+    Ok(attributes(client, image_id)?.contains_key(&deletion_of(snapshot)))
+}
+
+fn attributes(client: &Client, image_id: &str) -> Result<BTreeMap<String, Vec<u8>>> {
+    match client.xattrs(&claims_object(image_id)) {
+        Err(error) if error.is_not_found() => Ok(BTreeMap::new()),
+        attributes => Ok(attributes?),
+    }
+}
+
+fn text(attributes: &BTreeMap<String, Vec<u8>>, name: &str) -> Option<String> {
+    String::from_utf8(attributes.get(name)?.clone()).ok().filter(|text| !text.is_empty())
+}
+
 /// Carries the records over into a new state.
 pub(super) fn apply(client: &Client, image_id: &str, state: &mut State) -> Result<()> {
-    let attributes = match client.xattrs(&claims_object(image_id)) {
-        Err(error) if error.is_not_found() => BTreeMap::new(),
-        attributes => attributes?,
-    };
-    let text = |name| String::from_utf8(attributes.get(name)?.clone()).ok().filter(|text| !text.is_empty());
+    let attributes = attributes(client, image_id)?;
+    let text = |name| text(&attributes, name);
     state.to_blocklist.extend(text(OWNER));
     state.lock_holders.extend(text(OWNER));
     state.reverting = text(REVERTING);

@@ -9,8 +9,8 @@ use lunkeep_common::name::IscsiName;
 use self::model::{
     AccessAsked, AccessChanged, Account, ChangeAccess, Initiator, LoginAsked, MappedLun, TargetLogin,
 };
-use super::changes::Scope;
-use super::group::LOCAL;
+use super::changes::{NotNow, Scope};
+use super::group::{LOCAL, UNDONE};
 use super::refusal::Refusal;
 use super::requests::{iscsi_name, parsed, secret_file};
 use super::state::{Manager, ServedTarget};
@@ -135,14 +135,33 @@ impl Manager {
         let excluded =
             self.set_target(&name, TargetSpec { access: new, ..self.target_spec(&name)? }, false).await?;
         drop(users);
-        match request.end_sessions {
-            true => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
-            false => changed.kept = excluded.count(),
-        }
+        // Other gateways apply the change as a reload, which always ends sessions.
+        let ended = if request.end_sessions || self.configuration.group.is_some() {
+            all_ended(self.server.end_excluded(excluded, request.within).await)
+        } else {
+            changed.kept = excluded.count();
+            Ok(Default::default())
+        };
         drop(under_way);
-        // A revocation stays in force.
-        changed.notes.extend(self.share(Temporary::Access(Some(name)), std::future::ready(LOCAL)).await?);
+        let undo = async { self.restore_access(&name).await.map_or(LOCAL, |()| UNDONE) };
+        changed.notes.extend(self.share(Temporary::Access(Some(name.clone())), undo).await?);
+        changed.sessions = ended?;
         Ok(changed)
+    }
+
+    /// Returns to the group's rules. Rules of this gateway alone would override later changes through others.
+    async fn restore_access(&self, name: &IscsiName) -> Result<(), Refusal> {
+        let _under_way = loop {
+            match self.changes.begin(vec![Scope::Settings(name.clone())]) {
+                Err(NotNow::UnderWay(other)) => self.changes.over(&other).await,
+                begun => break begun?,
+            }
+        };
+        let access = self.configuration.active().access(Some(name));
+        let access = access.ok_or_else(|| Refusal::absent(format!("the group has no target {name}")))?;
+        let excluded = self.set_target(name, TargetSpec { access, ..self.target_spec(name)? }, false).await?;
+        self.server.end_excluded(excluded, Some(0)).await;
+        Ok(())
     }
 
     /// The rules after `request`, and warnings.

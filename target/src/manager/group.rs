@@ -372,11 +372,7 @@ impl Manager {
         let under_way = self
             .changes
             .begin(changes.iter().map(Temporary::scope).chain([Scope::Configuration]).collect())?;
-        if lock(&group.report).applied != current.version {
-            return Err(Refusal::conflict(
-                "this gateway has not applied the group's latest version; see `ctl group show`",
-            ));
-        }
+        refuse_outdated(group, &current)?;
         let (before, mut new) = (stored_of(&current)?, self.configuration.current());
         changes.iter().try_for_each(|change| self.record(change, &mut new))?;
         let version =
@@ -394,8 +390,12 @@ impl Manager {
         change: Temporary,
         undo: impl Future<Output = &'static str>,
     ) -> Result<Vec<String>, Refusal> {
-        if self.configuration.group.is_none() || !self.temporary().contains(&change) {
-            return Ok(Vec::new());
+        let Some(group) = &self.configuration.group else { return Ok(Vec::new()) };
+        if !self.temporary().contains(&change) {
+            // A repeated command must not succeed before the first one is in force everywhere.
+            let current = group.call(GroupStore::read).await?;
+            refuse_outdated(group, &current)?;
+            return self.await_gateways(group, current.version, &stored_of(&current)?).await;
         }
         match self.save_to_group(vec![change], false).await {
             Err(refusal) if !refusal.reason.contains(STORED) => {
@@ -455,6 +455,13 @@ impl Manager {
         let limits = self.server.io_status(&lun.target, lun.number)?.limits;
         Ok(LunSource::Image(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..image }))
     }
+}
+
+fn refuse_outdated(group: &Group, current: &Revision) -> Result<(), Refusal> {
+    if lock(&group.report).applied == current.version {
+        return Ok(());
+    }
+    Err(Refusal::conflict("this gateway has not applied the group's latest version; see `ctl group show`"))
 }
 
 fn has_reported(name: &str, before: &BTreeMap<String, Report>, now: &BTreeMap<String, Report>) -> bool {

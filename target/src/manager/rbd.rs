@@ -10,7 +10,7 @@ use super::refusal::Refusal;
 use super::state::{Manager, Named};
 use crate::backend::Backend;
 use crate::backend::file::ParentFolders;
-use crate::ceph::{CephError, Image};
+use crate::ceph::Image;
 use crate::device::MediumChange;
 use crate::gateway::{GatewayError, GatewayLun};
 use crate::image::Disk as _;
@@ -84,7 +84,11 @@ impl Manager {
     ) -> Result<Vec<u16>, Refusal> {
         let mut having = Vec::new();
         for named in luns.into_iter().filter(|named| gateway_of(&named.lun).is_some()) {
-            if maintain(named.lun.clone(), Image::snapshots).await?.iter().any(|it| it.name == name) {
+            if maintain(named.lun.clone(), |lun| lun.maintain(Image::snapshots))
+                .await?
+                .iter()
+                .any(|it| it.name == name)
+            {
                 self.server.may_replace_content(&named.target, named.number, force)?;
                 having.push(named);
             }
@@ -162,11 +166,11 @@ impl Manager {
 
 async fn maintain<T: Send + 'static>(
     lun: Arc<PreparedLun>,
-    work: impl FnOnce(&Image) -> Result<T, CephError> + Send + 'static,
+    work: impl FnOnce(&GatewayLun) -> Result<T, String> + Send + 'static,
 ) -> Result<T, Refusal> {
     let working = tokio::task::spawn_blocking(move || {
         let gateway = gateway_of(&lun).ok_or_else(|| Refusal::failed("the LUN is not an RBD LUN"))?;
-        gateway.maintain(work).map_err(Refusal::conflict)
+        work(gateway).map_err(Refusal::conflict)
     });
     let Ok(done) = tokio::time::timeout(MAINTENANCE_TIMEOUT, working).await else {
         return Err(Refusal::failed(format!("{}. The change may still be made", GatewayError::Timeout)));
@@ -185,9 +189,23 @@ fn refuse_reverting(named: &Named, snapshot: Option<&str>) -> Result<(), Refusal
     }
 }
 
+/// Must precede a resize or a snapshot. Does nothing for a file.
+pub(crate) async fn prepare_change(named: &Named) -> Result<(), Refusal> {
+    refuse_reverting(named, None)?;
+    if gateway_of(&named.lun).is_some() && !named.lun.disk.geometry().read_only {
+        maintain(named.lun.clone(), GatewayLun::prepare_change).await?;
+    }
+    // The move may have interrupted a revert.
+    refuse_reverting(named, None)
+}
+
 /// Grows a LUN that another gateway owns.
 pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::LunChanged, Refusal> {
-    let resized = maintain(named.lun.clone(), move |image| Ok(Backend::resize(image, size).wait())).await?;
+    let resize =
+        move |image: &Image| Ok(image.has_exclusive_lock().then(|| Backend::resize(image, size).wait()));
+    let resized = maintain(named.lun.clone(), move |lun| lun.maintain(resize)).await?;
+    let resized =
+        resized.ok_or_else(|| Refusal::conflict("another gateway has just taken the LUN; try again"))?;
     resized.map_err(|error| Refusal::conflict(format!("{}: {error}", named.name())))?;
     // The owner publishes the size, from which the next increment starts.
     let deadline = tokio::time::Instant::now() + SIZE_TIMEOUT;
@@ -203,11 +221,7 @@ pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<
     for named in luns.into_iter().filter(|named| gateway_of(&named.lun).is_some()) {
         refuse_reverting(&named, Some(name))?;
         let name = name.to_owned();
-        let remove = move |image: &Image| match image.remove_snapshot(&name) {
-            Err(error) if error.is_not_found() => Ok(false),
-            removed => removed.map(|()| true),
-        };
-        match maintain(named.lun, remove).await {
+        match maintain(named.lun, move |lun| lun.remove_snapshot(&name)).await {
             Ok(removed) => numbers.extend(removed.then_some(named.number)),
             Err(refusal) if numbers.is_empty() => return Err(refusal),
             Err(refusal) => {
@@ -232,7 +246,7 @@ pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<mode
     if lun.disk.geometry().read_only {
         return Err(Refusal::conflict(format!("{} is served read-only", path.display())));
     }
-    refuse_reverting(named, None)?;
+    prepare_change(named).await?;
     let create = move |image: &Image| {
         let taken = image.snapshots()?;
         let is_free = |name: &String| taken.iter().all(|snapshot| snapshot.name != *name);
@@ -240,7 +254,7 @@ pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<mode
         let name = name.or_else(first_free).unwrap_or_default();
         image.create_snapshot(&name).map(|()| name)
     };
-    let name = maintain(lun, create).await?;
+    let name = maintain(lun, move |lun| lun.maintain(create)).await?;
     let parent = format!("{}@{name}", path.display()).into();
     Ok(model::Snapshot { lun: named.name(), path, parent, children: Vec::new() })
 }

@@ -137,6 +137,7 @@ api! {
         fn rados_write_op_create(Ptr, c_int, Str);
         fn rados_write_op_cmpxattr(Ptr, Str, u8, Str, usize);
         fn rados_write_op_setxattr(Ptr, Str, Str, usize);
+        fn rados_write_op_rmxattr(Ptr, Str);
         fn rados_write_op_write(Ptr, Str, usize, u64);
         fn rados_write_op_write_full(Ptr, Str, usize);
         fn rados_write_op_remove(Ptr);

@@ -93,6 +93,7 @@ pub(in super::super) enum Change<'a> {
     /// Fails with `ECANCELED` unless the attribute has this value.
     ExpectXattr(&'a str, &'a [u8]),
     SetXattr(&'a str, &'a [u8]),
+    RemoveXattr(&'a str),
     Write(u64, &'a [u8]),
     Replace(&'a [u8]),
     Remove,
@@ -217,6 +218,7 @@ impl IoCtx {
                         value.as_ptr().cast(),
                         value.len(),
                     ),
+                    Change::RemoveXattr(name) => (api.rados_write_op_rmxattr)(op, c_string(name)?.as_ptr()),
                     Change::SetXattr(name, value) => {
                         (api.rados_write_op_setxattr)(
                             op,

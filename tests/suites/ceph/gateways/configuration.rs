@@ -500,6 +500,19 @@ fn saved_access_reaches_every_gateway() {
     assert!(!site.ctl("b", &["group", "show"]).expect_success().contains(SECRETS[0]));
 }
 
+#[test]
+fn access_change_is_complete_or_undone() {
+    let Some(site) = Site::new() else { return };
+    let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
+    let mut revoked = site.login(&a, TWO, None).unwrap();
+    site.ctl("a", &["access", "revoke", TWO]).expect_success();
+    assert!(!site.ctl("a", &["session", "list"]).expect_success().contains(TWO));
+    revoked.until_closed();
+    site.pool.run("rados", &["-p", site.pool.name(), "rm", "lunkeep.group.site"]).expect_success();
+    assert!(site.ctl("a", &["access", "others", "allow"]).expect_failure().contains("undone"));
+    assert!(site.login(&a, TWO, None).is_none() && site.login(&a, ONE, None).is_some());
+}
+
 /// The shared state of the image d0.
 fn state(site: &Site) -> serde_json::Value {
     let id = site.pool.rbd_json(&["info", &site.pool.spec("d0")])["id"].as_str().unwrap().to_owned();

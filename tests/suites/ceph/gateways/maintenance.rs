@@ -133,3 +133,39 @@ fn repeated_revert_skips_finished_luns() {
         });
     }
 }
+
+#[test]
+fn revert_and_deletion_exclude_each_other() {
+    let Some(pool) = Pool::shared() else { return };
+    let group = Group::on(pool, 1);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    let mut peer = session(&group, 0);
+    assert_eq!(peer.write16(0, 0, &[2; 512], 512).status, 0);
+    let claims = group.object().replace(".lun.", ".claims.");
+    let record = |name: &str, value| group.rados(&["setxattr", &claims, name, value]).expect_success();
+    let ctl =
+        |action| PROGRAMS.target(["ctl", "--state", &group.folder.name("a"), "snapshot", action, "before"]);
+
+    // The records of another gateway that has just begun.
+    record("reverting", "before");
+    assert!(ctl("delete").expect_failure().contains("has not ended"));
+    record("reverting", "");
+    let id = &group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)])[0]["id"];
+    record(&format!("deleting.{id}"), "1");
+    assert!(ctl("revert").expect_failure().contains("is being deleted"));
+    assert_eq!(read(&mut peer, 0), Some(2));
+    ctl("delete").expect_success();
+    assert!(!group.rados(&["listxattr", &claims]).expect_success().contains("deleting"));
+}
+
+#[test]
+fn only_owner_changes_image_without_lock() {
+    let Some(pool) = Pool::shared() else { return };
+    pool.rbd(&["create", "--size", "4M", "--image-feature", "layering", &pool.spec(IMAGE)]);
+    let group = Group::on(pool, 2);
+    let owner = group.pin();
+    for (at, words) in [(1 - owner, &["lun", "grow", "0", "8M"][..]), (owner, &["lun", "snapshot", "0"])] {
+        group.ctl(at, words);
+        assert_eq!(group.ctl(at, &["status"])["targets"][0]["luns"][0]["gateway"]["owner"], NAMES[at]);
+    }
+}
