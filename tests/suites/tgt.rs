@@ -5,6 +5,7 @@ mod tgt {
     mod advice;
     mod callers;
     mod equivalence;
+    mod failures;
     mod fences;
     mod front_end;
     mod rig;

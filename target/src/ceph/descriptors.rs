@@ -3,9 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::process::{Resource, getrlimit};
-
 use super::{CephError, Result};
+use crate::store::files::descriptors::usage;
 
 /// For a client's event loop and its first connections.
 const PER_CLIENT: u64 = 24;
@@ -20,12 +19,7 @@ pub(super) struct Reservation(());
 impl Reservation {
     pub(super) fn take() -> Result<Self> {
         let (clients, reservation) = (STARTING.fetch_add(1, Ordering::SeqCst) + 1, Self(()));
-        let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(reservation) };
-        let open = match std::fs::read_dir("/proc/self/fd") {
-            Ok(entries) => entries.count() as u64,
-            Err(error) if error.raw_os_error() == Some(libc::EMFILE) => limit,
-            Err(_) => 0,
-        };
+        let Some((open, limit)) = usage() else { return Ok(reservation) };
         let needed = open + clients * PER_CLIENT + SPARE;
         if needed > limit {
             return Err(CephError::new(format!(

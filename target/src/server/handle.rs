@@ -309,6 +309,8 @@ impl ServerHandle {
                 let Some(port) = &session.target else { continue };
                 let nexus = topology.nexus(&session.initiator, port);
                 if let Ok(target) = topology.target(target) {
+                    // A revoked session must not get the next LUN with this number.
+                    settings::readmit(session, target);
                     session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
                 }
             }

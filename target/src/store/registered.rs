@@ -17,9 +17,22 @@ use super::lun_folder::make_folder;
 use super::lun_state::{LunStateError, LunStateStore, SwapTicket};
 use crate::device::reservation::Record;
 
-/// The empty file that exists while the LUN `naa` has registrations.
+/// The file that exists while the LUN `naa` has registrations. Its length is the sequence number of the
+/// reservation record: a length changes atomically, and on a full disk too.
 pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
     root.join("registered").join(naa.to_string())
+}
+
+/// Whether the state of `naa` in `folder` is a copy from before its last marked change.
+#[cfg(feature = "cli")]
+pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> bool {
+    use super::reservations::{FileState, file_in};
+    let marked = mark_of(root, naa).metadata().map_or(0, |mark| mark.len());
+    FileState::new(file_in(folder), naa).load().is_ok_and(|(_, version)| version.0 < marked)
+}
+
+fn open(mark: &Path) -> std::io::Result<File> {
+    File::options().append(true).create(true).open(mark)
 }
 
 /// The store of one of `tgtd`'s LUNs.
@@ -43,9 +56,18 @@ impl MarkedState {
             return Ok(());
         }
         make_folder(&HostFiles, folder)?;
-        let made = File::create(mark).and_then(|_| File::open(folder)?.sync_all());
+        let made = open(mark).map(drop).and_then(|()| File::open(folder)?.sync_all());
         self.is_synced.store(made.is_ok(), Ordering::Relaxed);
         made.map_err(StoreError::host("create", mark))
+    }
+
+    /// The record is in force already, so a failure is only logged.
+    fn set_version(&self, version: SwapTicket) {
+        let Some(mark) = &self.mark else { return };
+        if let Err(error) = open(mark).and_then(|file| file.set_len(version.0).and_then(|()| file.sync_all()))
+        {
+            tracing::warn!(%error, "cannot update {}", mark.display());
+        }
     }
 
     /// A mark that stays costs only a needless refusal.
@@ -63,7 +85,8 @@ impl LunStateStore for MarkedState {
         let loaded = self.store.load();
         match &loaded {
             Ok((record, _)) if record.registrations.is_empty() => self.clear(),
-            _ => self.set()?,
+            Ok((_, version)) => self.set().map(|()| self.set_version(*version))?,
+            Err(_) => self.set()?,
         }
         loaded
     }
@@ -82,8 +105,10 @@ impl LunStateStore for MarkedState {
             self.set()?;
         }
         let swapped = self.store.compare_and_swap_if(expected, record, wanted)?;
-        if swapped.is_some() && record.registrations.is_empty() {
-            self.clear();
+        match swapped {
+            Some(_) if record.registrations.is_empty() => self.clear(),
+            Some(version) => self.set_version(version),
+            None => {}
         }
         Ok(swapped)
     }

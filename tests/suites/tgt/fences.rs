@@ -192,3 +192,43 @@ fn file_is_free_once_another_has_its_name() {
     rig.ok(&add("lab/disk"));
     rig.ok("-m lu -o new -t 1 -l 2 -b lab/earlier");
 }
+
+#[test]
+fn older_copy_of_the_state_is_refused() {
+    let mut rig = lab();
+    assert!(
+        rig.command("cp")
+            .arg("-a")
+            .args(["lab", "copy"].map(|it| rig.folder.file(it)))
+            .status()
+            .unwrap()
+            .success()
+    );
+    reserve(&rig);
+    restart(&mut rig);
+    fs::remove_dir_all(rig.folder.file("lab")).unwrap();
+    rename(&rig, "copy", "lab");
+    let error = rig.adm(&add("lab/disk")).expect_failure();
+    assert!(error.contains("older copy"), "{error}");
+    fs::remove_file(error.split_whitespace().last().unwrap()).unwrap();
+    rig.ok(&add("lab/disk"));
+    assert!(!is_fenced(&rig));
+}
+
+#[test]
+fn loop_device_locks_its_file() {
+    let rig = Rig::ours();
+    let file = rig.disk("disk");
+    let Some(device) = Loop::with(&file, "--offset 4096") else { return };
+    let resize = |path: &str| {
+        lunkeep_tests::programs!().target(["image", "resize", "-f", "raw", "--size", "32M", path])
+    };
+    rig.serve("disk");
+    assert!(resize(&device.0).expect_failure().contains("is in use"));
+    rig.ok(DELETE);
+    rig.ok(&add(&device.0));
+    assert!(resize(&rig.folder.name("disk")).expect_failure().contains("is in use"));
+    rig.ok(DELETE);
+    fs::remove_file(file).unwrap();
+    rig.refused(&add(&device.0), "was deleted");
+}

@@ -321,7 +321,7 @@ fn failed_update_leaves_lun_served() {
     let before = rig.ok("-m target -o show");
     for (line, reason) in [
         ("-m lu -o update -t 1 -l 1 --params scsi_id=abc", "invalid request"),
-        ("-m lu -o update -t 1 -l 1 --params readonly=1,lbppbe=0", "lbppbe=0 is not supported"),
+        ("-m lu -o update -t 1 -l 1 --params vendor_id=x,lbppbe=0", "lbppbe=0 is not supported"),
         ("-m lu -o update -t 1 -l 1 --params thin_provisioning=0", "isn't supported"),
         ("-m lu -o update -t 1 -l 1 --params online=0", "only a removable LUN"),
         ("-m lu -o new -t 1 -l 3 -b disk", "invalid request"),

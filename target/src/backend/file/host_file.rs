@@ -209,8 +209,12 @@ impl HostFile {
             }
         }
         let metadata = file.metadata().map_err(io)?;
-        let device =
-            metadata.file_type().is_block_device().then(|| Device::of(&file)).transpose().map_err(io)?;
+        let device = metadata
+            .file_type()
+            .is_block_device()
+            .then(|| Device::of(&file, path, access))
+            .transpose()
+            .map_err(io)?;
         disable_atime(&file);
         let mut found = Self::unlocked(file, path);
         (found.device, found.id) = (device, Some(ImageId::of(&metadata)));

@@ -23,6 +23,7 @@ use rustix::fs::{FlockOperation, flock, fstatfs, statfs};
 use rustix::io::Errno;
 use rustix::process::{FlockOffsetType, FlockType};
 
+use super::extent::{self, Extent};
 use crate::image::Access;
 use crate::store::replace::{is_smb, probe};
 
@@ -91,6 +92,37 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
         return Ok(false);
     }
     Ok(access == Access::ReadWrite || !qemu_may_write(file))
+}
+
+/// A lock on the part of a file that a loop device exposes.
+#[derive(Debug)]
+pub(super) struct BackingLock(File);
+
+impl BackingLock {
+    /// `None` for other devices, and if the file cannot be opened. Fails on a conflict.
+    pub(super) fn take(device: &Path, access: Access) -> io::Result<Option<Self>> {
+        let Some(Extent { file: Some(path), bytes, .. }) = extent::identify(device) else { return Ok(None) };
+        // SMB's locks are mandatory, and would fail the device's own I/O.
+        if is_smb(statfs(&path)) {
+            return Ok(None);
+        }
+        let writes = access == Access::ReadWrite;
+        let Ok(file) = File::options().read(true).write(writes).open(&path) else { return Ok(None) };
+        let kind = if writes { FlockType::WriteLock } else { FlockType::ReadLock };
+        let [start, len] =
+            [bytes.start, bytes.end.saturating_sub(bytes.start)].map(|it| it.try_into().unwrap_or(0));
+        if taken(lock(&file, (kind, start, len)))? {
+            return Ok(Some(Self(file)));
+        }
+        let reason = format!("it shares blocks with {}, which is in use", path.display());
+        Err(io::Error::new(io::ErrorKind::ResourceBusy, reason))
+    }
+}
+
+impl Drop for BackingLock {
+    fn drop(&mut self) {
+        release(&self.0);
+    }
 }
 
 /// Releases the locks. Closing the file is not enough while a child process that is being spawned still holds

@@ -3,6 +3,7 @@
 pub(crate) mod bounded;
 #[doc(hidden)]
 pub mod environment;
+pub(crate) mod extent;
 #[doc(hidden)]
 pub mod host_children;
 #[doc(hidden)]

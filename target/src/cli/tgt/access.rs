@@ -29,6 +29,8 @@ pub(super) struct Rules {
     pub(super) names: Vec<String>,
     pub(super) incoming: Vec<Account>,
     pub(super) outgoing: Option<Account>,
+    /// Its only incoming account was refused. Callers that ignore errors would go on to open it without CHAP.
+    pub(super) lacks_account: bool,
 }
 
 /// An initiator entry of the control API.
@@ -64,6 +66,11 @@ impl Rules {
     }
 
     pub(super) fn bind(&mut self, address: Option<String>, name: Option<String>, bind: bool) -> Result<()> {
+        if bind && self.lacks_account {
+            return Err(Error::invalid(
+                "the target's account was refused; bind another one first, or delete the target",
+            ));
+        }
         for (list, item) in [(&mut self.addresses, address), (&mut self.names, name)] {
             let Some(item) = item else { continue };
             match (list.contains(&item), bind) {

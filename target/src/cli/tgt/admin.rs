@@ -1,8 +1,8 @@
 //! Runs the requests of `tgtadm`.
 //!
 //! The server decides what exists, whatever is recorded here.
-//! Requests for one target id run one at a time. The records are never locked while storage is accessed, so
-//! a hung disk blocks only its own target.
+//! Each target id has two queues, whose requests run one at a time. The records are never locked while storage
+//! is accessed, so a hung disk blocks only changes to the LUNs of its own target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,9 +20,15 @@ use super::luns::{self, Unit};
 use super::show::{self, ShownTarget};
 use super::wire::Reply;
 use crate::manager::health;
+use crate::store::files::descriptors;
 
 /// The only address that may log in to an offline target. No TCP connection comes from it.
 const NO_ADDRESS: &str = "255.255.255.255";
+
+const READ_ONLY: &str = "readonly=1";
+
+/// File descriptors that new LUNs leave for logins and for `tgtadm`, each call of which takes several.
+const DESCRIPTORS_KEPT: u64 = 64;
 
 /// How long `delete` waits for sessions that are just ending, such as after a logout.
 const LOGOUT_WAIT: Duration = Duration::from_millis(300);
@@ -61,8 +67,8 @@ struct Records {
     targets: BTreeMap<u32, Target>,
     accounts: Vec<Account>,
     discovery: Rules,
-    /// The target ids with a running request.
-    busy: BTreeSet<u32>,
+    /// The queues with a running request.
+    busy: BTreeSet<Queue>,
     stopping: bool,
 }
 
@@ -97,12 +103,19 @@ pub(super) struct Admin {
     nop: Nop,
     debug: bool,
     records: Mutex<Records>,
-    /// Signalled when a target id is no longer busy.
+    /// Signalled when a queue is no longer busy.
     idle: Condvar,
 }
 
-/// Keeps other requests for a target id waiting.
-struct Turn<'a>(&'a Admin, u32);
+/// The requests for one target id that may wait for storage, or its others.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Queue {
+    Storage(u32),
+    Access(u32),
+}
+
+/// Keeps the other requests of a queue waiting.
+struct Turn<'a>(&'a Admin, Queue);
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
@@ -120,10 +133,10 @@ impl Admin {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn turn(&self, tid: u32) -> Turn<'_> {
-        let waited = self.idle.wait_while(self.records(), |records| records.busy.contains(&tid));
-        waited.unwrap_or_else(PoisonError::into_inner).busy.insert(tid);
-        Turn(self, tid)
+    fn turn(&self, queue: Queue) -> Turn<'_> {
+        let waited = self.idle.wait_while(self.records(), |records| records.busy.contains(&queue));
+        waited.unwrap_or_else(PoisonError::into_inner).busy.insert(queue);
+        Turn(self, queue)
     }
 
     /// The records without the targets that are no longer served, and the server's status.
@@ -141,7 +154,17 @@ impl Admin {
     /// `directory` is the caller's working directory.
     pub(super) fn run(&self, request: Request, directory: Option<&Path>, reply: &mut Reply) -> Result<()> {
         let _turn = match request {
-            Request::Target(tid, _) | Request::BindAccount { tid: Some(tid), .. } => Some(self.turn(tid)),
+            Request::Target(
+                tid,
+                TargetOp::New { .. }
+                | TargetOp::Delete { .. }
+                | TargetOp::NewLun(..)
+                | TargetOp::UpdateLun(..)
+                | TargetOp::DeleteLun(_),
+            ) => Some(self.turn(Queue::Storage(tid))),
+            Request::Target(tid, _) | Request::BindAccount { tid: Some(tid), .. } => {
+                Some(self.turn(Queue::Access(tid)))
+            }
             _ => None,
         };
         let (mut records, status) = self.current()?;
@@ -194,10 +217,15 @@ impl Admin {
                     Some(tid) => records.target(tid).map(|own| (Some(&*own.name), &mut own.rules))?,
                     None => (None, &mut records.discovery),
                 };
-                rules.change(&self.api, name, |rules| {
+                let bound = rules.change(&self.api, name, |rules| {
                     rules.bind_account(&account?, outgoing, bind)?;
                     clash.map_or(Ok(()), Err)
-                })?;
+                });
+                if bind && !outgoing {
+                    rules.lacks_account |= matches!(bound, Err(Error::Invalid(_)));
+                    rules.lacks_account &= rules.incoming.is_empty();
+                }
+                bound?;
             }
         }
         Ok(())
@@ -205,12 +233,20 @@ impl Admin {
 
     fn update_system(&self, key: &str, value: &str) -> Result<()> {
         match (key, value) {
-            ("State", "offline") => self.api.post("/v1/drain", &json!({})),
+            ("State", "offline") => {
+                self.api.post("/v1/drain", &json!({}))?;
+                self.api.status()?.targets.iter().try_for_each(|target| self.end_sessions(&target.name))
+            }
             ("State", "ready") => self.api.post("/v1/drain", &json!({ "off": true })),
             ("debug", "on" | "off") if (value == "on") == self.debug => Ok(()),
             ("iSNS" | "iSNSAccessControl", "Off") => Ok(()),
             _ => Err(Error::unsupported(format_args!("the system parameter {key}={value}"))),
         }
+    }
+
+    /// Stops all I/O of an offline target, whose commands tgt holds back. Fails while a write can still land.
+    fn end_sessions(&self, target: &str) -> Result<()> {
+        self.api.post("/v1/sessions/logout", &json!({ "target": target, "within": 0 }))
     }
 
     fn delete_account(&self, records: &mut Records, user: &str) -> Result<()> {
@@ -320,16 +356,13 @@ impl Admin {
                         (vec![NO_ADDRESS.into()], Some(served.allow_from.clone().unwrap_or_default()))
                     }
                     ("ready", Some(before)) => (before, None),
-                    ("offline" | "ready", _) => return Ok(()),
+                    ("offline", Some(_)) => return self.end_sessions(&served.name),
+                    ("ready", None) => return Ok(()),
                     _ => return Err(Error::invalid("the state is ready or offline")),
                 };
                 self.api.post("/v1/access", &json!({ "target": served.name, "allow_from": filter }))?;
                 self.records().target(tid)?.offline = offline;
-                if value == "offline" {
-                    // tgt holds back the commands of an offline target, so end its sessions to stop all I/O.
-                    self.api.post("/v1/sessions/logout", &json!({ "target": served.name, "within": 0 }))?;
-                }
-                Ok(())
+                if value == "offline" { self.end_sessions(&served.name) } else { Ok(()) }
             }
             _ => keys::update(&self.api, &served.name, key, value),
         }
@@ -344,6 +377,11 @@ impl Admin {
         backing: Backing,
         directory: Option<&Path>,
     ) -> Result<Option<String>> {
+        if descriptors::usage().is_some_and(|(open, limit)| open + DESCRIPTORS_KEPT > limit) {
+            return Err(Error::invalid(
+                "too few file descriptors are left; raise tgtd's limit (LimitNOFILE, ulimit -n)",
+            ));
+        }
         let mut unit = Unit::new(tid, number, backing, directory, &self.state)?;
         let note = unit.add(&self.api, name)?;
         self.records().target(tid)?.units.insert(unit.number, unit);
@@ -354,6 +392,10 @@ impl Admin {
         let unit = self.records().target(tid)?.units.get(&served.lun.number).cloned();
         let mut unit = unit.filter(|unit| unit.is(&served.lun)).ok_or(Error::Missing("logical unit"))?;
         let updated = unit.update(&self.api, name, params, served);
+        // Callers that ignore errors must not be left with a writable LUN because of another parameter.
+        if updated.is_err() && params != READ_ONLY && params.split(',').any(|param| param == READ_ONLY) {
+            drop(unit.update(&self.api, name, READ_ONLY, served));
+        }
         self.records().target(tid)?.units.insert(unit.number, unit);
         updated
     }

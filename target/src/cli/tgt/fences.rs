@@ -18,13 +18,13 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
-use super::devices::{self, Extent};
 use super::index::{Holder, Index, Name, set_link};
 use super::replaced;
+use crate::backend::file::extent::{self, Extent};
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
 use crate::store::record::hex;
-use crate::store::registered::mark_of;
+use crate::store::registered::{is_outdated, mark_of};
 use crate::store::{LunFolder, Naa, StateLocation};
 
 /// The most that is read of a device to see whether it is new.
@@ -53,7 +53,7 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) fn find(root: &Path, path: &Path) -> io::Result<Self> {
-        let (metadata, found) = (path.metadata()?, devices::identify(path));
+        let (metadata, found) = (path.metadata()?, extent::identify(path));
         let is_identified = found.is_some();
         let (key, base, bytes, file) = match found {
             Some(Extent { name, base, bytes, file }) => (key_of(&name), key_of(&base), bytes, file),
@@ -62,6 +62,12 @@ impl Store {
                 (key.clone(), key, 0..u64::MAX, None)
             }
         };
+        if file.as_ref().is_some_and(|file| file.to_string_lossy().ends_with(" (deleted)") && !file.exists())
+        {
+            return Err(io::Error::other(
+                "its backing file was deleted, so earlier reservations cannot be found",
+            ));
+        }
         let opened_as =
             if metadata.is_file() { path.canonicalize()? } else { root.join("devices").join(&key) };
         let location = StateLocation::BesideImage.or_fallback(path, Some(root));
@@ -104,6 +110,15 @@ impl Store {
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
         self.check_extent()?;
         self.may_take(name)?;
+        if let Some((folder, identity)) = LunFolder::state_in(&self.folder)
+            && is_outdated(&self.root, &folder, identity.naa)
+        {
+            return Err(io::Error::other(format!(
+                "its state is an older copy, which lacks later persistent reservations. Put the current state back; \
+                 or to do without them, delete {}",
+                mark_of(&self.root, identity.naa).display()
+            )));
+        }
         if LunFolder::registered_in(&self.folder).is_none()
             || replaced::set_aside(&self.opened_as, &self.location)?
         {

@@ -9,7 +9,6 @@ mod admin;
 mod advice;
 mod api;
 mod args;
-mod devices;
 mod error;
 mod fences;
 mod index;

@@ -108,7 +108,7 @@ impl Excluded {
 }
 
 /// Updates the grant of a session. Returns whether each of its connections would be admitted on the same terms.
-fn readmit(session: &SessionHandle, target: &Target) -> bool {
+pub(super) fn readmit(session: &SessionHandle, target: &Target) -> bool {
     let mut peers = session.peers();
     if peers.is_empty() {
         peers.push(session.origin.peer.ip());

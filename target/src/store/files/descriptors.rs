@@ -40,6 +40,18 @@ pub(crate) fn is_scarce(descriptor: &impl AsRawFd) -> bool {
     getrlimit(Resource::Nofile).current.is_some_and(|limit| number + KEPT_FOR_LOGINS > limit)
 }
 
+/// The number of open descriptors and their limit, if there is one.
+#[cfg(feature = "cli")]
+pub(crate) fn usage() -> Option<(u64, u64)> {
+    let limit = getrlimit(Resource::Nofile).current?;
+    let open = match std::fs::read_dir("/proc/self/fd") {
+        Ok(entries) => entries.count() as u64,
+        Err(error) if exhausted(&error) => limit,
+        Err(_) => 0,
+    };
+    Some((open, limit))
+}
+
 /// Whether the process or the host is out of descriptors.
 fn exhausted(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))

@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{SeekFrom, ioctl_blksszget, major, minor, seek};
 
-use crate::image::Deallocation;
+use crate::backend::file::host_lock::BackingLock;
+use crate::image::{Access, Deallocation};
 
 /// An open block device.
 #[derive(Debug)]
@@ -23,16 +24,18 @@ pub(super) struct Device {
     /// Logical sector size in bytes.
     pub(super) sector: u32,
     pub(super) deallocation: Deallocation,
+    _backing: Option<BackingLock>,
 }
 
 impl Device {
-    pub(super) fn of(file: &File) -> io::Result<Self> {
+    pub(super) fn of(file: &File, path: &Path, access: Access) -> io::Result<Self> {
         let number = file.metadata()?.rdev();
         let sysfs = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
         Ok(Self {
             len: AtomicU64::new(seek(file, SeekFrom::End(0))?),
             sector: ioctl_blksszget(file)?,
             deallocation: deallocation(&sysfs),
+            _backing: BackingLock::take(path, access)?,
         })
     }
 

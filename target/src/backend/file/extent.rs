@@ -17,15 +17,15 @@ const SECTOR: u64 = 512;
 
 /// Where a file or device stores its data.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Extent {
+pub(crate) struct Extent {
     /// Unique to it.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The name of what lies below all its partitions and loop devices.
-    pub(super) base: String,
+    pub(crate) base: String,
     /// Its part of that.
-    pub(super) bytes: Range<u64>,
+    pub(crate) bytes: Range<u64>,
     /// The path of the base, if that is a file.
-    pub(super) file: Option<PathBuf>,
+    pub(crate) file: Option<PathBuf>,
 }
 
 impl Extent {
@@ -42,7 +42,7 @@ impl Extent {
 }
 
 /// `None` for a device that the kernel does not identify.
-pub(super) fn identify(path: &Path) -> Option<Extent> {
+pub(crate) fn identify(path: &Path) -> Option<Extent> {
     let found = path.metadata().ok()?;
     if found.is_file() {
         // Without a creation time, inode numbers repeat between file systems.
@@ -66,7 +66,15 @@ fn in_sysfs(device: &Path) -> Option<Extent> {
         return Some(whole.part(&format!("from sector {start}"), offset, len));
     }
     if let Some(file) = read("loop/backing_file") {
-        let (whole, offset) = (identify(file.as_ref())?, number("loop/offset")?);
+        // The file may be deleted or in another mount namespace. `diskseq` counts attachments (Linux 5.15).
+        let attachment = || {
+            let boot = procfs::sys::kernel::random::boot_id().ok()?;
+            Some(Extent::whole(
+                format!("loop-{}-{}", boot.trim(), number("diskseq")?),
+                Some(file.clone().into()),
+            ))
+        };
+        let (whole, offset) = (identify(file.as_ref()).or_else(attachment)?, number("loop/offset")?);
         return Some(whole.part(&format!("from byte {offset}"), offset, number("loop/sizelimit")?));
     }
     UNIQUE.into_iter().find_map(|name| Some(Extent::whole(format!("{name} {}", read(name)?), None)))
