@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Format;
-
 /// Quotes a word for a POSIX shell.
 pub(crate) fn shell(word: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"%+,-./:=@_".contains(&b);
@@ -37,23 +35,27 @@ fn serve_copy(path: &Path, options: &str) -> String {
 }
 
 /// Advice on serving an image that can only be read.
-pub(crate) fn serve_unwritable(path: &Path) -> String {
-    let read_only = serve(&format!("{},ro", value(path)));
+pub(crate) fn serve_unwritable(path: &Path, format: &str) -> String {
+    let read_only = serve(&format!("{}{},ro", value(path), format_option("format", format, path)));
     format!(
         "serve a writable copy with {}, or the file itself read-only with {read_only}",
-        serve_copy(path, "")
+        serve_copy(path, &format_option("from_format", format, path))
     )
 }
 
 /// Advice on serving a qcow2 image, whatever its extension.
 pub(crate) fn serve_qcow2(path: &Path) -> String {
-    let named = Format::of_extension(path) == Some(Format::Qcow2);
-    let (from_format, format) = if named { ("", "") } else { (",from_format=qcow2", ",format=qcow2") };
     format!(
-        "serve it with {}, or a copy with {}",
-        serve(&format!("{}{format}", value(path))),
-        serve_copy(path, from_format)
+        "serve it with {}, or a copy with {}, which a compressed image needs",
+        serve(&format!("{}{}", value(path), format_option("format", "qcow2", path))),
+        serve_copy(path, &format_option("from_format", "qcow2", path))
     )
+}
+
+/// `,KEY=FORMAT`, unless that is the extension of `path`.
+fn format_option(key: &str, format: &str, path: &Path) -> String {
+    let is_named = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(format));
+    if is_named { String::new() } else { format!(",{key}={format}") }
 }
 
 /// Advice on serving a flat VMDK image.

@@ -160,7 +160,7 @@ impl DiskFormat {
         env: &Arc<dyn Environment>,
     ) -> Result<Layout, OpenError> {
         match self {
-            Self::Qemu(QemuFormat::Qcow2) | Self::Builtin(Format::Qcow2) => qcow2::layout(&**file),
+            Self::Qemu(QemuFormat::Qcow2) | Self::Builtin(Format::Qcow2) => qcow2::layout(&**file, access),
             Self::Qemu(QemuFormat::Vmdk) => vmdk::layout(&**file, access),
             Self::Qemu(QemuFormat::Vdi) => vdi::layout(&**file, access),
             Self::Builtin(Format::Raw) | Self::Nbd => Ok(Layout::default()),

@@ -1,4 +1,4 @@
-//! Requests that cover part of a qcow2 cluster, which QEMU extends to data that they do not name.
+//! Safeguards against the ways in which QEMU's qcow2 driver damages data that a request does not name.
 
 use lunkeep_tests::wire::{opcode, rw16};
 
@@ -67,4 +67,58 @@ fn interrupted_overwrite_keeps_flushed_data() {
         let target = Target::serve(PROGRAMS, ["--disk", &folder.name("a.qcow2")]);
         assert!(login(&target, 1).read16(0, flushed, 1, 512).data == [7; 512], "subclusters {subclusters}");
     }
+}
+
+#[test]
+fn unmap_is_stored_before_its_cluster_can_be_reused() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&[create(&folder, "a.qcow2", "8M")]);
+    let is_mapped = || {
+        qemu(
+            &folder,
+            "qemu-img map --output=json --image-opts driver=qcow2,file.filename=a.qcow2,file.locking=off",
+        )
+        .expect_success()
+        .contains("offset")
+    };
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    assert!(is_mapped());
+    formats::unmap_first_cluster(&mut lab.peer);
+    assert!(!is_mapped());
+}
+
+#[test]
+fn lazy_refcounts_are_off() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    qemu(&folder, "qemu-img create -f qcow2 -o lazy_refcounts=on a.qcow2 8M").expect_success();
+    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    assert_eq!(fs::read(folder.file("a.qcow2")).unwrap()[79] & 1, 0, "the dirty bit");
+}
+
+#[test]
+fn compressed_image_is_written_only_as_a_copy_or_overlay() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("sample.raw", sample());
+    qemu(&folder, "qemu-img convert -c -f raw -O qcow2 sample.raw cloud.img").expect_success();
+    let error = refusal(&["--disk", &folder.name("cloud.img,format=qcow2")]);
+    let advised =
+        Vec::from_iter(error.split('`').filter_map(|it| it.strip_prefix("lunkeep-target serve --disk ")));
+    assert!(error.contains("compressed clusters") && advised.len() == 2, "{error}");
+    for disk in advised {
+        let mut lab = Lab::serve(&[disk.to_owned()]);
+        assert!(read_all(&mut lab.peer, 8 * MIB) == sample(), "{disk}");
+        lab.stop();
+    }
+    qemu(&folder, "qemu-img create -f qcow2 -b cloud.img -F qcow2 vm.qcow2").expect_success();
+    formats::exercise(&mut Lab::serve(&[folder.name("vm.qcow2")]).peer, &mut sample());
 }

@@ -345,7 +345,7 @@ fn bad_cluster_fails_only_its_read() {
     let frame = image.windows(4).position(|magic| magic == b"\x28\xb5\x2f\xfd").unwrap();
     image[frame] = 0;
     folder.write("a.qcow2", image);
-    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    let mut lab = Lab::serve(&[folder.name("a.qcow2,ro")]);
     assert_eq!(lab.read(0), Err(READ_ERROR));
     assert_eq!(lab.peer.read_blocks(0, 1024, 1, 512).data, [1; 512]);
     lab.stop();

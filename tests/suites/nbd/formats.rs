@@ -6,7 +6,7 @@ use super::*;
 const WRITABLE: [(&str, &str); 10] = [
     ("plain.qcow2", "-O qcow2"),
     ("old.qcow2", "-O qcow2 -o compat=0.10"),
-    ("zstd.qcow2", "-O qcow2 -c -o compression_type=zstd"),
+    ("zstd.qcow2", "-O qcow2 -o compression_type=zstd"),
     ("subclusters.qcow2", "-O qcow2 -o extended_l2=on"),
     ("lazy.qcow2", "-O qcow2 -o lazy_refcounts=on"),
     ("sparse.vmdk", "-O vmdk"),
@@ -103,6 +103,11 @@ fn backing_files_are_read_and_locked() {
     }
 }
 
+pub(super) fn unmap_first_cluster(peer: &mut Peer) {
+    let list = [&[0, 22, 0, 16, 0, 0, 0, 0][..], &[0; 8], &128_u32.to_be_bytes(), &[0; 4]].concat();
+    assert_eq!(sense(&peer.command_out(0, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list)), None);
+}
+
 #[test]
 fn unmap_frees_clusters() {
     if !has_qemu() {
@@ -117,8 +122,7 @@ fn unmap_frees_clusters() {
     };
     assert_eq!(lab.write(0, 1), None);
     assert_eq!(status(&mut lab.peer), (0, 128));
-    let list = [&[0, 22, 0, 16, 0, 0, 0, 0][..], &[0; 8], &128_u32.to_be_bytes(), &[0; 4]].concat();
-    assert_eq!(sense(&lab.peer.command_out(0, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list)), None);
+    unmap_first_cluster(&mut lab.peer);
     assert_eq!(status(&mut lab.peer), (1, 16384));
     lab.stop();
 }

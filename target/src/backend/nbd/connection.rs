@@ -177,13 +177,14 @@ impl Connection {
     /// `None` if the connection is to end.
     fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<bool> {
         let (mut state, mut writes) = (self.lock(), false);
+        let is_exclusive = |job: &Job| job.is_exclusive(&self.export);
         while state.end.is_none() {
             while state.in_flight < self.server.queue_depth()
                 && (state.in_flight == 0
-                    || !(state.is_exclusive || state.queued.front().is_some_and(Job::is_exclusive)))
+                    || !(state.is_exclusive || state.queued.front().is_some_and(is_exclusive)))
                 && let Some(mut job) = state.queued.pop_front()
             {
-                state.is_exclusive = job.is_exclusive();
+                state.is_exclusive = is_exclusive(&job);
                 if let Action::Flush { covers, .. } = &mut job.action {
                     *covers = state.changes;
                     writes |= state.changes > state.flushed;

@@ -109,8 +109,21 @@ impl Job {
 
     /// Whether no other request may be in flight. QEMU extends a zeroing to a whole qcow2 cluster whose rest
     /// reads as zero, and can free that under a concurrent write (`qcow2_co_pwrite_zeroes`).
-    pub(super) const fn is_exclusive(&self) -> bool {
-        matches!(self.action, Action::Zero { .. })
+    pub(super) const fn is_exclusive(&self, export: &Export) -> bool {
+        matches!(self.action, Action::Zero { .. }) || self.frees_clusters(export)
+    }
+
+    /// QEMU reuses a qcow2 cluster while the file still maps it to its old place. So a request that frees one
+    /// is synced before any other is sent.
+    const fn frees_clusters(&self, export: &Export) -> bool {
+        match (&self.action, export.cluster) {
+            (Action::Zero { may_unmap, .. }, Some(_)) => *may_unmap,
+            // The last cluster may be short.
+            (Action::Trim { .. }, Some(cluster)) => {
+                self.len() >= cluster as u64 || self.range.end == export.size
+            }
+            _ => false,
+        }
     }
 
     /// Whether the server syncs its storage for the current request.
@@ -118,11 +131,7 @@ impl Job {
         match self.action {
             Action::Flush { .. } => true,
             Action::Write { fua, .. } => fua && export.has(transmission::SEND_FUA),
-            // A freed cluster must not be reused while the file still maps it here.
-            Action::Zero { may_unmap: true, .. } => {
-                export.cluster.is_some() && export.has(transmission::SEND_FUA)
-            }
-            _ => false,
+            _ => self.frees_clusters(export) && export.has(transmission::SEND_FUA),
         }
     }
 

@@ -103,6 +103,10 @@ impl Chain {
             if matches!(driver, "qcow2" | "vmdk") {
                 node["backing"] = backing;
             }
+            if driver == "qcow2" {
+                // With them, QEMU does not sync a new cluster before it writes the table that maps it.
+                node["lazy-refcounts"] = false.into();
+            }
             if !extents.is_empty() {
                 node["extents"] = vec![json!({ "locking": "off" }); extents.len()].into();
             }

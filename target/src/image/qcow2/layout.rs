@@ -3,11 +3,21 @@
 use super::length::SUBCLUSTERS_PER_CLUSTER;
 use super::{EXTENDED_L2, Header, Tail};
 use crate::image::qemu::{Layout, Parent};
-use crate::image::{BlockFile, OpenError};
+use crate::image::{Access, BlockFile, Format, OpenError, OpenErrorKind};
 
-pub(in crate::image) fn layout(file: &dyn BlockFile) -> Result<Layout, OpenError> {
+pub(in crate::image) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, OpenError> {
     let header = Header::read(file)?;
-    header.check_length(file, Tail::MayBeShort)?;
+    let has_compressed = header.check_length(file, Tail::MayBeShort)?;
+    // A write frees the compressed cluster, which QEMU may reuse while the file still maps it.
+    if has_compressed && access == Access::ReadWrite {
+        let detail = "QEMU could destroy them if it is interrupted while writing";
+        return Err(OpenError::new(
+            OpenErrorKind::NotWritable,
+            Some(Format::Qcow2),
+            "compressed clusters",
+            detail.to_owned(),
+        ));
+    }
     let parent =
         header.backing.map(|backing| Parent { name: backing.name, format: backing.format, id: None });
     let parts = if header.features & EXTENDED_L2 == 0 { 1 } else { SUBCLUSTERS_PER_CLUSTER };

@@ -21,8 +21,16 @@ pub(super) enum Tail {
     Complete,
 }
 
-/// The offset of an L2 table or data cluster that the file lacks.
-pub(super) fn missing_cluster(file: &dyn BlockFile, header: &Header, tail: Tail) -> io::Result<Option<u64>> {
+/// What the active L2 tables refer to.
+pub(super) enum Clusters {
+    /// The offset of an L2 table or data cluster that the file lacks.
+    Missing(u64),
+    Present {
+        has_compressed: bool,
+    },
+}
+
+pub(super) fn scan(file: &dyn BlockFile, header: &Header, tail: Tail) -> io::Result<Clusters> {
     let (len, cluster_size) = (file.len()?, header.cluster_size);
     let words = |at: u64, bytes: u64| -> io::Result<Vec<u64>> {
         let mut table = vec![0; usize::try_from(bytes.min(len.saturating_sub(at))).unwrap_or(0)];
@@ -38,20 +46,22 @@ pub(super) fn missing_cluster(file: &dyn BlockFile, header: &Header, tail: Tail)
         tables.entry(entry & OFFSET & !(cluster_size - 1)).or_insert(index * covered);
     }
     tables.remove(&0);
+    let mut has_compressed = false;
     for (table, start) in tables {
         if is_missing(table, cluster_size) {
-            return Ok(Some(table));
+            return Ok(Clusters::Missing(table));
         }
         let entries = words(table, cluster_size)?;
         for (index, entry) in (0..).zip(entries.chunks_exact(if entry_len == 8 { 1 } else { 2 })) {
+            has_compressed |= entry[0] & COMPRESSED != 0;
             let in_disk = header.size.saturating_sub(start + index * cluster_size);
             match stored(entry, cluster_size, in_disk) {
-                Some((at, bytes)) if is_missing(at, bytes) => return Ok(Some(at)),
+                Some((at, bytes)) if is_missing(at, bytes) => return Ok(Clusters::Missing(at)),
                 _ => {}
             }
         }
     }
-    Ok(None)
+    Ok(Clusters::Present { has_compressed })
 }
 
 /// The offset and least length of the data of an L2 `entry`, whose cluster starts `in_disk` bytes before the end

@@ -19,7 +19,9 @@ pub(super) fn open(
 ) -> Result<OpenImage, ImageError> {
     let failed = |source| ImageError::Open { path: lun.path.clone(), source };
     let chain = Chain::open(file.clone(), format, checked, parents).map_err(|error| match error.kind() {
-        OpenErrorKind::NotWritable => failed(error.advise(advice::serve_unwritable(&lun.path))),
+        OpenErrorKind::NotWritable => {
+            failed(error.advise(advice::serve_unwritable(&lun.path, format.name())))
+        }
         _ => failed(error),
     })?;
     for (file, format) in &chain.members {
