@@ -233,6 +233,8 @@ pub(crate) struct Layout {
     pub(crate) id: Option<u32>,
     /// The size of a qcow2 image's clusters, or of its subclusters if it has them.
     pub(crate) cluster: Option<u32>,
+    /// Where a VDI gets its next block. Anything beyond that is left from an interrupted write.
+    pub(crate) used_len: Option<u64>,
 }
 
 /// An image's reference to its backing file.

@@ -71,10 +71,10 @@ impl Manager {
         let own = self.inventory().get(&target.name).map(|own| own.luns.clone()).unwrap_or_default();
         let luns = target.luns.iter().zip(health).filter_map(|(status, health)| {
             let lun = own.get(&status.number)?;
-            let has_lost_server = lun.disk.with_nbd(|backend| backend.failure().is_some()) == Some(true);
+            let is_unusable = lun.disk.with_nbd(|backend| backend.is_unusable()) == Some(true);
             let health = health.map(|health| LunHealth {
-                reads_refused: health.reads_refused || has_lost_server,
-                writes_refused: health.writes_refused || has_lost_server,
+                reads_refused: health.reads_refused || is_unusable,
+                writes_refused: health.writes_refused || is_unusable,
                 ..health
             });
             let io = self.io_status(&target.name, status.number, lun);

@@ -82,11 +82,15 @@ fn unmap_is_stored_before_its_cluster_can_be_reused() {
             "qemu-img map --output=json --image-opts driver=qcow2,file.filename=a.qcow2,file.locking=off",
         )
         .expect_success()
+        .lines()
+        .next()
+        .unwrap()
         .contains("offset")
     };
-    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    assert_eq!((sense(&lab.peer.write16(0, CLUSTER - 1, &[1; 1024], 512)), lab.flush(0)), (None, None));
     assert!(is_mapped());
     formats::unmap_first_cluster(&mut lab.peer);
+    assert_eq!(sense(&lab.peer.write16(0, CLUSTER, &[2; 512], 512)), None);
     assert!(!is_mapped());
 }
 

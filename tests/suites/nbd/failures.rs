@@ -226,10 +226,30 @@ fn failed_vdi_allocation_needs_reopen() {
     lab.await_health(0, "failed", "until it is reopened");
     assert!(lab.write(0, 2).is_some());
     lab.reopen(0, &[]);
+    assert_eq!(fs::metadata(&image[0]).unwrap().len(), 1024, "the partial block is cut off");
     assert!(lab.flush(0).is_some());
     assert_eq!((lab.write(0, 3), lab.flush(0)), (None, None));
     lab.stop();
     assert_eq!(content_of(&folder, &image[0])[0], 3);
+}
+
+#[test]
+fn full_disk_stops_vmdk_but_not_qcow2() {
+    for (format, read) in [("vmdk", Err(READ_ERROR)), ("qcow2", Ok(0))] {
+        let folder = Folder::new();
+        let Some(mount) = has_qemu().then(|| Mount::tmpfs(&folder, "4m")).flatten() else { return };
+        let image = [mount.name(&format!("a.{format}"))];
+        qemu(&folder, &format!("qemu-img create -f {format} {} 16M", image[0])).expect_success();
+        let mut lab = Lab::serve(&image);
+        fs::write(mount.name("filler"), vec![1; 4 * MIB]).unwrap_err();
+        // The first command may only get the unit attention for low space.
+        for _ in 0..2 {
+            formats::unmap_first_cluster(&mut lab.peer);
+            assert!(lab.write(0, 1).is_some());
+        }
+        fs::remove_file(mount.name("filler")).unwrap();
+        wait_until(format, || lab.read(0) == read && lab.write(0, 0).is_none() == read.is_ok());
+    }
 }
 
 #[test]

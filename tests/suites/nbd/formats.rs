@@ -103,9 +103,9 @@ fn backing_files_are_read_and_locked() {
     }
 }
 
-pub(super) fn unmap_first_cluster(peer: &mut Peer) {
+pub(super) fn unmap_first_cluster(peer: &mut Peer) -> u8 {
     let list = [&[0, 22, 0, 16, 0, 0, 0, 0][..], &[0; 8], &128_u32.to_be_bytes(), &[0; 4]].concat();
-    assert_eq!(sense(&peer.command_out(0, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list)), None);
+    peer.command_out(0, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list).status
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn unmap_frees_clusters() {
     };
     assert_eq!(lab.write(0, 1), None);
     assert_eq!(status(&mut lab.peer), (0, 128));
-    unmap_first_cluster(&mut lab.peer);
+    assert_eq!(unmap_first_cluster(&mut lab.peer), 0);
     assert_eq!(status(&mut lab.peer), (1, 16384));
     lab.stop();
 }

@@ -20,7 +20,7 @@ use socket2::Socket;
 use super::Server;
 use super::coalescing::Coalescing;
 use super::handshake::{Export, violation};
-use super::job::{Action, Job, Next};
+use super::job::{Action, Done, Job, Next};
 use super::reply::Header;
 use crate::backend::batch;
 use crate::backend::request::Completer;
@@ -52,6 +52,8 @@ struct State {
     last_cookie: u64,
     /// Whether the last request that was sent [is exclusive](Job::is_exclusive).
     is_exclusive: bool,
+    /// Whether a request has [freed clusters](Job::frees_clusters) since the last barrier.
+    has_freed: bool,
     /// Counts the changes that have completed without FUA, and how many of them were flushed.
     changes: u64,
     flushed: u64,
@@ -64,6 +66,24 @@ struct State {
     is_sender_waiting: bool,
     /// The server has ended, and every job has been completed.
     is_over: bool,
+}
+
+impl State {
+    /// Takes the next job, unless it has to wait for those in flight.
+    fn next_job(&mut self, export: &Export) -> Option<Job> {
+        if self.queued.front()?.stores_data() && self.has_freed {
+            self.queued.push_front(Job::new(0, 0, Action::Flush { covers: 0, done: Done::Barrier }));
+        }
+        let job = self.queued.front()?;
+        let is_exclusive = job.is_exclusive(export);
+        if self.in_flight > 0 && (self.is_exclusive || is_exclusive) {
+            return None;
+        }
+        let is_barrier = matches!(job.action, Action::Flush { done: Done::Barrier, .. });
+        self.has_freed = (self.has_freed && !is_barrier) || job.frees_clusters(export);
+        self.is_exclusive = is_exclusive;
+        self.queued.pop_front()
+    }
 }
 
 impl Wake for Connection {
@@ -123,6 +143,10 @@ impl Connection {
             drop(state);
             return job.fail_with(DiskError::Poisoned);
         }
+        if state.is_poisoned && !self.server.survives_failed_write() {
+            drop(state);
+            return job.fail("a write has failed, and the LUN must be reopened");
+        }
         if let Some(reason) = state.end.clone().filter(|_| state.is_over) {
             let is_clean = state.changes == state.flushed;
             drop(state);
@@ -177,14 +201,10 @@ impl Connection {
     /// `None` if the connection is to end.
     fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<bool> {
         let (mut state, mut writes) = (self.lock(), false);
-        let is_exclusive = |job: &Job| job.is_exclusive(&self.export);
         while state.end.is_none() {
             while state.in_flight < self.server.queue_depth()
-                && (state.in_flight == 0
-                    || !(state.is_exclusive || state.queued.front().is_some_and(is_exclusive)))
-                && let Some(mut job) = state.queued.pop_front()
+                && let Some(mut job) = state.next_job(&self.export)
             {
-                state.is_exclusive = is_exclusive(&job);
                 if let Action::Flush { covers, .. } = &mut job.action {
                     *covers = state.changes;
                     writes |= state.changes > state.flushed;

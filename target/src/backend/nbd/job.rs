@@ -65,6 +65,8 @@ pub(super) enum Done {
     Matched(Completer<Option<u64>>),
     /// Ends the connection, and then completes.
     Disconnect(Completer<()>),
+    /// A flush of our own, for which later requests wait.
+    Barrier,
 }
 
 impl Done {
@@ -72,6 +74,7 @@ impl Done {
         match self {
             Self::Complete(done) | Self::Disconnect(done) => done.complete(result),
             Self::Matched(done) => done.complete(result.map(|()| None)),
+            Self::Barrier => {}
         }
     }
 }
@@ -107,15 +110,20 @@ impl Job {
         matches!(self.action, Action::Write { .. } | Action::Zero { .. } | Action::Trim { .. })
     }
 
+    pub(super) const fn stores_data(&self) -> bool {
+        matches!(self.action, Action::Write { .. } | Action::Zero { .. })
+    }
+
     /// Whether no other request may be in flight. QEMU extends a zeroing to a whole qcow2 cluster whose rest
     /// reads as zero, and can free that under a concurrent write (`qcow2_co_pwrite_zeroes`).
     pub(super) const fn is_exclusive(&self, export: &Export) -> bool {
-        matches!(self.action, Action::Zero { .. }) || self.frees_clusters(export)
+        matches!(self.action, Action::Zero { .. } | Action::Flush { done: Done::Barrier, .. })
+            || self.frees_clusters(export)
     }
 
-    /// QEMU reuses a qcow2 cluster while the file still maps it to its old place. So a request that frees one
-    /// is synced before any other is sent.
-    const fn frees_clusters(&self, export: &Export) -> bool {
+    /// QEMU reuses a qcow2 cluster while the file still maps it to its old place. So a flush separates such a
+    /// request from the next that [may reuse one](Self::stores_data).
+    pub(super) const fn frees_clusters(&self, export: &Export) -> bool {
         match (&self.action, export.cluster) {
             (Action::Zero { may_unmap, .. }, Some(_)) => *may_unmap,
             // The last cluster may be short.
@@ -131,7 +139,7 @@ impl Job {
         match self.action {
             Action::Flush { .. } => true,
             Action::Write { fua, .. } => fua && export.has(transmission::SEND_FUA),
-            _ => self.frees_clusters(export) && export.has(transmission::SEND_FUA),
+            _ => false,
         }
     }
 
@@ -146,15 +154,16 @@ impl Job {
             Action::Zero { may_unmap, .. } if export.has(transmission::SEND_WRITE_ZEROES) => {
                 (Command::WriteZeroes, flag(command::NO_HOLE, !may_unmap), RANGE_MAX)
             }
-            Action::Write { .. } | Action::Zero { .. } => (Command::Write, 0, export.max_payload),
+            Action::Write { .. } | Action::Zero { .. } => {
+                (Command::Write, flag(command::FUA, self.syncs(export)), export.max_payload)
+            }
             Action::Trim { .. } => (Command::Trim, 0, RANGE_MAX),
             Action::Flush { .. } => (Command::Flush, 0, 0),
             Action::Status { .. } => (Command::BlockStatus, command::REQ_ONE, RANGE_MAX),
         };
         let (offset, max) = (self.part.end, max - max % export.min_block);
-        let flags = flags | flag(command::FUA, self.changes_data() && self.syncs(export));
         let len = u32::try_from(self.range.end - offset).map_or(max, |left| left.min(max));
-        let cluster = export.cluster.filter(|_| command == Command::Write);
+        let cluster = export.cluster.filter(|_| self.stores_data());
         let len = cluster.map_or(len, |cluster| aligned_len(offset, len, cluster));
         self.part = offset..offset + u64::from(len);
         self.received.clear();

@@ -48,7 +48,7 @@ pub(super) trait Server: Send + Sync {
         usize::MAX
     }
 
-    /// Whether it can safely be written again after a write has failed.
+    /// Whether it can safely be used again after a write has failed.
     fn survives_failed_write(&self) -> bool {
         true
     }
@@ -183,6 +183,11 @@ impl NbdBackend {
     /// Whether it rejects writes, because an earlier write or flush has failed.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.connection.is_poisoned()
+    }
+
+    /// Whether reads are rejected too.
+    pub(crate) fn is_unusable(&self) -> bool {
+        self.failure().is_some() || (self.is_poisoned() && !self.connection.server.survives_failed_write())
     }
 
     /// Whether no completed write can have been lost.

@@ -26,6 +26,7 @@ pub(crate) struct Chain {
     pub(super) extents: Vec<Vec<Arc<HostFile>>>,
     pub(super) size: Option<u64>,
     pub(super) cluster: Option<u32>,
+    pub(super) used_len: Option<u64>,
 }
 
 fn error(kind: OpenErrorKind, field: &'static str, detail: impl ToString) -> OpenError {
@@ -52,6 +53,7 @@ impl Chain {
             members: vec![(file, DiskFormat::Qemu(format))],
             size: layout.size,
             cluster: layout.cluster,
+            used_len: layout.used_len,
         };
         while let Some(parent) = layout.parent.take() {
             let needed = |detail| error(OpenErrorKind::ParentNeeded, "backing file", detail);

@@ -49,6 +49,10 @@ impl Chain {
         // What a killed QEMU had only in memory is gone.
         image.track_cache(|| false);
         image.renew_cache_record();
+        // QEMU maps a new block before it is synced, so a power cut would expose what was there before.
+        if let Some(len) = self.used_len.filter(|used| length(image) > Some(*used)) {
+            image.set_len(len).map_err(failed)?;
+        }
         // QEMU skips a flush until it has written, but the page cache may hold its predecessor's writes.
         self.own_files().try_for_each(|file| file.sync_data()).map_err(failed)?;
         self.start(image, &graph, options).inspect_err(|_| image.close_cache_record()).map_err(failed)
@@ -155,9 +159,9 @@ impl Server for Qemu {
         if self.format == QemuFormat::Vdi && self.written.is_some() { 1 } else { usize::MAX }
     }
 
-    /// After a failed allocation the VDI driver takes the block for allocated, and never stores its map entry.
+    /// After a failed allocation the tables in the VDI and VMDK drivers differ from those in the file.
     fn survives_failed_write(&self) -> bool {
-        self.format != QemuFormat::Vdi
+        self.format == QemuFormat::Qcow2
     }
 
     fn emulates_fua(&self) -> bool {

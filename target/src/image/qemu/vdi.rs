@@ -56,5 +56,12 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
     if access == Access::ReadWrite && used().any(|(entry, _)| entry >= allocated) {
         return Err(VDI.error(OpenErrorKind::NotWritable, "its header counts fewer blocks than are in use"));
     }
-    Ok(Layout { size: size.checked_next_multiple_of(512), ..Layout::default() })
+    let used_len = u64::from(le32(&header, 0x158)) + u64::from(allocated) * u64::from(block);
+    // QEMU refuses other block sizes, and a refused file must stay as it is.
+    let is_usual = block == 1 << 20 && used_len >= u64::from(le32(&header, 0x154)) + map.len() as u64;
+    Ok(Layout {
+        size: size.checked_next_multiple_of(512),
+        used_len: is_usual.then_some(used_len),
+        ..Layout::default()
+    })
 }

@@ -186,7 +186,13 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
         }
         (extents.iter().map(|extent| extent.sectors).sum(), extents)
     };
-    Ok(Layout { size: Some(sectors.saturating_mul(SECTOR)), extents, parent, id: id("CID"), cluster: None })
+    Ok(Layout {
+        size: Some(sectors.saturating_mul(SECTOR)),
+        extents,
+        parent,
+        id: id("CID"),
+        ..Layout::default()
+    })
 }
 
 /// Checks that a sparse file has all its grains, and returns its capacity in sectors.
