@@ -36,10 +36,22 @@ impl GatewayLun {
         }
     }
 
-    /// Must precede a resize or a snapshot. Without the feature `exclusive-lock` librbd does not pass those to the
-    /// owner, which orders them, so the LUN moves here. Blocks.
-    pub(crate) fn prepare_change(&self) -> Result<(), String> {
-        if self.maintain(|image| Ok(image.has_exclusive_lock()))? { Ok(()) } else { self.take_over() }
+    /// As [`Self::maintain`], for a resize or a new snapshot. Without the feature `exclusive-lock` librbd does not
+    /// pass those to the owner, so nothing would order them.
+    pub(crate) fn modify<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
+        let status = self.status();
+        let Some(owner) = status.owner.filter(|_| status.access != AccessState::Active) else {
+            return self.with_image(work);
+        };
+        let done = self.maintain(|image| image.has_exclusive_lock().then(|| work(image)).transpose())?;
+        done.ok_or_else(|| {
+            format!("the image lacks the feature exclusive-lock; use its owner, gateway {owner}")
+        })
+    }
+
+    /// The address of this gateway's client, which changes with each eviction.
+    pub(crate) fn instance(&self) -> Option<String> {
+        self.shared.link().ok().map(|link| link.object.client.address())
     }
 
     /// Returns whether the snapshot existed. Blocks.
@@ -86,11 +98,15 @@ impl GatewayLun {
     /// Rolls the image back while the LUN's I/O is paused. Blocks.
     ///
     /// A rollback is not atomic. So it is recorded in the shared state, and no gateway does I/O until one has
-    /// completed.
-    pub(crate) fn revert(&self, snapshot: &str) -> Result<(), String> {
+    /// completed. `instance` is [that](Self::instance) of the time when the command began.
+    pub(crate) fn revert(&self, snapshot: &str, instance: Option<String>) -> Result<(), String> {
         let gate = &self.shared.gate;
         let (open, _token) = gate.enter().ok_or("another gateway has just taken the LUN; try again")?;
         let client = &open.link.object.client;
+        // After a pause, the command may have been repeated through another gateway.
+        if instance != Some(client.address()) {
+            return Err("this gateway was evicted after the command began; the LUN was not reverted".into());
+        }
         let id = self.hold_snapshot(client, snapshot).map_err(|error| error.to_string())?;
         let id = id.ok_or_else(|| format!("snapshot {snapshot} is being deleted"))?;
         let record = |snapshot: Option<&str>| {
@@ -119,7 +135,9 @@ impl GatewayLun {
             Ok(false) => Err(format!(
                 "snapshot {snapshot} was removed meanwhile; the LUN refuses I/O until you revert to another"
             )),
-            Err(error) => Err(format!("{error}; the LUN refuses I/O until you repeat the command")),
+            Err(error) => {
+                Err(format!("{error}; repeat the command if `ctl status` says that the revert has not ended"))
+            }
         }
     }
 }

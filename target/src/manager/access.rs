@@ -9,13 +9,11 @@ use lunkeep_common::name::IscsiName;
 use self::model::{
     AccessAsked, AccessChanged, Account, ChangeAccess, Initiator, LoginAsked, MappedLun, TargetLogin,
 };
-use super::changes::{NotNow, Scope};
-use super::group::{LOCAL, UNDONE};
+use super::changes::Scope;
 use super::refusal::Refusal;
 use super::requests::{iscsi_name, parsed, secret_file};
 use super::state::{Manager, ServedTarget};
 use super::targets::all_ended;
-use super::temporary::Temporary;
 use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::iscsi::config::LunMap;
 use crate::iscsi::sources::Sources;
@@ -132,36 +130,18 @@ impl Manager {
                 self.check_history(&name, &new, &luns, advice).await?;
             }
         }
+        if self.configuration.group.is_some() {
+            changed.notes.extend(self.share_access(&name, new, (under_way, users)).await?);
+            return Ok(changed);
+        }
         let excluded =
             self.set_target(&name, TargetSpec { access: new, ..self.target_spec(&name)? }, false).await?;
         drop(users);
-        // Other gateways apply the change as a reload, which always ends sessions.
-        let ended = if request.end_sessions || self.configuration.group.is_some() {
-            all_ended(self.server.end_excluded(excluded, request.within).await)
-        } else {
-            changed.kept = excluded.count();
-            Ok(Default::default())
-        };
-        drop(under_way);
-        let undo = async { self.restore_access(&name).await.map_or(LOCAL, |()| UNDONE) };
-        changed.notes.extend(self.share(Temporary::Access(Some(name.clone())), undo).await?);
-        changed.sessions = ended?;
+        match request.end_sessions {
+            true => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
+            false => changed.kept = excluded.count(),
+        }
         Ok(changed)
-    }
-
-    /// Returns to the group's rules. Rules of this gateway alone would override later changes through others.
-    async fn restore_access(&self, name: &IscsiName) -> Result<(), Refusal> {
-        let _under_way = loop {
-            match self.changes.begin(vec![Scope::Settings(name.clone())]) {
-                Err(NotNow::UnderWay(other)) => self.changes.over(&other).await,
-                begun => break begun?,
-            }
-        };
-        let access = self.configuration.active().access(Some(name));
-        let access = access.ok_or_else(|| Refusal::absent(format!("the group has no target {name}")))?;
-        let excluded = self.set_target(name, TargetSpec { access, ..self.target_spec(name)? }, false).await?;
-        self.server.end_excluded(excluded, Some(0)).await;
-        Ok(())
     }
 
     /// The rules after `request`, and warnings.

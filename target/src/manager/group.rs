@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -21,6 +22,7 @@ use super::state::Manager;
 use super::temporary::Temporary;
 use crate::gateway::group::{GroupStore, Report, Revision};
 use crate::gateway::{GatewayLun, offline};
+use crate::settings::access::AccessRules;
 use crate::settings::group::{Stored, VERSION_LINE};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
@@ -390,12 +392,8 @@ impl Manager {
         change: Temporary,
         undo: impl Future<Output = &'static str>,
     ) -> Result<Vec<String>, Refusal> {
-        let Some(group) = &self.configuration.group else { return Ok(Vec::new()) };
-        if !self.temporary().contains(&change) {
-            // A repeated command must not succeed before the first one is in force everywhere.
-            let current = group.call(GroupStore::read).await?;
-            refuse_outdated(group, &current)?;
-            return self.await_gateways(group, current.version, &stored_of(&current)?).await;
+        if self.configuration.group.is_none() || !self.temporary().contains(&change) {
+            return Ok(Vec::new());
         }
         match self.save_to_group(vec![change], false).await {
             Err(refusal) if !refusal.reason.contains(STORED) => {
@@ -403,6 +401,31 @@ impl Manager {
             }
             saved => saved.map(|(_, notes)| notes),
         }
+    }
+
+    /// Stores a target's rules, and waits until every gateway has applied them. This one does so like the others, so
+    /// a refused change has no effect. `locks` are released once the rules are stored.
+    pub(super) async fn share_access(
+        &self,
+        name: &IscsiName,
+        access: AccessRules,
+        locks: impl Sized,
+    ) -> Result<Vec<String>, Refusal> {
+        let group = self.own_group()?;
+        let current = group.call(GroupStore::read).await?;
+        refuse_outdated(group, &current)?;
+        let (before, mut new, mut version) =
+            (stored_of(&current)?, self.configuration.current(), current.version);
+        let old = new.access(Some(name));
+        let old =
+            old.ok_or_else(|| Refusal::conflict(format!("the group has no target {name}; see `ctl save`")))?;
+        if old != access {
+            new.set_access(Some(name), access);
+            version =
+                self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
+        }
+        drop(locks);
+        self.await_gateways(group, version, &before).await
     }
 
     /// Writes a temporary change into `spec`.

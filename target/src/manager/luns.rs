@@ -89,7 +89,6 @@ impl Manager {
     ) -> Result<model::LunChanged, Refusal> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let size = request.size;
-        rbd::prepare_change(&named).await?;
         let access = gateway_of(&named.lun).map(|lun| lun.status().access);
         if access == Some(AccessState::Active) {
             self.server.grow(&named.target, named.number, size).await?;

@@ -1,5 +1,6 @@
 //! The changes that work differently on RBD LUNs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,6 +83,8 @@ impl Manager {
         may_be_partial: bool,
         force: bool,
     ) -> Result<Vec<u16>, Refusal> {
+        let instance = |named: &Named| Some((named.number, gateway_of(&named.lun)?.instance()?));
+        let mut instances: BTreeMap<_, _> = luns.iter().filter_map(instance).collect();
         let mut having = Vec::new();
         for named in luns.into_iter().filter(|named| gateway_of(&named.lun).is_some()) {
             if maintain(named.lun.clone(), |lun| lun.maintain(Image::snapshots))
@@ -109,7 +112,9 @@ impl Manager {
         let done = having.iter().position(is_interrupted).unwrap_or(0);
         let mut numbers = Vec::new();
         for named in having.into_iter().skip(done) {
-            if let Err(mut refusal) = self.roll_back(&named, name, force).await {
+            if let Err(mut refusal) =
+                self.roll_back(&named, instances.remove(&named.number), name, force).await
+            {
                 if !numbers.is_empty() {
                     refusal.reason = format!("{}; LUNs {numbers:?} were reverted", refusal.reason);
                 }
@@ -120,7 +125,13 @@ impl Manager {
         Ok(numbers)
     }
 
-    async fn roll_back(&self, named: &Named, name: &str, force: bool) -> Result<(), Refusal> {
+    async fn roll_back(
+        &self,
+        named: &Named,
+        instance: Option<String>,
+        name: &str,
+        force: bool,
+    ) -> Result<(), Refusal> {
         let (lun, snapshot) = (named.lun.clone(), name.to_owned());
         let taken =
             tokio::task::spawn_blocking(move || gateway_of(&lun).map_or(Ok(()), GatewayLun::take_over));
@@ -129,7 +140,9 @@ impl Manager {
             Refusal::conflict(format!("{} must move to this gateway for a revert: {reason}", named.name()))
         })?;
         let work = move |lun: &PreparedLun, _: &Arc<ParentFolders>| {
-            gateway_of(lun).map_or(Ok(()), |lun| lun.revert(&snapshot)).map_err(VolumeError::Reported)
+            gateway_of(lun)
+                .map_or(Ok(()), |lun| lun.revert(&snapshot, instance))
+                .map_err(VolumeError::Reported)
         };
         self.change(named, MediumChange::Replaced { force }, &format!("reverted to snapshot {name}"), work)
             .await
@@ -189,23 +202,11 @@ fn refuse_reverting(named: &Named, snapshot: Option<&str>) -> Result<(), Refusal
     }
 }
 
-/// Must precede a resize or a snapshot. Does nothing for a file.
-pub(crate) async fn prepare_change(named: &Named) -> Result<(), Refusal> {
-    refuse_reverting(named, None)?;
-    if gateway_of(&named.lun).is_some() && !named.lun.disk.geometry().read_only {
-        maintain(named.lun.clone(), GatewayLun::prepare_change).await?;
-    }
-    // The move may have interrupted a revert.
-    refuse_reverting(named, None)
-}
-
 /// Grows a LUN that another gateway owns.
 pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::LunChanged, Refusal> {
-    let resize =
-        move |image: &Image| Ok(image.has_exclusive_lock().then(|| Backend::resize(image, size).wait()));
-    let resized = maintain(named.lun.clone(), move |lun| lun.maintain(resize)).await?;
-    let resized =
-        resized.ok_or_else(|| Refusal::conflict("another gateway has just taken the LUN; try again"))?;
+    refuse_reverting(named, None)?;
+    let resize = move |image: &Image| Ok(Backend::resize(image, size).wait());
+    let resized = maintain(named.lun.clone(), move |lun| lun.modify(resize)).await?;
     resized.map_err(|error| Refusal::conflict(format!("{}: {error}", named.name())))?;
     // The owner publishes the size, from which the next increment starts.
     let deadline = tokio::time::Instant::now() + SIZE_TIMEOUT;
@@ -246,7 +247,7 @@ pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<mode
     if lun.disk.geometry().read_only {
         return Err(Refusal::conflict(format!("{} is served read-only", path.display())));
     }
-    prepare_change(named).await?;
+    refuse_reverting(named, None)?;
     let create = move |image: &Image| {
         let taken = image.snapshots()?;
         let is_free = |name: &String| taken.iter().all(|snapshot| snapshot.name != *name);
@@ -254,7 +255,7 @@ pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<mode
         let name = name.or_else(first_free).unwrap_or_default();
         image.create_snapshot(&name).map(|()| name)
     };
-    let name = maintain(lun, move |lun| lun.maintain(create)).await?;
+    let name = maintain(lun, move |lun| lun.modify(create)).await?;
     let parent = format!("{}@{name}", path.display()).into();
     Ok(model::Snapshot { lun: named.name(), path, parent, children: Vec::new() })
 }

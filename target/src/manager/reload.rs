@@ -602,6 +602,12 @@ impl Manager {
     /// contradict.
     fn keep_temporary(&self, plan: &mut Plan, old: &ServeSpec) {
         let inventory = self.inventory();
+        if old.ceph.group.is_some() {
+            // A target that was removed from this gateway alone must not hold up the group's changes.
+            let is_removed = |name: &IscsiName| old.target(name).is_some() && !inventory.contains_key(name);
+            plan.changed_targets.retain(|(name, _)| !is_removed(name));
+            plan.added_luns.retain(|(lun, _)| !is_removed(&lun.target));
+        }
         for (name, new) in &mut plan.changed_targets {
             let (Some(own), Some(old)) = (inventory.get(name), old.target(name)) else { continue };
             new.access = own.access.updated(&old.access, &new.access);

@@ -501,7 +501,7 @@ fn saved_access_reaches_every_gateway() {
 }
 
 #[test]
-fn access_change_is_complete_or_undone() {
+fn access_change_applies_only_once_stored() {
     let Some(site) = Site::new() else { return };
     let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
     let mut revoked = site.login(&a, TWO, None).unwrap();
@@ -509,8 +509,22 @@ fn access_change_is_complete_or_undone() {
     assert!(!site.ctl("a", &["session", "list"]).expect_success().contains(TWO));
     revoked.until_closed();
     site.pool.run("rados", &["-p", site.pool.name(), "rm", "lunkeep.group.site"]).expect_success();
-    assert!(site.ctl("a", &["access", "others", "allow"]).expect_failure().contains("undone"));
+    let mut kept = site.login(&a, ONE, None).unwrap();
+    site.ctl("a", &["access", "revoke", ONE]).expect_failure();
+    kept.ping();
+    site.ctl("a", &["access", "others", "allow"]).expect_failure();
     assert!(site.login(&a, TWO, None).is_none() && site.login(&a, ONE, None).is_some());
+}
+
+#[test]
+fn local_removal_does_not_block_the_group() {
+    let Some(site) = Site::new() else { return };
+    let _gateways = (site.start("a", &site.target(&initiators(&[ONE]))), site.start("b", ""));
+    site.ctl("b", &["target", "remove", &iqn_of(&site.pool)]).expect_success();
+    site.ctl("a", &["access", "allow", TWO]).expect_success();
+    let add = |size| site.ctl("a", &["lun", "add", &format!("{},size={size}", site.pool.image("new"))]);
+    assert!(add("0").expect_failure().contains("one block"));
+    add("4M").expect_success();
 }
 
 /// The shared state of the image d0.

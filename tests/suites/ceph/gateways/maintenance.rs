@@ -164,8 +164,9 @@ fn only_owner_changes_image_without_lock() {
     pool.rbd(&["create", "--size", "4M", "--image-feature", "layering", &pool.spec(IMAGE)]);
     let group = Group::on(pool, 2);
     let owner = group.pin();
-    for (at, words) in [(1 - owner, &["lun", "grow", "0", "8M"][..]), (owner, &["lun", "snapshot", "0"])] {
-        group.ctl(at, words);
-        assert_eq!(group.ctl(at, &["status"])["targets"][0]["luns"][0]["gateway"]["owner"], NAMES[at]);
+    for words in [&["lun", "grow", "0", "8M"][..], &["lun", "snapshot", "0"]] {
+        let standby = ["ctl", "--state", &group.folder.name(NAMES[1 - owner])];
+        assert!(PROGRAMS.target([&standby, words].concat()).expect_failure().contains("exclusive-lock"));
+        group.ctl(owner, words);
     }
 }
