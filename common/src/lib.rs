@@ -14,6 +14,8 @@
 #![forbid(unsafe_code)]
 
 pub mod claim_format;
+#[doc(hidden)]
+pub mod compare;
 pub mod config;
 pub mod limits;
 pub mod login;

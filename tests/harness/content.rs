@@ -72,7 +72,9 @@ pub fn assert_same(left: &Path, right: &Path) {
         let count = usize::try_from((size - at).min(1 << 20)).expect("at most a buffer");
         a.read_exact_at(&mut x[..count], at).expect("read");
         b.read_exact_at(&mut y[..count], at).expect("read");
-        if let Some(first) = x[..count].iter().zip(&y[..count]).position(|(x, y)| x != y) {
+        if let Some(first) =
+            (x[..count] != y[..count]).then(|| x.iter().zip(&y).take_while(|(x, y)| x == y).count())
+        {
             panic!("{names} differ first at byte {}", at + first as u64);
         }
         at += count as u64;

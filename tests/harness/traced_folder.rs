@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use lunkeep_common::compare::is_zero;
 use lunkeep_target::image::{Access, BlockFile, Format, MemoryFile};
 
 use crate::chain::Folder;
@@ -74,7 +75,7 @@ impl Recording {
                 let copy = MemoryFile::default();
                 let bytes = if content { std::fs::read(&path).expect("its content") } else { Vec::new() };
                 for (at, page) in (0..).step_by(4096).zip(bytes.chunks(4096)) {
-                    if page.iter().any(|byte| *byte != 0) {
+                    if !is_zero(page) {
                         copy.write_all_at(page, at).expect("memory");
                     }
                 }

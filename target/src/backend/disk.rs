@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lunkeep_common::compare::first_difference;
 
 use super::buffer::Buffer;
 use super::interface::Backend;
@@ -157,7 +158,7 @@ impl Backend for DiskBackend {
             let expected = expected.concat();
             let mut found = Buffer::new(expected.len());
             disk.read_at(&mut found, offset)?;
-            if let Some(at) = found.iter().zip(&expected).position(|(found, expected)| found != expected) {
+            if let Some(at) = first_difference(&found, &expected) {
                 return Ok(Some(at as u64));
             }
             write(disk, offset, &data)?;

@@ -5,6 +5,7 @@
 use std::io::{self, IoSlice};
 use std::ops::{ControlFlow, Range};
 
+use lunkeep_common::compare::{first_difference, is_zero};
 use sha2::{Digest as _, Sha256};
 
 use super::copy::CopyError;
@@ -29,10 +30,6 @@ pub struct Extent {
     pub mapped: bool,
     /// Whether the range comes from this file rather than a parent.
     pub own: bool,
-}
-
-fn is_zero(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == 0)
 }
 
 fn buffer() -> Vec<u8> {
@@ -210,7 +207,7 @@ pub fn compare(a: &dyn Disk, b: &dyn Disk, progress: Progress<'_>) -> Result<Opt
             let (left, right) = (part(&mut left, len), part(&mut right, len));
             fill(a, one, left)?;
             fill(b, other, right)?;
-            if let Some(first) = left.iter().zip(right.iter()).position(|(a, b)| a != b) {
+            if let Some(first) = first_difference(left, right) {
                 return Ok(Some(at + u64::try_from(first).unwrap_or(0)));
             }
         }

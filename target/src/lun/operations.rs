@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use lunkeep_common::compare::first_difference;
 
 use super::admission::{Admitted, CHUNK, check_served, unless_aborted, unless_lost};
 use super::error::RequestError;
@@ -208,8 +209,8 @@ impl<'a> Expected<'a> {
             let wanted;
             (wanted, self.rest) = self.rest.split_at(self.rest.len().min(found.len() - at));
             let found = &found[at..at + wanted.len()];
-            if found != wanted {
-                return Some(at + found.iter().zip(wanted).position(|(a, b)| a != b)?);
+            if let Some(within) = first_difference(found, wanted) {
+                return Some(at + within);
             }
             at += wanted.len();
         }

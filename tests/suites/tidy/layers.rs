@@ -11,7 +11,7 @@ use super::source::{File, code_only};
 
 /// The layers from the bottom up, as ARCHITECTURE.md shows them.
 const LAYERS: [&[&str]; 13] = [
-    &["serial", "name", "limits"],
+    &["serial", "name", "limits", "compare"],
     &["pdu", "text", "scsi"],
     &["login", "window"],
     &["session", "device", "claim", "membership", "lock", "image"],

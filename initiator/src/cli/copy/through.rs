@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lunkeep_common::compare::is_zero;
 use tokio::task::JoinSet;
 
 use crate::block::{BlockDevice, Extent, ExtentKind, Io, IoError};
@@ -144,7 +145,7 @@ async fn copy_piece(ends: Ends, piece: Part, kind: ExtentKind) -> Result<ByteCou
         ExtentKind::Data => ends.source.submit(Io::Read { offset, len }).await.map_err(CopyError::Source)?,
         ExtentKind::Hole | ExtentKind::Zero => Bytes::new(),
     };
-    if data.iter().all(|byte| *byte == 0) {
+    if is_zero(&data) {
         if !ends.zeroed {
             let may_unmap = kind != ExtentKind::Zero;
             let zeroes = Io::WriteZeroes { offset: to, len, may_unmap, force_unit_access: false };

@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use lunkeep_common::compare::is_zero;
 
 use crate::cluster::claim::{ClaimRecord, LastMib, Layout, RecordError};
 use crate::cluster::lock::{Bucket, BucketError};
@@ -88,7 +89,7 @@ impl Head {
     }
 
     fn is_blank_or_known(&self) -> bool {
-        self.bytes.iter().all(|&byte| byte == 0) || FORMATS.iter().any(|(_, end)| end(self).is_some())
+        is_zero(&self.bytes) || FORMATS.iter().any(|(_, end)| end(self).is_some())
     }
 
     fn has(&self, at: usize, magic: &[u8]) -> bool {

@@ -1,0 +1,35 @@
+//! Comparisons of long byte strings. Slices are compared with `memcmp`, many times faster than by a loop that can
+//! stop at each byte.
+
+/// Whether all bytes are zero.
+#[must_use]
+pub fn is_zero(bytes: &[u8]) -> bool {
+    // The first is zero, and each equals the next.
+    bytes.split_first().is_none_or(|(first, rest)| *first == 0 && bytes.starts_with(rest))
+}
+
+/// The first index at which both have a byte, and those differ.
+#[must_use]
+pub fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
+    const CHUNK: usize = 512;
+    let (index, (a, b)) = a.chunks(CHUNK).zip(b.chunks(CHUNK)).enumerate().find(|(_, (a, b))| a != b)?;
+    Some(index * CHUNK + a.iter().zip(b).position(|(a, b)| a != b)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_changed_byte_is_found() {
+        let zeros = [0; 1100];
+        assert!(is_zero(&zeros) && is_zero(&[]) && !is_zero(&[1; 9]));
+        for at in 0..zeros.len() {
+            let mut changed = zeros;
+            changed[at] = 1;
+            assert!(!is_zero(&changed));
+            assert_eq!(first_difference(&zeros, &changed), Some(at));
+            assert_eq!(first_difference(&zeros[..at], &changed), None);
+        }
+    }
+}
