@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use lunkeep_common::compare::first_difference;
 
 use super::client::{IMAGE_OPTIONS, PRIMARY_READS};
 use super::error::{CephError, Errno};
@@ -215,6 +216,32 @@ impl Image {
         })
     }
 
+    pub(crate) fn is_protected(&self, name: &str) -> Result<bool> {
+        self.rbd.is_protected(name).map_err(|errno| errno.during(format_args!("open {}@{name}", self.name)))
+    }
+
+    /// Makes the OSDs refuse to remove a snapshot. Succeeds if it is protected already.
+    pub(crate) fn protect(&self, name: &str) -> Result<()> {
+        match self.rbd.set_protected(name, true) {
+            Ok(()) | Err(Errno(libc::EBUSY)) => Ok(()),
+            Err(Errno(libc::ENOSYS)) => Err(CephError::new(format!(
+                "{} lacks the feature layering, so its snapshot cannot be protected during a revert; remove the LUN from all gateways and use `rbd snap rollback`",
+                self.name
+            ))),
+            Err(errno) => Err(errno.during(format_args!("protect {}@{name}", self.name))),
+        }
+    }
+
+    /// Searches every pool for clones of format 1, so it waits for any pool that is inactive.
+    pub(crate) fn unprotect(&self, name: &str) -> Result<()> {
+        if !self.is_protected(name)? {
+            return Ok(());
+        }
+        self.rbd
+            .set_protected(name, false)
+            .map_err(|errno| errno.during(format_args!("unprotect {}@{name}", self.name)))
+    }
+
     /// Gives the image the content and size of a snapshot, one object at a time.
     pub(crate) fn roll_back(&self, name: &str) -> Result<()> {
         self.rbd
@@ -285,7 +312,7 @@ fn read_compare_write(
     completer: Completer<Option<u64>>,
 ) {
     read(&rbd.clone(), offset, expected.len(), move |found| {
-        match found.map(|found| found.iter().zip(&expected).position(|(found, expected)| found != expected)) {
+        match found.map(|found| first_difference(&found, &expected)) {
             Ok(None) => rbd.write(offset, vec![data], |result| {
                 completer.complete(result.map(|_| None).map_err(write_error));
             }),
@@ -404,7 +431,13 @@ impl Backend for Image {
                 let refusal = "the RBD image is larger than that, and cannot shrink while it is in use";
                 return Err(DiskError::Write(io::Error::new(io::ErrorKind::Unsupported, refusal)));
             }
-            rbd.grow(size).map_err(write_error)?;
+            rbd.grow(size).map_err(|errno| match errno.0 {
+                libc::EINVAL => DiskError::Write(io::Error::new(
+                    io::ErrorKind::Unsupported,
+                    "Ceph refuses that size: the image has grown beyond it, or its object map would be too large",
+                )),
+                _ => write_error(errno),
+            })?;
             known.store(size, Ordering::Relaxed);
             Ok(())
         })

@@ -1,10 +1,12 @@
 //! Resizes, snapshots and reverts from any gateway.
 //!
 //! librbd lets a snapshot be removed during a rollback to it, which then zeroes the remaining objects. So a
-//! revert and a deletion each record themselves and then look for the other: at least one of them gives way.
+//! revert protects its snapshot. A revert and the removal of that protection each record themselves and then look
+//! for the other, so at least one of them gives way.
 
 use std::sync::atomic::Ordering;
 
+use super::recovery::Mark;
 use super::state::State;
 use super::{GatewayError, GatewayLun, recovery};
 use crate::ceph::{CephError, Client, Image};
@@ -61,33 +63,92 @@ impl GatewayLun {
         let Some(id) = self.snapshot_id(client, name).map_err(|error| error.to_string())? else {
             return Ok(false);
         };
-        let begun = recovery::begin_deletion(client, image_id, id);
+        let begun = Mark::Deleting(id).set(client, image_id);
         let removed = match begun.and_then(|()| recovery::reverting(client, image_id)) {
             Ok(Some(other)) if other == name => Err(format!("the revert to snapshot {name} has not ended")),
-            Ok(_) => self.maintain(|image| image.remove_snapshot(name)),
+            Ok(_) => self
+                .unprotect(client, id, name)
+                .map_err(|error| error.to_string())
+                .and_then(|()| self.maintain(|image| image.remove_snapshot(name))),
             Err(error) => Err(error.to_string()),
         };
-        recovery::end_deletion(client, image_id, id);
+        Mark::Deleting(id).clear(client, image_id);
         removed.map(|()| true)
     }
 
     /// Opens the image again, since an open one learns of other clients' changes only later.
-    fn snapshot_id(&self, client: &Client, name: &str) -> Result<Option<u64>, GatewayError> {
+    fn fresh_image(&self, client: &Client) -> Result<Image, CephError> {
         let block_len = self.shared.state().block_len;
-        let snapshots = client.attach_image(&self.shared.image_id, block_len, true)?.snapshots()?;
+        client.attach_image(&self.shared.image_id, block_len, true)
+    }
+
+    fn snapshot_id(&self, client: &Client, name: &str) -> Result<Option<u64>, GatewayError> {
+        let snapshots = self.fresh_image(client)?.snapshots()?;
         Ok(snapshots.iter().find(|snapshot| snapshot.name == name).map(|snapshot| snapshot.id))
     }
 
-    /// Keeps other gateways from deleting a snapshot, and returns its identifier. `None` if that is too late.
+    /// Keeps all clients from deleting a snapshot, and returns its identifier. `None` if that is too late.
     fn hold_snapshot(&self, client: &Client, name: &str) -> Result<Option<u64>, GatewayError> {
         let image_id = &self.shared.image_id;
         let Some(id) = self.snapshot_id(client, name)? else { return Ok(None) };
         let before = recovery::reverting(client, image_id)?;
         recovery::record_revert(client, image_id, Some(name))?;
-        if recovery::is_being_deleted(client, image_id, id)? || self.snapshot_id(client, name)? != Some(id) {
-            return recovery::record_revert(client, image_id, before.as_deref()).map(|()| None);
+        let protected = self.protect(client, id, name);
+        if !matches!(protected, Ok(true)) {
+            recovery::record_revert(client, image_id, before.as_deref())?;
         }
-        Ok(Some(id))
+        Ok(protected?.then_some(id))
+    }
+
+    /// Returns false if a deletion has begun.
+    fn protect(&self, client: &Client, id: u64, name: &str) -> Result<bool, GatewayError> {
+        let image_id = &self.shared.image_id;
+        if Mark::Deleting(id).is_set(client, image_id)? {
+            return Ok(false);
+        }
+        let state = self.shared.link()?.read()?;
+        for address in state.instances().map(|(_, instance)| &instance.address).chain(&state.to_blocklist) {
+            if Mark::Unprotecting(address).is_set(client, image_id)? {
+                let reason =
+                    "the last revert is still unprotecting its snapshot, which needs all pools to be active";
+                return Err(GatewayError::Refused(reason.into()));
+            }
+        }
+        if !self.fresh_image(client)?.is_protected(name)? {
+            Mark::Protected(id).set(client, image_id)?;
+        }
+        self.fresh_image(client)?.protect(name)?;
+        // A removal first moves the snapshot to the trash, where it can still be protected but is not listed.
+        Ok(self.snapshot_id(client, name)? == Some(id))
+    }
+
+    /// Leaves a protection that an administrator has set.
+    fn unprotect(&self, client: &Client, id: u64, name: &str) -> Result<(), GatewayError> {
+        if Mark::Protected(id).is_set(client, &self.shared.image_id)? {
+            self.fresh_image(client)?.unprotect(name)?;
+            Mark::Protected(id).clear(client, &self.shared.image_id);
+        }
+        Ok(())
+    }
+
+    /// Removes the protection that reverts have set, unless one has not ended. Blocks.
+    pub(crate) fn release_snapshots(&self) -> Result<(), GatewayError> {
+        let link = self.shared.link()?;
+        let (client, image_id) = (&link.object.client, &self.shared.image_id);
+        let address = client.address();
+        let mark = Mark::Unprotecting(&address);
+        if mark.is_set(client, image_id)? {
+            return Ok(());
+        }
+        let released = mark.set(client, image_id).and_then(|()| {
+            if recovery::reverting(client, image_id)?.is_some() {
+                return Ok(());
+            }
+            let snapshots = self.fresh_image(client)?.snapshots()?;
+            snapshots.iter().try_for_each(|snapshot| self.unprotect(client, snapshot.id, &snapshot.name))
+        });
+        mark.clear(client, image_id);
+        released
     }
 
     /// The snapshot of a revert that has not ended.
@@ -121,8 +182,8 @@ impl GatewayLun {
         gate.is_reverting.store(true, Ordering::SeqCst);
         let reverted: Result<bool, GatewayError> = record(Some(snapshot)).and_then(|()| {
             open.image.roll_back(snapshot)?;
-            // `rbd snap rm` does not look for the record.
-            if self.snapshot_id(client, snapshot)? == Some(id) {
+            // An administrator can override the protection.
+            if self.fresh_image(client)?.snapshots()?.iter().any(|found| found.id == id) {
                 record(None).map(|()| true)
             } else {
                 Ok(false)

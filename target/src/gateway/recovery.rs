@@ -1,5 +1,6 @@
 //! Records, apart from a LUN's state, what a state that replaces a lost or damaged one must know: the last owner,
-//! which may only be paused, and an unfinished revert. Snapshots that are being deleted are recorded beside them.
+//! which may only be paused, and an unfinished revert. Snapshots that are being deleted, or that a revert has
+//! protected, are recorded beside them.
 
 use std::collections::BTreeMap;
 
@@ -29,21 +30,38 @@ pub(super) fn reverting(client: &Client, image_id: &str) -> Result<Option<String
     Ok(text(&attributes(client, image_id)?, REVERTING))
 }
 
-fn deletion_of(snapshot: u64) -> String {
-    format!("deleting.{snapshot}")
+/// A record about the image's snapshots.
+#[derive(Clone, Copy)]
+pub(super) enum Mark<'a> {
+    /// The snapshot with this identifier is being deleted.
+    Deleting(u64),
+    /// It was protected by a revert, and not by an administrator.
+    Protected(u64),
+    /// The client with this address is removing such protections.
+    Unprotecting(&'a str),
 }
 
-pub(super) fn begin_deletion(client: &Client, image_id: &str, snapshot: u64) -> Result<()> {
-    Ok(client.set_xattr(&claims_object(image_id), &deletion_of(snapshot), b"1")?)
-}
+impl Mark<'_> {
+    fn attribute(self) -> String {
+        match self {
+            Self::Deleting(id) => format!("deleting.{id}"),
+            Self::Protected(id) => format!("protected.{id}"),
+            Self::Unprotecting(address) => format!("unprotecting.{address}"),
+        }
+    }
 
-/// A record that stays only keeps the snapshot from being reverted to.
-pub(super) fn end_deletion(client: &Client, image_id: &str, snapshot: u64) {
-    drop(client.remove_xattr(&claims_object(image_id), &deletion_of(snapshot)));
-}
+    pub(super) fn set(self, client: &Client, image_id: &str) -> Result<()> {
+        Ok(client.set_xattr(&claims_object(image_id), &self.attribute(), b"1")?)
+    }
 
-pub(super) fn is_being_deleted(client: &Client, image_id: &str, snapshot: u64) -> Result<bool> {
-    Ok(attributes(client, image_id)?.contains_key(&deletion_of(snapshot)))
+    /// Ignores errors: a mark that stays ends with its snapshot or its client.
+    pub(super) fn clear(self, client: &Client, image_id: &str) {
+        drop(client.remove_xattr(&claims_object(image_id), &self.attribute()));
+    }
+
+    pub(super) fn is_set(self, client: &Client, image_id: &str) -> Result<bool> {
+        Ok(attributes(client, image_id)?.contains_key(&self.attribute()))
+    }
 }
 
 fn attributes(client: &Client, image_id: &str) -> Result<BTreeMap<String, Vec<u8>>> {

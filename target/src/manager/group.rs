@@ -301,7 +301,7 @@ impl Manager {
         version: u64,
         before: &Stored,
     ) -> Result<Vec<String>, Refusal> {
-        let incomplete = |lines: String| Refusal::failed(format!("version {version} {STORED}:\n{lines}"));
+        let incomplete = |causes: String| Refusal::failed(format!("version {version} {STORED}: {causes}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
         let ((_, mut last), since) = (poll().await?, Instant::now());
         let (mut failures_before, mut reported_at) = (BTreeMap::new(), BTreeMap::new());
@@ -354,7 +354,7 @@ impl Manager {
                         error.unwrap_or("no answer").replace('\n', " ")
                     ))
                 };
-                return Err(incomplete(waiting.iter().map(line).collect::<Vec<_>>().join("\n")));
+                return Err(incomplete(waiting.iter().map(line).collect::<Vec<_>>().join("; ")));
             }
         }
     }

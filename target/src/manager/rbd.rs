@@ -144,8 +144,14 @@ impl Manager {
                 .map_or(Ok(()), |lun| lun.revert(&snapshot, instance))
                 .map_err(VolumeError::Reported)
         };
-        self.change(named, MediumChange::Replaced { force }, &format!("reverted to snapshot {name}"), work)
-            .await
+        let event = format!("reverted to snapshot {name}");
+        let reverted = self.change(named, MediumChange::Replaced { force }, &event, work).await;
+        // This may wait for unrelated pools, so I/O resumes first.
+        let release = |lun: &GatewayLun| lun.release_snapshots().map_err(|error| error.to_string());
+        if let Err(Refusal { reason, .. }) = maintain(named.lun.clone(), release).await {
+            tracing::warn!(lun = named.name(), reason, "snapshot {name} is still protected");
+        }
+        reverted
     }
 
     /// Rejects changes to the CHAP users, initiators or LUN masks of a target shared with other gateways. The

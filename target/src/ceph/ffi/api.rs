@@ -199,6 +199,9 @@ api! {
         fn rbd_lock_break(Ptr, u32, Str) -> c_int;
         fn rbd_snap_create(Ptr, Str) -> c_int;
         fn rbd_snap_remove(Ptr, Str) -> c_int;
+        fn rbd_snap_is_protected(Ptr, Str, *mut c_int) -> c_int;
+        fn rbd_snap_protect(Ptr, Str) -> c_int;
+        fn rbd_snap_unprotect(Ptr, Str) -> c_int;
         fn rbd_snap_rollback(Ptr, Str) -> c_int;
         fn rbd_snap_list(Ptr, *mut rbd_snap_info_t, *mut c_int) -> c_int;
         fn rbd_snap_list_end(*mut rbd_snap_info_t);

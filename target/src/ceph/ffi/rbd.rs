@@ -359,6 +359,20 @@ impl Handle {
         check(unsafe { (self.api.rbd_snap_remove)(self.raw.0, name.as_ptr()) }).map(drop)
     }
 
+    pub(in super::super) fn is_protected(&self, name: &str) -> Result<bool> {
+        let (name, mut protected) = (c_string(name)?, 0);
+        // SAFETY: the handle is live, and the string and the result are valid for the call.
+        check(unsafe { (self.api.rbd_snap_is_protected)(self.raw.0, name.as_ptr(), &raw mut protected) })?;
+        Ok(protected != 0)
+    }
+
+    pub(in super::super) fn set_protected(&self, name: &str, protected: bool) -> Result<()> {
+        let name = c_string(name)?;
+        let call = if protected { self.api.rbd_snap_protect } else { self.api.rbd_snap_unprotect };
+        // SAFETY: the handle is live and the string is valid for the call.
+        check(unsafe { call(self.raw.0, name.as_ptr()) }).map(drop)
+    }
+
     pub(in super::super) fn roll_back(&self, name: &str) -> Result<()> {
         let name = c_string(name)?;
         // SAFETY: the handle is live and the string is valid for the call.

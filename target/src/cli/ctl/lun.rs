@@ -158,12 +158,7 @@ impl CloneArgs {
                 Some(name) => snapshot_file(context, &own, lun.number, name)?,
                 None if lun.read_only => lun.path,
                 None => {
-                    // Use an unused name, since `snapshot delete` removes all snapshots with a given name.
-                    let stem = disk.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-                    let names = (1u32..)
-                        .map(|n| if n == 1 { format!("for-{stem}") } else { format!("for-{stem}-{n}") });
-                    let used = snapshots_of(context, &own)?;
-                    let name = names.into_iter().find(|name| used.iter().all(|other| other.name != *name));
+                    let name = snapshot_name(context, &own, &disk.path)?;
                     let request = model::SnapshotLun { lun: origin.into(), name: name.clone() };
                     let snapshot: model::Snapshot =
                         context.send(Method::POST, "/v1/luns/snapshot", Some(&request))?;
@@ -178,8 +173,8 @@ impl CloneArgs {
         let request =
             AddLun { target, force: self.force, lun: NewLun { number: self.number, ..new_lun(&disk)? } };
         let cloned = context.change("/v1/luns", &request, show::lun_changed("cloned"));
-        // If cloning failed, delete the snapshot again. The server refuses the deletion if the clone was in
-        // fact created.
+        // If cloning failed, delete the snapshot again. That cannot harm a clone that was in fact created:
+        // the server refuses to delete its parent file, and Ceph keeps a clone's data.
         let delete =
             |snapshot| context.send::<SnapshotChanged>(Method::POST, "/v1/snapshots/delete", Some(snapshot));
         if let Some(snapshot) = taken.as_ref().filter(|snapshot| cloned.is_ok() || delete(*snapshot).is_err())
@@ -188,6 +183,19 @@ impl CloneArgs {
         }
         cloned
     }
+}
+
+/// An unused name for a clone's snapshot, since `snapshot delete` removes all snapshots of one name.
+fn snapshot_name(context: &CtlContext, target: &str, clone: &Path) -> Result<Option<String>, Failure> {
+    let stem = clone.file_stem().unwrap_or_default().to_string_lossy();
+    if is_rbd(clone) {
+        // When two gateways create an RBD snapshot under one name, both may succeed.
+        let suffix = getrandom::u32().map_err(|error| Failure::Refused(error.to_string()))?;
+        return Ok(Some(format!("for-{stem}-{suffix:08x}")));
+    }
+    let mut names = (1u32..).map(|n| if n == 1 { format!("for-{stem}") } else { format!("for-{stem}-{n}") });
+    let used = snapshots_of(context, target)?;
+    Ok(names.find(|name| used.iter().all(|other| other.name != *name)))
 }
 
 fn snapshots_of(context: &CtlContext, target: &str) -> Result<Vec<TargetSnapshot>, Failure> {

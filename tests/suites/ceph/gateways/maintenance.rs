@@ -27,16 +27,22 @@ fn standby_grows_snapshots_and_clones() {
     let clone = group.pool.image("clone");
     group.ctl(1, &["lun", "clone", "0", &clone]);
     write((6 << 11) - 1, 2);
+    let snapshots = group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)]);
+    let name = snapshots[0]["name"].as_str().unwrap();
+    assert!(name.starts_with("for-clone-"), "{name}");
 
     let refused = |words: &[&str]| {
         PROGRAMS.target([&["ctl", "--state", &group.folder.name("b")], words].concat()).expect_failure()
     };
     assert!(refused(&["lun", "grow", "0", "1M"]).contains("can only grow"));
-    assert!(refused(&["snapshot", "revert", "for-clone"]).contains("--partial"));
+    assert!(refused(&["snapshot", "revert", name]).contains("--partial"));
     group.ctl(1, &["lun", "remove", "1"]);
-    assert!(refused(&["lun", "clone", "0", &clone, "--snapshot", "for-clone"]).contains("exists already"));
-    assert_eq!(group.ctl(1, &["snapshot", "delete", "for-clone"])["luns"], json!([0]));
-    assert!(refused(&["snapshot", "delete", "for-clone"]).contains("has no snapshot"));
+    assert!(refused(&["lun", "clone", "0", &clone, "--snapshot", name]).contains("exists already"));
+    // A refused clone deletes its own snapshot and no other.
+    assert!(refused(&["lun", "clone", "0", &clone]).contains("exists already"));
+    assert_eq!(group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)]), snapshots);
+    assert_eq!(group.ctl(1, &["snapshot", "delete", name])["luns"], json!([0]));
+    assert!(refused(&["snapshot", "delete", name]).contains("has no snapshot"));
     assert_eq!(["clone", IMAGE].map(|image| group.pool.export(image)[(6 << 20) - 1]), [1, 2]);
     assert_eq!(group.ctl(0, &["status"])["targets"][0]["luns"][0]["gateway"]["owner"], "a");
 }
@@ -150,6 +156,9 @@ fn revert_and_deletion_exclude_each_other() {
     record("reverting", "before");
     assert!(ctl("delete").expect_failure().contains("has not ended"));
     record("reverting", "");
+    let owner = group.rados(&["getxattr", &claims, "owner"]).expect_success();
+    record(&format!("unprotecting.{}", owner.trim()), "1");
+    assert!(ctl("revert").expect_failure().contains("still unprotecting"));
     let id = &group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)])[0]["id"];
     record(&format!("deleting.{id}"), "1");
     assert!(ctl("revert").expect_failure().contains("is being deleted"));
@@ -169,4 +178,62 @@ fn only_owner_changes_image_without_lock() {
         assert!(PROGRAMS.target([&standby, words].concat()).expect_failure().contains("exclusive-lock"));
         group.ctl(owner, words);
     }
+}
+
+fn is_protected(group: &Group) -> bool {
+    group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)])[0]["protected"] == "true"
+}
+
+#[test]
+fn snapshot_is_protected_until_revert_ends() {
+    let Some(pool) = Pool::shared() else { return };
+    // Thousands of objects make the rollback slow enough to interrupt.
+    let layout = ["--size", "32M", "--object-size", "4K", "--image-feature", "layering,exclusive-lock"];
+    pool.rbd(&[&["create", &pool.spec(IMAGE)], &layout[..]].concat());
+    let mut group = Group::on(pool, 1);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    let last = (32 << 11) - 1;
+    assert_eq!(session(&group, 0).write16(0, last, &[2; 512], 512).status, 0);
+    let state = group.folder.name("a");
+    std::thread::scope(|scope| {
+        scope.spawn(|| PROGRAMS.target(["ctl", "--state", &state, "snapshot", "revert", "before"]));
+        wait_for("the rollback", || group.state().get("reverting").map(drop));
+        group.take(0).kill();
+    });
+    assert!(is_protected(&group));
+    group.start(0);
+    group.ctl(0, &["snapshot", "revert", "before"]);
+    assert_eq!(read(&mut session(&group, 0), last), Some(0));
+    assert!(!is_protected(&group));
+}
+
+#[test]
+fn only_own_protection_is_removed() {
+    let Some(pool) = Pool::shared() else { return };
+    let group = Group::on(pool, 1);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    group.pool.rbd(&["snap", "protect", &format!("{}@before", group.pool.spec(IMAGE))]);
+    group.ctl(0, &["snapshot", "revert", "before"]);
+    let delete = ["ctl", "--state", &group.folder.name("a"), "snapshot", "delete", "before"];
+    assert!(PROGRAMS.target(delete).expect_failure().contains("is protected"));
+
+    // The record of a gateway that was killed just after its revert.
+    let id = &group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)])[0]["id"];
+    let claims = group.object().replace(".lun.", ".claims.");
+    group.rados(&["setxattr", &claims, &format!("protected.{id}"), "1"]).expect_success();
+    PROGRAMS.target(delete).expect_success();
+}
+
+#[test]
+fn revert_needs_layering() {
+    let Some(pool) = Pool::shared() else { return };
+    pool.rbd(&["create", "--size", "4M", "--image-feature", "exclusive-lock", &pool.spec(IMAGE)]);
+    let group = Group::on(pool, 1);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    let mut peer = session(&group, 0);
+    assert_eq!(peer.write16(0, 0, &[2; 512], 512).status, 0);
+    let revert = ["ctl", "--state", &group.folder.name("a"), "snapshot", "revert", "before"];
+    assert!(PROGRAMS.target(revert).expect_failure().contains("layering"));
+    assert_eq!(read(&mut peer, 0), Some(2));
+    group.ctl(0, &["snapshot", "delete", "before"]);
 }
