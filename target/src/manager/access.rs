@@ -131,12 +131,20 @@ impl Manager {
             }
         }
         if self.configuration.group.is_some() {
+            if request.within.is_some() {
+                return Err(Refusal::conflict("`within` cannot be set for a group of gateways"));
+            }
             changed.notes.extend(self.share_access(&name, new, (under_way, users)).await?);
+            let note = "each gateway has ended the sessions that this excludes; they are not counted";
+            changed.notes.extend(request.end_sessions.then(|| note.into()));
             return Ok(changed);
         }
         let excluded =
             self.set_target(&name, TargetSpec { access: new, ..self.target_spec(&name)? }, false).await?;
         drop(users);
+        if request.others.as_deref() == Some(Others::Deny.name()) {
+            self.configuration.additions().denials.insert(name);
+        }
         match request.end_sessions {
             true => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
             false => changed.kept = excluded.count(),

@@ -88,6 +88,8 @@ impl std::fmt::Debug for Configuration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
     pub(crate) targets: BTreeSet<IscsiName>,
+    /// Targets whose `others` was set to `deny`. That is saved even if the file's entries imply it.
+    pub(crate) denials: BTreeSet<IscsiName>,
     /// Each LUN has its settings, unless it is `same_as` another LUN.
     pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
 }
@@ -111,6 +113,7 @@ impl Additions {
 
     pub(crate) fn forget_target(&mut self, name: &IscsiName) {
         self.targets.remove(name);
+        self.denials.remove(name);
         self.luns.retain(|lun, _| lun.target != *name);
     }
 

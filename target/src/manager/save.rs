@@ -145,6 +145,11 @@ impl Manager {
     fn selected(&self, request: &Save) -> Result<Vec<Temporary>, Refusal> {
         let mut changes = self.temporary();
         changes.retain(|change| !matches!(change, Temporary::Medium(_)));
+        let added = self.configuration.additions().clone();
+        for name in added.denials.difference(&added.targets).filter(|name| self.target_spec(name).is_ok()) {
+            let change = Temporary::Access(Some(name.clone()));
+            changes.extend((!changes.contains(&change)).then_some(change));
+        }
         match (&request.lun, &request.target) {
             (None, None) => changes.retain(|change| !request.discovery || *change == Temporary::Access(None)),
             _ if request.discovery => {
@@ -418,6 +423,7 @@ impl Manager {
                 }
             }
             Temporary::Access(target) => {
+                self.configuration.additions().denials.retain(|name| Some(name) != target.as_ref());
                 saved
                     .access(target.as_ref())
                     .into_iter()

@@ -50,6 +50,11 @@ impl AccessRules {
         first.and_then(|entry| entry.authentication.as_ref()).unwrap_or(&self.authentication)
     }
 
+    /// Whether a generated file has the key `others`. An implied denial would end with the last entry.
+    pub(crate) fn states_others(&self) -> bool {
+        self.others != Others::Allow || !self.entries.is_empty()
+    }
+
     pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.authentications().flat_map(Authentication::credentials)
     }

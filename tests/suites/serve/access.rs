@@ -334,3 +334,14 @@ fn login_keys_apply_from_next_login() {
     assert_eq!(answer(&lab, "None").unwrap(), "None No 1048576 262144 8 262144");
     lab.target.stop();
 }
+
+#[test]
+fn saved_denial_outlasts_the_last_entry() {
+    let entry = format!("initiator = [{{ name = '{A}' }}]");
+    let lab = Lab::new(&entry, &[]);
+    lab.ctl("--save access others deny");
+    let text = std::fs::read_to_string(lab.folder.file("lab.toml")).unwrap();
+    lab.folder.write("lab.toml", text.replace(&entry, ""));
+    lab.ctl("reload");
+    assert_eq!([A, B].map(|name| lab.login(name, 1).err()), [FORBIDDEN; 2]);
+}

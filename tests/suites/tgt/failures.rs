@@ -26,6 +26,13 @@ fn refused_setting_widens_no_access() {
     rig.refused("-m target -o bind -t 2 -I ALL", "account was refused");
     rig.ok("-m account -o bind -t 2 -u other");
     rig.ok("-m target -o bind -t 2 -I ALL");
+
+    // Target 1 was opened first.
+    rig.refused("-m account -o bind -t 1 -u in", "must differ");
+    assert!(rig.login("iqn.2026-11.org.example:b").is_err());
+    rig.ok("-m account -o bind -t 1 -u other");
+    rig.ok("-m account -o unbind -t 1 -u other");
+    node(&rig, "b");
 }
 
 #[test]

@@ -29,7 +29,8 @@ pub(super) struct Rules {
     pub(super) names: Vec<String>,
     pub(super) incoming: Vec<Account>,
     pub(super) outgoing: Option<Account>,
-    /// Its only incoming account was refused. Callers that ignore errors would go on to open it without CHAP.
+    /// Its only incoming account was refused. It admits nobody, since a caller that ignores errors would
+    /// otherwise leave it open without CHAP.
     pub(super) lacks_account: bool,
 }
 
@@ -84,7 +85,7 @@ impl Rules {
     }
 
     fn admits_all(&self) -> bool {
-        self.addresses.iter().any(|address| address == ALL)
+        !self.lacks_account && self.addresses.iter().any(|address| address == ALL)
     }
 
     /// The target's own account is used only once initiators have one.
@@ -93,6 +94,9 @@ impl Rules {
     }
 
     fn entries(&self) -> Result<BTreeSet<Entry>> {
+        if self.lacks_account {
+            return Ok(BTreeSet::new());
+        }
         let addresses = self.addresses.iter().filter(|address| *address != ALL);
         let addresses = addresses.map(|address| Ok(Entry { name: None, from: vec![network(address)?] }));
         let names = self.names.iter().map(|name| {
@@ -111,6 +115,7 @@ impl Rules {
     ) -> Result<()> {
         let mut new = self.clone();
         edit(&mut new)?;
+        new.lacks_account &= new.incoming.is_empty();
         if new == *self {
             return Ok(());
         }

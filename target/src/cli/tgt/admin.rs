@@ -221,9 +221,11 @@ impl Admin {
                     rules.bind_account(&account?, outgoing, bind)?;
                     clash.map_or(Ok(()), Err)
                 });
-                if bind && !outgoing {
-                    rules.lacks_account |= matches!(bound, Err(Error::Invalid(_)));
-                    rules.lacks_account &= rules.incoming.is_empty();
+                if bind && !outgoing && matches!(bound, Err(Error::Invalid(_))) {
+                    rules.change(&self.api, name, |rules| {
+                        rules.lacks_account = true;
+                        Ok(())
+                    })?;
                 }
                 bound?;
             }

@@ -168,7 +168,7 @@ impl Editor {
         for (selector, entry) in new.entries.iter().filter(|(selector, _)| !is_same(selector)) {
             push(table, "initiator", write::entry(selector, entry, secret), None);
         }
-        if old.others != new.others || new.others != new.implied_others() {
+        if old.others != new.others || new.states_others() {
             set(table, "others", Some(new.others.name().into()));
         }
         if old.sources != new.sources {
