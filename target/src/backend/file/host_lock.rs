@@ -52,6 +52,9 @@ const READER: &[Bytes] = &[
     (FlockType::Unlocked, DENIED + RESIZE + 1, 0),
 ];
 
+/// A reader's lock against a writable [`BackingLock`]. One that ends before it includes the bytes of [`READER`].
+const READER_DATA: Bytes = (FlockType::ReadLock, 512, 0);
+
 /// Opens a file that is to be locked.
 ///
 /// The SMB client reuses the newest handle of a file for an open with the same flags (`cifs_open`), and
@@ -78,7 +81,8 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
     } else if !taken(flock(file, operation))? {
         return Ok(false);
     }
-    for bytes in locks {
+    let data = (access == Access::ReadOnly && !smb).then_some(&READER_DATA);
+    for bytes in locks.iter().chain(data) {
         if !taken(lock(file, *bytes))? {
             return Ok(false);
         }
@@ -175,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_qemu_write_locks_block_readers() {
+    fn only_writers_block_readers() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let other = file.reopen().unwrap();
         for (bytes, is_free) in [
@@ -183,6 +187,9 @@ mod tests {
             ((FlockType::ReadLock, USED, 1), true),
             ((FlockType::ReadLock, USED + WRITE, 1), false),
             ((FlockType::ReadLock, USED + RESIZE, 1), false),
+            // A loop device at an offset.
+            ((FlockType::ReadLock, 1 << 20, 512), true),
+            ((FlockType::WriteLock, 1 << 20, 512), false),
         ] {
             lock(&other, bytes).unwrap();
             assert_eq!(take(file.as_file(), Access::ReadOnly), Ok(is_free), "{bytes:?}");
