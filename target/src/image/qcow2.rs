@@ -83,7 +83,7 @@ fn ancestors(file: &dyn BlockFile, lineage: &Lineage) -> impl Iterator<Item = Fo
 /// Checks that no table or cluster is cut short, in `file` and in the qcow2 files below it. [`open`] accepts a
 /// short last cluster, as `qemu-img check` does, but a copy would turn it into zeros for good.
 pub(crate) fn check_complete(file: &dyn BlockFile, lineage: &Lineage) -> Result<(), OpenError> {
-    let check = |file: &dyn BlockFile| Header::read(file)?.check_length(file, Tail::Complete).map(drop);
+    let check = |file: &dyn BlockFile| Header::read(file)?.check_length(file, Tail::Complete);
     check(file)?;
     ancestors(file, lineage).try_for_each(|FoundParent { parent, .. }| {
         check(&*parent.file).map_err(|error| parent_error(Format::Qcow2, &parent, &error))
@@ -305,11 +305,20 @@ impl Header {
         Ok(Self { version, cluster_size, size, l1, features, compression, snapshots, backing })
     }
 
-    /// Also returns whether any cluster is compressed.
-    fn check_length(&self, file: &dyn BlockFile, tail: Tail) -> Result<bool, OpenError> {
-        match length::scan(file, self, tail) {
-            Ok(length::Clusters::Present { has_compressed }) => Ok(has_compressed),
-            Ok(length::Clusters::Missing(at)) => Err(damaged(
+    fn check_length(&self, file: &dyn BlockFile, tail: Tail) -> Result<(), OpenError> {
+        self.scan(file, tail, |_, _| ())
+    }
+
+    /// See [`length::scan`].
+    fn scan(
+        &self,
+        file: &dyn BlockFile,
+        tail: Tail,
+        visit: impl FnMut(u64, &[u64]),
+    ) -> Result<(), OpenError> {
+        match length::scan(file, self, tail, visit) {
+            Ok(None) => Ok(()),
+            Ok(Some(at)) => Err(damaged(
                 "file",
                 format!(
                     "it ends before the end of its cluster at {at}: it was truncated, or not copied completely"

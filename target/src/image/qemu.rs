@@ -3,6 +3,7 @@
 //! QEMU opens whatever file or URL an image names, and reads the missing end of a truncated file as zeros. So
 //! this module lists the names, for the caller to resolve and lock, and checks the lengths. It reads no data.
 
+mod clusters;
 mod vdi;
 mod vmdk;
 
@@ -14,6 +15,7 @@ use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
 
+pub(crate) use self::clusters::AllocatedClusters;
 pub(crate) use self::vdi::identifiers as vdi_identifiers;
 pub(crate) use self::vmdk::{Extent, extent_names};
 use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, content, decide, qcow2};
@@ -233,6 +235,10 @@ pub(crate) struct Layout {
     pub(crate) id: Option<u32>,
     /// The size of a qcow2 image's clusters, or of its subclusters if it has them.
     pub(crate) cluster: Option<u32>,
+    /// Of a writable qcow2 image without subclusters.
+    pub(crate) allocated: AllocatedClusters,
+    /// Whether it is a qcow2 image that reads everything from its backing file.
+    pub(crate) is_empty: bool,
     /// Where a VDI gets its next block. Anything beyond that is left from an interrupted write.
     pub(crate) used_len: Option<u64>,
 }

@@ -25,6 +25,7 @@ use super::reply::Header;
 use crate::backend::batch;
 use crate::backend::request::Completer;
 use crate::image::DiskError;
+use crate::image::qemu::AllocatedClusters;
 
 /// Holds the replies to a queue of short reads. Longer data bypasses it.
 const RECEIVE_BUFFER_LEN: usize = 64 << 10;
@@ -57,6 +58,9 @@ struct State {
     /// Counts the changes that have completed without FUA, and how many of them were flushed.
     changes: u64,
     flushed: u64,
+    /// The last of those changes that the server may hold only in its memory.
+    last_volatile: u64,
+    allocated: AllocatedClusters,
     /// Writes are no longer safe. After a failed sync, the next may succeed although data is gone (fsync(2)).
     is_poisoned: bool,
     /// Waits for an orderly end.
@@ -84,6 +88,29 @@ impl State {
         self.is_exclusive = is_exclusive;
         self.queued.pop_front()
     }
+
+    /// Counts a change that has completed without FUA. QEMU caches only the tables of a qcow2 image, and passes
+    /// an overwrite to the page cache before it replies.
+    fn count_change(&mut self, job: &Job, export: &Export) {
+        self.changes += 1;
+        let is_volatile = match (job.clusters(export), &job.action) {
+            (Some(clusters), Action::Write { .. }) => self.allocated.insert(clusters),
+            (clusters, _) => {
+                clusters.into_iter().for_each(|clusters| self.allocated.remove(clusters));
+                true
+            }
+        };
+        if is_volatile {
+            self.last_volatile = self.changes;
+        }
+    }
+
+    /// Overwrites can wait until the writes pause, and a write that completes leads to another check. They are
+    /// flushed then, so that a LUN whose QEMU is killed later can be reopened without an error.
+    fn needs_flush(&self) -> bool {
+        let is_writing = || self.sent.values().chain(&self.queued).any(Job::changes_data);
+        self.last_volatile > self.flushed || (self.changes > self.flushed && !is_writing())
+    }
 }
 
 impl Wake for Connection {
@@ -100,8 +127,14 @@ impl io::Read for &Connection {
 }
 
 impl Connection {
-    pub(super) fn start(socket: Socket, export: Export, server: Box<dyn Server>) -> io::Result<Arc<Self>> {
-        let (state, has_work, has_ended) = Default::default();
+    pub(super) fn start(
+        socket: Socket,
+        export: Export,
+        server: Box<dyn Server>,
+        allocated: AllocatedClusters,
+    ) -> io::Result<Arc<Self>> {
+        let state = Mutex::new(State { allocated, ..State::default() });
+        let (has_work, has_ended) = Default::default();
         let connection = Arc::new(Self { socket, export, server, state, has_work, has_ended });
         let (receiver, sender) = (connection.clone(), connection.clone());
         thread::Builder::new().name("nbd-receive".into()).spawn(move || receiver.receive())?;
@@ -114,10 +147,9 @@ impl Connection {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether completed writes have not been flushed.
-    pub(super) fn is_dirty(&self) -> bool {
-        let state = self.lock();
-        state.changes > state.flushed
+    /// Whether a background flush is due.
+    pub(super) fn needs_flush(&self) -> bool {
+        self.lock().needs_flush()
     }
 
     pub(super) fn is_poisoned(&self) -> bool {
@@ -307,10 +339,12 @@ impl Connection {
         let is_void = state.is_poisoned && syncs;
         match job.action {
             _ if has_failed => {
+                job.clusters(&self.export).into_iter().for_each(|clusters| state.allocated.remove(clusters));
                 state.is_poisoned |= syncs || (job.changes_data() && !self.server.survives_failed_write());
             }
             Action::Flush { covers, .. } if !is_void => state.flushed = state.flushed.max(covers),
-            _ => state.changes += u64::from(job.changes_data() && !syncs),
+            _ if job.changes_data() && !syncs => state.count_change(&job, &self.export),
+            _ => {}
         }
         state.in_flight -= 1;
         let queued = if has_failed { std::mem::take(&mut state.queued) } else { VecDeque::new() };
@@ -328,5 +362,54 @@ impl Connection {
             Next::Send(job) => self.submit(job),
             Next::Disconnect(done) => self.disconnect(done),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: u32 = 64 << 10;
+
+    fn write() -> Action {
+        Action::Write { data: VecDeque::new(), fua: false, done: Done::Barrier }
+    }
+
+    /// Completes `action` on a cluster after a flush, and returns whether the next flush is due.
+    fn complete(state: &mut State, export: &Export, cluster: u64, action: Action) -> bool {
+        let mut job = Job::new(cluster * u64::from(CLUSTER), CLUSTER.into(), action);
+        job.encode(0, export, &mut Vec::new());
+        state.flushed = state.changes;
+        state.count_change(&job, export);
+        state.needs_flush()
+    }
+
+    #[test]
+    fn only_overwrites_wait_for_a_pause() {
+        let mut export = Export {
+            size: 1 << 30,
+            flags: 0,
+            min_block: 512,
+            preferred_block: 4096,
+            max_payload: 1 << 20,
+            allocation: None,
+            reads_whole: true,
+            cluster: Some(CLUSTER),
+        };
+        let mut state = State { queued: [Job::new(0, 512, write())].into(), ..State::default() };
+        assert_eq!(
+            [1, 1, 2].map(|cluster| complete(&mut state, &export, cluster, write())),
+            [true, false, true]
+        );
+        for action in
+            [Action::Trim { done: Done::Barrier }, Action::Zero { may_unmap: false, done: Done::Barrier }]
+        {
+            let due = [action, write(), write()].map(|action| complete(&mut state, &export, 1, action));
+            assert_eq!(due, [true, true, false]);
+        }
+        let waiting = std::mem::take(&mut state.queued);
+        assert!(state.needs_flush());
+        (state.queued, export.cluster) = (waiting, None);
+        assert!(complete(&mut state, &export, 1, write()), "another server may cache anything");
     }
 }

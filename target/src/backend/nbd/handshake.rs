@@ -17,7 +17,7 @@ const ERROR_BIT: u32 = 1 << 31;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Export {
     pub(crate) size: u64,
-    flags: u16,
+    pub(super) flags: u16,
     pub(super) min_block: u32,
     pub(super) preferred_block: u32,
     pub(super) max_payload: u32,

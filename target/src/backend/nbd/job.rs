@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
+use lunkeep_common::compare::first_difference;
 use lunkeep_common::nbd_wire::{Command, Request, allocation, command, transmission};
 
 use super::handshake::Export;
@@ -112,6 +113,11 @@ impl Job {
 
     pub(super) const fn stores_data(&self) -> bool {
         matches!(self.action, Action::Write { .. } | Action::Zero { .. })
+    }
+
+    /// The qcow2 clusters that the current request touches.
+    pub(super) fn clusters(&self, export: &Export) -> Option<Range<u64>> {
+        export.cluster.map(u64::from).map(|len| self.part.start / len..self.part.end.div_ceil(len))
     }
 
     /// Whether no other request may be in flight. QEMU extends a zeroing to a whole qcow2 cluster whose rest
@@ -229,7 +235,7 @@ impl Job {
         match self.action {
             Action::Read { buffer, done } => done.complete(Ok(buffer)),
             Action::Compare { buffer, expected, data, fua, done } => {
-                match (buffer.iter().zip(expected.iter().flatten()).position(|(a, b)| a != b), done) {
+                match (first_difference(&buffer, &expected.concat()), done) {
                     (Some(at), Done::Matched(done)) => done.complete(Ok(Some(at as u64))),
                     (_, done) => {
                         return Next::Send(Self::new(

@@ -29,6 +29,7 @@ use super::buffer::Buffer;
 use super::file::{HostEnvironment, HostFile};
 use super::interface::Backend;
 use super::request::{Completer, Request};
+use crate::image::qemu::AllocatedClusters;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Environment as _, Geometry};
 
 /// Limits the connection attempt, and each step of the handshake.
@@ -127,7 +128,14 @@ impl NbdBackend {
             }
         };
         let id = HostEnvironment.random_guid().ok().and_then(|id| NonZeroU128::new(id.as_u128()));
-        Self::start(socket, export, options, Box::new(Foreign(id)), Files::default())
+        Self::start(
+            socket,
+            export,
+            options,
+            Box::new(Foreign(id)),
+            Files::default(),
+            AllocatedClusters::default(),
+        )
     }
 
     /// Connects to the server of `url`, without a handshake. Blocks.
@@ -159,9 +167,10 @@ impl NbdBackend {
         options: Options,
         server: Box<dyn Server>,
         files: Files,
+        allocated: AllocatedClusters,
     ) -> io::Result<Arc<dyn Disk>> {
         let geometry = geometry(&export, options).map_err(io::Error::other)?;
-        let connection = Connection::start(socket, export, server)?;
+        let connection = Connection::start(socket, export, server, allocated)?;
         Ok(Arc::new(BlockingDisk(Arc::new(Self { connection, files, geometry }))))
     }
 
@@ -193,6 +202,11 @@ impl NbdBackend {
     /// Whether no completed write can have been lost.
     pub(crate) fn is_intact(&self) -> bool {
         self.connection.is_intact()
+    }
+
+    /// The nearest first.
+    pub(crate) fn backing(&self) -> &[Arc<HostFile>] {
+        &self.files.backing
     }
 
     /// The files that hold the data of its VMDK descriptors.
@@ -335,7 +349,7 @@ impl Backend for NbdBackend {
 
     /// The server may be killed together with this process, and lose what it holds in memory.
     fn is_volatile(&self) -> Request<bool> {
-        Request::ready(Ok(self.connection.is_dirty() && self.is_intact()))
+        Request::ready(Ok(self.connection.needs_flush() && self.is_intact()))
     }
 
     fn cache_id(&self) -> Option<NonZeroU128> {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::backend::file::host_parents::HostParents;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
-use crate::image::qemu::{Extent, Layout, Parent};
+use crate::image::qemu::{AllocatedClusters, Extent, Layout, Parent};
 use crate::image::{
     Access, BlockFile, DiskFormat, Environment, FileKey, Format, OpenError, OpenErrorKind, QemuFormat,
 };
@@ -26,6 +26,7 @@ pub(crate) struct Chain {
     pub(super) extents: Vec<Vec<Arc<HostFile>>>,
     pub(super) size: Option<u64>,
     pub(super) cluster: Option<u32>,
+    pub(super) allocated: AllocatedClusters,
     pub(super) used_len: Option<u64>,
 }
 
@@ -53,6 +54,7 @@ impl Chain {
             members: vec![(file, DiskFormat::Qemu(format))],
             size: layout.size,
             cluster: layout.cluster,
+            allocated: std::mem::take(&mut layout.allocated),
             used_len: layout.used_len,
         };
         while let Some(parent) = layout.parent.take() {

@@ -38,9 +38,11 @@ impl Chain {
     /// Starts QEMU for the image. `options` may ask for less access than the chain was opened with. Blocks.
     pub(crate) fn serve(self, options: Options) -> Result<Arc<dyn Disk>, OpenError> {
         let graph = self.options()?;
+        let format = self.format;
         let failed =
-            |error: io::Error| OpenError::new(OpenErrorKind::Io, None, self.format.name(), error.to_string());
-        let image = self.own_files().next().ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
+            |error: io::Error| OpenError::new(OpenErrorKind::Io, None, format.name(), error.to_string());
+        let image =
+            &self.own_files().next().cloned().ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
         if options.access == Access::ReadOnly {
             return self.start(image, &graph, options).map_err(failed);
         }
@@ -59,7 +61,7 @@ impl Chain {
     }
 
     fn start(
-        &self,
+        self,
         image: &Arc<HostFile>,
         graph: &serde_json::Value,
         options: Options,
@@ -111,7 +113,7 @@ impl Chain {
         export.cluster = self.cluster;
         let backing = self.members.iter().skip(1).map(|(file, _)| file.clone()).collect();
         let files = Files { backing, extents: self.extents.concat() };
-        NbdBackend::start(socket, export, options, Box::new(server), files)
+        NbdBackend::start(socket, export, options, Box::new(server), files, self.allocated)
     }
 }
 

@@ -1,13 +1,20 @@
 //! Checks a qcow2 image that QEMU is to open.
 
-use super::length::SUBCLUSTERS_PER_CLUSTER;
+use super::length::{COMPRESSED, SUBCLUSTERS_PER_CLUSTER, is_written_in_place};
 use super::{EXTENDED_L2, Header, Tail};
-use crate::image::qemu::{Layout, Parent};
+use crate::image::qemu::{AllocatedClusters, Layout, Parent};
 use crate::image::{Access, BlockFile, Format, OpenError, OpenErrorKind};
 
 pub(in crate::image) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, OpenError> {
     let header = Header::read(file)?;
-    let has_compressed = header.check_length(file, Tail::MayBeShort)?;
+    let (mut has_compressed, mut is_empty, mut allocated) = (false, true, AllocatedClusters::default());
+    header.scan(file, Tail::MayBeShort, |cluster, entry| {
+        has_compressed |= entry[0] & COMPRESSED != 0;
+        is_empty = is_empty && matches!(entry, [0] | [_, 0]) && !has_compressed;
+        if access == Access::ReadWrite && is_written_in_place(entry) {
+            allocated.insert(cluster..cluster + 1);
+        }
+    })?;
     // A write frees the compressed cluster, which QEMU may reuse while the file still maps it.
     if has_compressed && access == Access::ReadWrite {
         let detail = "QEMU could destroy them if it is interrupted while writing";
@@ -22,5 +29,5 @@ pub(in crate::image) fn layout(file: &dyn BlockFile, access: Access) -> Result<L
         header.backing.map(|backing| Parent { name: backing.name, format: backing.format, id: None });
     let parts = if header.features & EXTENDED_L2 == 0 { 1 } else { SUBCLUSTERS_PER_CLUSTER };
     let cluster = u32::try_from(header.cluster_size / parts).ok();
-    Ok(Layout { size: Some(header.size), parent, cluster, ..Layout::default() })
+    Ok(Layout { size: Some(header.size), parent, cluster, allocated, is_empty, ..Layout::default() })
 }

@@ -8,7 +8,9 @@ use crate::image::BlockFile;
 
 /// Bits 9 to 55 of an L1 entry or of a standard L2 entry.
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
-const COMPRESSED: u64 = 1 << 62;
+/// The cluster is not shared with an internal snapshot.
+const COPIED: u64 = 1 << 63;
+pub(super) const COMPRESSED: u64 = 1 << 62;
 const READS_AS_ZERO: u64 = 1;
 pub(super) const SUBCLUSTERS_PER_CLUSTER: u64 = 32;
 
@@ -21,16 +23,14 @@ pub(super) enum Tail {
     Complete,
 }
 
-/// What the active L2 tables refer to.
-pub(super) enum Clusters {
-    /// The offset of an L2 table or data cluster that the file lacks.
-    Missing(u64),
-    Present {
-        has_compressed: bool,
-    },
-}
-
-pub(super) fn scan(file: &dyn BlockFile, header: &Header, tail: Tail) -> io::Result<Clusters> {
+/// Returns the offset of an L2 table or data cluster that the file lacks. `visit` gets the number of each cluster
+/// in the active L2 tables, and its entry.
+pub(super) fn scan(
+    file: &dyn BlockFile,
+    header: &Header,
+    tail: Tail,
+    mut visit: impl FnMut(u64, &[u64]),
+) -> io::Result<Option<u64>> {
     let (len, cluster_size) = (file.len()?, header.cluster_size);
     let words = |at: u64, bytes: u64| -> io::Result<Vec<u64>> {
         let mut table = vec![0; usize::try_from(bytes.min(len.saturating_sub(at))).unwrap_or(0)];
@@ -46,22 +46,26 @@ pub(super) fn scan(file: &dyn BlockFile, header: &Header, tail: Tail) -> io::Res
         tables.entry(entry & OFFSET & !(cluster_size - 1)).or_insert(index * covered);
     }
     tables.remove(&0);
-    let mut has_compressed = false;
     for (table, start) in tables {
         if is_missing(table, cluster_size) {
-            return Ok(Clusters::Missing(table));
+            return Ok(Some(table));
         }
         let entries = words(table, cluster_size)?;
         for (index, entry) in (0..).zip(entries.chunks_exact(if entry_len == 8 { 1 } else { 2 })) {
-            has_compressed |= entry[0] & COMPRESSED != 0;
+            visit(start / cluster_size + index, entry);
             let in_disk = header.size.saturating_sub(start + index * cluster_size);
             match stored(entry, cluster_size, in_disk) {
-                Some((at, bytes)) if is_missing(at, bytes) => return Ok(Clusters::Missing(at)),
+                Some((at, bytes)) if is_missing(at, bytes) => return Ok(Some(at)),
                 _ => {}
             }
         }
     }
-    Ok(Clusters::Present { has_compressed })
+    Ok(None)
+}
+
+/// Whether a write to the cluster of a standard L2 `entry` leaves that entry as it is.
+pub(super) const fn is_written_in_place(entry: &[u64]) -> bool {
+    matches!(*entry, [entry] if entry & (COPIED | COMPRESSED | READS_AS_ZERO) == COPIED && entry & OFFSET != 0)
 }
 
 /// The offset and least length of the data of an L2 `entry`, whose cluster starts `in_disk` bytes before the end
@@ -83,4 +87,18 @@ fn stored(entry: &[u64], cluster_size: u64, in_disk: u64) -> Option<(u64, u64)> 
         _ => return None,
     };
     (offset != 0 && bytes != 0).then_some((offset, bytes.min(in_disk)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_and_zero_clusters_are_not_written_in_place() {
+        let at = 0x5_0000;
+        assert!(is_written_in_place(&[COPIED | at]));
+        for entry in [&[0][..], &[at], &[COPIED | at | READS_AS_ZERO], &[COPIED | at, 1]] {
+            assert!(!is_written_in_place(entry), "{entry:x?}");
+        }
+    }
 }

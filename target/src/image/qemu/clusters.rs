@@ -1,0 +1,58 @@
+//! A sparse set of a qcow2 image's clusters.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Enough for 256 GiB in clusters of the default size, in about 2 MiB.
+const WORDS_MAX: usize = 1 << 16;
+
+/// Clusters that are known to be allocated and not shared, so that a write to them changes no table. Once the set
+/// is full it ignores further ones.
+#[derive(Debug, Default)]
+pub(crate) struct AllocatedClusters {
+    /// One bit per cluster.
+    words: BTreeMap<u64, u64>,
+}
+
+impl AllocatedClusters {
+    /// Returns whether any of them was not in the set.
+    pub(crate) fn insert(&mut self, clusters: Range<u64>) -> bool {
+        let mut is_new = false;
+        for cluster in clusters {
+            let (index, bit) = (cluster / 64, 1 << (cluster % 64));
+            let has_room = self.words.len() < WORDS_MAX;
+            let word = if has_room {
+                Some(self.words.entry(index).or_default())
+            } else {
+                self.words.get_mut(&index)
+            };
+            is_new |= word.is_none_or(|word| std::mem::replace(word, *word | bit) & bit == 0);
+        }
+        is_new
+    }
+
+    /// May also remove their neighbours.
+    pub(crate) fn remove(&mut self, clusters: Range<u64>) {
+        self.words.range_mut(clusters.start / 64..clusters.end.div_ceil(64)).for_each(|(_, word)| *word = 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn insert_reports_unknown_clusters() {
+        let mut set = AllocatedClusters::default();
+        assert_eq!([60..70, 63..65, 69..71].map(|range| set.insert(range)), [true, false, true]);
+        set.remove(64..65);
+        assert_eq!([63..64, 64..65].map(|range| set.insert(range)), [false, true]);
+    }
+
+    #[test]
+    fn full_set_does_not_grow() {
+        let mut set = AllocatedClusters::default();
+        (1..=WORDS_MAX as u64).for_each(|word| assert!(set.insert(word * 64..word * 64 + 1)));
+        assert_eq!([0..1, 0..1, 64..65].map(|range| set.insert(range)), [true, true, false]);
+    }
+}
