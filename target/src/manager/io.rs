@@ -89,6 +89,15 @@ impl Manager {
         Memory { budget: memory.budget, used: memory.used }
     }
 
+    /// Refuses a change to a served LUN that is certain to fail.
+    pub(super) fn check_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), String> {
+        let uses_nbd = self.named(&lun.to_string()).is_ok_and(|named| named.lun.format.builtin().is_none());
+        if uses_nbd && old.is_some() && new.cache == Cache::None {
+            return Err(format!("LUN {lun} is served through QEMU, and cannot use cache=none"));
+        }
+        Ok(())
+    }
+
     /// Applies the values that differ, so that a limit set by `ctl` stays until the file changes that limit.
     pub(crate) async fn change_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), Refusal> {
         let named = self.named(&lun.to_string())?;

@@ -249,6 +249,7 @@ impl Manager {
         mut plan: Plan,
     ) -> Result<model::Reloaded, Refusal> {
         self.keep_temporary(&mut plan, old);
+        plan.io.iter().try_for_each(|change| self.check_io(change)).map_err(unchanged)?;
         let looking = {
             let (manager, plan, new) = (self.clone(), plan.clone(), new.clone());
             changes::make(async move {

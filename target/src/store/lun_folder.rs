@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 pub use self::place::aside_of;
 use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;
+use super::backing::BackingFiles;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
 use super::files::followed::FollowedFiles;
@@ -35,6 +36,7 @@ const IDENTITY: &str = "identity.json";
 const TARGET: &str = "target.json";
 const IMAGE: &str = "image.json";
 const SECTOR_SIZE: &str = "sector-size.json";
+const BACKING: &str = "backing.json";
 const NUMBERS: &str = "numbers.json";
 const PARAMETERS: &str = "parameters.json";
 const PORTS: &str = "ports.json";
@@ -359,6 +361,27 @@ impl LunFolder {
             return Ok(());
         }
         record::save(&self.files, &path, &SectorSize { bytes })
+    }
+
+    /// The recorded backing files of `image`, and the path of that record. Creates and locks nothing.
+    pub(crate) fn peek_backing(
+        location: &StateLocation,
+        image: &Path,
+    ) -> Result<Option<(BackingFiles, PathBuf)>, StoreError> {
+        // The state of a golden image may be unreadable to this user. Serving a LUN reports such errors itself.
+        let found =
+            StatePaths::find(location, image).and_then(|paths| paths.look(&HostFiles, Access::ReadOnly));
+        let Ok(Some(found)) = found else { return Ok(None) };
+        let path = found.folder.join(BACKING);
+        Ok(record::load(&HostFiles, &path)?.map(|files| (files, path)))
+    }
+
+    pub(crate) fn keep_backing(&self, files: &BackingFiles) -> Result<(), StoreError> {
+        let path = self.path.join(BACKING);
+        if record::load::<BackingFiles>(&self.files, &path)?.unwrap_or_default() == *files {
+            return Ok(());
+        }
+        record::save(&self.files, &path, files)
     }
 
     /// Records the LUN's number in `target`. Returns the previous one if it differs.

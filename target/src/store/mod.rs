@@ -23,6 +23,7 @@
 
 #[doc(hidden)]
 pub mod audit;
+pub(crate) mod backing;
 pub(crate) mod children;
 pub(crate) mod claims;
 #[doc(hidden)]

@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::backing::refuse_changed;
 use super::error::PrepareError;
 use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
@@ -109,6 +110,8 @@ pub(super) fn check_lun(
     let image = images::check(lun, before.as_ref(), parents)?;
     if let Some(image) = &image {
         sector_size::check_physical(settings, image.disk.geometry())?;
+        refuse_changed((&image.file, image.format, &*image.disk), state, parents)
+            .map_err(ImageError::from)?;
         let lun = LunSpec { format: Some(image.format), ..lun.clone() };
         images::admit(&lun, &image.file, &mut seen.dependents, settings.break_children)?;
     }

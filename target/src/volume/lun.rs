@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
+use super::backing::describe;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
@@ -177,9 +178,9 @@ impl PreparedLun {
         drop(before);
     }
 
-    /// Records the image's format, inode and length for the next start, unless it is an inserted medium. Call
-    /// after a resize or replacement. A failure is only logged: without the record, the format is detected
-    /// from the content.
+    /// Records the image's format, inode, length and backing files for the next start, unless it is an inserted
+    /// medium. Call after a resize or replacement. A failure is only logged: without the record, the format is
+    /// detected from the content.
     pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
@@ -192,6 +193,14 @@ impl PreparedLun {
         };
         if let Err(error) = kept {
             tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
+        }
+        if image.format.known() == Some(Format::Qcow2) && !image.spec.read_only {
+            let chain =
+                [vec![file], self.disk.with_nbd(|it| it.backing().to_vec()).unwrap_or_default()].concat();
+            let keep = |files| self.folder.keep_backing(&files).map_err(std::io::Error::other);
+            if let Err(error) = describe(&chain).and_then(keep) {
+                tracing::warn!(image = %self.path.display(), %error, "cannot record the backing files");
+            }
         }
     }
 

@@ -8,11 +8,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::backing::refuse_changed;
 use super::child::{self, Current, NotReplaced};
 use super::dependents::Dependents;
 use super::error::{VolumeError, at};
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
+use super::names::stale_name;
 use super::recovery::recover;
 use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
@@ -327,6 +329,10 @@ pub(crate) fn set_read_only(
 /// # Errors
 /// As [`load`].
 fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Result<(), VolumeError> {
+    if let Some(name) = stale_name(lun, parents) {
+        let name = name.display();
+        return Err(VolumeError::Reported(format!("{name} no longer leads to the file that the LUN reads")));
+    }
     let before = lun.image().spec.clone();
     let open = |spec: &LunSpec| {
         images::open_admitted(spec, None, parents, &mut Dependents::default(), false)
@@ -378,6 +384,7 @@ fn open_other(
         images::open_file(&spec, file, access, parents)
     });
     let open = open?;
+    refuse_changed((&open.file, open.format, &*open.disk), &fences.state, parents)?;
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
 }
 

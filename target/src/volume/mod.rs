@@ -4,6 +4,7 @@
 //! [`clone`] create images from others. [`media`], [`snapshots`] and [`detach`] change the image of a served LUN.
 //! [`dependents`] refuses changes to an image that others are based on.
 
+mod backing;
 #[cfg(feature = "cli")]
 pub(crate) mod backup;
 pub(crate) mod check;
@@ -17,7 +18,6 @@ pub(crate) mod images;
 pub(crate) mod lun;
 pub(crate) mod made;
 pub(crate) mod media;
-#[cfg(feature = "cli")]
 pub(crate) mod names;
 pub(crate) mod nbd;
 #[cfg(feature = "cli")]

@@ -8,10 +8,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::backing::parent_name;
 use super::lun::PreparedLun;
 use crate::backend::file::{HostFile, ParentFolders};
+use crate::image::Format;
 use crate::image::qemu::extent_names;
-use crate::image::{DiskFormat, Format, QemuFormat};
 
 /// The first name that no longer leads to the file which `lun` has open under it. Blocks.
 pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<PathBuf> {
@@ -36,9 +37,4 @@ pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<P
     }
     let is_stale = |(name, file): &(PathBuf, Arc<HostFile>)| !file.is_at(name);
     names.into_iter().find(is_stale).map(|(name, _)| name)
-}
-
-fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
-    let name = |format| DiskFormat::Qemu(format).parent_name(file).ok().flatten();
-    name(QemuFormat::Qcow2).or_else(|| name(QemuFormat::Vmdk))
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use lunkeep_common::name::{IscsiName, TargetPort};
 
+use super::backing::refuse_changed;
 use super::check::{check_lun, place_of, refuse_to_replace, sources};
 use super::error::PrepareError;
 use super::images::{self, ImageError};
@@ -259,6 +260,8 @@ impl Opening {
         let disk = Arc::new(SwappableDisk::new(image.disk).physical_block(settings.physical_block));
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
         sector_size::check_physical(settings, disk.geometry())?;
+        refuse_changed((&image.file, image.format, &*disk), state, &self.parents)
+            .map_err(images::ImageError::from)?;
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
         // State beside the image disappears with it, so other traces must show that the image existed. A

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub(crate) use self::space::Space;
+use super::backing::refuse_changed;
 use super::error::{VolumeError, at};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::nbd;
@@ -29,6 +30,7 @@ use crate::image::{
     QemuFormat, advice, padded_file, qcow2, raw, vmdk,
 };
 use crate::limits::CONTAINERS_MAX;
+use crate::store::StateLocation;
 
 /// How far a step of opening or copying has got, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -161,6 +163,7 @@ impl Request<'_> {
         if format == Format::Qcow2 {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
+        refuse_changed((&file, format, &*disk), &StateLocation::BesideImage, self.parents)?;
         Ok(Source { disk, format, file, lineage, containers })
     }
 

@@ -267,3 +267,59 @@ fn vmdk_is_not_served_under_two_names() {
         assert!(refusal(&["--disk", &folder.name(second)]).contains("has its own reservations"));
     }
 }
+
+#[test]
+fn changed_backing_file_is_refused() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let base = |byte: u8, milliseconds: u64| {
+        let file = fs::File::open(folder.write("base.raw", vec![byte; MIB])).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH + Duration::from_millis(1_790_000_000_000 + milliseconds))
+            .unwrap();
+    };
+    let (image, record) = (folder.name("a.qcow2"), folder.name("a.qcow2.lunkeep/backing.json"));
+    let write = || {
+        let mut lab = Lab::serve(std::slice::from_ref(&image));
+        assert_eq!(lab.write(0, 7), None);
+        lab.stop();
+    };
+    base(1, 250);
+    qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
+    write();
+    assert_eq!(fs::read_to_string(&record).unwrap(), include_str!("../../../fixtures/backing-1.json"));
+
+    base(2, 500);
+    for disk in [&image, &format!("{image},ro"), &folder.name(&format!("copy.vhdx,from={image}"))] {
+        assert_refused(disk, &format!("delete {record}"));
+    }
+    assert!(refusal(&["--check", "--disk", &image]).contains("backing file"));
+    // As tar restores it.
+    base(1, 0);
+    write();
+    base(1, 9000);
+    fs::remove_file(&record).unwrap();
+    write();
+    qemu(&folder, "qemu-img commit a.qcow2").expect_success();
+    write();
+}
+
+#[test]
+fn reload_refuses_direct_io_before_any_change() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    create(&folder, "a.qcow2", "8M");
+    let config = |luns| {
+        folder.write("lab.toml", format!("[[target]]\nname = 'iqn.2026-11.org.example:a'\nlun = [{luns}]"))
+    };
+    config("{ path = 'a.qcow2' }");
+    let target = Target::serve(PROGRAMS, [folder.name("lab.toml")]);
+    config("{ path = 'a.qcow2', cache = 'none' }, { path = 'b.raw', size = '1M' }");
+    let reload =
+        PROGRAMS.target(["ctl", "--socket", target.document()["control"].as_str().unwrap(), "reload"]);
+    assert!(reload.expect_failure().contains("nothing was changed"));
+    assert!(!folder.file("b.raw").exists());
+}

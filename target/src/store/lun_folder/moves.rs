@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
 use super::{
-    IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED, SECTOR_SIZE, StateLocation,
-    TARGET, lock, make_folder, reservations,
+    BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED, SECTOR_SIZE,
+    StateLocation, TARGET, lock, make_folder, reservations,
 };
 use crate::image::Access;
 use crate::store::claims::{AREA, CONTENT};
@@ -219,6 +219,7 @@ impl StatePaths<'_> {
         save_pointer(files, &self.folder, found)?;
         let records = [
             AREA,
+            BACKING,
             CONTENT,
             IDENTITY,
             IMAGE,

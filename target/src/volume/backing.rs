@@ -1,0 +1,68 @@
+//! Refuses a qcow2 image whose backing file has changed since the image was written.
+//!
+//! The format records only the file's name. A newer download under that name would silently corrupt the disk.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
+
+use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
+use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, QemuFormat};
+use crate::store::backing::{BackingFile, BackingFiles};
+use crate::store::{LunFolder, StateLocation};
+
+pub(super) fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
+    let name = |format| DiskFormat::Qemu(format).parent_name(file).ok().flatten();
+    name(QemuFormat::Qcow2).or_else(|| name(QemuFormat::Vmdk))
+}
+
+/// `chain` is an image followed by its backing files.
+pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
+    let mut files = Vec::new();
+    // The times of a device node say nothing about its content.
+    for (child, file) in chain.iter().zip(chain.iter().skip(1)).filter(|(_, file)| !file.is_device()) {
+        let metadata = file.descriptor().upgrade().ok_or(io::ErrorKind::NotFound)?.metadata()?;
+        files.push(BackingFile {
+            name: String::from_utf8_lossy(&parent_name(child).unwrap_or_default()).into(),
+            len: metadata.len(),
+            modified: metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000),
+        });
+    }
+    Ok(BackingFiles { files })
+}
+
+/// Checks an open image, and each of its backing files that has been a writable LUN.
+pub(super) fn refuse_changed(
+    (image, format, disk): (&Arc<HostFile>, DiskFormat, &dyn Disk),
+    state: &StateLocation,
+    parents: &ParentFolders,
+) -> Result<(), HostFileError> {
+    if format.known() != Some(Format::Qcow2) {
+        return Ok(());
+    }
+    let chain = std::iter::successors(Some(image.clone()), |file| parents.files.of(file.key().ok()?));
+    let chain: Vec<_> = chain.take(disk.chain_depth()).collect();
+    for (at, file) in chain.iter().enumerate().take(chain.len().saturating_sub(1)) {
+        let failed = |source| HostFileError::Io { path: file.path().into(), source };
+        let kept =
+            LunFolder::peek_backing(state, file.path()).map_err(|error| failed(io::Error::other(error)))?;
+        let Some((kept, record)) = kept else { continue };
+        let now = describe(&chain[at..]).map_err(failed)?;
+        if let Some(name) = kept.first_changed(&now).filter(|_| !is_empty(file.clone())) {
+            return Err(failed(io::Error::other(format!(
+                "its backing file {name:?} has another size or modification time than when the image was written. \
+                 Restore that file. If its content is the same, delete {}",
+                record.display()
+            ))));
+        }
+    }
+    Ok(())
+}
+
+/// An overlay that was just created or committed fits any backing file.
+fn is_empty(file: Arc<dyn BlockFile>) -> bool {
+    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    DiskFormat::from(Format::Qcow2)
+        .inspect(&file, Access::ReadOnly, &environment)
+        .is_ok_and(|layout| layout.is_empty)
+}
