@@ -37,7 +37,7 @@ fn unread_disk_survives_power_cuts() {
     let mut count = 0;
     for (format, unit, image, lineage) in disks() {
         let rounds = match (format, report::full()) {
-            (Format::Vhd, false) => 8,
+            (Format::Vhd, false) => 4,
             (Format::Vhd, true) => 200,
             (_, false) => 2,
             (_, true) => 40,

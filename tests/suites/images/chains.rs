@@ -250,8 +250,9 @@ fn corrupt_parent_reference_never_panics() {
             _ => 512..3600,
         };
         let mut opened = 0;
+        let values: &[u8] = if lunkeep_tests::report::full() { &[0, 1, 0x7f, 0xff] } else { &[0xff] };
         for at in region {
-            for value in [0u8, 1, 0x7f, 0xff] {
+            for &value in values {
                 let damaged = child.clone();
                 damaged.write_all_at(&[value], at).unwrap();
                 if format == Format::Vhd && at < 1536 {

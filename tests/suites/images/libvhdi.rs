@@ -127,10 +127,10 @@ fn peers_read_resized_and_compacted_images() {
     let seed = seed("resized");
     let mut random = Random::new(seed);
     for (extension, qemu_name, more, large) in [
-        // Each dynamic image outgrows its block table.
+        // Each dynamic image outgrows its block table; the VHDX only in a full run, since comparing it is slow.
         ("vhd", "vpc", &["--block-size=64K"][..], "1G"),
         ("vhd", "vpc", &["--fixed"], "40M"),
-        ("vhdx", "vhdx", &["--block-size=1M"], "129G"),
+        ("vhdx", "vhdx", &["--block-size=1M"], if report::full() { "129G" } else { "5G" }),
         ("vhdx", "vhdx", &["--block-size=1M", "--fixed"], "41M"),
     ] {
         let folder = lunkeep_tests::scratch::folder();

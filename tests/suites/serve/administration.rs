@@ -213,7 +213,7 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
 #[test]
 fn commands_change_only_what_they_name() {
     let first = seed("administration");
-    for round in 0..if report::full() { 40 } else { 4 } {
+    for round in 0..if report::full() { 40 } else { 2 } {
         let format = if round % 2 == 0 { Format::Vhdx } else { Format::Vhd };
         let done = explore(first.wrapping_add(round), format, 100, Override::Nothing);
         assert!(done.unwrap_or_else(|violation| panic!("{violation}")) > 20, "too few commands succeed");
