@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn status_fields_ignored_without_s() {
+    fn status_fields_ignored_without_status_bit() {
         let plain = DataIn { status: None, stat_sn: StatSn(0), acknowledge: true, ..data_in() };
         let mut wire = plain.encode();
         assert_eq!(wire[1], 0xc0);

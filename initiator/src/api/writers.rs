@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_writer_gets_the_loss_once() {
+    async fn cache_loss_is_reported_once_per_writer() {
         let (device, root) = (MemoryDevice::new(512, 8), Arc::<Writer>::default());
         let [flushed, first, second, slow, parent] = [(); 5].map(|()| root.child());
         write(&flushed, &device).await.unwrap();

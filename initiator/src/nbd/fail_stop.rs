@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn read_after_a_loss_fails() {
+    async fn read_fails_after_lost_writes() {
         for event in [RESTART, Event::PathUp { path: String::new() }] {
             let (device, export) = dirty().await;
             let read = export.submit(READ);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_export_notices_a_loss() {
+    async fn idle_export_detects_lost_writes() {
         let (device, export) = dirty().await;
         tokio::spawn(export.clone().monitor());
         tokio::task::yield_now().await;

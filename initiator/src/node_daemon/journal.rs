@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_kinds_are_subtypes() {
+    fn newer_event_kinds_are_stored_as_subtypes() {
         for (event, fields) in [
             (EventKind::Lost, r#""event":"lost""#),
             (EventKind::WritesLost, r#""event":"lost","subtype":"writes_lost""#),

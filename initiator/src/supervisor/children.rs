@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn starting_child_is_no_orphan() {
+    fn starting_child_is_not_treated_as_orphan() {
         let done = AtomicBool::new(false);
         let (mut started, found) = std::thread::scope(|scope| {
             let search = scope.spawn(|| {

@@ -237,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn lease_cuts_grace_short() {
+    fn lease_expiry_shortens_grace_period() {
         let mut schedule = Schedule::new(lease(10, 2));
         schedule.request(at(1), Request::Terminate { grace: at(5) });
         assert_eq!(actions(&mut schedule, 1), [(1, Terminate), (2, Kill)]);
     }
 
     #[test]
-    fn grace_outlasts_the_program() {
+    fn grace_period_continues_after_program_exits() {
         let mut schedule = Schedule::new(Lease::UNLIMITED);
         schedule.request(at(1), Request::Terminate { grace: Duration::MAX });
         schedule.program_exited(at(1), Duration::ZERO);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_linger_unless_grace_is_zero() {
+    fn leftover_processes_get_the_grace_period() {
         for (grace, expected) in [(5, &[(2, Terminate), (7, Kill)][..]), (0, &[(1, Kill)])] {
             let mut schedule = Schedule::new(Lease::UNLIMITED);
             schedule.program_exited(at(1), at(grace));

@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn full_block_lasts_until_reset() {
+    fn blocking_all_io_lasts_until_reset() {
         let health = Arc::<Health>::default();
         let allowed = || [Io::Read, Io::Write, Io::Flush].map(|io| health.admit(io).is_ok());
         health.set_finding(0, failed(Block::Writes));

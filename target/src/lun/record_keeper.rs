@@ -277,7 +277,7 @@ mod tests {
     use crate::device::Nexus;
 
     #[test]
-    fn retired_keeper_rejects_changes() {
+    fn closed_record_writer_rejects_changes() {
         let config = ReservationConfig::in_memory();
         let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default(), Storage::default());
         let name = |text: &str| format!("iqn.2026-11.org.example:{text}").parse().unwrap();

@@ -85,7 +85,7 @@ async fn dropping_handles_cancels_tasks_and_ends_threads() {
 }
 
 #[test]
-fn call_outside_a_loop_is_handed_over() {
+fn call_outside_event_loop_is_not_run_inline() {
     let (made, result) = mpsc::channel();
     defer(Box::new(Probe { storage: 1, made, work: Box::new(|| ()) }));
     assert_eq!(result.try_recv(), Ok(false));

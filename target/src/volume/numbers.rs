@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn masks_are_compared_with_the_open_view() {
+    fn adding_or_removing_mask_can_swap_disks() {
         assert!(!is_swap(&shown(&AccessRules::default()), &masked(0)));
         assert!(is_swap(&shown(&AccessRules::default()), &masked(1)));
         assert!(is_swap(&shown(&masked(1)), &AccessRules::default()));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn revocation_extends_a_view_only_if_others_are_admitted() {
+    fn removing_entry_exposes_luns_only_on_open_target() {
         let nobody = AccessRules::only(Authentication::None, []);
         assert!(!view(&nobody).extends(&view(&masked(0))));
         let open = AccessRules { others: Others::Allow, ..masked(0) };

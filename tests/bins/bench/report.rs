@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn only_judged_builds_meet_requirements() {
+    fn requirements_apply_only_to_current_build() {
         let iops = [100.0, 200.0, 400.0, 150.0, 900.0, 900.0, 100.0];
         let text = requirements(&results("--only 512 --no-fio --variant x=--no-control", &iops, 9.0));
         let [_, _, raw, vhdx] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };

@@ -17,7 +17,7 @@ fn run(seed: u64, without: Option<Safeguard>) -> Findings {
 }
 
 #[test]
-fn promises_hold() {
+fn gateways_stay_linearizable_and_fence() {
     let total = hold(TITLE, "all faults", [400, 20_000], |seed| run(seed, None));
     for what in [
         "reads and writes",

@@ -64,7 +64,7 @@ fn whole_disk_claims_survive_faults() {
 
 /// After a CLEAR, a node's record lands while it already tries again with a lower epoch.
 #[test]
-fn late_record_raises_the_epoch() {
+fn delayed_record_write_raises_next_epoch() {
     assert_eq!(run_variant(EXCLUSIVE, with_layouts(1, None), 11_000_068).wrong, None);
 }
 

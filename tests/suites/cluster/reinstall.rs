@@ -103,7 +103,7 @@ fn reinstalled_node_recovers_its_claim() {
 }
 
 #[test]
-fn stored_former_origins_survive_a_merge() {
+fn stored_command_origins_survive_merge() {
     let text = include_str!("../../../fixtures/wishes-former-origins.json");
     let (stored, mut merged): (Wishes, _) = (serde_json::from_str(text).unwrap(), Wishes::default());
     assert!(merged.merge(&stored) && !merged.merge(&stored));

@@ -201,7 +201,7 @@ fn path_loss_redirects_until_restored() {
 
 /// The claims on both LUNs have the same epoch, and so the same key.
 #[test]
-fn unparked_group_fails_over_alone() {
+fn groups_with_equal_keys_fail_over_independently() {
     let mut seen = 0;
     for seed in 0..60 {
         let mut world = World::new(seed, 3, 2, Without::Nothing);

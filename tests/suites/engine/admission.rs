@@ -69,7 +69,7 @@ fn stalled_sessions_stay_within_budget() {
 }
 
 #[test]
-fn control_larger_budget_uses_more_memory() {
+fn negative_control_larger_budget_uses_more_memory() {
     for frame in [long_read, long_write] {
         let (bench, handle) = with_budget(16 << 30);
         let _peers = stalled(&bench, 10, frame);

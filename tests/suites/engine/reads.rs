@@ -105,7 +105,7 @@ fn reads_are_never_torn() {
 }
 
 #[test]
-fn control_unlocked_read_is_torn() {
+fn negative_control_unlocked_read_is_torn() {
     let disk = TearingDisk::new();
     assert!(torn_reads(&disk, |_| disk.bytes.lock().unwrap()[..LEN].to_vec()) > 0);
 }

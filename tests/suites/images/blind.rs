@@ -31,7 +31,7 @@ fn disks() -> Vec<(Format, u64, MemoryFile, Lineage)> {
 }
 
 #[test]
-fn unread_disk_survives_power_cuts() {
+fn write_only_workload_survives_power_cuts() {
     let seed = seed("blind");
     let mut random = Random::new(seed);
     let mut count = 0;
@@ -54,7 +54,7 @@ fn unread_disk_survives_power_cuts() {
 }
 
 #[test]
-fn control_unread_disk_needs_syncs() {
+fn negative_control_write_only_workload_needs_syncs() {
     for (format, unit, image, lineage) in disks() {
         let unit = unit / 512;
         let script = [

@@ -357,7 +357,7 @@ fn allocation_without_payload_survives_power_cuts() {
 
 /// A flush of new sectors syncs twice: the data, then the metadata that marks it present. Both are needed.
 #[test]
-fn control_differencing_flush_needs_both_syncs() {
+fn negative_control_differencing_flush_needs_both_syncs() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let units = unit / 512;

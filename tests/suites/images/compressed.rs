@@ -230,7 +230,7 @@ fn stopped_unpacking_leaves_nothing() {
 }
 
 #[test]
-fn advice_for_a_compressed_image_gives_its_disk() {
+fn suggested_commands_for_compressed_images_work() {
     let Some(shell) = shell() else { return };
     for (tool, extension) in COMPRESSORS {
         shell.ok(&format!("{tool} < want.raw > \"{tool}'s, a.raw.{extension}\""));
@@ -245,7 +245,7 @@ fn advice_for_a_compressed_image_gives_its_disk() {
 }
 
 #[test]
-fn advice_for_unsupported_files_gives_their_disk() {
+fn suggested_commands_for_unsupported_files_work() {
     let Some(shell) = shell() else { return };
     for format in ["qed", "parallels"] {
         shell.ok(&format!("qemu-img convert -f raw -O {format} want.raw ./{format}:a.img"));

@@ -26,7 +26,7 @@ fn raw_survives_power_cuts() {
 }
 
 #[test]
-fn control_raw_needs_syncs() {
+fn negative_control_raw_needs_syncs() {
     let script = [Step::Write { at: 3, count: 1 }, Step::Flush, Step::Write { at: 4, count: 1 }];
     let image = image(Format::Raw, &CreateOptions::dynamic(64 * 512));
     let how = Search { syncs: Syncs::None, per_stretch: 200, seed: 1 };
@@ -77,7 +77,7 @@ fn power_cut_never_exposes_unwritten_sectors() {
 
 /// The payload must be durable before its bitmap bits.
 #[test]
-fn control_vhd_bitmap_needs_payload_sync() {
+fn negative_control_vhd_bitmap_needs_payload_sync() {
     let script = [Step::Write { at: 8, count: 1 }, Step::Flush, Step::Write { at: 20, count: 1 }];
     // The first sync is part of opening; the second precedes the bitmap write.
     for (syncs, good) in [(Syncs::Honest, true), (Syncs::AllBut { divisor: 100, remainder: 1 }, false)] {
@@ -109,7 +109,7 @@ fn vhd_slot_reuse_survives_power_cuts() {
 }
 
 #[test]
-fn control_vhd_needs_syncs() {
+fn negative_control_vhd_needs_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 2000, seed: 1 };
     let violation = search(Format::Vhd, &small_vhd(), &RECYCLING, how).unwrap_err();
     println!("{violation}");
@@ -117,7 +117,7 @@ fn control_vhd_needs_syncs() {
 
 /// A flush with new blocks syncs twice: payload, then table. Each is needed.
 #[test]
-fn control_vhd_flush_needs_both_syncs() {
+fn negative_control_vhd_flush_needs_both_syncs() {
     let script = [Step::Write { at: 0, count: 16 }, Step::Flush, Step::Write { at: 20, count: 1 }];
     // The first sync is part of opening.
     for number in [1, 2] {

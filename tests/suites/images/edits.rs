@@ -74,7 +74,7 @@ fn block_moves_survive_power_cuts() {
 }
 
 #[test]
-fn control_block_moves_need_syncs() {
+fn negative_control_block_moves_need_syncs() {
     for (format, unit) in FORMATS {
         assert!(packed(format, unit, Syncs::None).is_err(), "{format}");
     }
@@ -82,7 +82,7 @@ fn control_block_moves_need_syncs() {
 
 /// The essential sync is the one between the copies and the table update.
 #[test]
-fn control_table_update_needs_copy_sync() {
+fn negative_control_table_update_needs_copy_sync() {
     for (format, unit) in FORMATS {
         let without = |remainder| packed(format, unit, Syncs::AllBut { divisor: 1000, remainder });
         assert!((0..30).any(|number| without(number).is_err()), "{format}");
@@ -157,7 +157,7 @@ fn bat_relocation_survives_power_cuts() {
 }
 
 #[test]
-fn control_bat_relocation_needs_syncs() {
+fn negative_control_bat_relocation_needs_syncs() {
     assert!(table_moved(false, Syncs::None).is_err());
 }
 
@@ -229,7 +229,7 @@ fn rebase_survives_power_cuts() {
 }
 
 #[test]
-fn control_rebase_needs_copy_and_syncs() {
+fn negative_control_rebase_needs_copy_and_syncs() {
     for (format, unit) in FORMATS {
         assert!(rebased(format, unit, Syncs::Honest, false).unwrap_err().contains("something else"));
         assert!(rebased(format, unit, Syncs::None, true).is_err(), "{format}");

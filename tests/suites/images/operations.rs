@@ -157,7 +157,7 @@ fn resize_survives_power_cuts() {
 
 /// The larger table must be durable before the header that points to it.
 #[test]
-fn control_vhd_growth_needs_syncs() {
+fn negative_control_vhd_growth_needs_syncs() {
     let (format, options, size) = resizes()[3];
     assert!(resized(format, &options, size, Syncs::None).is_err());
 }
@@ -165,7 +165,7 @@ fn control_vhd_growth_needs_syncs() {
 /// Blocks and their entries must be durable before the size, and all of them before the command returns. A
 /// shrinking disk must have its new size before it is truncated.
 #[test]
-fn control_fixed_vhdx_resize_needs_syncs() {
+fn negative_control_fixed_vhdx_resize_needs_syncs() {
     for (format, options, size) in resizes() {
         if format != Format::Vhdx || options.allocation != Allocation::Fixed {
             continue;
@@ -383,7 +383,7 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
 
 /// Control: a child that has not recorded its parent's next identity loses its parent.
 #[test]
-fn control_merge_must_update_child() {
+fn negative_control_merge_must_update_child() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {
         let pair = pair(format, unit, Allocation::Dynamic, 0);
         let env = after_identities(20);

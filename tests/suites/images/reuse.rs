@@ -57,7 +57,7 @@ fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
 
 /// A sync must separate two owners of a slot, so that one's entry never points at the other's data.
 #[test]
-fn control_slot_reuse_needs_sync() {
+fn negative_control_slot_reuse_needs_sync() {
     for (format, unit) in FORMATS {
         let honest = count_exposures(format, unit, Syncs::Honest);
         assert!(honest.0 == 0 && honest.1 > 20, "{format}: {honest:?}");
@@ -140,7 +140,7 @@ fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
 }
 
 #[test]
-fn control_slot_reuse_needs_zeroing() {
+fn negative_control_slot_reuse_needs_zeroing() {
     for (format, unit) in FORMATS {
         let (zeroed, again) = second_owner(format, unit, false);
         assert!(again && zeroed.iter().all(|byte| *byte == 0), "{format}: {again}");

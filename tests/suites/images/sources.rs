@@ -99,7 +99,7 @@ fn truncated_image_is_refused() {
 
 /// VMware writes the grain directory's offset only in a footer.
 #[test]
-fn stream_with_footer_needs_it() {
+fn stream_vmdk_without_its_footer_is_refused() {
     let Some(shell) = shell() else { return };
     shell.edit("stream.vmdk", |bytes| {
         let (footer, mut marker) = (bytes[..512].to_vec(), vec![0; 512]);
@@ -232,7 +232,7 @@ fn copy_has_the_sector_size_that_was_served() {
 }
 
 #[test]
-fn advice_for_an_image_that_is_not_changed_gives_its_disk() {
+fn suggested_commands_for_unwritable_formats_work() {
     let Some(shell) = shell() else { return };
     for name in ["stream.vmdk", "dynamic.vdi"] {
         let error = shell.refused(&format!("lunkeep-target image resize --size 1G {name}"), "only be copied");

@@ -104,7 +104,7 @@ fn vhdx_slots_are_not_reused_early() {
 }
 
 #[test]
-fn control_vhdx_needs_syncs() {
+fn negative_control_vhdx_needs_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 400, seed: 1 };
     println!("{}", search(Format::Vhdx, &small(), &RECYCLING, how).unwrap_err());
 }
@@ -112,7 +112,7 @@ fn control_vhdx_needs_syncs() {
 /// The script's syncs are: 0 log, 1 and 2 headers, 3 and 4 flushes, 5 pages in place, 6 and 7 headers. A
 /// header's content fits in one sector, which is never torn, so a missing header sync is undetectable here.
 #[test]
-fn control_vhdx_needs_each_sync() {
+fn negative_control_vhdx_needs_each_sync() {
     let script = [
         Step::Write { at: 0, count: 2 },
         Step::Flush,

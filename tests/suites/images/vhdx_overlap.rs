@@ -127,7 +127,7 @@ fn write_during_log_sync_needs_its_own_sync() {
 }
 
 #[test]
-fn control_late_payload_needs_the_following_sync() {
+fn negative_control_late_payload_needs_the_following_sync() {
     for during in [PAYLOAD_SYNC, LOG_SYNC] {
         let (_, damage) = run(during, Syncs::AllBut { divisor: 100, remainder: during + 1 });
         assert!(damage.contains(&Damage::NeitherOldNorNew), "without sync {}: {damage:?}", during + 1);

@@ -21,7 +21,7 @@ pub(super) fn serve(folder: &Folder, options: &str) -> Lab {
 }
 
 #[test]
-fn limits_of_the_server_are_kept() {
+fn requests_respect_server_limits() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }
@@ -62,7 +62,7 @@ fn named_export_is_served_over_tcp() {
 }
 
 #[test]
-fn fence_survives_restart_and_spelling() {
+fn fence_survives_restart_with_equivalent_url() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }

@@ -94,7 +94,7 @@ fn during<T: Send>(command: impl FnOnce() -> T + Send, script: impl FnOnce()) ->
 }
 
 #[test]
-fn read_needs_every_byte_once() {
+fn read_reply_with_gap_or_overlap_fails() {
     for (chunks, expected) in [
         (&[(2048, 2048), (0, 2048)][..], Ok(7)),
         (&[(0, 2048)], Err(READ_ERROR)),

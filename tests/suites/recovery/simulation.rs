@@ -78,7 +78,7 @@ fn level_two_recovers_losses_and_disconnects() {
 
 /// Controls: disabling any one safeguard must make the plan fail.
 #[test]
-fn control_each_safeguard_is_needed() {
+fn negative_control_each_safeguard_is_needed() {
     for (sabotage, plan) in [
         (Sabotage::Snacks, Plan { level: 1, losses: 15, ..PLAN }),
         (Sabotage::RecoveryR2ts, Plan { level: 1, losses: 15, ..PLAN }),

@@ -337,7 +337,7 @@ async fn once(
 
 /// Controls: without any one safeguard, the same load fails.
 #[test]
-fn control_each_safeguard_is_needed() {
+fn negative_control_each_safeguard_is_needed() {
     let lossy = Faults { damage: 12, loss: 12, ..NO_FAULTS };
     let cut = Faults { cut: 60, ..NO_FAULTS };
     let command = Duration::from_secs(2);

@@ -208,7 +208,7 @@ fn copy_obeys_reservations_of_both_luns() {
 
 /// Control: the other tests' checks detect a copy that bypasses its destination's reservations.
 #[test]
-fn control_unchecked_copy_lands_after_fence() {
+fn negative_control_unchecked_copy_lands_after_fence() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);

@@ -345,7 +345,7 @@ fn stalled_gateway_is_fenced_before_response() {
 }
 
 #[test]
-fn control_write_lands_without_gateway_fence() {
+fn negative_control_write_lands_without_gateway_fence() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
     *cluster.confirm_timeout.lock().unwrap() = Duration::from_millis(50);

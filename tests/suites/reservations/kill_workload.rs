@@ -187,7 +187,7 @@ fn record_is_linearizable_across_kills() {
 
 /// Control: the check detects both a lost command and a spurious one.
 #[test]
-fn control_detects_lost_and_spurious_commands() {
+fn negative_control_detects_lost_and_spurious_commands() {
     let ask =
         |from, action, other| ModelCommand { from, action, kind: 5, key: 0, other, to: 0, unregister: false };
     let call = |sent, ask, answered| Call { ask, sent, answered };

@@ -212,7 +212,7 @@ fn revoked_session_ends_only_on_request() {
 }
 
 #[test]
-fn connections_share_terms_and_close_on_request() {
+fn added_connection_needs_same_access_and_can_be_kicked() {
     let lab = Lab::new("others = 'allow'\ninitiator = [{ from = ['127.0.0.4'], read_only = true }]", &[]);
     let (mut first, mut other) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
     assert_eq!(lab.join(A, 4, 2, first.tsih).err(), Some(Refused { class: 2, detail: 8 }));

@@ -271,7 +271,7 @@ fn reflinks_are_of_the_same_instant() {
 
 /// Without a snapshot among them, no other LUN holds up the writer.
 #[test]
-fn reflinks_pause_each_other() {
+fn reflink_only_backup_pauses_all_luns() {
     let folder = Folder::new();
     let Some(_host) = xfs(&folder) else { return };
     let rounds = if report::full() { 50 } else { 3 };

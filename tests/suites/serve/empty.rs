@@ -15,7 +15,7 @@ fn reported_luns(peer: &mut Peer) -> Vec<u8> {
 }
 
 #[test]
-fn session_follows_luns_from_none_to_none() {
+fn session_sees_first_lun_added_and_last_removed() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--state", &folder.name("state")]);
     assert!(send_targets(&mut discovery(&target, 1).unwrap()).is_empty());
@@ -37,7 +37,7 @@ fn session_follows_luns_from_none_to_none() {
 }
 
 #[test]
-fn last_target_can_be_saved_away() {
+fn removal_of_last_target_can_be_saved() {
     let folder = Folder::new();
     let file = folder.write("lab.toml", "# The lab.\ntarget = []\n");
     let start = || Target::serve(PROGRAMS, [&folder.name("lab.toml"), "--state", &folder.name("state")]);

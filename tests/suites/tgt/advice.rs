@@ -40,7 +40,7 @@ fn base_image_is_served_read_only() {
 }
 
 #[test]
-fn known_number_is_reused_by_force() {
+fn lun_number_reuse_needs_force() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.disk("other");

@@ -184,7 +184,7 @@ fn overlapping_parts_of_a_file_share_a_fence() {
 }
 
 #[test]
-fn file_is_free_once_another_has_its_name() {
+fn renamed_file_can_be_served_once_replaced() {
     let mut rig = lab();
     restart(&mut rig);
     rename(&rig, "lab/disk", "lab/earlier");

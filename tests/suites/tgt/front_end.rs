@@ -162,7 +162,7 @@ fn loop_device_and_its_file_share_a_fence() {
 }
 
 #[test]
-fn advice_deletes_state_that_is_in_the_way() {
+fn suggested_command_deletes_conflicting_state() {
     let rig = Rig::ours();
     for name in ["disk", "other"] {
         fill(&rig.disk(name));

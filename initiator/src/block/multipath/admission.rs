@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn path_registers_only_beside_own_key() {
+    fn new_path_registers_only_with_matching_key() {
         let (first, second, other) = (port("us", 0), port("us", 1), port("them", 0));
         let ours = [first.clone(), second.clone()];
         let status = |registrants: Vec<Registrant>| FullStatus { generation: 5, registrants };

@@ -677,7 +677,7 @@ fn abandoned_write_blocks_until_complete() {
 }
 
 #[test]
-fn write_pinned_twice_waits() {
+fn write_pinned_to_two_paths_waits() {
     let mut core = world(Policy::RoundRobin).core;
     for (id, offset) in [(1, 0), (2, 1)] {
         let data = Bytes::from_static(b".");

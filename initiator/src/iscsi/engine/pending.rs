@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn pass_lets_woken_caller_resubmit() {
+    async fn yield_lets_woken_caller_resubmit() {
         let (reply, answer) = oneshot::channel();
         let (asks, mut asked) = mpsc::channel(1);
         tokio::spawn(async move {

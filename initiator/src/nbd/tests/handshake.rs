@@ -8,7 +8,7 @@ const UNKNOWN: u32 = (1 << 31) + 6;
 const TOO_BIG: u32 = (1 << 31) + 9;
 
 #[tokio::test]
-async fn go_reports_export_info() {
+async fn opt_go_reports_export_info() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::greeted(export(&device), 3).await;
     assert_eq!(client.option(8, &[]).await, [(1, vec![])]);

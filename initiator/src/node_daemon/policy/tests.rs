@@ -219,7 +219,7 @@ fn unconfigured_entries_are_pruned() {
 }
 
 #[test]
-fn bans_double() {
+fn ban_duration_doubles() {
     let cluster = cluster("restarts = 2\nretry_after = \"10s\"");
     let group = &cluster.groups[0];
     let mut failures = Failures::default();

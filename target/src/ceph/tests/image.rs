@@ -174,7 +174,7 @@ fn image_resize_and_snapshots() {
 }
 
 #[test]
-fn only_data_in_every_object_needs_no_probe() {
+fn read_skips_probe_only_if_each_object_has_data() {
     let Some(lab) = Lab::shared() else { return };
     let probe = |name| {
         let client = lab.client();

@@ -142,7 +142,7 @@ proptest! {
 
 /// Control: omitting any one rule is detected.
 #[test]
-fn control_detects_omitted_rule() {
+fn negative_control_detects_omitted_rule() {
     let comes = Event::Comes;
     let scripts: [(Fault, &[Event]); 3] = [
         (Fault::OrderedIsSimple, &[comes(1, Simple), comes(2, Ordered)]),

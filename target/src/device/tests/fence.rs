@@ -293,21 +293,21 @@ fn no_write_lands_after_fence() {
 }
 
 #[test]
-fn control_leaks_without_drain() {
+fn negative_control_leaks_without_drain() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::NoDrain), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn control_leaks_with_non_atomic_admission() {
+fn negative_control_leaks_with_non_atomic_admission() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::CheckBeforeEntering), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn control_leaks_if_only_holders_are_aborted() {
+fn negative_control_leaks_if_only_holders_are_aborted() {
     let scenario =
         SCENARIOS.iter().find(|scenario| scenario.name == "PREEMPT AND ABORT of a registrant").unwrap();
     assert_ne!(faults(scenario, Variant::OnlyHolders), []);

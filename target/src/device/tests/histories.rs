@@ -339,7 +339,7 @@ fn schedules_cover_overtaken_failed_and_aborted_fences() {
 }
 
 #[test]
-fn control_detects_stale_fence_decision() {
+fn negative_control_detects_stale_fence_decision() {
     let mut found = 0;
     for schedule in schedules() {
         let sim = run(&schedule);
@@ -358,7 +358,7 @@ fn control_detects_stale_fence_decision() {
 }
 
 #[test]
-fn control_detects_impossible_response() {
+fn negative_control_detects_impossible_response() {
     let mut found = 0;
     for schedule in schedules() {
         let mut sim = run(&schedule);

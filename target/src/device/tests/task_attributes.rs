@@ -263,7 +263,7 @@ fn pages_report_task_ordering_support() {
 }
 
 #[test]
-fn withdrawal_ends_dormant_tasks() {
+fn lun_removal_ends_dormant_tasks() {
     let mut bench = bench();
     let first = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 2, TaskAttribute::Ordered);

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_own_heartbeats() {
+    fn peer_timeout_is_counted_in_own_heartbeats() {
         let mut state = State::of(0, ());
         for id in [1, 2] {
             let instance = Some(Instance { id, ..Instance::default() });

@@ -366,7 +366,7 @@ fn stale_journal_preserves_flushed_writes() {
 }
 
 #[test]
-fn stale_free_preserves_overwrite() {
+fn stale_journal_does_not_free_overwritten_block() {
     let (file, lineage) = dynamic();
     let steps = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0), Step::Write(0..1, 2)];
     for (steps, byte) in [(&steps[..3], 9), (&steps, 9), (&steps, 0)] {

@@ -36,7 +36,7 @@ fn told(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn options_change_in_place_unless_identifiers_move() {
+fn luns_are_updated_in_place_unless_identifiers_swap() {
     let with = |a: &str, b: &str| {
         spec(
             &OLD.replace("a0.raw\"", &format!("a0.raw\", {a}"))

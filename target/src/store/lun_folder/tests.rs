@@ -602,7 +602,7 @@ fn older_record_versions_are_read() {
 }
 
 #[test]
-fn moved_state_is_refused_to_namesake() {
+fn image_with_same_name_does_not_get_moved_state() {
     for is_there in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));

@@ -169,12 +169,12 @@ fn save_is_atomic_and_durable() {
 }
 
 #[test]
-fn control_skipped_file_sync_tears_record() {
+fn negative_control_skipped_file_sync_tears_record() {
     assert!(cut_everywhere(Some("sync_file")).iter().any(|fault| fault.contains("Damaged")));
 }
 
 #[test]
-fn control_skipped_directory_sync_loses_record() {
+fn negative_control_skipped_directory_sync_loses_record() {
     assert!(cut_everywhere(Some("sync_folder")).iter().any(|fault| fault.contains("cut 4")));
 }
 

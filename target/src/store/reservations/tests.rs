@@ -172,12 +172,12 @@ fn power_cut_after_io_error_is_safe() {
 }
 
 #[test]
-fn control_skipped_file_sync_damages_record() {
+fn negative_control_skipped_file_sync_damages_record() {
     assert_ne!(cut_everywhere(false, Some("sync_file")), Vec::<String>::new());
 }
 
 #[test]
-fn control_skipped_directory_sync_loses_fence() {
+fn negative_control_skipped_directory_sync_loses_fence() {
     assert_ne!(cut_everywhere(false, Some("sync_folder")), Vec::<String>::new());
 }
 

@@ -45,7 +45,7 @@ fn number_is_compared_across_pools_and_namespaces() {
 }
 
 #[test]
-fn paused_gateway_loses_its_number() {
+fn paused_gateway_loses_its_lun_number() {
     if !full() {
         return skip("", "waits for missed heartbeats: tests/run --full");
     }

@@ -233,7 +233,7 @@ fn verify_finds_a_flipped_byte() {
 }
 
 #[test]
-fn nothing_is_built_on_damage() {
+fn damaged_backup_is_not_used_as_base() {
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
     model.write(&target, 0, 8, 1);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn users_snapshots_and_restarts_keep_backups_right() {
+fn backups_survive_snapshots_and_restarts() {
     let folder = Folder::new();
     let mut target = serve(&folder, &["a.vhdx,size=8M"]);
     let (mut model, mut number) = (Model::new(0, 8), 0);
@@ -66,7 +66,7 @@ fn clone_is_reset_to_its_golden_image() {
 
 /// A VHD keeps its identity when it is written.
 #[test]
-fn changed_copy_of_a_snapshot_is_no_base() {
+fn modified_snapshot_forces_full_backup() {
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhd,size=4M"]), Model::new(0, 4));
     create(&folder, &target, "dir");
@@ -170,7 +170,7 @@ fn chains_stay_within_their_limit() {
 }
 
 #[test]
-fn prune_keeps_what_others_need() {
+fn prune_keeps_data_of_remaining_backups() {
     let folder = Folder::new();
     let target = serve(&folder, &["a.vhdx,size=1M"]);
     (0..3).for_each(|_| drop(create(&folder, &target, "dir")));

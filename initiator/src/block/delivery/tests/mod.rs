@@ -145,18 +145,18 @@ fn assert_violation(faults: Faults, without: Without, what: &str) {
 }
 
 #[test]
-fn control_unordered_writes_restore_old_data() {
+fn negative_control_unordered_writes_restore_old_data() {
     assert_violation(FAULTS, Without::Safeguard(Safeguard::Order), "came back");
 }
 
 #[test]
-fn control_surviving_tasks_overwrite_new_data() {
+fn negative_control_unaborted_tasks_overwrite_new_data() {
     let faults = Faults { cut: 15, stall: 8, ..FAULTS };
     assert_violation(faults, Without::Termination, "overtook");
 }
 
 #[test]
-fn control_no_read_back_misreports_outcome() {
+fn negative_control_no_read_back_misreports_outcome() {
     assert_violation(
         Faults { cut: 20, ..FAULTS },
         Without::Safeguard(Safeguard::ReadBack),
@@ -165,13 +165,13 @@ fn control_no_read_back_misreports_outcome() {
 }
 
 #[test]
-fn control_untracked_cache_hides_loss() {
+fn negative_control_untracked_cache_hides_loss() {
     assert_violation(Faults { restart: 10, ..FAULTS }, Without::Safeguard(Safeguard::Cache), "not durable");
     assert_violation(LOSSES, Without::Safeguard(Safeguard::Cache), "not durable");
 }
 
 #[test]
-fn control_without_deadlines_requests_hang() {
+fn negative_control_without_deadlines_requests_hang() {
     assert_violation(
         Faults { lost: 20, ..FAULTS },
         Without::Safeguard(Safeguard::Deadline),

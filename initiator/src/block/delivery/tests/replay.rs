@@ -265,7 +265,7 @@ fn first_read_waits_for_a_flush() {
 }
 
 #[test]
-fn changed_block_size_is_a_loss() {
+fn changed_block_size_reports_cache_loss() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     let mut shape = claim.core.shape().clone();
@@ -315,7 +315,7 @@ fn new_claim_replays_nothing() {
 }
 
 #[test]
-fn medium_change_is_a_loss() {
+fn medium_change_reports_cache_loss() {
     let mut claim = Claim::dirty();
     claim.core.handle_news(Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED), None, claim.now);
     claim.core.handle_same();
@@ -332,7 +332,7 @@ fn failed_flush_is_repaired() {
 }
 
 #[test]
-fn failed_replay_is_a_loss() {
+fn failed_replay_reports_cache_loss() {
     for failing in ["write", "flush"] {
         let mut claim = Claim::dirty();
         claim.reconnect();
@@ -344,7 +344,7 @@ fn failed_replay_is_a_loss() {
 }
 
 #[test]
-fn slow_replay_times_nothing_out() {
+fn slow_replay_causes_no_timeout() {
     let mut claim = Claim::dirty();
     for block in [2, 4] {
         claim.run(write(block, 1));

@@ -74,7 +74,7 @@ mod tests {
     use crate::cluster::claim::PermitGate;
 
     #[test]
-    fn gate_needs_permit_and_no_suspension() {
+    fn io_needs_permit_and_unsuspended_claim() {
         let (suspensions, mut received) = Suspensions::new();
         let mut policy = suspensions.policy();
         let gate = PermitGate::default();

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leftover_record_needs_more_evidence() {
+    fn old_record_alone_does_not_allow_last_mib_layout() {
         let leftover = LastMib { has_metadata: true, metadata_area: true, ..LastMib::default() };
         assert!(leftover.usable(Basis::None).is_err());
         assert_eq!(leftover.usable(Basis::OwnKeys), Ok(()));

@@ -261,7 +261,7 @@ fn acquire_steps_run_in_order() {
 }
 
 #[test]
-fn takeover_needs_proof_for_exact_key() {
+fn takeover_needs_death_proof_for_exact_key() {
     let mut bench = Bench::new();
     let old = bench.owner(1).key().unwrap();
     let mut other = machine(2);
@@ -329,7 +329,7 @@ fn restarted_owner_gets_new_epoch() {
 }
 
 #[test]
-fn triggers_revoke_permits_immediately() {
+fn claim_loss_or_suspension_revokes_permits() {
     type Trigger = fn(&mut Machine);
     let triggers: [(&str, Trigger, Phase); 6] = [
         ("conflict", Machine::conflict, Phase::Lost),
@@ -399,7 +399,7 @@ fn lost_claim_never_reregisters() {
 }
 
 #[test]
-fn parked_lun_needs_no_proof() {
+fn parked_lun_is_claimed_without_takeover() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();

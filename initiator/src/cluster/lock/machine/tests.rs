@@ -344,7 +344,7 @@ fn try_lock_recovers_unregistered_owner() {
 }
 
 #[test]
-fn recovery_not_repeated_after_first_free() {
+fn interrupted_lock_recovery_is_not_repeated() {
     for steps in 0..40 {
         let mut cluster = Cluster::new(3, false);
         for lock in ["a", "b", "c", "d", "e"] {
@@ -474,7 +474,7 @@ fn lost_response_keeps_locks_consistent() {
 }
 
 #[test]
-fn live_owner_satisfies_many_waiters() {
+fn many_waiters_never_report_live_owner_silent() {
     for run in 0..4 {
         let mut cluster = Cluster::new(11, false);
         let all: Vec<usize> = (0..11).collect();

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn other_half_wins_only_with_a_common_node() {
+    fn coordinator_accepts_only_overlapping_views() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2], false)).0.won, 2);
         let (lost, waits) = run(&mut blocks, proposal(6, &[3, 4], false));

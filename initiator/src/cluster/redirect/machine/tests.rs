@@ -110,7 +110,7 @@ fn new_route_retries_in_order() {
 }
 
 #[test]
-fn refusal_is_harmless_unless_lun_taken() {
+fn refused_redirect_keeps_claim_unless_preempted() {
     let refused = || Refusal::Unreachable("busy".into());
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.redirect(node(2));

@@ -111,7 +111,7 @@ mod tests {
     const KEYS_0_1_1: &str = include_str!("../../../../testdata/keys-0.1.1.toml");
 
     #[test]
-    fn released_readers_agree_and_keep_the_checksum() {
+    fn legacy_parsers_give_same_settings_and_checksum() {
         let parsed = parse("x", KEYS_0_1_0, Path::new("")).unwrap();
         let tables: tables::File = toml::from_str(KEYS_0_1_0).unwrap();
         assert_eq!(resolve::resolve(&tables, Path::new("")).unwrap(), parsed);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn released_readers_reject_later_keys() {
+    fn legacy_parsers_reject_newer_keys() {
         assert!(parse("x", KEYS_0_1_1, Path::new("")).is_ok());
         assert!(toml::from_str::<tables::File>(KEYS_0_1_1).is_err());
         let later = KEYS_0_1_1.replace("needs_quorum = true", "on_stop_failure = \"move\"");

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_kill_needs_a_reset() {
+    fn unkillable_resource_requires_node_reset() {
         let mut group = group();
         let at = Duration::from_secs;
         group.kill("test", false);

@@ -88,7 +88,7 @@ fn stored_blocks_are_read() {
 }
 
 #[test]
-fn report_alone_blocks_earlier_releases() {
+fn failed_stop_report_blocks_older_nodes() {
     assert!(!b_claims(&with_report(&failed(RESOURCE).0, Wishes::default())));
 }
 
@@ -119,7 +119,7 @@ fn inherited_block_needs_stop_or_reboot() {
 }
 
 #[test]
-fn only_start_after_unblock_gives_up() {
+fn failed_stop_is_abandoned_only_at_next_start() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
@@ -153,7 +153,7 @@ fn node_is_not_eligible_during_its_clean_up() {
 }
 
 #[test]
-fn late_waiver_does_not_lift_a_newer_block() {
+fn late_unblock_does_not_lift_newer_block() {
     let mut own = failed(RESOURCE).1;
     let mut remote = own.clone();
     own.set_block("g", node(1), Block::Cleared, node(1));
@@ -187,7 +187,7 @@ fn blocked_group_stays_where_it_runs_and_gets_no_replacement() {
 }
 
 #[test]
-fn shared_replacement_waits_for_a_stop_that_can_block() {
+fn shared_group_waits_for_old_node_to_stop() {
     let process = r#"resource = [{ name = "r", run = "x" }]"#;
     for (resource, nodes, expected) in
         [(RESOURCE, "Do.", "b"), (RESOURCE, "do.", "bc"), (RESOURCE, "DD.", ""), (process, "Do.", "bc")]

@@ -352,7 +352,7 @@ fn leaked_slots_are_reused() {
 }
 
 #[test]
-fn balanced_sessions_do_not_grow_file() {
+fn repeated_write_and_unmap_does_not_grow_file() {
     let file = created(&options(64 * MIB, MIB));
     let lengths = [(0, 16), (16, 0), (0, 16), (16, 0)].map(|(written, given_up)| {
         let disk = open(&file);

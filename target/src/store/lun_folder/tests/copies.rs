@@ -170,7 +170,7 @@ fn newest_state_beats_older_copy() {
 }
 
 #[test]
-fn copy_is_detected_before_begin() {
+fn copied_state_is_detected_before_serving() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = ["one.raw", "other.raw"].map(|name| image(dir.path(), name));
     let state = StateLocation::Folder(dir.path().join("state"));

@@ -60,7 +60,7 @@ fn epoch_not_reused_after_foreign_holder() {
 }
 
 #[test]
-fn exclusive_attempt_spares_new_sharer() {
+fn exclusive_attempt_does_not_fence_new_shared_holder() {
     let mut bench = Bench::new();
     let mut left = shared(1);
     bench.acquire(&mut left);
@@ -275,7 +275,7 @@ fn occupied_last_mib_is_preserved() {
 }
 
 #[test]
-fn lost_reservations_need_proof_for_all() {
+fn lost_reservations_are_claimed_only_by_force() {
     for shares in [false, true] {
         let mut bench = Bench::new();
         let mut owner = bench.owner(1);
@@ -367,7 +367,7 @@ fn cluster_takes_only_parked_default_claims() {
 }
 
 #[test]
-fn deferring_attempt_yields_to_contender() {
+fn low_priority_attempt_yields_to_contender() {
     let parked = key(1, KeyKind::Parked, 3);
     for (defers, epoch, wins) in [(true, 4, false), (false, 4, true), (true, 3, true)] {
         let mut bench =

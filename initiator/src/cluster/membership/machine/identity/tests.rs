@@ -103,7 +103,7 @@ fn lost_state_gets_a_higher_incarnation() {
 
 /// Without the check the node behaves as in 0.1.1. It is the control for the test above.
 #[test]
-fn unchecked_node_reuses_its_incarnation() {
+fn incarnation_is_reused_without_startup_check() {
     let mut cluster = Cluster::running(1);
     cluster.hosts.pop();
     cluster.boot(1, None, "new");
@@ -130,7 +130,7 @@ fn clone_is_refused_and_the_original_keeps_its_view() {
 
 /// A clone of release 0.1.1 does not probe, so it displaces the original.
 #[test]
-fn displaced_node_gives_up_instead_of_fighting_back() {
+fn displaced_node_does_not_rejoin() {
     let mut cluster = Cluster::running(3);
     cluster.boot(1, cluster.hosts[2].durable, "clone");
     cluster.hosts[3].machine.checks.values_mut().for_each(|check| *check = Check::Passed);
