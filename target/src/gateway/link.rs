@@ -1,7 +1,7 @@
 //! Reads and replaces a LUN's shared state through one RADOS client. Every call may block for as long as Ceph
 //! does.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, SystemTime};
 
 use tokio_util::sync::CancellationToken;
@@ -140,6 +140,7 @@ pub(super) struct Link {
     pub(super) data_pool: DataPool,
     /// Whether this client has opened the image as the owner.
     pub(super) has_owned: AtomicBool,
+    pub(super) enforced: AtomicU64,
     /// See [`Member::is_lost`].
     pub(super) lost: CancellationToken,
 }
@@ -169,6 +170,10 @@ impl Member for Link {
 
     fn id(&self) -> u64 {
         self.id
+    }
+
+    fn enforced(&self) -> &AtomicU64 {
+        &self.enforced
     }
 
     fn is_lost(&self) -> bool {

@@ -290,7 +290,7 @@ impl Ownership for GatewayLun {
         let Ok(link) = self.shared.link() else { return Some(Box::pin(std::future::ready(false))) };
         let (lost, shared) = (link.lost.clone(), self.shared.clone());
         let confirmed = self.shared.threads.run(move || {
-            let result = run_blocking(protocol::confirm_membership(&*link));
+            let result = run_blocking(protocol::confirm_record(&*link));
             if result.as_ref().is_err_and(GatewayError::is_fatal) {
                 shared.gate.access.lose(&link);
             }

@@ -188,7 +188,7 @@ fn blocklist(object: StateObject, state: &State) -> Result<()> {
     }
     let data_pool = object.client.attach_image(id, 512, true)?.data_pool();
     let (name, has_owned, lost) = Default::default();
-    let outsider = Link { object, name, id: 0, data_pool, has_owned, lost };
+    let outsider = Link { object, name, id: 0, data_pool, has_owned, enforced: 0.into(), lost };
     run_blocking(protocol::blocklist(&outsider, state, |_| None))?;
     let done = outsider.object.update(|now| {
         now.to_blocklist.retain(|address| !state.to_blocklist.contains(address));

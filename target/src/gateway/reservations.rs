@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::error::{GatewayError, Result};
 use super::link::Link;
-use super::protocol::{LunData as _, Next, wait_for_members};
+use super::protocol::{LunData as _, Next, wait_for_record};
 use super::resets;
 use super::shared::Shared;
 use super::state::State;
@@ -140,7 +140,7 @@ impl LunStateStore for Store {
 
     fn publish(&self, notice: &Notice) -> std::result::Result<Vec<MemberId>, LunStateError> {
         let link = self.shared.link();
-        link.and_then(|link| run_blocking(wait_for_members(&*link, |beat| beat.applied >= notice.ticket.0)))
+        link.and_then(|link| run_blocking(wait_for_record(&*link, notice.ticket.0)))
             .map(|()| Vec::new())
             .map_err(|error| self.failed(notice.ticket.0, &error))
     }

@@ -1,5 +1,5 @@
 //! Holds back answers that depend on the reservation record. A gateway that was evicted may have missed
-//! changes, so such answers wait until its membership is confirmed.
+//! changes, and the other gateways may not enforce the last change yet.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 

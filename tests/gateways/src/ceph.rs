@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use crate::Safeguard;
@@ -113,15 +114,17 @@ pub(crate) struct Client {
     epoch: Cell<u64>,
     pub(crate) id: Cell<u64>,
     pub(crate) lost: Cell<bool>,
+    enforced: AtomicU64,
     /// The key of the write in flight to each block.
     pub(crate) writes: [Cell<Option<u64>>; OSDS],
 }
 
 impl Client {
     pub(crate) async fn connect(world: &Rc<World>, machine: usize) -> Result<Self> {
-        let (number, (epoch, id, lost, writes)) = (world.ceph.blocklist.borrow().len(), Default::default());
+        let (number, (epoch, id, lost, enforced, writes)) =
+            (world.ceph.blocklist.borrow().len(), Default::default());
         world.ceph.blocklist.borrow_mut().push(None);
-        let client = Self { world: world.clone(), machine, number, epoch, id, lost, writes };
+        let client = Self { world: world.clone(), machine, number, epoch, id, lost, enforced, writes };
         client.ask_monitors(|_| ()).await?;
         client.epoch.set(world.ceph.epoch.get());
         Ok(client)
@@ -255,6 +258,10 @@ impl Member for Client {
 
     fn id(&self) -> u64 {
         self.id.get()
+    }
+
+    fn enforced(&self) -> &AtomicU64 {
+        &self.enforced
     }
 
     fn is_lost(&self) -> bool {

@@ -142,8 +142,17 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
         let read = |server: Rc<Server>| async move {
             let Some(link) = available(&server) else { return false };
             let (world, record) = (&server.world, server.unit.record.get());
-            let is_good =
-                !world.has(Safeguard::Confirmation) || protocol::confirm_membership(&*link).await.is_ok();
+            // The real unit reports a record only after its own drain.
+            server.drain(record).await;
+            let is_good = match (world.has(Safeguard::Confirmation), world.has(Safeguard::Enforcement)) {
+                (true, true) => protocol::confirm_record(&*link).await.is_ok(),
+                (true, false) => protocol::read(&*link).await.is_ok(),
+                (false, _) => true,
+            };
+            // An initiator relies on a change that it sees, as on one that it has made.
+            if is_good && world.has(Safeguard::Confirmation) {
+                world.fenced_below.set(world.fenced_below.get().max(record));
+            }
             if is_good && record < completed {
                 world.violation(&format!(
                     "reservations: record {record} is reported after change {completed}"
@@ -201,7 +210,7 @@ async fn fence(server: &Rc<Server>, link: &Client) -> Result<u64> {
     stored?;
     unit.record.set(unit.record.get().max(sequence));
     if server.world.has(Safeguard::Acknowledgements) {
-        protocol::wait_for_members(link, |beat| beat.applied >= sequence).await.inspect_err(|_| {
+        protocol::wait_for_record(link, sequence).await.inspect_err(|_| {
             server.local.following().diverge(expected);
             server.wake(Activity::Coordinator);
         })?;

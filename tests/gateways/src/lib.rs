@@ -46,6 +46,8 @@ pub enum Safeguard {
     LostInstance,
     /// Answers from the reservation record wait for a confirmation of the membership.
     Confirmation,
+    /// They also wait until the other gateways enforce that record.
+    Enforcement,
     /// A gateway that rejoins is unavailable until it has the current record.
     CatchUp,
     /// A standby is eligible only after a test.

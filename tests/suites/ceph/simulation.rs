@@ -49,6 +49,7 @@ fn each_safeguard_is_needed() {
         (Safeguard::MoveDrain, "fence"),
         (Safeguard::LostInstance, "fence"),
         (Safeguard::Confirmation, "reservations"),
+        (Safeguard::Enforcement, "fence"),
         (Safeguard::CatchUp, "reservations"),
         (Safeguard::StandbyCheck, "eligible"),
         (Safeguard::AskMonitors, "healthy"),

@@ -1,11 +1,13 @@
 //! Waits for the other gateways to acknowledge a change.
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use super::error::Result;
 use super::host::SILENCE_MAX;
 use super::placement::FailureDetector;
 use super::rados::{Heartbeat, Member, Rados as _, blocklist_evicted, modify, poll, read};
+use super::state::LunData as _;
 
 /// The time that a gateway with heartbeats gets to drain before it is evicted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -40,8 +42,19 @@ pub(crate) async fn wait_for_members(
     blocklist_evicted(link, &mut state, |_| None).await
 }
 
-/// Confirms an answer that `link` gave from its own reservation record. While it is a member, no change
-/// completes before it has applied that change.
-pub(crate) async fn confirm_membership(link: &impl Member) -> Result<()> {
-    read(link).await.map(drop)
+/// Returns when no other gateway can make a write that the record `sequence` excludes.
+pub(crate) async fn wait_for_record(link: &impl Member, sequence: u64) -> Result<()> {
+    if link.enforced().load(SeqCst) < sequence {
+        wait_for_members(link, |beat| beat.applied >= sequence).await?;
+        link.enforced().fetch_max(sequence, SeqCst);
+    }
+    Ok(())
+}
+
+/// Confirms an answer that `link` gave from its own reservation record.
+///
+/// The record is not outdated, since no change completes before every member has applied it. It must not be ahead
+/// of the others either: a fence agent takes a missing key for a completed fence, even if its PREEMPT has failed.
+pub(crate) async fn confirm_record(link: &impl Member) -> Result<()> {
+    wait_for_record(link, read(link).await?.sequence()).await
 }

@@ -1,6 +1,7 @@
 //! Reads and replaces the shared state through one RADOS client.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -83,6 +84,8 @@ pub(crate) trait Member {
     fn id(&self) -> u64;
     /// A lost instance serves and acknowledges nothing more, because its writes may still be in flight.
     fn is_lost(&self) -> bool;
+    /// The last reservation record that this instance has seen all others enforce.
+    fn enforced(&self) -> &AtomicU64;
     async fn write_heartbeat(&self, heartbeat: &Heartbeat) -> Result<()>;
     /// Ceph does not extend an entry that exists.
     async fn blocklist(&self, address: &str, time: Duration) -> Result<()>;

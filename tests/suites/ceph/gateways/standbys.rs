@@ -36,6 +36,30 @@ fn evicted_gateway_reports_no_old_keys() {
 }
 
 #[test]
+fn failed_change_is_not_reported_before_the_owner_has_it() {
+    let Some(pool) = Pool::shared() else { return };
+    let mut group = Group::on(pool, 1);
+    // This standby cannot blocklist the owner.
+    group.use_new_user("allow r", "profile rbd");
+    group.add();
+    let mut peer = session(&group, 1);
+    let read_keys = [0x5e, 0, 0, 0, 0, 0, 0, 0, 16, 0];
+    wait_for("the standby answers", || (peer.command_in(0, &read_keys, 16).status == 0).then_some(()));
+    group.gateway(0).daemon().signal(Signal::STOP);
+    let keys = [0u64, 7, 0].map(u64::to_be_bytes).concat();
+    assert_eq!(
+        peer.command_out(0, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &keys).sense_code(),
+        Some((4, 0x44, 0))
+    );
+    // More than once, since a unit attention may come first.
+    assert!((0..4).all(|_| peer.command_in(0, &read_keys, 16).status == 2));
+    group.gateway(0).daemon().signal(Signal::CONT);
+    let answer =
+        wait_for("the keys", || Some(peer.command_in(0, &read_keys, 16)).filter(|it| it.status == 0));
+    assert_eq!(answer.data[8..], 7_u64.to_be_bytes());
+}
+
+#[test]
 fn drain_survives_restart() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
