@@ -247,6 +247,8 @@ impl Image {
         self.rbd
             .roll_back(name)
             .map_err(|errno| errno.during(format_args!("roll back to {}@{name}", self.name)))?;
+        // librbd copies the snapshot's object map even if that is invalid, and then reads existing objects as zeros.
+        self.rbd.rebuild_object_map().map_err(self.failed("rebuild the object map of"))?;
         self.size().map(drop)
     }
 

@@ -15,6 +15,7 @@ pub(super) const LIBRADOS_CREATE_EXCLUSIVE: c_int = 1;
 pub(super) const LIBRADOS_CMPXATTR_OP_EQ: u8 = 1;
 pub(super) const LIBRADOS_OPERATION_FULL_FORCE: c_int = 128;
 pub(super) const RBD_FEATURE_EXCLUSIVE_LOCK: u64 = 4;
+pub(super) const RBD_FEATURE_OBJECT_MAP: u64 = 8;
 pub(super) const RBD_FEATURE_MIGRATING: u64 = 512;
 pub(super) const RBD_IMAGE_OPTION_CLONE_FORMAT: c_int = 12;
 pub(super) const RBD_LOCK_MODE_EXCLUSIVE: u32 = 0;
@@ -190,6 +191,7 @@ api! {
         fn rbd_config_image_list(Ptr, *mut rbd_config_option_t, *mut c_int) -> c_int;
         fn rbd_config_image_list_cleanup(*mut rbd_config_option_t, c_int);
         fn rbd_resize2(Ptr, u64, bool, ProgressCallback, Ptr) -> c_int;
+        fn rbd_rebuild_object_map(Ptr, ProgressCallback, Ptr) -> c_int;
         fn rbd_diff_iterate2(Ptr, Str, u64, u64, u8, u8, DiffCallback, Ptr) -> c_int;
         fn rbd_lock_acquire(Ptr, u32) -> c_int;
         fn rbd_lock_release(Ptr) -> c_int;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use bytes::Bytes;
 
 use super::api::{
-    Api, RBD_FEATURE_EXCLUSIVE_LOCK, RBD_FEATURE_MIGRATING, RBD_LOCK_MODE_EXCLUSIVE,
+    Api, RBD_FEATURE_EXCLUSIVE_LOCK, RBD_FEATURE_MIGRATING, RBD_FEATURE_OBJECT_MAP, RBD_LOCK_MODE_EXCLUSIVE,
     RBD_TRASH_IMAGE_SOURCE_MIGRATION, RBD_TRASH_IMAGE_SOURCE_REMOVING, RBD_WRITE_ZEROES_FLAG_THICK_PROVISION,
     rbd_config_option_t, rbd_image_info_t, rbd_snap_info_t, rbd_trash_image_info_t,
 };
@@ -272,6 +272,15 @@ impl Handle {
         // SAFETY: the handle is live and the callback ignores its argument.
         check(unsafe { (self.api.rbd_resize2)(self.raw.0, size, false, ignore_progress, null_mut()) })
             .map(drop)
+    }
+
+    /// Does nothing if the image has no object map.
+    pub(in super::super) fn rebuild_object_map(&self) -> Result<()> {
+        if self.number(self.api.rbd_get_features)? & RBD_FEATURE_OBJECT_MAP == 0 {
+            return Ok(());
+        }
+        // SAFETY: the handle is live and the callback ignores its argument.
+        check(unsafe { (self.api.rbd_rebuild_object_map)(self.raw.0, ignore_progress, null_mut()) }).map(drop)
     }
 
     /// The parts of a range whose objects exist in the image or a parent, in any order.

@@ -6,9 +6,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::Value;
 
 use super::client::Failure;
 use super::{CtlContext, of_target, table};
+use crate::cli::output;
 use crate::manager::snapshots::model::{
     CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots,
 };
@@ -63,7 +65,13 @@ pub(super) fn run(
 ) -> Result<(), Failure> {
     let (list, target) = (of_target("/v1/snapshots", target.as_deref()), target.clone());
     match command {
-        Command::List => context.get(&list, show),
+        Command::List => {
+            let is_gateway = |answer: Value| answer["gateways"].as_array().is_some_and(|all| !all.is_empty());
+            if !context.json && context.fetch("/v1/gateways").is_ok_and(is_gateway) {
+                output::note("`rbd snap ls` lists the snapshots of RBD LUNs");
+            }
+            context.get(&list, show)
+        }
         Command::Create { name } => {
             context.post("/v1/snapshots", &CreateSnapshot { target, name: name.clone() }, |done| {
                 changed(done, "created")

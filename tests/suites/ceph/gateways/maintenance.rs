@@ -237,3 +237,18 @@ fn revert_needs_layering() {
     assert_eq!(read(&mut peer, 0), Some(2));
     group.ctl(0, &["snapshot", "delete", "before"]);
 }
+
+#[test]
+fn revert_repairs_invalid_object_map() {
+    let Some(pool) = Pool::shared() else { return };
+    let spec = pool.spec(IMAGE);
+    pool.rbd(&["create", "--size", "4M", "--image-feature", "layering,exclusive-lock", &spec]);
+    let group = Group::on(pool, 1);
+    let mut peer = session(&group, 0);
+    assert_eq!(peer.write16(0, 0, &[1; 512], 512).status, 0);
+    group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
+    group.pool.rbd(&["feature", "enable", &spec, "object-map"]);
+    group.pool.rbd(&["object-map", "rebuild", &spec]);
+    group.ctl(0, &["snapshot", "revert", "before"]);
+    assert_eq!(read(&mut peer, 0), Some(1));
+}
