@@ -188,14 +188,14 @@ impl Manager {
             let authentication = Some(Authentication::chap(users, mutual).map_err(Refusal::malformed)?);
             let authentication = authentication.filter(|own| *own != Authentication::None);
             notes.extend(selector.note());
-            let replaced = new.entries.remove(&selector).and_then(|entry| entry.authentication);
-            if replaced.is_some() && authentication.is_none() && !request.force {
+            let entry = Entry { grant: grant(entry, &numbers)?, authentication };
+            let dropped = new.entries.remove(&selector).and_then(|old| dropped_restriction(&old, &entry));
+            if let Some(what) = dropped.filter(|_| !request.force) {
                 return Err(Refusal::conflict(format!(
-                    "the entry for {selector} would lose its CHAP users; give them again, or use --force"
+                    "the entry for {selector} would lose its {what}; repeat those options, or use --force"
                 )));
             }
-            new.insert(selector, Entry { grant: grant(entry, &numbers)?, authentication })
-                .map_err(Refusal::conflict)?;
+            new.insert(selector, entry).map_err(Refusal::conflict)?;
         }
         if names_entries && new.others != Others::Deny {
             notes.push(format!(
@@ -204,6 +204,12 @@ impl Manager {
             ));
         }
         new.authentication = changed_accounts(&old.authentication, request, allow_short)?;
+        for (selector, entry) in &new.entries {
+            let mut users = entry.authentication.iter().flat_map(Authentication::users);
+            if let Some(user) = users.find(|user| request.set_chap.iter().any(|set| set.user == user.name)) {
+                notes.push(format!("the entry for {selector} keeps its own secret for {:?}", user.name));
+            }
+        }
         let added =
             new.credentials().filter(|credential| old.credentials().all(|other| other != *credential));
         notes.extend(added.filter_map(Credential::note));
@@ -225,6 +231,16 @@ impl Manager {
         self.set_target(&name, spec, false).await?;
         self.clone().show_login(LoginAsked { target: Some(name.to_string()) }).await
     }
+}
+
+/// A restriction of `old` that its replacement does not mention.
+fn dropped_restriction(old: &Entry<Authentication>, new: &Entry<Authentication>) -> Option<&'static str> {
+    let restrictions = |Entry { grant, authentication }: &Entry<Authentication>| {
+        let is_protected = !matches!(&grant.read_only, ReadOnly::Luns(numbers) if numbers.is_empty());
+        [authentication.is_some(), grant.luns.is_some(), is_protected]
+    };
+    let dropped = restrictions(old).into_iter().zip(restrictions(new)).position(|(old, new)| old && !new)?;
+    ["CHAP users", "LUN mask", "write protection"].get(dropped).copied()
 }
 
 fn selector(name: Option<&str>, from: &[String]) -> Result<Selector, Refusal> {

@@ -232,6 +232,12 @@ impl Manager {
                 current.version
             )));
         }
+        if loaded.targets.is_empty() && !active.targets.is_empty() && !force {
+            let file = file.display();
+            return Err(Refusal::conflict(format!(
+                "{file} has no [[target]]; use --force to remove all targets"
+            )));
+        }
         let new = active.with_shared(&loaded);
         new.check_rbd().map_err(Refusal::conflict)?;
         let shared = Stored::of(&new).map_err(Refusal::conflict)?;

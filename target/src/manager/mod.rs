@@ -35,7 +35,7 @@ pub(crate) mod save;
 mod shutdown;
 pub(crate) mod snapshots;
 pub(crate) mod state;
-mod targets;
+pub(crate) mod targets;
 mod temporary;
 pub(crate) mod trace;
 mod traces;

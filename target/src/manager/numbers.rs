@@ -168,6 +168,16 @@ impl Manager {
             false => old.path == new.path && old.may_be_in(new.file),
         };
         let mut retired = self.numbers_in_history(target, &new).await?;
+        // A mask that still names a removed LUN would give the new disk to the old one's initiators.
+        let (config, rules, served) =
+            (self.configuration.current(), self.access(Some(target))?, self.served_luns(target));
+        let was_other = |number: &u16| {
+            let old = config.image(&LunAddress { target: target.clone(), number: *number });
+            !served.contains_key(number)
+                && old.is_some_and(|old| old.path.file_name() != new.path.file_name())
+        };
+        let masks = rules.entries.values().flat_map(|entry| &entry.grant.luns);
+        retired.extend(masks.flat_map(|mask| mask.values().copied()).filter(was_other));
         let seen = self.seen_numbers();
         for (initiator, _, grant) in self.server.grants(target) {
             let Some(before) = seen.get(&(target.clone(), initiator)) else { continue };
@@ -222,6 +232,19 @@ impl Manager {
             "Give each LUN its present number with `number = N`, or remove the old disk on the initiators and use \
              `ctl {command} --force`"
         );
+        for (address, _) in
+            plan.added_luns.iter().filter(|(at, _)| !self.server.grants(&at.target).is_empty())
+        {
+            if let (Ok(named), Some(new)) = (self.named(&address.to_string()), config.image(address))
+                && let Some(format) = new.format.filter(|format| format.name() != named.lun.format.name())
+                && real_name(&new.path) == named.lun.path
+            {
+                return Err(Refusal::conflict(format!(
+                    "LUN {address} would be another disk with the format {format}. Remove it on the initiators and \
+                     use `ctl {command} --force`"
+                )));
+            }
+        }
         let (manager, copies) = (self.clone(), (plan.clone(), config.clone()));
         let finding = tokio::task::spawn_blocking(move || manager.disks_after(&copies.0, &copies.1));
         for (name, luns) in finding.await.map_err(|error| Refusal::failed(error.to_string()))? {

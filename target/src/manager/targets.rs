@@ -23,6 +23,9 @@ use crate::volume::lun::PreparedLun;
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{Logins, hand_over};
 
+/// Part of the error for a change that is in force, but has not ended all sessions.
+pub(crate) const NOT_ENDED: &str = "sessions have not ended: they are waiting for I/O";
+
 impl Manager {
     /// Asks initiators to log out.
     pub(crate) async fn logout(
@@ -44,6 +47,11 @@ impl Manager {
             self.changes.begin([Scope::Target(name.clone())].into_iter().chain(sources).collect())?;
         if self.inventory().contains_key(&name) {
             return Err(Refusal::conflict(format!("target {name} exists already")));
+        }
+        if self.configuration.group.is_some() && self.configuration.active().target(&name).is_some() {
+            return Err(Refusal::conflict(format!(
+                "the group still has target {name}; restart this gateway to serve it again, or remove it from all with `ctl save`"
+            )));
         }
         let names = request.initiators.iter().map(|name| iscsi_name(name)).collect::<Result<_, _>>()?;
         let authentication = authentication(&request, self.configuration.active().allow_short_secrets)?;
@@ -240,9 +248,7 @@ impl Manager {
 pub(crate) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, Refusal> {
     match ended.remaining {
         0 => Ok(sessions_ended(ended)),
-        remaining => {
-            Err(Refusal::failed(format!("{remaining} sessions have not ended: they are waiting for I/O")))
-        }
+        remaining => Err(Refusal::failed(format!("{remaining} {NOT_ENDED}"))),
     }
 }
 

@@ -345,3 +345,38 @@ fn saved_denial_outlasts_the_last_entry() {
     lab.ctl("reload");
     assert_eq!([A, B].map(|name| lab.login(name, 1).err()), [FORBIDDEN; 2]);
 }
+
+#[test]
+fn entry_is_not_widened_by_omission() {
+    let lab = Lab::new("", &[]);
+    lab.ctl(&format!("access allow {A} --lun 1 --read-only"));
+    assert!(lab.refused(&format!("access allow {A} --lun 1")).contains("write protection"));
+    assert!(lab.refused(&format!("access allow {A} --read-only")).contains("LUN mask"));
+    lab.ctl("lun remove 1");
+    assert_eq!(lab.ctl(&format!("lun add {},size=1M", lab.folder.name("c.raw")))["lun"], format!("{IQN}/2"));
+    lab.ctl(&format!("access allow {A} --force"));
+}
+
+#[test]
+fn revocation_is_saved_although_a_write_hangs() {
+    let (folder, mounts) = (Folder::new(), Folder::new());
+    let Some(mount) = lunkeep_tests::mount::Mount::ext4(&mounts, &mounts.name("device")) else { return };
+    let text = config(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}]"));
+    folder.write(
+        "lab.toml",
+        text.replace("a.raw", &mount.name("a.raw")).replace("[limits]", "[limits]\ndrain_timeout = 1"),
+    );
+    let lab = Lab::start(folder, &[]);
+    let mut peer = lab.login(B, 1).unwrap();
+    assert!(peer.is_ready(0));
+    let _frozen = mount.freeze();
+    let write = peer.command_frame(0, &lunkeep_tests::wire::rw10(0x2a, 0, 1), 0xa1, 512);
+    peer.send(&write);
+    let r2t = peer.receive().unwrap();
+    peer.give(&r2t, &[1; 512]);
+    assert!(
+        lab.refused(&format!("--save access revoke {B} --end-sessions --within 1"))
+            .contains("applied and saved")
+    );
+    assert!(!std::fs::read_to_string(lab.folder.file("lab.toml")).unwrap().contains(B));
+}

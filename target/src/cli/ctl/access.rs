@@ -29,7 +29,7 @@ pub(super) struct AccessArgs {
     /// Seconds to wait for their initiators to log out [default: 2]
     #[arg(long, value_name = "SECONDS", global = true)]
     within: Option<u16>,
-    /// Remove the last CHAP user, or show another disk under a number that a logged-in initiator has seen
+    /// Remove the last CHAP user or an entry's restrictions, or show another disk under a number that a logged-in initiator has seen
     #[arg(long, global = true)]
     force: bool,
     #[command(subcommand)]

@@ -6,13 +6,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::client::Failure;
-use super::{CtlContext, access};
+use super::{CtlContext, access, of_target};
 use crate::cli::output;
 use crate::manager::group::STORED;
 use crate::manager::health::Status;
 use crate::manager::save::{Save, Saved};
+use crate::manager::targets::NOT_ENDED;
 
 const ROUTE: &str = "/v1/save";
+const TEMPORARY: &str = "the change was applied, but it is temporary";
 
 impl CtlContext {
     /// Changes a LUN or a target, and saves that or says that it is temporary.
@@ -36,17 +38,27 @@ impl CtlContext {
             save(Save { check: true, ..Save::default() }, "nothing was changed")?;
             self.refuse_temporary_access(path, request)?;
         }
-        let answer: Value = self.send(Method::POST, path, Some(request))?;
+        let answer: Value = match self.send(Method::POST, path, Some(request)) {
+            // The new rules are in force, so a restart must not undo them.
+            Err(Failure::Refused(reason))
+                if self.save && path == access::ROUTE && reason.contains(NOT_ENDED) =>
+            {
+                let request = serde_json::to_value(request).unwrap_or_default();
+                let rules: Value =
+                    self.send(Method::GET, &of_target(path, request["target"].as_str()), None::<&()>)?;
+                let target = rules["target"].as_str().map(String::from);
+                save(Save { target, ..Save::default() }, &format!("{reason}\n{TEMPORARY}"))?;
+                return Err(Failure::Refused(format!("{reason}\nthe change was applied and saved")));
+            }
+            answer => answer?,
+        };
         let [lun, name, target] =
             ["lun", "name", "target"].map(|field| answer[field].as_str().map(String::from));
         let (discovery, target) = (path == access::ROUTE && target.is_none(), name.or(target));
         let is_shared = ["/v1/luns", "/v1/targets", access::ROUTE].contains(&path) && !discovery;
         self.print(answer, show)?;
         if self.save {
-            let saved = save(
-                Save { lun, target, discovery, check: false },
-                "the change was applied, but it is temporary",
-            )?;
+            let saved = save(Save { lun, target, discovery, check: false }, TEMPORARY)?;
             // A target's temporary settings are saved together.
             let all =
                 if saved.saved.len() > 1 { format!(": {}", saved.saved.join("; ")) } else { String::new() };

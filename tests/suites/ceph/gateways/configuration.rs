@@ -522,6 +522,12 @@ fn local_removal_does_not_block_the_group() {
     let _gateways = (site.start("a", &site.target(&initiators(&[ONE]))), site.start("b", ""));
     site.ctl("b", &["target", "remove", &iqn_of(&site.pool)]).expect_success();
     site.ctl("a", &["access", "allow", TWO]).expect_success();
+    assert!(
+        site.ctl("b", &["target", "add", &iqn_of(&site.pool)])
+            .expect_failure()
+            .contains("the group still has")
+    );
+    assert!(site.apply("a", "").expect_failure().contains("no [[target]]"));
     let add = |size| site.ctl("a", &["lun", "add", &format!("{},size={size}", site.pool.image("new"))]);
     assert!(add("0").expect_failure().contains("one block"));
     add("4M").expect_success();
