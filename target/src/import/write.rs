@@ -10,11 +10,11 @@ use lunkeep_common::limits::CHAP_SECRET_LEN_MIN;
 use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, Table, Value, value};
 
 use super::login::Offer;
-use super::setup::{Account, Chap, ImageKey, Initiator, Setup, Target};
+use super::setup::{Account, Chap, Found, ImageKey, Initiator, Setup, Target, look_at};
 use crate::limits::CONFIG_LEN_MAX;
 use crate::settings::config;
 use crate::settings::lun::{Kind, LunSettings};
-use crate::settings::paths::folder_of;
+use crate::settings::paths::{absolute, folder_of};
 
 /// Writes `output`, which `serve` is known to accept. Replaces nothing, and leaves nothing behind on failure.
 pub(super) fn store(setup: &Setup, output: &Path) -> Result<(), String> {
@@ -22,7 +22,7 @@ pub(super) fn store(setup: &Setup, output: &Path) -> Result<(), String> {
     if output.symlink_metadata().is_ok() {
         return Err("it exists already; remove it or choose another name".into());
     }
-    let (text, secrets) = render(setup, name);
+    let (text, secrets) = render(setup, folder_of(output), name);
     if text.len() as u64 > CONFIG_LEN_MAX {
         return Err(format!("it would have more than {CONFIG_LEN_MAX} bytes; choose targets with --target"));
     }
@@ -56,12 +56,16 @@ fn create(path: &Path, mode: u32, text: &str) -> io::Result<()> {
 }
 
 /// The file's text, and the relative path of each secret.
-pub(super) fn render(setup: &Setup, name: &str) -> (String, BTreeMap<Account, PathBuf>) {
+pub(super) fn render(setup: &Setup, folder: &Path, name: &str) -> (String, BTreeMap<Account, PathBuf>) {
     let mut writer = Writer { name, secrets: BTreeMap::new(), images: BTreeMap::new() };
     let mut root = DocumentMut::new();
     // Set a state directory, since block devices and targets without a LUN cannot keep their state beside an
-    // image.
-    root["state"] = value(format!("{name}.state"));
+    // image. Nothing leads from a device to its state, so that path must not change when the file is moved.
+    let mut luns = setup.targets.iter().flat_map(|target| target.luns.values());
+    let has_device = luns.any(|lun| matches!(look_at(&lun.path), Ok(Found::Device)));
+    let state = PathBuf::from(format!("{name}.state"));
+    let state = if has_device { absolute(&folder.join(state)) } else { state };
+    root["state"] = value(&*state.to_string_lossy());
     for (key, text) in &setup.ceph {
         root[key] = value(text);
     }

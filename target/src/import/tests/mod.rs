@@ -119,7 +119,7 @@ proptest! {
             bytes.splice(at..bytes.len().min(at + len), new.into_bytes());
         }
         match host.read_bytes(&bytes, &Selection::default()) {
-            Ok(setup) => prop_assert!(write::render(&setup, "lab").0.parse::<toml::Table>().is_ok()),
+            Ok(setup) => prop_assert!(write::render(&setup, ".".as_ref(), "lab").0.parse::<toml::Table>().is_ok()),
             Err(error) => prop_assert!(!error.contains("wonder"), "{}", error),
         }
     }

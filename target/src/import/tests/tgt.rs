@@ -31,6 +31,11 @@ fn unsupported_lines_are_refused() {
             ("readonly 1", "bs-type glfs", "glfs"),
             ("readonly 1", "bs-type rbd", "skips it"),
             ("lun 5", "lun 0", "controller"),
+            ("lun 5", "lun 010", "leading zeros"),
+            ("write-cache off", "controller_tid 010", "leading zeros"),
+            ("write-cache off", "include acl/*.conf", "matches no file"),
+            ("write-cache off", "incominguser bob PLEASE_CORRECT_THE_PASSWORD", "placeholder"),
+            (address, "::ffff:192.0.2.1", "write 192.0.2.1"),
             ("lun 5", "lun 16384", "highest"),
             ("block-size 4096", "block-size 2048", "512 or 4096"),
             ("write-cache off", "lun 1", "LUN 1 too"),
@@ -75,6 +80,13 @@ fn includes_and_ids_follow_tgt_admin() {
     };
     assert_eq!(naas(&only("iqn.c").unwrap()), ["3000000800000001"]);
     assert!(only("iqn.d").unwrap_err().contains("no target iqn.d"));
+}
+
+#[test]
+fn numeric_allow_in_use_takes_a_lun_number() {
+    let host = Host::new();
+    let text = "<target iqn.a>\n<backing-store @DIR@/a.img>\nallow-in-use 1\n</backing-store>\n</target>";
+    assert_eq!(naas(&host.read(&host.expand(text)).unwrap()), ["3000000100000002"]);
 }
 
 #[test]

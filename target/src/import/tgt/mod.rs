@@ -75,6 +75,11 @@ fn single<'a>(block: &'a Block, key: &str, report: &mut Report) -> Option<&'a Se
     Some(first)
 }
 
+/// Takes only the plain spelling: tgtadm reads `010` as octal, and `tgt-admin` compares numbers as text.
+fn positive(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|_| !text.starts_with(['0', '+']))
+}
+
 struct Reader<'a> {
     /// tgt has one secret for each user name.
     accounts: BTreeMap<String, Account>,
@@ -96,8 +101,9 @@ impl Reader<'_> {
 
     fn controller_tid(&mut self, block: &Block) -> Option<u32> {
         let line = single(block, "controller_tid", self.report)?;
-        let tid = line.value.parse().ok().filter(|tid| *tid != 0);
-        self.report.keep(&line.place, tid.ok_or("`controller_tid` must be a number from 1".into()))
+        let tid = positive(&line.value)
+            .ok_or("`controller_tid` must be a number from 1, without leading zeros".into());
+        self.report.keep(&line.place, tid)
     }
 
     /// The target without its LUNs.
@@ -182,6 +188,9 @@ impl Reader<'_> {
     fn account(&mut self, line: &Setting) -> Option<Account> {
         let words: Vec<_> = line.value.split(' ').map(shell_word).collect();
         let account = match words[..] {
+            [_, Some("PLEASE_CORRECT_THE_PASSWORD")] => {
+                Err("this is the placeholder of `tgt-admin --dump`; write the real secret".into())
+            }
             [Some(user), Some(secret)] => Account::new(user, secret),
             [_, _] => Err(
                 "the shell of tgt-admin changes this name or secret; write the plain text in single quotes"
@@ -218,12 +227,13 @@ fn shell_word(word: &str) -> Option<&str> {
 /// The network that an `initiator-address` admits. tgt accepts any text, and some admit nobody.
 fn network(text: &str) -> Result<String, String> {
     let plain = text.replace(['[', ']'], "");
-    if let Ok(address) = plain.parse::<IpAddr>() {
-        return Ok(address.to_string());
-    }
     let nobody = |advice: &dyn std::fmt::Display| {
         Err(format!("{text:?} admits nobody in tgt; remove it, or write {advice}"))
     };
+    if let Ok(address) = plain.parse::<IpAddr>() {
+        let canonical = address.to_canonical();
+        return if canonical == address { Ok(address.to_string()) } else { nobody(&canonical) };
+    }
     match plain.parse::<IpNet>() {
         Err(_) => nobody(&"one numeric address or network on each line"),
         Ok(net) if net.prefix_len() == net.max_prefix_len() => nobody(&net.addr()),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::syntax::{Block, Setting};
-use super::{IGNORED, single};
+use super::{IGNORED, positive, single};
 use crate::image::Format;
 use crate::import::Report;
 use crate::import::setup::{Found, look_at, lun_number};
@@ -77,7 +77,18 @@ impl Stores<'_> {
             );
         }
         let own: Vec<_> = stores.values().map(|store| self.number(store)).collect();
-        let (for_all, taken) = (self.number(target), own.iter().flatten().copied().collect::<BTreeSet<_>>());
+        let (for_all, mut taken) =
+            (self.number(target), own.iter().flatten().copied().collect::<BTreeSet<_>>());
+        // `find_next_lun` in tgt-admin takes these values for LUN numbers too.
+        let in_use = stores.values().flat_map(|store| store.all("allow-in-use"));
+        taken.extend(in_use.filter_map(|line| positive(&line.value)).map(u64::from));
+        if !plain.is_sorted_by_key(|(path, _)| *path) {
+            self.report.note(
+                &target.place,
+                "its LUNs are numbered by sorted path, not in the order of the lines. If the file is from `tgt-admin \
+                 --dump`, which omits numbers and `readonly`, add those and import again",
+            );
+        }
         let mut free = (1..).filter(|number| !taken.contains(number));
         let mut luns = BTreeMap::new();
         for ((path, store), own) in stores.into_iter().zip(own) {
@@ -93,10 +104,12 @@ impl Stores<'_> {
 
     fn number(&mut self, block: &Block) -> Option<u64> {
         let line = single(block, "lun", self.report)?;
-        let number = line.value.parse().ok().filter(|number| *number != 0);
+        let number = positive(&line.value).map(u64::from);
         self.report.keep(
             &line.place,
-            number.ok_or("`lun` must be a number from 1; LUN 0 is tgt's controller".into()),
+            number.ok_or(
+                "`lun` must be a number from 1, without leading zeros; LUN 0 is tgt's controller".into(),
+            ),
         )
     }
 

@@ -136,6 +136,10 @@ fn included(pattern: &str, is_optional: bool) -> Result<Vec<PathBuf>, String> {
         glob::MatchOptions { require_literal_leading_dot: hides_dot_files, ..glob::MatchOptions::new() };
     let found = glob::glob_with(&pattern, options).map_err(|error| format!("{pattern}: {error}"))?;
     let found: Vec<_> = found.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+    // The files may hold a target's access rules.
+    if found.is_empty() && path.is_relative() {
+        return Err(format!("{pattern:?} matches no file from this directory; write an absolute path"));
+    }
     Ok(found.into_iter().filter(|path| path.is_file()).collect())
 }
 
