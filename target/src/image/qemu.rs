@@ -237,7 +237,7 @@ pub(crate) struct Layout {
     pub(crate) cluster: Option<u32>,
     /// Of a writable qcow2 image without subclusters.
     pub(crate) allocated: AllocatedClusters,
-    /// Whether it is a qcow2 image that reads everything from its backing file.
+    /// Whether it is a qcow2 image without data of its own, and without internal snapshots.
     pub(crate) is_empty: bool,
     /// Where a VDI gets its next block. Anything beyond that is left from an interrupted write.
     pub(crate) used_len: Option<u64>,

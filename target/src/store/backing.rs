@@ -8,14 +8,14 @@ use super::record::Record;
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BackingFiles {
-    /// The nearest first.
+    /// The nearest first, each followed by its extents.
     pub(crate) files: Vec<BackingFile>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BackingFile {
-    /// As its child names it.
+    /// The last component of the name that refers to it.
     pub(crate) name: String,
     pub(crate) len: u64,
     /// In milliseconds since 1970.
@@ -28,13 +28,11 @@ impl Record for BackingFiles {
 }
 
 impl BackingFiles {
-    /// The first file that differs in `now`. One with another name, and those below it, come from a rebase.
-    pub(crate) fn first_changed(&self, now: &Self) -> Option<&str> {
-        let mut pairs = self.files.iter().zip(&now.files).take_while(|(old, new)| old.name == new.name);
+    /// Whether a file of this name was different. One with a new name comes from a rebase or an external snapshot.
+    pub(crate) fn has_changed(&self, now: &BackingFile) -> bool {
         // tar and some file systems keep only whole seconds.
-        let is_kept = |old: i64, new| [old, old - old.rem_euclid(1000)].contains(&new);
-        pairs
-            .find(|(old, new)| old.len != new.len || !is_kept(old.modified, new.modified))
-            .map(|(old, _)| &*old.name)
+        let has_time = |old: i64| [old, old - old.rem_euclid(1000)].contains(&now.modified);
+        let mut named = self.files.iter().filter(|old| old.name == now.name).peekable();
+        named.peek().is_some() && !named.any(|old| old.len == now.len && has_time(old.modified))
     }
 }

@@ -50,6 +50,11 @@ const RESTORED: &str = "restored";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
 
+/// `IMAGE.lunkeep`, if that exists.
+fn adjacent_folder(image: &Path) -> Option<PathBuf> {
+    Some(StateLocation::BesideImage.folder_of(image)).filter(|folder| folder.is_dir())
+}
+
 /// Where the LUNs' state directories are placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateLocation {
@@ -369,19 +374,22 @@ impl LunFolder {
         image: &Path,
     ) -> Result<Option<(BackingFiles, PathBuf)>, StoreError> {
         // The state of a golden image may be unreadable to this user. Serving a LUN reports such errors itself.
-        let found =
-            StatePaths::find(location, image).and_then(|paths| paths.look(&HostFiles, Access::ReadOnly));
-        let Ok(Some(found)) = found else { return Ok(None) };
-        let path = found.folder.join(BACKING);
+        let Ok(image) = image.canonicalize() else { return Ok(None) };
+        let in_state = || {
+            Some(StatePaths::find(location, &image).ok()?.look(&HostFiles, Access::ReadOnly).ok()??.folder)
+        };
+        let path = adjacent_folder(&image).or_else(in_state).map(|folder| folder.join(BACKING));
+        let Some(path) = path.filter(|path| File::open(path).is_ok()) else { return Ok(None) };
         Ok(record::load(&HostFiles, &path)?.map(|files| (files, path)))
     }
 
-    pub(crate) fn keep_backing(&self, files: &BackingFiles) -> Result<(), StoreError> {
-        let path = self.path.join(BACKING);
-        if record::load::<BackingFiles>(&self.files, &path)?.unwrap_or_default() == *files {
+    /// The record is kept beside `image` if possible, so that commands without `--state` find it after a move.
+    pub(crate) fn keep_backing(&self, image: &Path, files: &BackingFiles) -> Result<(), StoreError> {
+        let path = adjacent_folder(image).as_ref().unwrap_or(&self.path).join(BACKING);
+        if record::load::<BackingFiles>(&HostFiles, &path)?.unwrap_or_default() == *files {
             return Ok(());
         }
-        record::save(&self.files, &path, files)
+        record::save(&HostFiles, &path, files)
     }
 
     /// Records the LUN's number in `target`. Returns the previous one if it differs.

@@ -2,11 +2,13 @@
 //!
 //! The format records only the file's name. A newer download under that name would silently corrupt the disk.
 
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
+use crate::image::qemu::extent_names;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, QemuFormat};
 use crate::store::backing::{BackingFile, BackingFiles};
 use crate::store::{LunFolder, StateLocation};
@@ -16,17 +18,36 @@ pub(super) fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
     name(QemuFormat::Qcow2).or_else(|| name(QemuFormat::Vmdk))
 }
 
+fn describe_file(name: &str, metadata: &Metadata) -> BackingFile {
+    BackingFile {
+        name: name.rsplit('/').next().unwrap_or(name).into(),
+        len: metadata.len(),
+        modified: metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000),
+    }
+}
+
+/// Describes `file`, the backing file of `child`, and its extents.
+fn describe_layer(child: &HostFile, file: &HostFile) -> io::Result<Vec<BackingFile>> {
+    // The times of a device node say nothing about its content.
+    if file.is_device() {
+        return Ok(Vec::new());
+    }
+    let metadata = file.descriptor().upgrade().ok_or(io::ErrorKind::NotFound)?.metadata()?;
+    let name = String::from_utf8_lossy(&parent_name(child).unwrap_or_default()).into_owned();
+    let mut files = vec![describe_file(&name, &metadata)];
+    if QemuFormat::of_extension(name.as_ref()) == Some(QemuFormat::Vmdk) {
+        for extent in extent_names(file)? {
+            files.push(describe_file(&extent, &file.path().with_file_name(&extent).metadata()?));
+        }
+    }
+    Ok(files)
+}
+
 /// `chain` is an image followed by its backing files.
 pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     let mut files = Vec::new();
-    // The times of a device node say nothing about its content.
-    for (child, file) in chain.iter().zip(chain.iter().skip(1)).filter(|(_, file)| !file.is_device()) {
-        let metadata = file.descriptor().upgrade().ok_or(io::ErrorKind::NotFound)?.metadata()?;
-        files.push(BackingFile {
-            name: String::from_utf8_lossy(&parent_name(child).unwrap_or_default()).into(),
-            len: metadata.len(),
-            modified: metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000),
-        });
+    for pair in chain.windows(2) {
+        files.extend(describe_layer(&pair[0], &pair[1])?);
     }
     Ok(BackingFiles { files })
 }
@@ -47,13 +68,17 @@ pub(super) fn refuse_changed(
         let kept =
             LunFolder::peek_backing(state, file.path()).map_err(|error| failed(io::Error::other(error)))?;
         let Some((kept, record)) = kept else { continue };
-        let now = describe(&chain[at..]).map_err(failed)?;
-        if let Some(name) = kept.first_changed(&now).filter(|_| !is_empty(file.clone())) {
-            return Err(failed(io::Error::other(format!(
-                "its backing file {name:?} has another size or modification time than when the image was written. \
-                 Restore that file. If its content is the same, delete {}",
-                record.display()
-            ))));
+        for below in at + 1..chain.len() {
+            let layer = describe_layer(&chain[below - 1], &chain[below]).map_err(failed)?;
+            if let Some(BackingFile { name, .. }) = layer.iter().find(|now| kept.has_changed(now))
+                && !chain[at..below].iter().all(|above| is_empty(above.clone()))
+            {
+                return Err(failed(io::Error::other(format!(
+                    "its backing file {name:?} has another size or modification time than when the image was \
+                     written. Restore that file. If it holds the same disk, or you have rebased the image, delete {}",
+                    record.display()
+                ))));
+            }
         }
     }
     Ok(())

@@ -160,6 +160,7 @@ impl Dependents {
             return Err(DependentsError::SharedExtent(other));
         }
         protect_vmdk_state(&image)?;
+        self.protect_overlays(&image)?;
         let mut overlays = Vec::new();
         for file in extents.iter().chain([&image]) {
             overlays.extend(self.overlays(file, true)?);
@@ -168,7 +169,14 @@ impl Dependents {
     }
 
     fn protect_overlays(&mut self, image: &Path) -> Result<(), DependentsError> {
-        let overlays = self.overlays(image, false)?;
+        let mut overlays = self.overlays(image, false)?;
+        let image = real_name(image);
+        if QemuFormat::of_extension(&image) == Some(QemuFormat::Vmdk) {
+            let descriptors = host_children::descriptors(folder_of(&image))?;
+            for (descriptor, _) in descriptors.iter().filter(|(_, extents)| extents.contains(&image)) {
+                overlays.extend(self.overlays(descriptor, false)?);
+            }
+        }
         if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
     }
 

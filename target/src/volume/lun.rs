@@ -197,7 +197,7 @@ impl PreparedLun {
         if image.format.known() == Some(Format::Qcow2) && !image.spec.read_only {
             let chain =
                 [vec![file], self.disk.with_nbd(|it| it.backing().to_vec()).unwrap_or_default()].concat();
-            let keep = |files| self.folder.keep_backing(&files).map_err(std::io::Error::other);
+            let keep = |files| self.folder.keep_backing(&self.path, &files).map_err(std::io::Error::other);
             if let Err(error) = describe(&chain).and_then(keep) {
                 tracing::warn!(image = %self.path.display(), %error, "cannot record the backing files");
             }

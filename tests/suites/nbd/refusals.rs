@@ -303,10 +303,40 @@ fn changed_backing_file_is_refused() {
     write();
     qemu(&folder, "qemu-img commit a.qcow2").expect_success();
     write();
+
+    // An external snapshot: the empty overlay is not the layer that depends on the base.
+    fs::rename(&image, folder.file("snapshot.qcow2")).unwrap();
+    qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b snapshot.qcow2 a.qcow2").expect_success();
+    base(3, 0);
+    assert_refused(&image, "backing file \"base.raw\"");
 }
 
 #[test]
-fn reload_refuses_direct_io_before_any_change() {
+fn extent_of_a_backing_file_is_protected() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    qemu(&folder, "qemu-img create -f vmdk -o subformat=monolithicFlat b.vmdk 1M").expect_success();
+    qemu(&folder, "qemu-img create -f qcow2 -F vmdk -b b.vmdk a.qcow2").expect_success();
+    assert_refused(&folder.name("b-flat.vmdk,format=raw"), "a.qcow2");
+    let image = folder.name("a.qcow2");
+    let target = Target::serve(PROGRAMS, ["--state", &folder.name("state"), "--disk", &image]);
+    let mut peer = login(&target, 1);
+    assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
+    assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, 0);
+    let extent = fs::File::options().write(true).open(folder.file("b-flat.vmdk")).unwrap();
+    extent.write_all_at(&[9; 512], 512 << 10).unwrap();
+    assert_eq!(sense(&peer.read_blocks(0, 1024, 1, 512)), READ_ERROR);
+    target.kill();
+
+    fs::rename(folder.file("state"), folder.file("moved")).unwrap();
+    let error = PROGRAMS.target(["image", "convert", &image, &folder.name("copy.raw")]).expect_failure();
+    assert!(error.contains("backing file \"b-flat.vmdk\""), "{error}");
+}
+
+#[test]
+fn reload_refuses_direct_io_and_another_format() {
     if !has_qemu() {
         return;
     }
@@ -317,9 +347,18 @@ fn reload_refuses_direct_io_before_any_change() {
     };
     config("{ path = 'a.qcow2' }");
     let target = Target::serve(PROGRAMS, [folder.name("lab.toml")]);
-    config("{ path = 'a.qcow2', cache = 'none' }, { path = 'b.raw', size = '1M' }");
-    let reload =
-        PROGRAMS.target(["ctl", "--socket", target.document()["control"].as_str().unwrap(), "reload"]);
-    assert!(reload.expect_failure().contains("nothing was changed"));
+    let (_peer, socket) = (login(&target, 1), target.document()["control"].as_str().unwrap());
+    for luns in [
+        "{ path = 'a.qcow2', cache = 'none' }, { path = 'b.raw', size = '1M' }",
+        "{ path = 'a.qcow2', format = 'raw' }",
+    ] {
+        config(luns);
+        assert!(
+            PROGRAMS
+                .target(["ctl", "--socket", socket, "reload"])
+                .expect_failure()
+                .contains("nothing was changed")
+        );
+    }
     assert!(!folder.file("b.raw").exists());
 }

@@ -14,7 +14,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use rustix::process::{Resource, getrlimit};
@@ -84,11 +84,14 @@ impl Chain {
         command.args(["--aio=threads", "--cache=writeback", "--socket"]).arg(&path);
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(format!("json:{graph}"));
         let with_length = |file| (Arc::downgrade(file), AtomicU64::new(length(file).unwrap_or(0)));
+        let is_written = |file| is_writable && self.own_files().any(|own| Arc::ptr_eq(own, file));
+        let unwritten = files.iter().filter(|file| !file.is_device() && !is_written(file));
         let server = Qemu {
             process: Process::spawn(command, files.clone(), image.path())?,
             format: self.format,
             written: is_writable.then(|| Arc::downgrade(image)),
             lengths: files.iter().map(with_length).collect(),
+            times: unwritten.filter_map(|file| Some((Arc::downgrade(file), modified(file)?))).collect(),
             stopped_for: OnceLock::new(),
         };
         let connected = server.connect(&path).and_then(|socket| {
@@ -124,6 +127,8 @@ struct Qemu {
     written: Option<Weak<HostFile>>,
     /// The greatest length that each file has had.
     lengths: Vec<(Weak<HostFile>, AtomicU64)>,
+    /// The modification time of each file that it only reads.
+    times: Vec<(Weak<HostFile>, SystemTime)>,
     /// Why we have killed it.
     stopped_for: OnceLock<String>,
 }
@@ -134,7 +139,17 @@ fn length(file: &HostFile) -> Option<u64> {
     found.ok().map(|found| found.stx_size)
 }
 
+fn modified(file: &HostFile) -> Option<SystemTime> {
+    file.descriptor().upgrade()?.metadata().ok()?.modified().ok()
+}
+
 impl Qemu {
+    fn stop_for(&self, file: &HostFile, change: &str) -> io::Error {
+        let reason = format!("{} was {change} by another process", file.path().display());
+        self.process.kill();
+        io::Error::other(self.stopped_for.get_or_init(|| reason).clone())
+    }
+
     fn connect(&self, path: &std::path::Path) -> io::Result<Socket> {
         let until = Instant::now() + START_TIMEOUT;
         loop {
@@ -175,18 +190,21 @@ impl Server for Qemu {
     }
 
     /// QEMU reads the missing end of a truncated file as zeros, and its next allocation would hide the truncation
-    /// from the health monitor.
+    /// from the health monitor. From a modified backing file it would copy wrong data into the image.
     fn check(&self, writes: bool) -> io::Result<()> {
         for (file, longest) in &self.lengths {
             let Some(file) = file.upgrade() else { continue };
             let before = longest.load(Ordering::Acquire);
             let Some(len) = length(&file) else { continue };
             if len < before {
-                let reason = format!("{} was truncated by another process", file.path().display());
-                self.process.kill();
-                return Err(io::Error::other(self.stopped_for.get_or_init(|| reason).clone()));
+                return Err(self.stop_for(&file, "truncated"));
             }
             longest.fetch_max(len, Ordering::AcqRel);
+        }
+        for (file, time) in &self.times {
+            if let Some(file) = file.upgrade().filter(|file| modified(file).is_some_and(|now| now != *time)) {
+                return Err(self.stop_for(&file, "modified"));
+            }
         }
         self.written().filter(|_| writes).inspect(|image| image.renew_cache_record());
         Ok(())

@@ -7,7 +7,8 @@ use crate::image::{Access, BlockFile, Format, OpenError, OpenErrorKind};
 
 pub(in crate::image) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, OpenError> {
     let header = Header::read(file)?;
-    let (mut has_compressed, mut is_empty, mut allocated) = (false, true, AllocatedClusters::default());
+    let (mut has_compressed, mut is_empty, mut allocated) =
+        (false, header.snapshots == 0, AllocatedClusters::default());
     header.scan(file, Tail::MayBeShort, |cluster, entry| {
         has_compressed |= entry[0] & COMPRESSED != 0;
         is_empty = is_empty && matches!(entry, [0] | [_, 0]) && !has_compressed;

@@ -219,7 +219,6 @@ impl StatePaths<'_> {
         save_pointer(files, &self.folder, found)?;
         let records = [
             AREA,
-            BACKING,
             CONTENT,
             IDENTITY,
             IMAGE,
@@ -242,7 +241,9 @@ impl StatePaths<'_> {
             let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
             let name = entry.file_name();
             let name = name.to_string_lossy();
-            if is_file && ![IDENTITY, LOCK, MOVED, READER].contains(&name.trim_end_matches(RECORD_BACKUP)) {
+            if is_file
+                && ![BACKING, IDENTITY, LOCK, MOVED, READER].contains(&name.trim_end_matches(RECORD_BACKUP))
+            {
                 let copy = self.folder.join(entry.file_name());
                 if copy_file(files, &entry.path(), &copy)? {
                     files.sync_file(&copy).map_err(StoreError::host("sync", &copy))?;
