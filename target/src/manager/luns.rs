@@ -26,10 +26,10 @@ use crate::settings::spec::LunAddress;
 use crate::store::registered::{MarkedState, mark_of};
 use crate::volume::error::{CloseError, VolumeError};
 use crate::volume::lun::{PreparedLun, gateway_of};
-use crate::volume::media;
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::hand_over;
 use crate::volume::seen::refuse_twin;
+use crate::volume::{designator, media};
 
 /// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -261,6 +261,10 @@ impl Manager {
         let adding = async {
             self.keep_ports(target, &groups, [&lun])?;
             lun.keep_number(target, number);
+            // `tgtd` has its own index.
+            if self.fallback_state.is_none() {
+                designator::record(&lun, &lun.properties().identity)?;
+            }
             let mut luns = self.served_luns(target);
             luns.insert(number, lun.clone());
             self.read_known_disks(target, &luns).await;

@@ -13,8 +13,8 @@ use crate::image::DiskFormat;
 use crate::lun::health::State;
 use crate::settings::lun::{Effect, LunSettings};
 use crate::volume::lun::{PreparedLun, gateway_of};
-use crate::volume::media;
 use crate::volume::seen::Seen;
+use crate::volume::{designator, media};
 
 impl Manager {
     pub(crate) async fn update_lun(
@@ -70,6 +70,11 @@ impl Manager {
     pub(super) async fn update(&self, named: &Named, new: &LunSettings) -> Result<(), Refusal> {
         let (old, properties) = (named.lun.properties(), named.lun.properties_by(new));
         self.refuse_taken(named, &properties)?;
+        // `tgtd` has its own index.
+        if properties.identity.naa != old.identity.naa && self.fallback_state.is_none() {
+            designator::refuse_fenced(new, &self.state)?;
+            designator::record(&named.lun, &properties.identity)?;
+        }
         let read_only = new.read_only;
         if read_only != named.lun.image().spec.read_only {
             let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);

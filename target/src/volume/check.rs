@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::backing::refuse_changed;
+use super::designator;
 use super::error::PrepareError;
 use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
@@ -92,6 +93,7 @@ pub(super) fn check_lun(
     }
     state.check(&lun.path)?;
     refuse_to_replace(settings, state)?;
+    designator::refuse_fenced(settings, state)?;
     golden.iter().for_each(|golden| parents.allow_golden(&golden.path));
     if !lun.path.exists() {
         let locked = match golden {

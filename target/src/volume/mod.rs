@@ -11,6 +11,7 @@ pub(crate) mod check;
 pub(crate) mod child;
 pub(crate) mod clone;
 pub(crate) mod dependents;
+pub(crate) mod designator;
 pub(crate) mod detach;
 mod displaced;
 pub(crate) mod error;

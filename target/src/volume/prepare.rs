@@ -13,6 +13,7 @@ use lunkeep_common::name::{IscsiName, TargetPort};
 
 use super::backing::refuse_changed;
 use super::check::{check_lun, place_of, refuse_to_replace, sources};
+use super::designator;
 use super::error::PrepareError;
 use super::images::{self, ImageError};
 use super::lun::{FailedLun, FailedLuns, LunImage, Prepared, PreparedLun, PreparedTarget};
@@ -51,6 +52,8 @@ impl Prepared {
             let port_numbers = number_ports(&targets, &spec.portals)?;
             #[cfg(feature = "cli")]
             record_numbers(spec, &targets)?;
+            let mut luns = targets.iter().flat_map(|target| target.luns.values());
+            luns.try_for_each(|lun| designator::record(lun, &lun.properties().identity))?;
             Ok((targets, port_numbers))
         });
         match opened {
@@ -238,6 +241,7 @@ impl Opening {
         recover(&spec.path, &self.parents)?;
         state.check(&spec.path)?;
         refuse_to_replace(settings, state)?;
+        designator::refuse_fenced(settings, state)?;
         golden.iter().for_each(|golden| self.parents.allow_golden(&golden.path));
         self.made = Made::make(spec, settings, state, &self.parents)?;
         let created = self.made.is_some();

@@ -179,3 +179,35 @@ fn raw_format_ignores_name_and_content() {
             .all(|(name, content)| std::fs::read(folder.file(name)).unwrap() == *content)
     );
 }
+
+#[test]
+fn converted_image_needs_the_reservations_of_its_naa() {
+    for has_state in [false, true] {
+        let folder = Folder::new();
+        let state = ["--state", &folder.name("state")];
+        let flags = if has_state { &state[..] } else { &[] };
+        let config = |image| configure(&folder, &[lun(image, &format!("naa = '{NAA}'"))]);
+        let target = Target::serve(PROGRAMS, [&[config("a.raw").to_str().unwrap()], flags].concat());
+        let mut holder = Peer::login(target.portal(), IQN, 1);
+        holder.is_ready(0);
+        // REGISTER AND IGNORE EXISTING KEY, then RESERVE as Write Exclusive.
+        for action in [6, 1] {
+            let keys = [1u64, 1, 0].map(u64::to_be_bytes).concat();
+            assert_eq!(holder.command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+        }
+        holder.logout();
+        target.stop();
+        PROGRAMS.target(["image", "convert", &folder.name("a.raw"), &folder.name("a.vhdx")]).expect_success();
+
+        let config = config("a.vhdx");
+        let error = refused(&[&["serve", config.to_str().unwrap()], flags].concat(), 1);
+        assert!(error.contains(&format!(".lunkeep/naa-{NAA}")), "{error}");
+        let advice = error.split('`').find(|part| part.starts_with("mv ")).unwrap();
+        assert!(std::process::Command::new("sh").args(["-c", advice]).status().unwrap().success());
+        let target = Target::serve(PROGRAMS, [&[config.to_str().unwrap()], flags].concat());
+        let mut other = Peer::login(target.portal(), IQN, 2);
+        other.is_ready(0);
+        other.command_in(0, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8);
+        assert_eq!(other.write_blocks(0, 0, &[1; 512], 512).status, 0x18);
+    }
+}
