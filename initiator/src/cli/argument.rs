@@ -10,9 +10,9 @@ use lunkeep_common::text::{escape, redact_argument};
 /// A value parser for arguments that may be URLs. Unlike clap's function parser, it redacts secrets from
 /// errors.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Secretive<T>(pub(super) fn(&str) -> Result<T, String>);
+pub(super) struct RedactingParser<T>(pub(super) fn(&str) -> Result<T, String>);
 
-impl<T: Clone + Send + Sync + 'static> TypedValueParser for Secretive<T> {
+impl<T: Clone + Send + Sync + 'static> TypedValueParser for RedactingParser<T> {
     type Value = T;
 
     fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<T, Error> {

@@ -22,13 +22,13 @@ use super::place::{Place, quoted};
 use super::signals::Signals;
 use super::{output, size, url};
 use crate::block::{Answer, BlockDevice, Event, ExtentsAnswer, Geometry, Io, Refreshed};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::nbd::{Export, ExportError, Server, Socket};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     url: url::Url,
     /// Unix socket for the NBD server, created with mode 0600. Required unless COMMAND is given, which gets a temporary socket.
     #[arg(long, value_name = "PATH", required_unless_present_any = ["command", "ublk"])]

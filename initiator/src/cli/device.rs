@@ -19,14 +19,14 @@ use crate::api::login;
 use crate::api::plain::PlainError;
 use crate::block::multipath::{Multipath, MultipathError, MultipathSettings, PathInfo, Policy};
 use crate::block::{self, BlockDevice, OpenError};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::cluster::claim::driver::registered_by_claims;
 
 /// Arguments of commands that use a LUN over several paths.
 #[derive(Debug, Args)]
 pub(super) struct PathArguments {
     /// Another path to the same LUN; repeatable. Each path uses a path slot.
-    #[arg(long = "path", value_name = "URL", value_parser = Secretive(url::parse))]
+    #[arg(long = "path", value_name = "URL", value_parser = RedactingParser(url::parse))]
     pub(super) paths: Vec<Url>,
     /// How requests are distributed over the paths.
     #[arg(long, value_name = "POLICY", default_value = "least-queue")]

@@ -4,7 +4,7 @@ use clap::Args;
 use lunkeep_common::text::{DiscoveredTarget, TargetAddress};
 use serde::Serialize;
 
-use super::argument::Secretive;
+use super::argument::RedactingParser;
 use super::connection::ConnectionArguments;
 use super::failure::Failure;
 use super::{output, url};
@@ -12,7 +12,7 @@ use super::{output, url};
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// host[:port]; put an IPv6 address in brackets. Also iscsi://[user[%password]@]host[:port].
-    #[arg(value_name = "PORTAL", value_parser = Secretive(url::discovery))]
+    #[arg(value_name = "PORTAL", value_parser = RedactingParser(url::discovery))]
     url: url::Url,
     #[command(flatten)]
     connection: ConnectionArguments,

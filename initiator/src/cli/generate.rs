@@ -10,7 +10,7 @@ use super::failure::Failure;
 use super::{Cli, output};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum What {
+pub(super) enum Artifact {
     /// Write a manual page for each command.
     Man {
         /// Output directory.
@@ -23,12 +23,12 @@ pub(super) enum What {
     },
 }
 
-pub(super) fn run(what: &What) -> Result<(), Failure> {
+pub(super) fn run(what: &Artifact) -> Result<(), Failure> {
     match what {
-        What::Man { folder } => std::fs::create_dir_all(folder)
+        Artifact::Man { folder } => std::fs::create_dir_all(folder)
             .and_then(|()| clap_mangen::generate_to(Cli::command(), folder))
             .map_err(|error| Failure::local(format!("{}: {error}", folder.display()))),
-        What::Completions { shell } => {
+        Artifact::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "lunkeep-initiator", &mut text);
             // clap_complete's bash script spells the hyphenated program name in two ways, which breaks

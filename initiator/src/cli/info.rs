@@ -13,14 +13,14 @@ use super::device::{self, PathArguments, PathPart};
 use super::failure::Failure;
 use super::url::Url;
 use super::{output, size, url};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::iscsi::engine::retry::until_processed;
 use crate::iscsi::engine::{Error, LunHandle};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     url: Url,
     #[command(flatten)]
     paths: PathArguments,

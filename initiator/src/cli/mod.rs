@@ -108,7 +108,7 @@ enum Command {
     #[command(hide = true)]
     Generate {
         #[command(subcommand)]
-        what: generate::What,
+        what: generate::Artifact,
     },
     /// Watchdog that `node` starts to kill its resources if it hangs or dies.
     #[command(hide = true)]

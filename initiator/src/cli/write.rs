@@ -15,13 +15,13 @@ use super::failure::Failure;
 use super::url::Url;
 use super::{file, output, size, url};
 use crate::block::{Answer, Geometry, Io};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::limits::{CHUNK_LEN, PIPELINE_DEPTH};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     url: Url,
     /// First byte to write, a multiple of the LUN's block size; K, M, G and T are powers of 1024.
     #[arg(long, default_value = "0", value_name = "BYTES", value_parser = size::parse)]

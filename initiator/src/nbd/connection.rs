@@ -16,7 +16,7 @@ use tracing::debug;
 use super::errno;
 use super::export::Export;
 use super::fail_stop::FailStop;
-use super::negotiation::{ALLOCATION_CONTEXT, Agreed, Negotiation, Step};
+use super::negotiation::{ALLOCATION_CONTEXT, Negotiated, Negotiation, Step};
 use super::wire::{
     Chunk, Command, IHAVEOPT, NBDMAGIC, OPTION_LEN, REQUEST_LEN, Request, allocation, command, handshake,
     option_header, simple_reply,
@@ -100,7 +100,9 @@ where
         () = end.cancelled() => return Ok(()),
     };
     match negotiated.map_err(|_| ConnectionError::Slow)?? {
-        Some((export, agreed)) => transmit(reader, writer, export, agreed, end, timeouts.replies).await,
+        Some((export, negotiated)) => {
+            transmit(reader, writer, export, negotiated, end, timeouts.replies).await
+        }
         None => Ok(()),
     }
 }
@@ -110,7 +112,7 @@ async fn negotiate<'a, R, W>(
     reader: &mut R,
     writer: &mut W,
     exports: &'a [Export],
-) -> Result<Option<(&'a Export, Agreed)>, ConnectionError>
+) -> Result<Option<(&'a Export, Negotiated)>, ConnectionError>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
@@ -145,7 +147,7 @@ where
         out.clear();
         match step {
             Step::Option => {}
-            Step::Transmit(export, agreed) => return Ok(Some((export, agreed))),
+            Step::Transmit(export, negotiated) => return Ok(Some((export, negotiated))),
             Step::Close => return Ok(None),
         }
     }
@@ -167,7 +169,7 @@ struct Permits {
 /// A request and its payload.
 struct Job {
     export: Export,
-    agreed: Agreed,
+    negotiated: Negotiated,
     request: Request,
     data: Bytes,
 }
@@ -176,7 +178,7 @@ async fn transmit<S>(
     mut reader: BufReader<ReadHalf<S>>,
     writer: WriteHalf<S>,
     export: &Export,
-    agreed: Agreed,
+    negotiated: Negotiated,
     end: &CancellationToken,
     reply_timeout: Duration,
 ) -> Result<(), ConnectionError>
@@ -204,7 +206,7 @@ where
             break Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         }
         while jobs.try_join_next().is_some() {}
-        let job = Job { export: export.clone(), agreed, request, data };
+        let job = Job { export: export.clone(), negotiated, request, data };
         let reply = reply.clone();
         jobs.spawn(async move {
             let (head, data) = job.run().await;
@@ -316,7 +318,7 @@ impl Job {
         };
         match done {
             Err(refusal) => (self.refused(&refusal), Bytes::new()),
-            Ok(data) if !self.agreed.structured => (simple_reply(cookie, 0), data),
+            Ok(data) if !self.negotiated.structured => (simple_reply(cookie, 0), data),
             Ok(data) if command == Command::Read => (Chunk::Data { offset, len }.encode(cookie), data),
             Ok(_) => (Chunk::None.encode(cookie), Bytes::new()),
         }
@@ -324,7 +326,7 @@ impl Job {
 
     fn refused(&self, RequestError(errno, message): &RequestError) -> Bytes {
         let cookie = self.request.cookie;
-        if self.agreed.structured {
+        if self.negotiated.structured {
             Chunk::Error { errno: *errno, message }.encode(cookie)
         } else {
             simple_reply(cookie, *errno)
@@ -365,7 +367,7 @@ impl Job {
         let Request { offset, len, flags, command: kind, .. } = self.request;
         let geometry = self.export.device.geometry();
         let allowed = match kind {
-            Command::Read => command::FUA | if self.agreed.structured { command::DF } else { 0 },
+            Command::Read => command::FUA | if self.negotiated.structured { command::DF } else { 0 },
             Command::WriteZeroes => command::FUA | command::NO_HOLE,
             Command::BlockStatus => command::FUA | command::REQ_ONE,
             _ => command::FUA,
@@ -414,7 +416,7 @@ impl Job {
     }
 
     async fn extents(&self) -> Result<Vec<(u32, u32)>, RequestError> {
-        if !self.agreed.allocation {
+        if !self.negotiated.allocation {
             return Err(RequestError::invalid("no metadata context was selected"));
         }
         self.check()?;

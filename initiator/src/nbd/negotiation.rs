@@ -13,7 +13,7 @@ pub(super) const ALLOCATION_CONTEXT: u32 = 1;
 
 /// The features negotiated for the transmission phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Agreed {
+pub(super) struct Negotiated {
     /// Replies are structured.
     pub(super) structured: bool,
     /// base:allocation was chosen.
@@ -26,7 +26,7 @@ pub(super) enum Step<'a> {
     /// Wait for the next option.
     Option,
     /// The transmission phase begins, for this export.
-    Transmit(&'a Export, Agreed),
+    Transmit(&'a Export, Negotiated),
     /// Close the connection.
     Close,
 }
@@ -75,7 +75,7 @@ impl<'a> Negotiation<'a> {
 
     fn transmit(&self, export: &'a Export) -> Step<'a> {
         let allocation = self.allocation_of.is_some_and(|chosen| std::ptr::eq(chosen, export));
-        Step::Transmit(export, Agreed { structured: self.structured, allocation })
+        Step::Transmit(export, Negotiated { structured: self.structured, allocation })
     }
 
     /// Replies to an oversized option, whose data was skipped.

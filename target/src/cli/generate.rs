@@ -13,11 +13,11 @@ use super::{Exit, output};
 #[derive(Debug, Args)]
 pub struct GenerateArgs {
     #[command(subcommand)]
-    what: What,
+    what: Artifact,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Artifact {
     /// Write a manual page for each command
     Man {
         /// Output directory
@@ -34,14 +34,14 @@ enum What {
 #[must_use]
 pub fn run(args: &GenerateArgs) -> Exit {
     match &args.what {
-        What::Man { folder } => match pages(folder) {
+        Artifact::Man { folder } => match pages(folder) {
             Ok(()) => Exit::Success,
             Err(error) => {
                 output::error(format_args!("{}: {error}", folder.display()));
                 Exit::Failure
             }
         },
-        What::Completions { shell } => {
+        Artifact::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut super::command(), "lunkeep-target", &mut text);
             // clap_complete's bash script spells the program's name in two ways, and then matches no command.

@@ -24,7 +24,7 @@ pub(super) const GATEWAY: NexusId = NexusId(0);
 
 /// The continuation to run when a task's I/O completes.
 #[derive(Debug)]
-pub(super) enum Then {
+pub(super) enum Continuation {
     /// The command is complete.
     Complete,
     /// SYNCHRONIZE CACHE is complete.
@@ -32,7 +32,7 @@ pub(super) enum Then {
     /// Return the bytes that were read.
     ReturnData,
     /// Run another operation.
-    Run(Box<(MediaOp, Then)>),
+    Run(Box<(MediaOp, Continuation)>),
     /// Report a miscompare as the LBA at `offset` plus the position of the difference.
     Compared {
         /// First byte of the range.
@@ -57,7 +57,7 @@ pub(super) enum Then {
     Saved(Change),
 }
 
-impl Then {
+impl Continuation {
     /// The sense data for a failed operation. A failed self-test is always a HARDWARE ERROR (SPC-4 §6.42).
     pub(super) fn failed(&self, failure: MediaFailure) -> Sense {
         match self {
@@ -90,7 +90,7 @@ pub(super) enum Phase {
         changes_medium: bool,
         /// The bytes that may change.
         touches: Range<u64>,
-        then: Then,
+        then: Continuation,
         aborted: bool,
     },
 }
@@ -260,7 +260,10 @@ impl TaskSet {
 
     /// Takes the continuation and the aborted flag of a task whose I/O has completed. The caller must then
     /// reinsert or [end](TaskSet::end_step) the task.
-    pub(super) fn take_medium(&mut self, task: TaskId) -> Option<(NexusId, ReservationRule, Then, bool)> {
+    pub(super) fn take_medium(
+        &mut self,
+        task: TaskId,
+    ) -> Option<(NexusId, ReservationRule, Continuation, bool)> {
         let task = self.tasks.get_mut(&task)?;
         match std::mem::replace(&mut task.phase, Phase::Stepping) {
             Phase::Medium { then, aborted, .. } => Some((task.nexus, task.rule, then, aborted)),

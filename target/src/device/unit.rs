@@ -27,7 +27,7 @@ use super::reservation::{Record, Refusal};
 use super::state::{MediumState, State};
 use super::step::{Command, Completion, NexusId, Step, TaskId};
 use super::task_order::{RESERVATION_COMMANDS, TaskOrder, obeys_ordering};
-use super::task_set::{Aborted, DormantCommand, GATEWAY, Phase, TaskSet, Then};
+use super::task_set::{Aborted, Continuation, DormantCommand, GATEWAY, Phase, TaskSet};
 
 mod lost_writes;
 mod orphans;
@@ -322,7 +322,7 @@ impl LogicalUnit {
         if let Err(failure) = result {
             self.state.count_failure(failure);
         }
-        let saves = matches!(then, Then::Saved(_));
+        let saves = matches!(then, Continuation::Saved(_));
         if saves {
             self.state.saving = false;
         }
@@ -330,7 +330,7 @@ impl LogicalUnit {
         if aborted && !(saves && matches!(result, Ok(MediaReply::Done))) {
             return Step::Aborted;
         }
-        if matches!(then, Then::Synchronized) {
+        if matches!(then, Continuation::Synchronized) {
             self.note_flush(nexus, result == Err(MediaFailure::Write));
         } else if is_write_after_failed_flush && result.is_ok() {
             self.note_write(nexus);
@@ -511,35 +511,42 @@ impl LogicalUnit {
         outcome
     }
 
-    fn after_medium(&mut self, then: Then, reply: MediaReply) -> Outcome {
+    fn after_medium(&mut self, then: Continuation, reply: MediaReply) -> Outcome {
         match (then, reply) {
             // Aborted commands never get here, so a reservation cancelled the I/O.
             (_, MediaReply::GivenUp) => Refusal::Conflict.into(),
             (
-                Then::Complete | Then::Synchronized | Then::Compared { .. } | Then::SelfTested,
+                Continuation::Complete
+                | Continuation::Synchronized
+                | Continuation::Compared { .. }
+                | Continuation::SelfTested,
                 MediaReply::Done,
             ) => Ok(Next::Done(Completion::good())),
-            (Then::ReturnData, MediaReply::Data(data)) => Ok(Next::Done(Completion::data(data))),
-            (Then::ReturnData, MediaReply::Sent) => Ok(Next::Done(Completion::good())),
-            (Then::Run(next), MediaReply::Done) => {
+            (Continuation::ReturnData, MediaReply::Data(data)) => Ok(Next::Done(Completion::data(data))),
+            (Continuation::ReturnData, MediaReply::Sent) => Ok(Next::Done(Completion::good())),
+            (Continuation::Run(next), MediaReply::Done) => {
                 let (op, then) = *next;
                 Ok(Next::Media { op, then })
             }
-            (Then::Compared { offset }, MediaReply::Miscompare { at }) => {
+            (Continuation::Compared { offset }, MediaReply::Miscompare { at }) => {
                 let lba = (offset + at) / u64::from(self.config.medium.logical_block);
                 Err(Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY).with_information(lba))
             }
-            (Then::ComparedData, MediaReply::Done) => Ok(Next::Done(Completion::good())),
-            (Then::ComparedData, MediaReply::Miscompare { at }) => {
+            (Continuation::ComparedData, MediaReply::Done) => Ok(Next::Done(Completion::good())),
+            (Continuation::ComparedData, MediaReply::Miscompare { at }) => {
                 // The first byte that differs, counted from the beginning of the data (SBC-3 §5.2).
                 Err(Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY).with_information(at))
             }
-            (Then::ReturnStatus { lba, allocation_length }, MediaReply::Status(parts)) => {
+            (Continuation::ReturnStatus { lba, allocation_length }, MediaReply::Status(parts)) => {
                 lba_status::encode_extents(&self.config.medium, lba, allocation_length, &parts)
                     .map(Next::Done)
             }
-            (Then::Status(status), MediaReply::Done) => Ok(Next::Done(Completion::without_data(status))),
-            (Then::Apply(change) | Then::Saved(change), MediaReply::Done) => Ok(Next::Change(change)),
+            (Continuation::Status(status), MediaReply::Done) => {
+                Ok(Next::Done(Completion::without_data(status)))
+            }
+            (Continuation::Apply(change) | Continuation::Saved(change), MediaReply::Done) => {
+                Ok(Next::Change(change))
+            }
             // The reply does not match the operation, so the state of the medium is unknown.
             _ => Err(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE)),
         }
@@ -622,13 +629,13 @@ impl LogicalUnit {
 }
 
 /// Makes a write durable before it completes, as required when the write cache is off (SBC-3 §6.4.5).
-fn write_through(mut op: MediaOp, then: Then) -> (MediaOp, Then) {
+fn write_through(mut op: MediaOp, then: Continuation) -> (MediaOp, Continuation) {
     match &mut op {
         MediaOp::Write { force_unit_access, .. }
         | MediaOp::CompareAndWrite { force_unit_access, .. }
         | MediaOp::OrWrite { force_unit_access, .. } => *force_unit_access = true,
         MediaOp::WriteSame { .. } | MediaOp::Unmap { .. } => {
-            return (op, Then::Run(Box::new((MediaOp::Flush, then))));
+            return (op, Continuation::Run(Box::new((MediaOp::Flush, then))));
         }
         _ => {}
     }

@@ -9,15 +9,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{Gate, converse};
-use super::visitor::{Hall, Visitor};
+use super::connection::{Gate, serve_connection};
+use super::slot::{ConnectionPools, ConnectionSlot};
 use crate::manager::state::Manager;
 
 /// Delay after a failed accept, as when the host is out of descriptors or memory.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// A Unix or TCP listener.
-pub(super) trait Door {
+pub(super) trait Listener {
     /// Its name in the log.
     const NAME: &'static str;
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
@@ -31,7 +31,7 @@ pub(super) trait Door {
     }
 }
 
-impl Door for UnixListener {
+impl Listener for UnixListener {
     const NAME: &'static str = "control socket";
     type Stream = UnixStream;
 
@@ -45,7 +45,7 @@ impl Door for UnixListener {
     }
 }
 
-impl Door for TcpListener {
+impl Listener for TcpListener {
     const NAME: &'static str = "web";
     type Stream = TcpStream;
 
@@ -56,13 +56,18 @@ impl Door for TcpListener {
 
 /// Accepts connections until `stop`; those already accepted keep running. When a pool is full, its least
 /// recently used connection is evicted. Unauthenticated connections never evict authenticated ones.
-pub(super) async fn accept<D: Door>(door: &D, gate: Gate, manager: Arc<Manager>, stop: CancellationToken) {
-    let hall = Arc::<Hall>::default();
+pub(super) async fn accept<D: Listener>(
+    listener: &D,
+    gate: Gate,
+    manager: Arc<Manager>,
+    stop: CancellationToken,
+) {
+    let pools = Arc::<ConnectionPools>::default();
     let mut failing = false;
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = door.next() => accepted,
+            accepted = listener.next() => accepted,
         };
         match accepted {
             Ok((stream, peer)) => {
@@ -70,11 +75,11 @@ pub(super) async fn accept<D: Door>(door: &D, gate: Gate, manager: Arc<Manager>,
                 // `tgtd` translates the calls of `tgtadm` into requests to its own socket.
                 let is_guest = manager.configuration.active().is_tgtd && !D::is_own(&stream);
                 let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
-                let visitor = Arc::new(Visitor::enter(&hall, peer));
+                let slot = Arc::new(ConnectionSlot::enter(&pools, peer));
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = converse(stream, manager, gate, visitor.clone()) => {}
-                        () = visitor.displaced.cancelled() => {}
+                        () = serve_connection(stream, manager, gate, slot.clone()) => {}
+                        () = slot.evicted.cancelled() => {}
                     }
                 });
             }

@@ -24,7 +24,7 @@ use super::page::Page;
 use super::pages::PAGES;
 use super::routes::{BACKUPS, TRACE};
 use super::routes::{ROUTES, Route};
-use super::visitor::Visitor;
+use super::slot::ConnectionSlot;
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::manager::changes;
 use crate::manager::refusal::{Body, Refusal};
@@ -88,13 +88,17 @@ impl Gate {
 }
 
 /// Serves requests until the connection ends.
-pub(super) async fn converse<S>(stream: S, manager: Arc<Manager>, gate: Gate, visitor: Arc<Visitor>)
-where
+pub(super) async fn serve_connection<S>(
+    stream: S,
+    manager: Arc<Manager>,
+    gate: Gate,
+    slot: Arc<ConnectionSlot>,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(|request| {
-        let (manager, visitor) = (manager.clone(), visitor.clone());
-        async move { Ok::<_, Infallible>(answer(request, manager, gate, &visitor).await) }
+        let (manager, slot) = (manager.clone(), slot.clone());
+        async move { Ok::<_, Infallible>(answer(request, manager, gate, &slot).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -109,20 +113,20 @@ async fn answer(
     request: Request<Incoming>,
     manager: Arc<Manager>,
     gate: Gate,
-    visitor: &Visitor,
+    slot: &ConnectionSlot,
 ) -> Response<Full<Bytes>> {
     let (head, body) = request.into_parts();
     let rights = gate.rights(&head, &manager);
     let admitted = rights != Rights::Public;
     if admitted {
-        visitor.admit();
+        slot.admit();
     } else {
         // A client may pipeline many requests, and the same threads serve initiators.
         tokio::task::yield_now().await;
     }
-    let answer = answer_to(&head, body, manager, visitor, rights).await;
+    let answer = answer_to(&head, body, manager, slot, rights).await;
     answer.unwrap_or_else(|refusal| {
-        visitor.log(&refusal, admitted);
+        slot.log(&refusal, admitted);
         refused(&refusal, head.uri.path())
     })
 }
@@ -132,10 +136,10 @@ async fn answer_to(
     head: &Parts,
     body: Incoming,
     manager: Arc<Manager>,
-    visitor: &Visitor,
+    slot: &ConnectionSlot,
     rights: Rights,
 ) -> Result<Response<Full<Bytes>>, Refusal> {
-    let user = (rights != Rights::Public).then_some(visitor);
+    let user = (rights != Rights::Public).then_some(slot);
     let path = head.uri.path();
     let page = PAGES.iter().find(|page| page.path == path);
     let of_path: Vec<&Route> = ROUTES.iter().filter(|route| route.path == path).collect();
@@ -162,7 +166,7 @@ async fn answer_to(
         let reason = "this token is read-only".into();
         return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
     }
-    if visitor.peer.is_some() && path.starts_with(BACKUPS) {
+    if slot.peer.is_some() && path.starts_with(BACKUPS) {
         let reason = "backups are made through the control socket".into();
         return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
     }
@@ -174,11 +178,11 @@ async fn answer_to(
     let question = question(route, head, body).await?;
     if let Some(user) = user.filter(|_| is_change) {
         // Do not evict a connection that is waiting for the result of a change.
-        user.stay();
+        user.pin();
     }
     // Spawned so that a change completes even if the client disconnects.
     let done = if is_change {
-        tokio::spawn(change(route, manager, question, visitor.peer)).await
+        tokio::spawn(change(route, manager, question, slot.peer)).await
     } else {
         tokio::spawn((route.run)(manager, question)).await
     };

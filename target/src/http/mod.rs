@@ -15,5 +15,5 @@ pub(crate) mod registry;
 pub(crate) mod routes;
 pub(crate) mod schema;
 mod schemas;
-mod visitor;
+mod slot;
 pub(crate) mod web;

@@ -326,7 +326,7 @@ mod tests {
             assert_eq!((written.count, written.bytes, written.errors), (round, 512 * round, 0));
             assert_eq!((read.count, read.bytes, read.errors), (round, 0, round));
         }
-        assert_eq!(lock(&counters.units).live.len(), 1, "those that are gone take no memory");
+        assert_eq!(lock(&counters.units).live.len(), 1, "removed units are freed");
     }
 
     #[test]

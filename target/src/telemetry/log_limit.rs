@@ -9,10 +9,10 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Counts the lines of one kind.
 #[derive(Debug, Default)]
-pub(crate) struct LogLimit(Mutex<Minute>);
+pub(crate) struct LogLimit(Mutex<Window>);
 
 #[derive(Debug, Default)]
-struct Minute {
+struct Window {
     begun: Option<Instant>,
     lines: u32,
     left_out: u64,

@@ -307,7 +307,7 @@ fn both(load: &Load) -> (Target, FullFeature) {
 fn exchange(target: &mut Target, initiator: &mut FullFeature, requests: Vec<Request>) -> usize {
     let (now, mut open, mut good) = (target.now, requests.len(), 0);
     for request in requests {
-        initiator.submit(Lun(0), request, now).expect("fewer commands than there may be");
+        initiator.submit(Lun(0), request, now).expect("within the command limit");
     }
     while open > 0 {
         let mut sent = Vec::new();

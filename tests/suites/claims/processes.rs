@@ -89,7 +89,7 @@ fn takeovers_lose_no_acknowledged_write() {
         if stop {
             stops += 1;
             owner.process.signal(Signal::CONT);
-            let ended = owner.process.wait(PATIENCE).expect("who was taken over learns of it");
+            let ended = owner.process.wait(PATIENCE).expect("the fenced owner exits");
             assert_eq!(ended.code(), Some(10), "{}", owner.process);
         } else {
             owner.process.wait(PATIENCE).expect("it was killed");

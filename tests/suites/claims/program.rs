@@ -297,7 +297,7 @@ fn claims_handle_800_registrations() {
     assert_eq!((registrations(), &bench.state()["state"]), (800, &"shared".into()));
     for node in [1, 2, 3] {
         bench.run(node, &["--mode", "shared", "--", "true"]).expect_success();
-        assert_eq!(registrations(), 801, "who has left is gone when the next one has come");
+        assert_eq!(registrations(), 801, "the next claim removes the departed node's key");
     }
     let lock = ["lock", &url, "name", "--state", &bench.folder.name("node4"), "--", "true"];
     PROGRAMS.initiator(lock).expect_success();

@@ -38,7 +38,7 @@ fn killed_node_fails_over() {
         a == b && b == c && a.0.as_deref() == Some("b")
     });
     assert_eq!(lab.begun().len(), 2);
-    assert!(!first.socket.exists(), "its next daemon clears what it has left");
+    assert!(!first.socket.exists(), "the restarted daemon removes the old socket");
 }
 
 #[test]

@@ -137,7 +137,11 @@ fn coordinator_lets_either_node_survive() {
         assert!(next.node != group.node && next.epoch > group.epoch, "{}", cluster.story());
         cluster.boot(&dies);
         group = cluster.wait_until_well().remove(0);
-        assert_eq!((&group.node, group.epoch), (&next.node, next.epoch), "who is back leaves it where it is");
+        assert_eq!(
+            (&group.node, group.epoch),
+            (&next.node, next.epoch),
+            "a returning node does not take the group back"
+        );
     }
 }
 

@@ -142,7 +142,7 @@ fn failed_stops_block_groups() {
 #[test]
 fn groups_recover_and_follow_claims() {
     let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| live(seed, Without::Nothing));
-    assert!(total["redirected"] > 0, "no group has ever gone on through another node");
+    assert!(total["redirected"] > 0, "no group was redirected");
 }
 
 /// Regression seed: node 1 was isolated while node 2 had quorum, and then took over the group without waiting

@@ -113,7 +113,7 @@ fn connection_logout_ends_only_its_commands() {
     bench.disks[0].await_writes(1);
     one.cmd_sn = two.cmd_sn;
     assert_eq!(logout_later(&bench, &mut one, 1, 7), 0);
-    assert_eq!(bench.disks[0].passed(), 1, "answered when its write was over");
+    assert_eq!(bench.disks[0].passed(), 1, "the response follows the write");
     two.until_closed();
     assert_eq!(logout(&mut one, 1, 7), 1, "CID not found");
     one.ping();

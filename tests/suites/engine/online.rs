@@ -205,7 +205,7 @@ fn removal_drains_writes_and_ends_transfers() {
     bench.disks[0].open();
     assert_eq!(response(&mut peer), (GOOD, None), "it was on the medium, and ends as it would have");
     bench.runtime.block_on(removal).unwrap().unwrap();
-    assert_eq!(bench.disks[0].passed(), 1, "nothing landed but what was on its way");
+    assert_eq!(bench.disks[0].passed(), 1, "only the write in flight has landed");
     for peer in [&mut peer, &mut other] {
         assert_eq!(peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).sense_code(), Some(NOT_HERE));
     }

@@ -173,7 +173,7 @@ fn unwritten_sectors_read_as_zero() {
         file.read_exact_at(&mut bits, 0x1a00).unwrap();
         bits[0]
     };
-    assert_eq!(bits(&file), 0b0101_1111, "a bit must not be there before its data is durable");
+    assert_eq!(bits(&file), 0b0101_1111, "a bit is set only after its data is durable");
     disk.flush().unwrap();
     assert_eq!(bits(&file), 0b0111_1111, "only what was written is here");
     disk.close().unwrap();
@@ -197,7 +197,7 @@ fn invalid_block_offsets_are_refused() {
         patch(&file, table + 4 * 7, &entry.to_be_bytes());
         assert_refused(&file, &["VHD block table", words]);
         assert!(errors_and_leaks(&file, false).0 > 0);
-        assert!(errors_and_leaks(&file, true).0 > 0, "what cannot be repaired stays an error");
+        assert!(errors_and_leaks(&file, true).0 > 0, "unrepaired damage is still reported");
     }
 }
 

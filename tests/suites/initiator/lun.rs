@@ -68,7 +68,7 @@ fn all_request_types_work() {
                 lun.submit(write(0, long.clone())).await.unwrap();
                 lun.submit(Io::Unmap { ranges: vec![0..4096, 8192..1 << 20] }).await.unwrap();
                 let read = lun.submit(Io::Read { offset: 4096, len: 4096 }).await.unwrap();
-                assert!(read.iter().any(|&byte| byte != 0), "what was not unmapped is there");
+                assert!(read.iter().any(|&byte| byte != 0), "mapped data is kept");
             }
             if geometry.compare_and_write_len_max > 0 {
                 let (old, new) = (long.slice(..512), long.slice(512..1024));

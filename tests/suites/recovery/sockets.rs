@@ -297,7 +297,7 @@ fn level_zero_fails_without_data_loss() {
             let tried = once(&mut session, async || initiator.login(&address, &name).await, data).await;
             match tried {
                 Ok(()) => {
-                    assert_eq!(bench.disk.times(&tag), 1, "an answered write is there once");
+                    assert_eq!(bench.disk.times(&tag), 1, "a completed write ran once");
                     round += 1;
                 }
                 Err(error) => {
@@ -361,7 +361,7 @@ fn negative_control_each_safeguard_is_needed() {
     })
     .collect();
     for (plan, run) in controls {
-        let ended = run.join().expect("it says what is wrong and does not panic");
+        let ended = run.join().expect("an error, not a panic");
         assert_eq!(ended.is_ok(), plan.without == Without::Nothing, "{plan:?}: {ended:?}");
     }
 }

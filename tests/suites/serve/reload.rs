@@ -299,7 +299,7 @@ fn enabling_chap_drops_unauthenticated_sessions() {
     lab.write(&guarded(&[ALICE]), "");
     lab.reload();
     assert!(was_shut_out(&mut nobody));
-    assert_eq!(sense(&mut alice, 0), None, "what she proved then holds still");
+    assert_eq!(sense(&mut alice, 0), None, "the authenticated session continues");
     drop(alice);
     lab.target.stop();
 }
@@ -343,11 +343,7 @@ fn login_in_progress_is_refused() {
     lab.write(&guarded(&[ALICE]), "");
     lab.reload();
     let refused = slow.negotiate(1, (0, 0), &[]).unwrap_err();
-    assert_eq!(
-        refused,
-        Refused { class: 3, detail: 1 },
-        "it may try again, and is told then what it must prove"
-    );
+    assert_eq!(refused, Refused { class: 3, detail: 1 }, "a retry reports the proof that it needs");
     lab.target.stop();
 }
 

@@ -84,7 +84,7 @@ fn busy_target_can_be_readded() {
     target.wait_for_log("a.raw is closed");
     ctl(&target, &["target", "add", ONE, "--disk", &folder.name("a.raw")]);
     let mut back = login(&target, ONE, 2);
-    assert_eq!(byte(&mut back), 0, "what was held up has not landed");
+    assert_eq!(byte(&mut back), 0, "the delayed write has not landed");
     drop((held, back));
     target.stop();
 }

@@ -91,7 +91,7 @@ fn discovery_makes_keys_irrelevant() {
         "InitialR2T=No MaxConnections=4 HeaderDigest=None ErrorRecoveryLevel=2 DefaultTime2Retain=0";
     let expected = "InitialR2T=Irrelevant MaxConnections=Irrelevant HeaderDigest=None ErrorRecoveryLevel=0 DefaultTime2Retain=0";
     assert_eq!(answers(&mut discovery, offered), expected);
-    assert!(discovery.finish().unwrap().0.initial_r2t, "what is irrelevant has its default");
+    assert!(discovery.finish().unwrap().0.initial_r2t, "an irrelevant key keeps its default");
 }
 
 #[test]

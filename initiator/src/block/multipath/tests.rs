@@ -690,7 +690,7 @@ fn write_pinned_to_two_paths_waits() {
     }
     assert_eq!(writes_over(&mut core, 3, 2), None);
     core.handle_up(0, Access::Optimized);
-    assert_eq!(sent_over(&mut core), Some(1), "whose old write is ended before it");
+    assert_eq!(sent_over(&mut core), Some(1), "that path ends the old write first");
 }
 
 #[test]

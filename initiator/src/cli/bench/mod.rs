@@ -34,14 +34,14 @@ use super::failure::Failure;
 use super::transfer::prepare;
 use super::url::Url;
 use super::{output, size, url};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::iscsi::engine::{Direct, Identity, Initiator};
 use crate::limits::{BENCH_SESSIONS_MAX, TASKS_MAX, TRANSFER_LEN_MAX};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     url: Url,
     /// I/O pattern. In sequential patterns each session uses its own part of the span.
     #[arg(long, value_enum, default_value = "randread")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, ValueEnum};
 use lunkeep_common::text::TargetAddress;
 
-use super::super::argument::Secretive;
+use super::super::argument::RedactingParser;
 use super::super::connection::ConnectionArguments;
 use super::super::failure::{Exit, Failure};
 use super::super::signals::Signals;
@@ -38,7 +38,7 @@ If COMMAND uses the same codes, the events of --json tell them apart.";
 #[command(group = ArgGroup::new("task").args(["status", "release", "migrate"]).conflicts_with_all(["command", "socket", "device", "standby", "early", "layout"]))]
 pub(in super::super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     pub(super) url: url::Url,
     /// Who else may access the LUN.
     #[arg(long, value_name = "MODE", default_value = "exclusive")]

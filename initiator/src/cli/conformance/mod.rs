@@ -12,7 +12,7 @@ use super::connection::ConnectionArguments;
 use super::failure::{Exit, Failure};
 use super::output;
 use super::url::{self, Url};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::conformance::{self, Case, CaseReport, Portal, Report, Settings, Totals, Verdict};
 
 /// Cap on the suite's command timeout, since a case may wait for several commands.
@@ -40,7 +40,7 @@ enum Action {
 #[derive(Debug, Args)]
 struct Reservations {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse), required_unless_present = "list")]
+    #[arg(value_parser = RedactingParser(url::parse), required_unless_present = "list")]
     url: Option<Url>,
     #[command(flatten)]
     connection: ConnectionArguments,
@@ -48,7 +48,7 @@ struct Reservations {
     #[arg(long, required_unless_present = "list")]
     destructive: bool,
     /// The same LUN through another target port.
-    #[arg(long, value_name = "URL", value_parser = Secretive(url::parse))]
+    #[arg(long, value_name = "URL", value_parser = RedactingParser(url::parse))]
     second_portal: Option<Url>,
     /// Run only the cases with this name or under this name followed by a slash; may be repeated.
     #[arg(long, value_name = "NAME")]

@@ -27,7 +27,7 @@ use super::url::{self, Url};
 use super::{output, size};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event, Io};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use checkpoint::Checkpoint;
 use destination::{Content, DestinationFile};
 use offload::{Offload, OffloadError};
@@ -43,10 +43,10 @@ const RESTARTS_MAX: u32 = 16;
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// Source: iscsi://[user[%password]@]host[:port]/target/lun, or a file.
-    #[arg(value_name = "SOURCE", value_parser = Secretive(location))]
+    #[arg(value_name = "SOURCE", value_parser = RedactingParser(location))]
     source: Location,
     /// Destination: a URL, or a file to create or overwrite.
-    #[arg(value_name = "DESTINATION", value_parser = Secretive(location), required_unless_present = "to", conflicts_with = "to")]
+    #[arg(value_name = "DESTINATION", value_parser = RedactingParser(location), required_unless_present = "to", conflicts_with = "to")]
     destination: Option<Location>,
     /// Copy to this LUN of the source's target instead of DESTINATION.
     #[arg(long, value_name = "LUN", value_parser = |text: &str| url::lun(text).ok_or("not a number from 0 to 65535"))]
@@ -72,7 +72,7 @@ pub(super) struct Arguments {
     #[arg(long)]
     verify: bool,
     /// Additional path to the destination LUN, like --path for the source; may be repeated.
-    #[arg(long, value_name = "URL", value_parser = Secretive(url::parse))]
+    #[arg(long, value_name = "URL", value_parser = RedactingParser(url::parse))]
     to_path: Vec<Url>,
     #[command(flatten)]
     paths: PathArguments,

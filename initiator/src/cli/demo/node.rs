@@ -27,7 +27,7 @@ use super::super::failure::{Exit, Failure};
 use super::super::signals::Signals;
 use super::super::{output, url};
 use crate::block::{BlockDevice as _, Cause, Io, LunConfig};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::cluster::claim::driver::{ClaimError, Claimed, ClaimedConfig};
 use crate::cluster::claim::{ClaimKey, Departure, Event, Evidence, Failure as ClaimFailure, Mode, NodeId};
 use crate::iscsi::engine::{Config, Identity};
@@ -49,7 +49,7 @@ pub(super) const BLOCKS: u64 = 16;
 
 #[derive(Debug, Args)]
 pub(in super::super) struct Arguments {
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     url: url::Url,
     /// Node number, 1 to 99.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=99))]

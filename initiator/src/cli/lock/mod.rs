@@ -22,7 +22,7 @@ use super::signals::Signals;
 use super::url::{self, Url};
 use crate::api::login;
 use crate::block::{BlockDevice, Io};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Failure as ClaimFailure, Holder, Mode as ClaimMode};
 use crate::cluster::keys::{Departure, Evidence, NodeId};
@@ -44,7 +44,7 @@ Exit codes:
   others           see `lunkeep-initiator --help`")]
 pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     url: Url,
     /// Lock name: any name that all users of the LUN agree on, such as a file name.
     #[arg(value_name = "NAME", value_parser = resource, required_unless_present = "list")]
@@ -82,7 +82,7 @@ pub(super) struct Arguments {
     #[arg(long = "portal", value_name = "HOST[:PORT]", value_parser = url::portal)]
     portals: Vec<TargetAddress>,
     /// Keep the locks on this separate LUN of at least 2 MiB. For targets other than Lunkeep; all nodes must name the same LUN.
-    #[arg(long, value_name = "URL", value_parser = Secretive(url::parse))]
+    #[arg(long, value_name = "URL", value_parser = RedactingParser(url::parse))]
     lock_lun: Option<Url>,
     #[command(flatten)]
     connection: ConnectionArguments,

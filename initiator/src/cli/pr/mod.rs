@@ -13,7 +13,7 @@ use lunkeep_common::scsi::persistent::{BasicList, Key, RegisterAndMoveList, Rese
 use super::connection::ConnectionArguments;
 use super::failure::Failure;
 use super::url::{self, Url};
-use crate::cli::argument::Secretive;
+use crate::cli::argument::RedactingParser;
 use crate::iscsi::commands::{
     CommandError, PersistentReadFullStatus, PersistentReadKeys, PersistentReadReservation,
     PersistentReportCapabilities, PersistentReserveOut,
@@ -53,7 +53,7 @@ enum Action {
 #[derive(Debug, Args)]
 struct Common {
     /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = Secretive(url::parse))]
+    #[arg(value_parser = RedactingParser(url::parse))]
     url: Url,
     #[command(flatten)]
     connection: ConnectionArguments,

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use super::protocol::{Answer, Ask, Exit, Report};
+use super::protocol::{Answer, Exit, GuardRequest, Report};
 use super::record::{Record, Step};
 use super::{runs, warden};
 use crate::limits::GUARD_LINES_MAX;
@@ -123,7 +123,7 @@ async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<E
     let (asks, asked) = mpsc::unbounded_channel();
     let (says, mut said) = mpsc::channel(4);
     let (output, mut lines) = mpsc::channel(GUARD_LINES_MAX);
-    drop(asks.send(Ask::Run { run: 0, launch: step.launch.clone(), whole: true, record: None }));
+    drop(asks.send(GuardRequest::Run { run: 0, launch: step.launch.clone(), whole: true, record: None }));
     tokio::spawn(runs::watch(0, spawn_blocking(warden::start), asked, says, output));
     let program = operation.label(&record.resource);
     let forwarded = tokio::spawn(async move {
@@ -141,7 +141,7 @@ async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<E
         }
     };
     let Ok(exit) = timeout(step.timeout, ended).await else {
-        drop(asks.send(Ask::Kill(0)));
+        drop(asks.send(GuardRequest::Kill(0)));
         return Err(format!("it took longer than {} s", step.timeout.as_secs_f32()));
     };
     drop(timeout(OUTPUT_WAIT, forwarded).await);

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::launch::Launch;
-use super::protocol::{Answer, Ask, Exit, Report};
+use super::protocol::{Answer, Exit, GuardRequest, Report};
 use super::record::Record;
 use crate::limits::GUARD_GRACE;
 use crate::node_daemon::policy::Moment;
@@ -126,7 +126,7 @@ impl Guards {
 #[derive(Clone)]
 pub struct Guard {
     shared: Arc<Shared>,
-    asks: mpsc::UnboundedSender<Ask>,
+    asks: mpsc::UnboundedSender<GuardRequest>,
 }
 
 impl Guard {
@@ -171,7 +171,7 @@ impl Guard {
 
     /// Allows the guard's programs to run until `until`.
     pub fn lease(&self, until: Moment) {
-        self.ask(Ask::Lease(until));
+        self.ask(GuardRequest::Lease(until));
     }
 
     /// The last lease that the guard has acknowledged. If that expired long ago, the guard is stuck.
@@ -198,7 +198,7 @@ impl Guard {
         let run = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let (state, follow) = watch::channel(State::Asked);
         self.shared.runs().insert(run, Known { name, state });
-        self.ask(Ask::Run { run, launch, whole, record: record.map(Box::new) });
+        self.ask(GuardRequest::Run { run, launch, whole, record: record.map(Box::new) });
         Run { guard: self.clone(), run, state: follow }
     }
 
@@ -219,7 +219,7 @@ impl Guard {
 
     /// Makes an idle guard stop the resources with these records.
     pub(crate) async fn adopt(self, records: Vec<PathBuf>) -> Stops {
-        self.ask(Ask::Adopt(records));
+        self.ask(GuardRequest::Adopt(records));
         self.stops().await
     }
 
@@ -255,7 +255,7 @@ impl Guard {
         async move { drop(gone.wait_for(|gone| *gone).await) }
     }
 
-    fn ask(&self, ask: Ask) {
+    fn ask(&self, ask: GuardRequest) {
         // Sending fails only if the guard is gone, which `watch` reports.
         drop(self.asks.send(ask));
     }
@@ -292,12 +292,12 @@ impl Run {
 
     /// Sends SIGTERM to the program and its descendants. The program has ended when all of them have exited.
     pub fn terminate(&self) {
-        self.guard.ask(Ask::Terminate(self.run));
+        self.guard.ask(GuardRequest::Terminate(self.run));
     }
 
     /// Kills the program and its descendants.
     pub fn kill(&self) {
-        self.guard.ask(Ask::Kill(self.run));
+        self.guard.ask(GuardRequest::Kill(self.run));
     }
 }
 

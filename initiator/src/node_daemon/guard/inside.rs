@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::protocol::{Answer, Ask};
+use super::protocol::{Answer, GuardRequest};
 use super::record::Record;
 use super::runs::{tell, watch};
 use super::{cleanup, warden};
@@ -105,15 +105,15 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                 let Some(line) = ask? else { return Ok(()) };
                 let ask = serde_json::from_str(&line)?;
                 match ask {
-                    Ask::Lease(until) => {
+                    GuardRequest::Lease(until) => {
                         lease = until;
                         tell(&says, Answer::Leased(until))?;
                     }
-                    Ask::Adopt(paths) => {
+                    GuardRequest::Adopt(paths) => {
                         records.all.extend(paths.into_iter().map(|path| (path, None)));
                         return Ok(());
                     }
-                    Ask::Run { run, whole, ref record, .. } => {
+                    GuardRequest::Run { run, whole, ref record, .. } => {
                         if let Some((path, copy)) = record.as_deref() {
                             records.all.insert(path.clone(), Some(copy.clone()));
                             records.starting.extend((!whole).then(|| (run, path.clone())));
@@ -125,7 +125,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                         wardens.spawn(watch(run, warden, asked, says.clone(), output.clone()));
                     }
                     // Ignored for a program that has ended.
-                    Ask::Terminate(run) | Ask::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),
+                    GuardRequest::Terminate(run) | GuardRequest::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),
                 }
             }
             Some(ended) = wardens.join_next() => {

@@ -12,7 +12,7 @@ use crate::node_daemon::policy::Moment;
 
 /// A request from the daemon to the guard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Ask {
+pub(super) enum GuardRequest {
     /// Allows resources to run until this time.
     Lease(Moment),
     /// Start a program.

@@ -9,7 +9,7 @@ use tokio::net::unix::{OwnedWriteHalf, pipe};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::protocol::{Answer, Ask, Exit};
+use super::protocol::{Answer, Exit, GuardRequest};
 use super::warden::{self, Program, Warden};
 use crate::limits::OUTPUT_LINE_MAX;
 use crate::supervisor::{Lease, Reply, Request, Start, Status, send};
@@ -27,7 +27,7 @@ pub(super) fn tell(says: &mpsc::Sender<Answer>, answer: Answer) -> io::Result<()
 pub(super) async fn watch(
     run: u32,
     warden: JoinHandle<io::Result<Warden>>,
-    asked: mpsc::UnboundedReceiver<Ask>,
+    asked: mpsc::UnboundedReceiver<GuardRequest>,
     says: mpsc::Sender<Answer>,
     output: mpsc::Sender<Answer>,
 ) -> io::Result<u32> {
@@ -69,16 +69,21 @@ pub(super) async fn watch(
 
 /// Forwards the daemon's requests to the supervisor. The guard enforces the group's lease, and the daemon
 /// enforces the grace time.
-async fn relay(mut writer: OwnedWriteHalf, mut asked: mpsc::UnboundedReceiver<Ask>) -> io::Result<()> {
+async fn relay(
+    mut writer: OwnedWriteHalf,
+    mut asked: mpsc::UnboundedReceiver<GuardRequest>,
+) -> io::Result<()> {
     while let Some(ask) = asked.recv().await {
         match ask {
-            Ask::Run { launch, whole, record, .. } => {
+            GuardRequest::Run { launch, whole, record, .. } => {
                 let (program, leftovers) = (Program { launch, record }, whole.then_some(Duration::ZERO));
                 send(&mut writer, &Start { program, leftovers, lease: Lease::UNLIMITED }).await?;
             }
-            Ask::Terminate(_) => send(&mut writer, &Request::Terminate { grace: Duration::MAX }).await?,
-            Ask::Kill(_) => send(&mut writer, &Request::Kill).await?,
-            Ask::Lease(_) | Ask::Adopt(_) => {}
+            GuardRequest::Terminate(_) => {
+                send(&mut writer, &Request::Terminate { grace: Duration::MAX }).await?
+            }
+            GuardRequest::Kill(_) => send(&mut writer, &Request::Kill).await?,
+            GuardRequest::Lease(_) | GuardRequest::Adopt(_) => {}
         }
     }
     Ok(())

@@ -18,7 +18,7 @@ pub(super) enum Next {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Detour {
+pub(super) struct RedirectState {
     /// The node through which this one reaches the LUNs.
     pub(super) through: Option<NodeId>,
     /// When the search for a helper began.
@@ -32,7 +32,7 @@ pub(super) struct Detour {
     recalled: bool,
 }
 
-impl Detour {
+impl RedirectState {
     /// Call when this node has not reached the group's LUNs since `since`, but another node does.
     pub(super) fn next(&mut self, now: Moment, since: Moment, group: &GroupSettings) -> Next {
         // A node that is redirected already knows that its own path is down.

@@ -42,7 +42,7 @@ enum Command {
     Show,
     Allow(AllowArgs),
     /// Remove the entry with this name and these networks
-    Revoke(Whom),
+    Revoke(SelectorArgs),
     /// Set what initiators get that match no entry
     Others {
         /// allow, read-only or deny
@@ -81,7 +81,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-struct Whom {
+struct SelectorArgs {
     /// Name of the initiator [default: any]
     name: Option<String>,
     /// Address or network that it logs in from; may be repeated [default: any]
@@ -94,7 +94,7 @@ struct Whom {
 #[command(group = ArgGroup::new("protection").args(["read_only", "read_only_lun"]))]
 struct AllowArgs {
     #[command(flatten)]
-    whom: Whom,
+    selector: SelectorArgs,
     /// Show this LUN, as NUMBER or as SEEN=NUMBER; may be repeated [default: all]
     #[arg(long, value_name = "[SEEN=]NUMBER", value_parser = mapped_lun)]
     lun: Vec<(u16, u16)>,
@@ -146,8 +146,8 @@ impl AllowArgs {
         };
         let luns = self.lun.iter().map(|&(number, lun)| MappedLun { number, lun });
         Ok(Initiator {
-            name: self.whom.name.clone(),
-            from: texts(&self.whom.from),
+            name: self.selector.name.clone(),
+            from: texts(&self.selector.from),
             luns: (!self.lun.is_empty()).then(|| luns.collect()),
             read_only: self.read_only,
             read_only_luns: self.read_only_lun.clone(),
@@ -166,7 +166,7 @@ pub(super) fn run(context: &CtlContext, args: &AccessArgs) -> Result<(), Failure
         Command::Show if discovery => return context.get(&format!("{ROUTE}?discovery=true"), rules),
         Command::Show => return context.get(&of_target(ROUTE, args.target.as_deref()), rules),
         Command::Allow(allow) => request.set_initiators.push(allow.entry()?),
-        Command::Revoke(Whom { name, from }) => {
+        Command::Revoke(SelectorArgs { name, from }) => {
             request.remove_initiators.push(InitiatorSelector { name: name.clone(), from: texts(from) });
         }
         Command::Others { access } => request.others = Some(access.name().into()),

@@ -45,11 +45,11 @@ pub(super) enum Command {
         initiator: Option<IscsiName>,
     },
     /// Drop the connections of a session without notice (I_T nexus loss)
-    Disconnect(Whose),
+    Disconnect(SessionArgs),
     /// Freeze the connections of a session: nothing is read or sent
     Freeze {
         #[command(flatten)]
-        whose: Whose,
+        whose: SessionArgs,
         /// Duration in seconds
         #[arg(long = "for", value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=FAULT_SECONDS_MAX))]
         seconds: u64,
@@ -90,7 +90,7 @@ pub(super) struct Scope {
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("sessions").args(["session", "target"]).required(true))]
-pub(super) struct Whose {
+pub(super) struct SessionArgs {
     /// Session number from `session list`
     session: Option<u16>,
     /// All sessions of this target
@@ -116,7 +116,7 @@ impl Scope {
 
 pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     let add = |fault: &model::AddFault| context.post("/v1/faults", fault, show::fault);
-    let target = |whose: &Whose| whose.target.as_ref().map(ToString::to_string);
+    let target = |whose: &SessionArgs| whose.target.as_ref().map(ToString::to_string);
     match command {
         Command::List => context.get("/v1/faults", show::faults),
         Command::Delay { milliseconds, scope } => {

@@ -115,9 +115,9 @@ enum Queue {
 }
 
 /// Keeps the other requests of a queue waiting.
-struct Turn<'a>(&'a Admin, Queue);
+struct QueueGuard<'a>(&'a Admin, Queue);
 
-impl Drop for Turn<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         self.0.records().busy.remove(&self.1);
         self.0.idle.notify_all();
@@ -133,10 +133,10 @@ impl Admin {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn turn(&self, queue: Queue) -> Turn<'_> {
+    fn turn(&self, queue: Queue) -> QueueGuard<'_> {
         let waited = self.idle.wait_while(self.records(), |records| records.busy.contains(&queue));
         waited.unwrap_or_else(PoisonError::into_inner).busy.insert(queue);
-        Turn(self, queue)
+        QueueGuard(self, queue)
     }
 
     /// The records without the targets that are no longer served, and the server's status.

@@ -7,7 +7,7 @@ use lunkeep_common::scsi::cdb::Transfer;
 use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::{Then, total_len};
+use super::super::task_set::{Continuation, total_len};
 use super::cache::after_flush;
 use super::{
     Context, Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length,
@@ -33,9 +33,9 @@ pub(super) fn read(context: &Context<'_>, cdb: Transfer) -> Outcome {
     let op = MediaOp::Read { offset: extent.offset, len };
     Ok(if cdb.force_unit_access && metadata.is_none() {
         // FUA reads must come from the medium, so flush the cache first (SBC-3 §4.15.2).
-        after_flush(&config.medium, op, Then::ReturnData)
+        after_flush(&config.medium, op, Continuation::ReturnData)
     } else {
-        Next::Media { op, then: Then::ReturnData }
+        Next::Media { op, then: Continuation::ReturnData }
     })
 }
 
@@ -70,6 +70,6 @@ impl PendingWrite {
         }
         let offset = self.extent.offset;
         let op = MediaOp::Write { offset, data, force_unit_access: self.force_unit_access };
-        Ok(Next::Media { op, then: Then::Complete })
+        Ok(Next::Media { op, then: Continuation::Complete })
     }
 }

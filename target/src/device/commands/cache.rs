@@ -5,7 +5,7 @@ use lunkeep_common::scsi::cdb::SynchronizeCache;
 use super::super::config::MediumShape;
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::{Next, Outcome, extent};
 
 /// Flushes the whole medium, whatever the range. IMMED is ignored: the command completes after the flush. A
@@ -15,15 +15,15 @@ pub(super) fn synchronize(medium: &MediumShape, cdb: SynchronizeCache) -> Outcom
     Ok(if medium.read_only {
         Next::Done(Completion::good())
     } else {
-        Next::Media { op: MediaOp::Flush, then: Then::Synchronized }
+        Next::Media { op: MediaOp::Flush, then: Continuation::Synchronized }
     })
 }
 
 /// Flushes the medium, then runs `op`.
-pub(super) fn after_flush(medium: &MediumShape, op: MediaOp, then: Then) -> Next {
+pub(super) fn after_flush(medium: &MediumShape, op: MediaOp, then: Continuation) -> Next {
     if medium.read_only {
         Next::Media { op, then }
     } else {
-        Next::Media { op: MediaOp::Flush, then: Then::Run(Box::new((op, then))) }
+        Next::Media { op: MediaOp::Flush, then: Continuation::Run(Box::new((op, then))) }
     }
 }

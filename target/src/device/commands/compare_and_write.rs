@@ -7,7 +7,7 @@ use lunkeep_common::scsi::cdb::{CompareAndWrite, Form, Transfer};
 use super::super::config::LogicalUnitConfig;
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::{Then, total_len};
+use super::super::task_set::{Continuation, total_len};
 use super::{
     Context, Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length,
     metadata_extent,
@@ -70,7 +70,7 @@ impl PendingCompare {
         let (expected, write) = split_at(data, len);
         let op =
             MediaOp::CompareAndWrite { offset, expected, write, force_unit_access: self.force_unit_access };
-        Ok(Next::Media { op, then: Then::ComparedData })
+        Ok(Next::Media { op, then: Continuation::ComparedData })
     }
 }
 
@@ -81,7 +81,7 @@ impl PendingOr {
             return Err(invalid_data_length());
         }
         let op = MediaOp::OrWrite { offset, data, force_unit_access: self.force_unit_access };
-        Ok(Next::Media { op, then: Then::Complete })
+        Ok(Next::Media { op, then: Continuation::Complete })
     }
 }
 

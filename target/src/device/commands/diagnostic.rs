@@ -3,7 +3,7 @@
 use super::super::config::MediumShape;
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::cache::after_flush;
 use super::{Next, Outcome};
 
@@ -14,6 +14,6 @@ pub(super) fn send(medium: &MediumShape, self_test: bool) -> Outcome {
         return Ok(Next::Done(Completion::good()));
     }
     let read = |offset| MediaOp::Verify { offset, len, compare: None };
-    let last = Then::Run(Box::new((read(medium.size - len), Then::SelfTested)));
+    let last = Continuation::Run(Box::new((read(medium.size - len), Continuation::SelfTested)));
     Ok(after_flush(medium, read(0), last))
 }

@@ -11,7 +11,7 @@ use super::super::media::MediaOp;
 use super::super::parameters::{EraseKind, SavedParameters};
 use super::super::state::{Change, State};
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::{Next, Outcome, PendingDataOut};
 
 /// An OVERWRITE or a FORMAT UNIT that waits for its parameter list.
@@ -39,7 +39,7 @@ pub(super) fn sanitize(config: &LogicalUnitConfig, state: &State, cdb: Sanitize)
             EraseState::Failed(EraseKind::Sanitize { unrestricted_exit: true }) => {
                 let saved = SavedParameters { erasing: None, ..state.saved.clone() };
                 let op = MediaOp::Save(Box::new(saved.clone()));
-                Ok(Next::Media { op, then: Then::Saved(Change::ClearEraseFailure(Box::new(saved))) })
+                Ok(Next::Media { op, then: Continuation::Saved(Change::ClearEraseFailure(Box::new(saved))) })
             }
             // Only a successful SANITIZE clears a restricted failure (SBC-3 §4.11.4).
             EraseState::Failed(_) => Err(Sense::invalid_field_in_cdb(1, Some(4))),

@@ -7,7 +7,7 @@ use super::super::media::MediaOp;
 use super::super::parameters::SavedParameters;
 use super::super::state::{Change, State};
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::{Next, Outcome, PendingDataOut, data_in};
 use crate::limits::{IDENTIFYING_LEN_MAX, IDENTIFYING_TEXT_LEN_MAX};
 
@@ -86,6 +86,6 @@ impl PendingIdentifying {
             return Ok(Next::Done(Completion::good()));
         }
         let op = MediaOp::Save(Box::new(saved.clone()));
-        Ok(Next::Media { op, then: Then::Saved(Change::Identifying(Box::new(saved))) })
+        Ok(Next::Media { op, then: Continuation::Saved(Change::Identifying(Box::new(saved))) })
     }
 }

@@ -6,7 +6,7 @@ use lunkeep_common::scsi::lba_status::{DESCRIPTOR_LEN, HEADER_LEN, LbaStatus, Pr
 use super::super::config::MediumShape;
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::{Next, Outcome, data_in, extent};
 use crate::limits::LBA_STATUS_DESCRIPTORS_MAX;
 
@@ -16,7 +16,7 @@ pub(super) fn get_lba_status(medium: &MediumShape, lba: u64, allocation_length: 
     let room = usize::try_from(allocation_length).unwrap_or(usize::MAX).saturating_sub(HEADER_LEN);
     let parts = (room / DESCRIPTOR_LEN).clamp(1, LBA_STATUS_DESCRIPTORS_MAX);
     let op = MediaOp::BlockStatus { offset: first.offset, len: medium.size - first.offset, parts };
-    Ok(Next::Media { op, then: Then::ReturnStatus { lba, allocation_length } })
+    Ok(Next::Media { op, then: Continuation::ReturnStatus { lba, allocation_length } })
 }
 
 /// Encodes the medium's extents as LBA status descriptors.

@@ -47,7 +47,7 @@ use super::parameters::EraseKind;
 use super::reservation::{Record, Reported};
 use super::state::{Change, State};
 use super::step::{Command, Completion};
-use super::task_set::Then;
+use super::task_set::Continuation;
 use third_party_copy::PendingCopy;
 
 pub(super) use report::report_luns;
@@ -98,7 +98,7 @@ pub(super) enum Next {
     },
     Media {
         op: MediaOp,
-        then: Then,
+        then: Continuation,
     },
     /// Change the reservations.
     Reservation(Request),

@@ -10,7 +10,7 @@ use super::super::media::MediaOp;
 use super::super::parameters::{ModeParameters, SavedParameters};
 use super::super::state::{Change, State};
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::mode_sense::pages;
 use super::{Next, Outcome, PendingDataOut};
 
@@ -69,7 +69,7 @@ impl PendingModeSelect {
             return Ok(Next::Change(change));
         }
         let saved = SavedParameters { mode: values, ..state.saved.clone() };
-        Ok(Next::Media { op: MediaOp::Save(Box::new(saved)), then: Then::Saved(change) })
+        Ok(Next::Media { op: MediaOp::Save(Box::new(saved)), then: Continuation::Saved(change) })
     }
 }
 

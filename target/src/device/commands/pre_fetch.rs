@@ -6,7 +6,7 @@ use lunkeep_common::scsi::cdb::SynchronizeCache;
 use super::super::config::MediumShape;
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::{Next, Outcome, extent};
 use crate::limits::PRE_FETCH_LEN_MAX;
 
@@ -21,5 +21,5 @@ pub(super) fn pre_fetch(medium: &MediumShape, cdb: SynchronizeCache) -> Outcome 
         return Ok(Next::Done(Completion::without_data(status)));
     }
     let op = MediaOp::Prefetch { offset: extent.offset, len };
-    Ok(Next::Media { op, then: Then::Status(status) })
+    Ok(Next::Media { op, then: Continuation::Status(status) })
 }

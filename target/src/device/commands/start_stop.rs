@@ -6,7 +6,7 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 use super::super::config::LogicalUnitConfig;
 use super::super::media::MediaOp;
 use super::super::state::{Change, MediumState, State};
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::{Next, Outcome};
 
 /// Stopping (unless NO_FLUSH is set) and ejecting flush the cache first, and have no effect if the flush
@@ -45,7 +45,7 @@ pub(super) fn start_stop(
     let change = Change::Medium(next);
     let flush = !start && (load_eject || !no_flush) && !config.medium.read_only;
     if flush && state.medium != MediumState::Absent {
-        return Ok(Next::Media { op: MediaOp::Flush, then: Then::Apply(change) });
+        return Ok(Next::Media { op: MediaOp::Flush, then: Continuation::Apply(change) });
     }
     Ok(Next::Change(change))
 }

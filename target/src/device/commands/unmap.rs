@@ -7,7 +7,7 @@ use lunkeep_common::scsi::{Asc, Sense};
 use super::super::config::LogicalUnitConfig;
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::Then;
+use super::super::task_set::Continuation;
 use super::{Next, Outcome, PendingDataOut, extent};
 
 pub(super) fn unmap(parameter_list_length: u16) -> Outcome {
@@ -52,5 +52,5 @@ pub(super) fn received(config: &LogicalUnitConfig, len: usize, data: &[Bytes]) -
     if ranges.is_empty() {
         return Ok(Next::Done(Completion::good()));
     }
-    Ok(Next::Media { op: MediaOp::Unmap { ranges }, then: Then::Complete })
+    Ok(Next::Media { op: MediaOp::Unmap { ranges }, then: Continuation::Complete })
 }

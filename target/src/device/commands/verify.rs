@@ -7,7 +7,7 @@ use lunkeep_common::scsi::cdb::Verify;
 use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::{Then, total_len};
+use super::super::task_set::{Continuation, total_len};
 use super::cache::after_flush;
 use super::{Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length};
 
@@ -54,5 +54,5 @@ impl PendingVerify {
 
 /// VERIFY checks the medium, so the cache is flushed first (SBC-3 §4.15.2).
 fn run(medium: &MediumShape, Extent { offset, len }: Extent, compare: Option<Vec<Bytes>>) -> Next {
-    after_flush(medium, MediaOp::Verify { offset, len, compare }, Then::Compared { offset })
+    after_flush(medium, MediaOp::Verify { offset, len, compare }, Continuation::Compared { offset })
 }

@@ -6,7 +6,7 @@ use lunkeep_common::scsi::cdb::Verify;
 use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::media::MediaOp;
 use super::super::step::Completion;
-use super::super::task_set::{Then, total_len};
+use super::super::task_set::{Continuation, total_len};
 use super::{Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length};
 
 /// A WRITE AND VERIFY that waits for its data.
@@ -41,6 +41,6 @@ impl PendingWriteAndVerify {
         }
         let offset = self.extent.offset;
         let op = MediaOp::WriteAndVerify { offset, data, compare: self.compare };
-        Ok(Next::Media { op, then: Then::Compared { offset } })
+        Ok(Next::Media { op, then: Continuation::Compared { offset } })
     }
 }

@@ -7,7 +7,7 @@ use lunkeep_common::scsi::cdb::WriteSame;
 use super::super::config::{LogicalUnitConfig, MediumShape};
 use super::super::media::MediaOp;
 use super::super::step::Command;
-use super::super::task_set::{Then, total_len};
+use super::super::task_set::{Continuation, total_len};
 use super::{Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length};
 
 /// A WRITE SAME that waits for its block.
@@ -57,7 +57,7 @@ impl PendingWriteSame {
         let Extent { offset, len } = self.extent;
         Next::Media {
             op: MediaOp::WriteSame { offset, len, pattern, unmap: self.unmap },
-            then: Then::Complete,
+            then: Continuation::Complete,
         }
     }
 }

@@ -32,7 +32,7 @@ use super::commands::Next;
 use super::config::MediumShape;
 use super::media::MediaOp;
 use super::step::{Completion, NexusId, Step, TaskId};
-use super::task_set::{Phase, Then};
+use super::task_set::{Continuation, Phase};
 use super::unit::{Attached, LogicalUnit};
 use records::ListId;
 
@@ -172,7 +172,7 @@ impl LogicalUnit {
         {
             return Step::Done(Completion::check_condition(sense));
         }
-        self.advance(task, pass.nexus, info.reservation, Ok(Next::Media { op, then: Then::Complete }))
+        self.advance(task, pass.nexus, info.reservation, Ok(Next::Media { op, then: Continuation::Complete }))
     }
 
     /// Starts a validated copy command.
@@ -202,8 +202,12 @@ impl LogicalUnit {
             let sense = Sense::illegal_request(Asc::OPERATION_IN_PROGRESS);
             return Step::Done(Completion::check_condition(sense));
         }
-        let phase =
-            Phase::Medium { changes_medium: false, touches: 0..0, then: Then::Complete, aborted: false };
+        let phase = Phase::Medium {
+            changes_medium: false,
+            touches: 0..0,
+            then: Continuation::Complete,
+            aborted: false,
+        };
         self.tasks.insert(task, nexus, rule, phase);
         Step::Copy(Box::new(copy))
     }

@@ -46,7 +46,7 @@ use super::erase::{ERASURE, EraseState};
 use super::nexus::{ExportPort, Nexus};
 use super::reservation::{Parameters, PrOut, Record, Refusal, Relation, Reservation, World, apply};
 use super::step::{Completion, NexusId, Step, TaskId};
-use super::task_set::{Aborted, Phase, Then};
+use super::task_set::{Aborted, Continuation, Phase};
 use super::unit::LogicalUnit;
 use crate::limits::{FENCE_ROUNDS_OVERTAKEN_MAX, RESERVATION_COMMANDS_WAITING_MAX};
 
@@ -431,8 +431,12 @@ impl LogicalUnit {
         self.reservations.recording =
             Some(Recording { command, next, attentions, cleared, persists: persist.is_some() });
         // Treat the command as a write in flight. It may still change access, so an abort must wait for it.
-        let phase =
-            Phase::Medium { changes_medium: true, touches: 0..0, then: Then::Complete, aborted: false };
+        let phase = Phase::Medium {
+            changes_medium: true,
+            touches: 0..0,
+            then: Continuation::Complete,
+            aborted: false,
+        };
         self.tasks.insert(task, id, rule, phase);
         Step::Record(Box::new(Recorded { persist, aborted, event, attentions: for_gateways, abort }))
     }

@@ -173,7 +173,7 @@ fn queries_and_reservations_bypass_ordering() {
         assert_eq!(obeys_ordering(opcode, Simple), part, "{opcode:02x}h");
     }
     assert!(!obeys_ordering(0x28, TaskAttribute::Aca));
-    assert!(obeys_ordering(0xee, Ordered), "one that is not there is refused in its turn");
+    assert!(obeys_ordering(0xee, Ordered), "an unknown command is rejected in order");
 }
 
 /// Without the early exit, a task set full of ORDERED tasks would make every completion expensive.

@@ -44,7 +44,7 @@ fn fua_read_flushes_first() {
     assert_eq!(bench.ops, [MediaOp::Flush, read.clone()]);
     let mut bench = Bench::with(|config| config.medium.read_only = true);
     good(bench.run(&cdb));
-    assert_eq!(bench.ops, [read], "nothing can be unstable there");
+    assert_eq!(bench.ops, [read], "no flush is needed");
 }
 
 #[test]

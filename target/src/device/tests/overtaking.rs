@@ -235,7 +235,7 @@ fn overtaking_is_limited_in_rounds() {
     unit.waits(4, OutAction::Register, 0, 0, 3);
     unit.waits(5, OutAction::Register, 0, 0, 5);
     assert_eq!(unit.end(), [(2, Status::Good), (4, Status::Good), (5, Status::Good)]);
-    assert_eq!(unit.keys(), [1, 2, 3, 5], "who came too late to be preempted is registered");
+    assert_eq!(unit.keys(), [1, 2, 3, 5], "a key registered after the preemption stays");
 }
 
 #[test]
@@ -325,7 +325,7 @@ fn aborted_fence_unblocks_next() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     let second = unit.waits(1, OutAction::Preempt, 5, 1, 2);
     let aborted = unit.bench.unit.abort_task(NexusId(2), unit.fence);
-    assert_eq!((aborted.gone.len(), aborted.draining.len()), (1, 0), "whoever aborts it waits for nothing");
+    assert_eq!((aborted.gone.len(), aborted.draining.len()), (1, 0), "the abort has nothing to drain");
     let resumed = unit.bench.unit.after_abort();
     assert!(
         matches!(
@@ -338,7 +338,7 @@ fn aborted_fence_unblocks_next() {
         "{resumed:?}"
     );
     unit.bench.unit.recorded(second, Ok(()));
-    assert_eq!(unit.keys(), [1, 3], "the first changed nothing, the second what it was for");
+    assert_eq!(unit.keys(), [1, 3], "only the second command took effect");
 }
 
 #[test]

@@ -237,7 +237,7 @@ fn format_delays_but_sanitize_rejects_ordered_task() {
         let mut bench = bench();
         let (erasing, step) = begin(&mut bench, 1, TaskAttribute::Simple, &cdb, 0);
         assert!(matches!(step, Step::Erase(_)), "{step:?}");
-        assert_eq!(bench.unit.erase_begun(), None, "it is answered when it is over");
+        assert_eq!(bench.unit.erase_begun(), None, "the response waits for the erase");
         let (ordered, step) = begin(&mut bench, 2, TaskAttribute::Ordered, &[0; 6], 0);
         if waits {
             assert!(matches!(step, Step::Waiting), "{step:?}");

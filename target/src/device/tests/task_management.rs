@@ -41,7 +41,7 @@ fn assert_all_aborted(
     assert_eq!(aborted.gone, [entry(waiting, owner)]);
     assert_eq!(aborted.draining, [entry(writing, owner)]);
     assert_eq!(aborted.reading, [entry(reading, owner)]);
-    assert_eq!(bench.unit.task_count(), 2, "what is on the medium stays until it has drained");
+    assert_eq!(bench.unit.task_count(), 2, "a task in flight stays until it has drained");
     let late = bench.unit.data_out(waiting, vec![Bytes::from_static(&[1; 512])]);
     assert!(matches!(late, Step::Aborted), "data that comes late reaches no medium");
     assert!(matches!(bench.unit.media_done(writing, Ok(MediaReply::Done)), Step::Aborted));

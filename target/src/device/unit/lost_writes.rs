@@ -12,7 +12,7 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 use super::LogicalUnit;
 use crate::device::media::MediaOp;
 use crate::device::step::NexusId;
-use crate::device::task_set::Then;
+use crate::device::task_set::Continuation;
 use crate::limits::NEXUSES_REMEMBERED_MAX;
 
 /// Linux retries MEDIUM ERROR with this ASC, but passes HARDWARE ERROR on at once.
@@ -44,12 +44,17 @@ impl LogicalUnit {
     }
 
     /// Checks an operation that is about to start.
-    pub(super) fn check_lost_writes(&mut self, nexus: NexusId, op: &MediaOp, then: &Then) -> Option<Sense> {
+    pub(super) fn check_lost_writes(
+        &mut self,
+        nexus: NexusId,
+        op: &MediaOp,
+        then: &Continuation,
+    ) -> Option<Sense> {
         if self.lost.affected.is_empty() {
             return None;
         }
         let name = &self.nexuses.get(&nexus)?.nexus.initiator.name;
-        if matches!(then, Then::Synchronized) && self.lost.affected.contains(name) {
+        if matches!(then, Continuation::Synchronized) && self.lost.affected.contains(name) {
             self.lost.notified.insert(name.clone());
             return Some(LOST);
         }

@@ -192,7 +192,7 @@ fn unacknowledged_status_triggers_nop_in() {
     peer.now = peer.session.poll_timeout(CID, peer.now).unwrap();
     peer.session.handle_timeout(CID, peer.now).unwrap();
     let TargetHeader::NopIn(nop) = peer.sent_one().header else { panic!() };
-    assert_eq!(nop.stat_sn, StatSn(101), "the next one: what is before it can be asked for");
+    assert_eq!(nop.stat_sn, StatSn(101), "the next StatSN, so earlier ones can be requested");
     acknowledge(&mut peer, CID, StatSn(101));
     assert!(peer.session.poll_timeout(CID, peer.now).unwrap() > peer.now + Duration::from_secs(1));
 }

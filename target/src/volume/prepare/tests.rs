@@ -24,7 +24,7 @@ fn spec(folder: &Path, targets: &[(Option<&str>, &[&str])]) -> ServeSpec {
 fn error(spec: &ServeSpec) -> String {
     let opened = open_all(spec).unwrap_err().to_string();
     let checked: Vec<_> = check(spec).unwrap_err().iter().map(ToString::to_string).collect();
-    assert_eq!(checked, std::slice::from_ref(&opened), "a check finds what opening finds");
+    assert_eq!(checked, std::slice::from_ref(&opened), "check and open report the same error");
     opened
 }
 

@@ -51,7 +51,7 @@ fn format_response(result: Result<TargetStep, Box<LoginFailure>>) -> String {
             ("done".into(), response.data)
         }
         Err(failure) => {
-            let response = failure.response.expect("a login that fails is told so");
+            let response = failure.response.expect("a failed login gets a response");
             return format!("{:04x}", response.header.status as u16);
         }
     };

@@ -83,7 +83,7 @@ mod tests {
         let first = suspensions.io_gate(permit.clone(), 0);
         assert!(first());
         assert!(matches!(policy(Occasion::Attention(Asc::CAPACITY_DATA_CHANGED)), Reaction::GoOn));
-        assert!(first() && received.try_recv().is_err(), "what is no business of a claim is none here");
+        assert!(first() && received.try_recv().is_err(), "an unrelated unit attention is ignored");
         assert!(matches!(policy(Occasion::Session), Reaction::Hold));
         let notice = received.try_recv().unwrap();
         assert_eq!((notice.number, notice.what), (1, SuspendCause::Session));

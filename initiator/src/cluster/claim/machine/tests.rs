@@ -267,7 +267,7 @@ fn takeover_needs_death_proof_for_exact_key() {
     let mut other = machine(2);
     other.acquire().unwrap();
     assert_eq!(bench.run(&mut other), [Event::Failed(Failure::Busy { holder: Some(old) })]);
-    assert!(!bench.unit.registered.contains_key(&2), "who was told so is not registered");
+    assert!(!bench.unit.registered.contains_key(&2), "a refused node is not registered");
 
     other.take_over(&departed(key(1, KeyKind::Exclusive, 99))).unwrap();
     assert_eq!(bench.run(&mut other), [Event::Failed(Failure::LostRace { now: Some(old) })]);
@@ -405,7 +405,7 @@ fn parked_lun_is_claimed_without_takeover() {
     owner.park(None).unwrap();
     assert!(owner.permits().permit().is_none());
     assert_eq!(bench.run(&mut owner), [Event::Drain]);
-    assert_eq!(bench.unit.flushes, 0, "not before everything is over");
+    assert_eq!(bench.unit.flushes, 0, "the flush waits for all requests");
     owner.drained();
     let parked = key(1, KeyKind::Parked, 1);
     assert_eq!(bench.run(&mut owner), [Event::Parked { key: parked }]);
@@ -654,7 +654,7 @@ fn wrong_phase_is_rejected() {
     assert_eq!(
         owner.fence(&departed(Key(1))),
         Err(Phase::Owned),
-        "an exclusive claim has nobody to shut out"
+        "an exclusive claim has no other holder to fence"
     );
     assert_eq!(machine(2).park(None), Err(Phase::Idle));
 }

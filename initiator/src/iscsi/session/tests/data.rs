@@ -81,7 +81,7 @@ fn status_waits_for_damaged_data() {
     let pdu = peer.pdu().expect("a SNACK was due");
     let InitiatorHeader::SnackRequest(snack) = pdu.header else { panic!("{pdu:?}") };
     assert_eq!((snack.kind, snack.beg_run, snack.run_length), (SnackKind::DataOrR2t, 1, 1));
-    assert_eq!(snack.exp_stat_sn, StatSn(500), "a target that is told of its status forgets the data");
+    assert_eq!(snack.exp_stat_sn, StatSn(500), "acknowledging the status would release the data");
     assert_eq!(peer.pdu(), None);
 
     peer.send(damaged, data.slice(500..1000)).unwrap();

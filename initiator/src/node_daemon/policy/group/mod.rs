@@ -34,7 +34,7 @@ use lunkeep_common::scsi::persistent::Key;
 use self::cleanup::Leftovers;
 pub(crate) use self::cleanup::{Cleaned, CleanupRequest, Consequence, can_block};
 use super::Moment;
-use super::detour::Detour;
+use super::detour::RedirectState;
 use super::failures::Failures;
 use super::names::Names;
 use super::notice::{EventKind, GroupEvent};
@@ -145,7 +145,7 @@ pub(crate) struct Group {
     suspended: bool,
     /// Since when I/O has been suspended while another node has a path.
     stuck: Option<Moment>,
-    detour: Detour,
+    detour: RedirectState,
     /// When the target last confirmed the claim.
     confirmed: Moment,
     /// When this node last paused for so long that the claim may have been taken.
@@ -204,7 +204,7 @@ impl Group {
             no_path: None,
             suspended: false,
             stuck: None,
-            detour: Detour::default(),
+            detour: RedirectState::default(),
             confirmed: Moment::ZERO,
             doubted: Moment::ZERO,
             planned: Moment::ZERO,

@@ -87,7 +87,7 @@ fn cached_read_is_correct_or_declines() {
     if file.read_cached_at(&mut buf, 4096).unwrap() {
         assert_eq!(buf, [9; 4096]);
     }
-    assert!(!file.read_cached_at(&mut buf, 8000).unwrap(), "past the end is for the blocking read to tell");
+    assert!(!file.read_cached_at(&mut buf, 8000).unwrap(), "the blocking read reports the end of the file");
     assert_eq!(file.read_exact_at(&mut buf, 8000).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 }
 
@@ -252,7 +252,7 @@ fn sidecar_requires_matching_session_and_boot() {
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nobody allowed it");
     file.allow_companion(true);
     remnant().begin(Mark { boot: Uuid::nil(), ..mark });
-    assert!(!file.was_left(), "nobody could tell whether the host was started anew");
+    assert!(!file.was_left(), "a reboot could not be detected");
     let killed = remnant();
     killed.begin(Mark { flush: 5, ..mark });
     for (page, byte, before) in [(0, 1, 0), (9_999, 2, 0), (4096, 3, 0), (0, 4, 1)] {

@@ -95,7 +95,7 @@ fn second_cluster_cannot_share() {
     let config = Config { cluster: NonZeroU16::new(8).unwrap(), ..shared(2).config };
     let mut second = Machine::new(config);
     assert_eq!(bench.acquire(&mut second), busy(first.key()));
-    assert!(!bench.unit.registered.contains_key(&2), "who is registered could write");
+    assert!(!bench.unit.registered.contains_key(&2), "a registered node could write");
 
     assert_eq!(bench.take_over(&mut second, first.key().unwrap()), [Event::Owned { epoch: 5 }]);
     first.watch();
@@ -103,7 +103,7 @@ fn second_cluster_cannot_share() {
     assert!(matches!(events[..], [Event::Lost(_)]), "{events:?}");
 
     bench.park(&mut second);
-    assert_eq!(bench.acquire(&mut shared(3)), [Event::Owned { epoch: 5 }], "who has left keeps nobody away");
+    assert_eq!(bench.acquire(&mut shared(3)), [Event::Owned { epoch: 5 }], "a departed node blocks no claim");
 }
 
 #[test]

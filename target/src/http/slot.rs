@@ -12,36 +12,36 @@ use crate::manager::refusal::Refusal;
 use crate::telemetry::log_limit::LogLimit;
 
 /// State shared by the connections of one listener.
-pub(super) struct Hall {
-    strangers: Arc<Logins>,
-    users: Arc<Logins>,
+pub(super) struct ConnectionPools {
+    unauthenticated: Arc<Logins>,
+    authenticated: Arc<Logins>,
     /// Log rate limits for unauthenticated and for authenticated clients.
     refusals: [LogLimit; 2],
 }
 
-impl Default for Hall {
+impl Default for ConnectionPools {
     fn default() -> Self {
         Self {
-            strangers: Arc::new(Logins::new(CONTROL_STRANGERS_MAX)),
-            users: Arc::new(Logins::new(CONTROL_USERS_MAX)),
+            unauthenticated: Arc::new(Logins::new(CONTROL_STRANGERS_MAX)),
+            authenticated: Arc::new(Logins::new(CONTROL_USERS_MAX)),
             refusals: Default::default(),
         }
     }
 }
 
 /// A connection and its slot in the unauthenticated or authenticated pool.
-pub(super) struct Visitor {
-    hall: Arc<Hall>,
+pub(super) struct ConnectionSlot {
+    pools: Arc<ConnectionPools>,
     pub(super) peer: Option<SocketAddr>,
-    pub(super) displaced: CancellationToken,
+    pub(super) evicted: CancellationToken,
     place: Mutex<Option<LoginPlace>>,
 }
 
-impl Visitor {
-    pub(super) fn enter(hall: &Arc<Hall>, peer: Option<SocketAddr>) -> Self {
-        let displaced = CancellationToken::new();
-        let place = Mutex::new(Some(hall.strangers.enter_as(displaced.clone())));
-        Self { hall: hall.clone(), peer, displaced, place }
+impl ConnectionSlot {
+    pub(super) fn enter(pools: &Arc<ConnectionPools>, peer: Option<SocketAddr>) -> Self {
+        let evicted = CancellationToken::new();
+        let place = Mutex::new(Some(pools.unauthenticated.enter_as(evicted.clone())));
+        Self { pools: pools.clone(), peer, evicted, place }
     }
 
     fn place(&self) -> MutexGuard<'_, Option<LoginPlace>> {
@@ -53,18 +53,18 @@ impl Visitor {
         let mut place = self.place();
         // Release the old slot first, or the connection could evict itself.
         *place = None;
-        *place = Some(self.hall.users.enter_as(self.displaced.clone()));
+        *place = Some(self.pools.authenticated.enter_as(self.evicted.clone()));
     }
 
     /// Protects the connection from eviction until the next `admit`.
-    pub(super) fn stay(&self) {
+    pub(super) fn pin(&self) {
         *self.place() = None;
     }
 
     /// Logs a refused request, subject to the rate limit.
     pub(super) fn log(&self, refusal: &Refusal, admitted: bool) {
-        let [strangers, users] = &self.hall.refusals;
-        let limit = if admitted { users } else { strangers };
+        let [unauthenticated, authenticated] = &self.pools.refusals;
+        let limit = if admitted { authenticated } else { unauthenticated };
         if let Some(left_out) = limit.admit(Instant::now()) {
             let (peer, reason) = (self.peer.map(tracing::field::display), &refusal.reason);
             tracing::info!(peer, %reason, left_out, "control request refused");
