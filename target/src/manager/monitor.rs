@@ -184,6 +184,7 @@ impl Manager {
             writer: (!geometry.read_only).then(|| health.clone()),
         };
         let own = image.file.as_ref().and_then(|file| Watch::new(file, &image.spec.path, role));
+        let is_qcow2 = image.format.known() == Some(Format::Qcow2);
         drop(image);
         let parent_of = |child: &Watch| {
             let parent = self.parents.files.of(child.key)?;
@@ -194,7 +195,9 @@ impl Manager {
             let writer = (!geometry.read_only).then(|| health.clone());
             Watch::new(file, file.path(), Role::Extent { writer })
         });
-        std::iter::successors(own, parent_of).take(depth).chain(extents).map(Arc::new).collect()
+        let mut files: Vec<_> = std::iter::successors(own, parent_of).take(depth).chain(extents).collect();
+        files.iter_mut().skip((!geometry.read_only).into()).for_each(|file| file.trusts_time = is_qcow2);
+        files.into_iter().map(Arc::new).collect()
     }
 
     fn announce(&self, lun: &LunAddress, image: &std::path::Path, Report { state, reason, .. }: &Report) {

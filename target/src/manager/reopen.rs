@@ -14,6 +14,7 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
+use crate::backend::nbd::NbdBackend;
 use crate::device::MediumChange;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
@@ -138,12 +139,17 @@ fn plan(
     // later writes.
     settle(path).map_err(VolumeError::from)?;
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
+    // The health monitor may not have seen this yet, or QEMU may have died before it could.
+    let damage =
+        lun.disk.with_nbd(NbdBackend::check_files).and_then(Result::err).map(|error| error.to_string());
+    let damage =
+        Some(health.finding()).filter(|it| it.block == Block::Everything).map(|it| it.reason).or(damage);
     let objection = if is_other {
         Some(Objection::OtherFile(path.clone()))
     } else if let Some(replaced) = &replaced {
         Some(Objection::OtherFile(replaced.clone()))
-    } else if health.finding().block == Block::Everything {
-        Some(Objection::Overwritten { finding: health.finding().reason })
+    } else if let Some(finding) = damage.clone() {
+        Some(Objection::Overwritten { finding })
     } else {
         (!has_failed).then_some(Objection::Healthy)
     };
@@ -160,8 +166,7 @@ fn plan(
             replaces_content: true,
         });
     }
-    let replaces_content =
-        file.is_none() || replaced.is_some() || health.finding().block == Block::Everything;
+    let replaces_content = file.is_none() || replaced.is_some() || damage.is_some();
     // A raw LUN covers its whole file or device, which may have been enlarged.
     let len = File::open(&spec.path).and_then(|mut file| file.seek(SeekFrom::End(0))).ok();
     let block = u64::from(lun.disk.geometry().logical_block);

@@ -61,8 +61,7 @@ pub(super) fn refuse_changed(
     if format.known() != Some(Format::Qcow2) {
         return Ok(());
     }
-    let chain = std::iter::successors(Some(image.clone()), |file| parents.files.of(file.key().ok()?));
-    let chain: Vec<_> = chain.take(disk.chain_depth()).collect();
+    let chain = parents.files.chain(image, disk.chain_depth());
     for (at, file) in chain.iter().enumerate().take(chain.len().saturating_sub(1)) {
         let failed = |source| HostFileError::Io { path: file.path().into(), source };
         let kept =

@@ -103,6 +103,7 @@ impl Golden {
                 tracing::info!(%image, %golden, "copying the golden image");
                 source.copy(&file, format, &options).map_err(|error| self.failed(lun, error))?;
             }
+            source.stamps.check().map_err(|error| self.failed(lun, error))?;
             new.commit(Existing::Keep)?;
             if format != Format::Vhdx && physical == 512 && physical_block.is_none() {
                 tracing::warn!(%image, "a {format} image does not record the golden image's physical sector size; add physical_block=512 to keep it");

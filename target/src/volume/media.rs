@@ -18,6 +18,7 @@ use super::names::stale_name;
 use super::recovery::recover;
 use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::backend::nbd::NbdBackend;
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::server::ServerHandle;
@@ -333,6 +334,7 @@ fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Res
         let name = name.display();
         return Err(VolumeError::Reported(format!("{name} no longer leads to the file that the LUN reads")));
     }
+    lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
     let before = lun.image().spec.clone();
     let open = |spec: &LunSpec| {
         images::open_admitted(spec, None, parents, &mut Dependents::default(), false)

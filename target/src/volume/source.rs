@@ -20,6 +20,7 @@ use std::sync::Arc;
 pub(crate) use self::space::Space;
 use super::backing::refuse_changed;
 use super::error::{VolumeError, at};
+use crate::backend::file::stamps::Stamps;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::nbd;
 use crate::backend::qemu::Chain;
@@ -53,6 +54,8 @@ pub(crate) struct Source {
     pub(crate) lineage: Lineage,
     /// From the outermost inwards.
     pub(crate) containers: Vec<Container>,
+    /// To check after a copy.
+    pub(crate) stamps: Stamps,
 }
 
 impl Source {
@@ -164,7 +167,8 @@ impl Request<'_> {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
         refuse_changed((&file, format, &*disk), &StateLocation::BesideImage, self.parents)?;
-        Ok(Source { disk, format, file, lineage, containers })
+        let stamps = Stamps::of(self.parents.files.chain(&file, disk.chain_depth()));
+        Ok(Source { disk, format, file, lineage, containers, stamps })
     }
 
     /// The format of `file`, which is called `name`.

@@ -287,6 +287,19 @@ fn suggested_commands_for_unsupported_files_work() {
 }
 
 #[test]
+fn source_that_changes_is_not_copied() {
+    let Some(shell) = Shell::with(&[]) else { return };
+    shell.ok("yes | head -c 200M > large.raw");
+    let outcome = shell.run(
+        "(for i in $(seq 20000); do printf x 1<>large.raw; sleep 0.002; done) >/dev/null 2>&1 &
+         trap \"kill $!\" EXIT
+         lunkeep-target image convert large.raw new.vhdx",
+    );
+    assert!(outcome.expect_failure().contains("large.raw was modified by another process"));
+    shell.ok("test ! -e new.vhdx");
+}
+
+#[test]
 fn signal_during_a_copy_leaves_no_file() {
     let Some(shell) = Shell::with(&["strace"]) else { return };
     // Each write is delayed, so the copy would take many seconds.

@@ -441,3 +441,23 @@ fn lun_whose_file_was_replaced_is_not_cloned() {
     assert!(error.contains("a.raw no longer leads") && !folder.file("b.vhdx").exists(), "{error}");
     lab.target.kill();
 }
+
+#[test]
+fn modified_backing_file_needs_forced_reopen() {
+    if !has_qemu() {
+        return;
+    }
+    for disk in ["a.qcow2", "a.qcow2,ro"] {
+        let folder = Folder::new();
+        let base = fs::File::options().write(true).open(folder.write("base.raw", vec![1; MIB])).unwrap();
+        qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
+        let mut lab = Lab::serve(&[folder.name(disk)]);
+        wait_until("reads fail", || {
+            std::os::unix::fs::FileExt::write_all_at(&base, &[2], 512 << 10).unwrap();
+            lab.read(0).is_err()
+        });
+        assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("modified by another process"));
+        lab.await_health(0, "failed", "modified by another process");
+        lab.target.kill();
+    }
+}

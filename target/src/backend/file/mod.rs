@@ -16,6 +16,7 @@ pub(crate) mod mount_options;
 #[doc(hidden)]
 pub mod new_file;
 mod open_parents;
+pub(crate) mod stamps;
 mod tracked_disk;
 
 pub use environment::HostEnvironment;

@@ -39,6 +39,11 @@ impl OpenParents {
         self.lock().parent_of.insert(child, parent);
     }
 
+    /// `image` and its open parents, `depth` files at most.
+    pub(crate) fn chain(&self, image: &Arc<HostFile>, depth: usize) -> Vec<Arc<HostFile>> {
+        std::iter::successors(Some(image.clone()), |file| self.of(file.key().ok()?)).take(depth).collect()
+    }
+
     /// The open parent of `child`.
     pub(crate) fn of(&self, child: FileKey) -> Option<Arc<HostFile>> {
         let inner = self.lock();

@@ -189,6 +189,11 @@ impl NbdBackend {
         self.connection.server.is_overwritten()
     }
 
+    /// Looks for such damage now, and stops the server if there is any. Blocks.
+    pub(crate) fn check_files(&self) -> io::Result<()> {
+        self.connection.server.check(false)
+    }
+
     /// Whether it rejects writes, because an earlier write or flush has failed.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.connection.is_poisoned()

@@ -14,7 +14,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use rustix::process::{Resource, getrlimit};
@@ -23,6 +23,7 @@ use socket2::Socket;
 pub(crate) use self::chain::Chain;
 use self::process::Process;
 use super::file::HostFile;
+use super::file::stamps::Stamps;
 use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
 
@@ -85,13 +86,12 @@ impl Chain {
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(format!("json:{graph}"));
         let with_length = |file| (Arc::downgrade(file), AtomicU64::new(length(file).unwrap_or(0)));
         let is_written = |file| is_writable && self.own_files().any(|own| Arc::ptr_eq(own, file));
-        let unwritten = files.iter().filter(|file| !file.is_device() && !is_written(file));
         let server = Qemu {
             process: Process::spawn(command, files.clone(), image.path())?,
             format: self.format,
             written: is_writable.then(|| Arc::downgrade(image)),
             lengths: files.iter().map(with_length).collect(),
-            times: unwritten.filter_map(|file| Some((Arc::downgrade(file), modified(file)?))).collect(),
+            unwritten: Stamps::of(files.iter().filter(|file| !is_written(file)).cloned()),
             stopped_for: OnceLock::new(),
         };
         let connected = server.connect(&path).and_then(|socket| {
@@ -127,8 +127,8 @@ struct Qemu {
     written: Option<Weak<HostFile>>,
     /// The greatest length that each file has had.
     lengths: Vec<(Weak<HostFile>, AtomicU64)>,
-    /// The modification time of each file that it only reads.
-    times: Vec<(Weak<HostFile>, SystemTime)>,
+    /// The files that it only reads.
+    unwritten: Stamps,
     /// Why we have killed it.
     stopped_for: OnceLock<String>,
 }
@@ -139,13 +139,8 @@ fn length(file: &HostFile) -> Option<u64> {
     found.ok().map(|found| found.stx_size)
 }
 
-fn modified(file: &HostFile) -> Option<SystemTime> {
-    file.descriptor().upgrade()?.metadata().ok()?.modified().ok()
-}
-
 impl Qemu {
-    fn stop_for(&self, file: &HostFile, change: &str) -> io::Error {
-        let reason = format!("{} was {change} by another process", file.path().display());
+    fn stop_for(&self, reason: String) -> io::Error {
         self.process.kill();
         io::Error::other(self.stopped_for.get_or_init(|| reason).clone())
     }
@@ -192,20 +187,21 @@ impl Server for Qemu {
     /// QEMU reads the missing end of a truncated file as zeros, and its next allocation would hide the truncation
     /// from the health monitor. From a modified backing file it would copy wrong data into the image.
     fn check(&self, writes: bool) -> io::Result<()> {
+        if let Some(reason) = self.stopped_for.get() {
+            return Err(io::Error::other(reason.clone()));
+        }
         for (file, longest) in &self.lengths {
             let Some(file) = file.upgrade() else { continue };
             let before = longest.load(Ordering::Acquire);
             let Some(len) = length(&file) else { continue };
             if len < before {
-                return Err(self.stop_for(&file, "truncated"));
+                return Err(
+                    self.stop_for(format!("{} was truncated by another process", file.path().display()))
+                );
             }
             longest.fetch_max(len, Ordering::AcqRel);
         }
-        for (file, time) in &self.times {
-            if let Some(file) = file.upgrade().filter(|file| modified(file).is_some_and(|now| now != *time)) {
-                return Err(self.stop_for(&file, "modified"));
-            }
-        }
+        self.unwritten.check().map_err(|error| self.stop_for(error.to_string()))?;
         self.written().filter(|_| writes).inspect(|image| image.renew_cache_record());
         Ok(())
     }

@@ -93,6 +93,7 @@ impl Input {
                 CopyError::Stopped => format!("interrupted; {to} was not created"),
             }
         })?;
+        self.file.iter().try_for_each(|source| source.stamps.check()).map_err(|error| error.to_string())?;
         // Reading takes no lock in RBD, so a writer may have opened the image meanwhile.
         self.rbd.as_ref().map_or(Ok(()), rbd::Source::must_be_unused)
     }

@@ -78,6 +78,9 @@ pub(super) struct Watch {
     pub(super) key: FileKey,
     path: PathBuf,
     role: Role,
+    /// A new modification time counts as an overwrite. It is set for the files of a qcow2 LUN that are only read:
+    /// different images have equal headers, and the cached tables would map to other data.
+    pub(super) trusts_time: bool,
     /// Locked for a whole check, which may hang.
     history: Mutex<History>,
     /// The last finding, and whether the file is short of space. `None` before the first check.
@@ -161,6 +164,7 @@ impl Watch {
             key: file.key().ok()?,
             path: path.into(),
             role,
+            trusts_time: false,
             history,
             result,
         })
@@ -321,7 +325,8 @@ impl Watch {
         if let Some(before) = before {
             // The time alone proves nothing (`touch -m`, `fallocate --dig-holes`), and a failure discards
             // unflushed writes.
-            if same_sample == Some(false) || (is_local && len != before.len && !is_raw) {
+            if same_sample == Some(false) || (is_local && !is_raw && (len != before.len || self.trusts_time))
+            {
                 // A raw image has no cached metadata that could be stale.
                 let block = if is_raw { Block::Nothing } else { Block::Everything };
                 history.modified = Some(self.overwritten(block, "modified"));

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{Guest, LUNS_MAX, Member};
 use crate::backend::file::{HostEnvironment, bounded, host_children};
+use crate::backend::nbd::NbdBackend;
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
 use crate::lun::health::State;
@@ -135,8 +136,10 @@ impl Manager {
         // Snapshots are checked by their identity, and a merge may be renaming them.
         if spec.read_only || (format != Format::Vhd && format != Format::Vhdx) {
             let (lun, parents) = (named.lun.clone(), self.parents.clone());
-            let stale = bounded::call(&spec.path, move |_| stale_name(&lun, &parents));
-            if let Some(name) = stale.map_err(|error| error.to_string())? {
+            let stale = bounded::call(&spec.path, move |_| {
+                lun.disk.with_nbd(NbdBackend::check_files).transpose().map(|_| stale_name(&lun, &parents))
+            });
+            if let Some(name) = stale.flatten().map_err(|error| error.to_string())? {
                 return Err(format!("{} no longer leads to the file that it reads", name.display()));
             }
         }

@@ -15,6 +15,7 @@ use super::image::{self, NewImage, OpenImage, Scope};
 use super::manifest::{Manifest, SavedLun};
 use super::model::{BackupRequest, Frozen, FrozenLun, Layer};
 use super::verify::check_base;
+use crate::backend::file::stamps::Stamps;
 use crate::backend::file::{HostFileError, ParentFolders};
 use crate::image::{BlockFile, Disk, Format, OpenErrorKind, chain};
 use crate::limits::MAX_CHAIN_DEPTH;
@@ -87,6 +88,7 @@ struct Source<'a> {
     lun: &'a FrozenLun,
     image: OpenImage,
     parents: Arc<ParentFolders>,
+    stamps: Stamps,
 }
 
 /// An image of an earlier backup that a new one can be the child of.
@@ -125,9 +127,8 @@ impl<'a> Source<'a> {
             None => image.file.key().is_ok_and(|key| key.inode == lun.inode),
         };
         // A backing file is known only by its name.
-        let backing =
-            std::iter::successors(Some(image.file.clone()), |file| parents.files.of(file.key().ok()?));
-        let backing = backing.skip(1).map(|file| file.path().to_owned());
+        let files = parents.files.chain(&image.file, image.disk.chain_depth());
+        let backing = files.iter().skip(1).map(|file| file.path().to_owned());
         let is_same = is_same && (format != Format::Qcow2 || backing.eq(lun.parents.iter().cloned()));
         if !is_same || image.disk.geometry().size != lun.disk.size {
             return Err(BackupError::SourceChanged(path.clone()));
@@ -136,7 +137,7 @@ impl<'a> Source<'a> {
             // The open file stays readable, and a kill leaves nothing. Otherwise the server removes it.
             drop(std::fs::remove_file(path));
         }
-        Ok(Self { lun, image, parents })
+        Ok(Self { lun, image, parents, stamps: Stamps::of(files) })
     }
 
     fn copy(
@@ -157,6 +158,7 @@ impl<'a> Source<'a> {
             Err(_) => ("full", Scope::Differences),
         };
         let read = new.fill(&self.image, scope, observer)?;
+        self.stamps.check().map_err(at(&path))?;
         let (file, stored) = (new.finish(observer)?, disk_usage(&partial(&path)));
         let (base, reason) =
             base.map_or_else(|reason| (None, Some(reason)), |base| (Some(base.number), None));
