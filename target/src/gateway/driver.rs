@@ -89,9 +89,9 @@ impl Host for Arc<Shared> {
 
     async fn end(&self, link: Arc<Link>) {
         drop(self.gate.close());
-        *lock(&self.link) = None;
         lock(&self.former_clients).retain(|_, client| client.linger() != Some(Duration::ZERO));
         lock(&self.former_clients).insert(link.object.client.address(), FormerClient::of(&link));
+        *lock(&self.link) = None;
         *lock(&self.check) = None;
         let watch = lock(&self.watch).take();
         drop(watch);

@@ -17,3 +17,10 @@ impl From<CephError> for GatewayError {
         Self::Ceph { message: error.to_string(), cause }
     }
 }
+
+impl GatewayError {
+    /// Whether only an administrator can remove the cause.
+    pub(crate) const fn is_permanent(&self) -> bool {
+        matches!(self, Self::Ceph { cause: CephCause::Denied, .. } | Self::Damaged { .. } | Self::Newer(_))
+    }
+}

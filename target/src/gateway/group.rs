@@ -26,6 +26,10 @@ const LEN_MAX: usize = 8 << 20;
 const READ_ATTEMPTS_MAX: u32 = 3;
 const VERSION: &str = "version";
 const REPORT_PREFIX: &str = "gateway.";
+const REMOVAL_PREFIX: &str = "removed.";
+
+/// A LUN by its target, number and image.
+pub(crate) type LunPlace = (String, u16, String);
 
 /// One version of the configuration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -225,6 +229,27 @@ impl GroupStore {
             Some((name.strip_prefix(REPORT_PREFIX)?.to_owned(), serde_json::from_slice(json).ok()?))
         };
         Ok((version_in(&attributes), attributes.iter().filter_map(report).collect()))
+    }
+
+    /// Records the LUNs that `version` is about to remove. If that change does not complete, a later one must
+    /// still fence the gateways that had them open.
+    pub(crate) fn begin_removal(&self, version: u64, gateway: &str, luns: &BTreeSet<LunPlace>) -> Result<()> {
+        let json = serde_json::to_vec(luns).map_err(refused)?;
+        Ok(self.client.set_xattr(&self.object(), &format!("{REMOVAL_PREFIX}{version}.{gateway}"), &json)?)
+    }
+
+    /// The incomplete removals up to `version`, by the name that [`Self::end_removal`] takes.
+    pub(crate) fn removals(&self, version: u64) -> Result<BTreeMap<String, Vec<LunPlace>>> {
+        let removal = |(name, json): (String, Vec<u8>)| {
+            let own: u64 = name.strip_prefix(REMOVAL_PREFIX)?.split('.').next()?.parse().ok()?;
+            (own <= version).then_some((name, serde_json::from_slice(&json).ok()?))
+        };
+        Ok(self.client.xattrs(&self.object())?.into_iter().filter_map(removal).collect())
+    }
+
+    /// A record that stays is only checked again.
+    pub(crate) fn end_removal(&self, name: &str) {
+        drop(self.client.remove_xattr(&self.object(), name));
     }
 
     /// Must follow a poll that found a version: it would create the object.

@@ -13,7 +13,7 @@ use super::link::StateObject;
 use super::metadata::Metadata;
 use super::protocol::{self, Coordinator};
 use super::reservations::Store;
-use super::shared::Shared;
+use super::shared::{FormerClient, Shared};
 use super::state::State;
 use super::sync::{bounded, lock, run_blocking, spawn, wait_until};
 use super::{driver, join, numbers, origin};
@@ -145,6 +145,15 @@ impl GatewayLun {
     /// Whether an evicted gateway may still be able to write.
     pub(crate) fn is_fencing(&self) -> bool {
         !self.shared.state().to_blocklist.is_empty()
+    }
+
+    /// Whether a write can still land that this gateway has given up on, because it was lost or is leaving.
+    pub(crate) fn has_abandoned_writes(&self) -> bool {
+        let is_leaving = self.shared.local.leaving.load(Ordering::SeqCst);
+        let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
+            link.has_owned.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
+        });
+        is_ending || lock(&self.shared.former_clients).values().any(FormerClient::may_write)
     }
 
     /// Whether this server has just created the image.
@@ -289,14 +298,25 @@ impl Ownership for GatewayLun {
     fn confirmation(&self) -> Option<Confirmation> {
         let Ok(link) = self.shared.link() else { return Some(Box::pin(std::future::ready(false))) };
         let (lost, shared) = (link.lost.clone(), self.shared.clone());
-        let confirmed = self.shared.threads.run(move || {
-            let result = run_blocking(protocol::confirm_record(&*link));
+        let (own, waiting) = (link.clone(), self.shared.waiting.clone());
+        let membership = self.shared.threads.run(move || {
+            let result = run_blocking(protocol::confirm_membership(&*own));
             if result.as_ref().is_err_and(GatewayError::is_fatal) {
-                shared.gate.access.lose(&link);
+                shared.gate.access.lose(&own);
             }
-            Ok(result.is_ok())
+            Ok(result)
         });
-        Some(Box::pin(async move { matches!(lost.run_until_cancelled(confirmed).await, Some(Ok(true))) }))
+        let confirmed = async move {
+            let Some(pending) = membership.await.ok()?.ok()? else { return Some(()) };
+            // Not on the state threads, which this gateway needs for the change that the others wait for.
+            let guard = waiting.lock_owned().await;
+            let wait = move || {
+                let _guard = guard;
+                run_blocking(protocol::wait_for_record(&*link, pending)).ok()
+            };
+            tokio::task::spawn_blocking(wait).await.ok()?
+        };
+        Some(Box::pin(async move { lost.run_until_cancelled(confirmed).await.flatten().is_some() }))
     }
 
     fn as_any(&self) -> Option<&dyn std::any::Any> {

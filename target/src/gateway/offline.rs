@@ -148,8 +148,9 @@ fn evict_all(state: &mut State) {
     members.into_iter().for_each(|id| state.evict(id));
 }
 
-/// Evicts and blocklists `gateways` for a LUN that may have no other member to do so. `place` is in the namespace
-/// of its image, which may have been renamed. Returns false if one of them still sends heartbeats.
+/// Evicts and blocklists `gateways` for a LUN that may have no other member to do so, and all members if none of
+/// them runs. `place` is in the namespace of its image, which may have been renamed. Returns false if one of
+/// `gateways` still sends heartbeats.
 pub(crate) fn shut_out(
     config: &ClientConfig,
     place: &ImageName,
@@ -162,7 +163,8 @@ pub(crate) fn shut_out(
     };
     for (object, _) in numbers::entries(&client, target, number)?.into_values() {
         let Some(mut state) = object.read()? else { continue };
-        let members = state.instances().filter(|(name, _)| gateways.contains(*name));
+        let is_abandoned = running(&object, &state, |name| !gateways.contains(name))?.is_none();
+        let members = state.instances().filter(|(name, _)| is_abandoned || gateways.contains(*name));
         let members: Vec<u64> = members.map(|(_, instance)| instance.id).collect();
         if running(&object, &state, |name| gateways.contains(name))?.is_some() {
             return Ok(false);

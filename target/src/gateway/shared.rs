@@ -37,6 +37,10 @@ impl FormerClient {
         Self { shutdown: link.object.client.shutdown(), linger, closed_at: None }
     }
 
+    pub(super) fn may_write(&self) -> bool {
+        !self.linger.is_zero() && !self.shutdown.is_finished()
+    }
+
     /// The time for which its writes can still arrive, once it has shut down.
     pub(super) fn linger(&mut self) -> Option<Duration> {
         let left = || self.linger.saturating_sub(self.closed_at.get_or_insert_with(Instant::now).elapsed());
@@ -70,6 +74,8 @@ pub(super) struct Shared {
     pub(super) former_clients: Mutex<BTreeMap<String, FormerClient>>,
     /// For [`Ownership::confirmation`](crate::store::Ownership::confirmation).
     pub(super) threads: Pool,
+    /// Held by the confirmation that waits for the other gateways.
+    pub(super) waiting: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl std::fmt::Debug for Shared {
@@ -107,6 +113,7 @@ impl Shared {
             watch,
             check,
             former_clients,
+            waiting: Arc::default(),
             threads: Pool::for_state(Storage::default()),
         }
     }

@@ -231,7 +231,7 @@ fn to_event(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailur
         text.push_str(&format!(", aborted commands {}", event.aborted));
     }
     if outcome.is_err() {
-        text.push_str(", which failed: nothing was changed");
+        text.push_str(", which failed");
     }
     let holder = event.record.reservation.as_ref().map(|reservation| match &reservation.holder {
         Holder::AllRegistrants => "all registrants".into(),

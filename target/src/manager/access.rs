@@ -106,7 +106,14 @@ impl Manager {
         let under_way =
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.access(target.as_ref())?;
-        let (new, notes) = self.changed(&old, target.as_ref(), &request)?;
+        let (new, notes) = match self.changed(&old, target.as_ref(), &request) {
+            // After a revocation that has failed, "there is no entry" would read as its success.
+            Err(refusal) if !request.remove_initiators.is_empty() || !request.remove_chap.is_empty() => {
+                drop(under_way);
+                return self.await_group().await.and(Err(refusal));
+            }
+            changed => changed?,
+        };
         // A revocation must not wait for this lock, which others hold across disk I/O.
         let adds_secrets = !request.set_chap.is_empty()
             || request.mutual_chap.is_some()

@@ -20,7 +20,7 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use super::temporary::Temporary;
-use crate::gateway::group::{GroupStore, Report, Revision};
+use crate::gateway::group::{GroupStore, LunPlace, Report, Revision};
 use crate::gateway::{GatewayLun, offline};
 use crate::settings::access::AccessRules;
 use crate::settings::group::{Stored, VERSION_LINE};
@@ -151,6 +151,7 @@ impl Manager {
         // A session whose mask changes is ended, and then has to scan its LUNs again.
         let restricted = active.without_additions(new.clone());
         self.reload_shared(&restricted, model::Reload { check: false, force: true }).await?;
+        self.refuse_abandoned_writes()?;
         unreadable.map_or(Ok(()), Err)?;
         self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await?;
         if new.ceph.has_changed {
@@ -158,6 +159,18 @@ impl Manager {
             self.restrict_luns(group).await?;
         }
         Ok(revision.version)
+    }
+
+    /// A version is not in force while a write that no session waits for can still land.
+    fn refuse_abandoned_writes(&self) -> Result<(), Refusal> {
+        let served = self.inventoried().into_iter().map(|(_, lun)| lun);
+        let served = served.filter(|lun| gateway_of(lun).is_some_and(GatewayLun::has_abandoned_writes));
+        match served.chain(self.leaving.wait(Instant::now())).next() {
+            Some(lun) => {
+                Err(Refusal::failed(format!("earlier I/O to {} has not completed", lun.path.display())))
+            }
+            None => Ok(()),
+        }
     }
 
     /// The gateways that are a member for any LUN.
@@ -264,39 +277,55 @@ impl Manager {
         force: bool,
     ) -> Result<u64, Refusal> {
         // Parse the new configuration first, since every gateway must be able to start with it.
-        new.parse().map_err(Refusal::conflict)?;
+        let kept = luns_of(new)?;
         self.restrict_luns(group).await?;
+        let removed = &luns_of(&stored_of(&current)?)? - &kept;
+        if !removed.is_empty() {
+            let (version, gateway) = (current.version + 1, group.gateway.clone());
+            group.call(move |store| store.begin_removal(version, &gateway, &removed)).await?;
+        }
         let version = group.publish(current, new, force).await?;
         version
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Whether the gateways that are `down` can no longer write to the LUNs that they had with `before`. The
-    /// coordinators see to those that are served here.
-    async fn are_shut_out(&self, down: BTreeSet<String>, before: &Stored) -> Result<bool, Refusal> {
-        let served = self.inventoried();
-        if served.iter().any(|(_, lun)| gateway_of(lun).is_some_and(GatewayLun::is_fencing)) {
-            return Ok(false);
-        }
-        let mut others = Vec::new();
-        for target in before.parse().map_err(Refusal::conflict)?.targets {
-            for (number, image) in target.images() {
-                let is_served = served.iter().any(|(at, lun)| {
-                    (Some(&at.target), at.number) == (target.name.as_ref(), number) && lun.path == image.path
-                });
-                let place = image.path.to_str().and_then(|path| path.parse().ok()).filter(|_| !is_served);
-                others.extend(target.name.clone().zip(place).map(|(name, place)| (name, number, place)));
+    /// Whether the gateways that are `down` can no longer write to the LUNs of `before`, and no gateway to those
+    /// that were removed up to `version`. The coordinators see to the LUNs that are served here.
+    async fn are_shut_out(
+        &self,
+        down: BTreeSet<String>,
+        version: u64,
+        before: &Stored,
+    ) -> Result<bool, Refusal> {
+        let group = self.own_group()?;
+        let removals = group.call(move |store| store.removals(version)).await?;
+        let mut luns = if down.is_empty() { BTreeSet::new() } else { luns_of(before)? };
+        luns.extend(removals.values().flatten().cloned());
+        for (at, lun) in self.inventoried() {
+            if gateway_of(&lun).is_some_and(GatewayLun::is_fencing) {
+                return Ok(false);
             }
+            luns.remove(&(at.target.to_string(), at.number, lun.path.to_string_lossy().into()));
         }
-        drop(served);
         let client = self.configuration.active().ceph.client.clone();
-        blocking(move || {
-            let results = parallel_map(others, |(target, number, place)| {
-                offline::shut_out(&client, &place, (&target, number), &down)
-            });
-            results.into_iter().try_fold(true, |all, one| Ok(one? && all))
-        })
-        .await
+        let shut_out = move |(target, number, place): LunPlace| {
+            let (Ok(target), Ok(place)) = (IscsiName::foreign(&target), place.parse()) else {
+                return Ok(true);
+            };
+            match offline::shut_out(&client, &place, (&target, number), &down) {
+                // Every gateway has reported the LUN closed, and an unusable one must stay removable.
+                Err(error) if down.is_empty() && error.is_permanent() => Ok(true),
+                result => result,
+            }
+        };
+        group
+            .call(move |store| {
+                let results = parallel_map(luns.into_iter().collect(), shut_out);
+                let is_done = !results.into_iter().collect::<Result<Vec<_>, _>>()?.contains(&false);
+                removals.keys().filter(|_| is_done).for_each(|name| store.end_removal(name));
+                Ok(is_done)
+            })
+            .await
     }
 
     /// Waits until the gateways that are up have applied `version`, which follows `before`. Returns a note for each
@@ -328,7 +357,8 @@ impl Manager {
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the answer.
                 let names = down.iter().map(|(name, _)| (*name).clone()).collect();
-                let is_done = if down.is_empty() { Ok(true) } else { self.are_shut_out(names, before).await };
+                let is_done =
+                    if version == 0 { Ok(true) } else { self.are_shut_out(names, version, before).await };
                 if !matches!(is_done, Ok(true)) {
                     if since.elapsed() > APPLY_TIMEOUT {
                         let cause =
@@ -434,6 +464,13 @@ impl Manager {
         self.await_gateways(group, version, &before).await
     }
 
+    /// Fails unless the group's latest version is in force on every gateway.
+    pub(super) async fn await_group(&self) -> Result<(), Refusal> {
+        let Some(group) = &self.configuration.group else { return Ok(()) };
+        let current = group.call(GroupStore::read).await?;
+        self.await_gateways(group, current.version, &stored_of(&current)?).await.map(drop)
+    }
+
     /// Writes a temporary change into `spec`.
     fn record(&self, change: &Temporary, spec: &mut ServeSpec) -> Result<(), Refusal> {
         match change {
@@ -484,6 +521,23 @@ impl Manager {
         let limits = self.server.io_status(&lun.target, lun.number)?.limits;
         Ok(LunSource::Image(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..image }))
     }
+}
+
+fn luns_of(stored: &Stored) -> Result<BTreeSet<LunPlace>, Refusal> {
+    let mut luns = BTreeSet::new();
+    // A new group has no text to parse.
+    if stored.text.is_empty() {
+        return Ok(luns);
+    }
+    for target in stored.parse().map_err(Refusal::conflict)?.targets {
+        let Some(name) = &target.name else { continue };
+        luns.extend(
+            target
+                .images()
+                .map(|(number, image)| (name.to_string(), number, image.path.to_string_lossy().into())),
+        );
+    }
+    Ok(luns)
 }
 
 fn refuse_outdated(group: &Group, current: &Revision) -> Result<(), Refusal> {

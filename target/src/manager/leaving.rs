@@ -10,13 +10,16 @@ use tokio::sync::oneshot;
 
 use super::refusal::Refusal;
 use crate::backend::ExchangeError;
+use crate::gateway::GatewayLun;
 use crate::server::Remaining;
 use crate::settings::paths::real_name;
 use crate::volume::error::CloseError;
-use crate::volume::lun::PreparedLun;
+use crate::volume::lun::{PreparedLun, gateway_of};
 
 /// Timeout of one attempt to drain I/O.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a RADOS client is checked for its shutdown.
+const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The removed LUNs that are not closed yet.
 #[derive(Clone, Debug, Default)]
@@ -84,6 +87,9 @@ impl Leaving {
             }
             // The LUN still holds the file open.
             let file = lun.close();
+            while gateway_of(&lun).is_some_and(GatewayLun::has_abandoned_writes) {
+                std::thread::sleep(SHUTDOWN_INTERVAL);
+            }
             // Release explicitly: a change stuck on another disk may hold a reference to the LUN
             // indefinitely.
             lun.folder.let_go();

@@ -27,6 +27,8 @@ use crate::volume::rbd::{self, Export, Logins};
 
 /// Calls to OSDs have no timeout of their own.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Long enough for a silent gateway to be evicted.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a standby waits to see a new size.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -195,6 +197,18 @@ async fn maintain<T: Send + 'static>(
         return Err(Refusal::failed(format!("{}. The change may still be made", GatewayError::Timeout)));
     };
     done.map_err(|error| Refusal::failed(error.to_string()))?
+}
+
+/// Fails unless the reservations that were just read from a LUN are current, and hold on all its gateways.
+pub(super) async fn confirm_reservations(named: Named) -> Result<(), Refusal> {
+    let Some(confirmation) = named.lun.unit.reservations.ownership.confirmation() else { return Ok(()) };
+    if tokio::time::timeout(CONFIRMATION_TIMEOUT, confirmation).await == Ok(true) {
+        return Ok(());
+    }
+    Err(Refusal::failed(format!(
+        "the reservations of LUN {} are not confirmed by all its gateways; see `ctl status`",
+        named.name()
+    )))
 }
 
 /// Refuses a LUN with an unfinished revert, to `snapshot` or to any.

@@ -9,6 +9,7 @@ use lunkeep_common::scsi::persistent::ReservationType;
 use super::gateways::LunGateway;
 use super::health::{self, LunHealth};
 use super::model;
+use super::rbd::confirm_reservations;
 use super::refusal::Refusal;
 use super::state::{Manager, Named};
 use super::targets::sessions_ended;
@@ -172,7 +173,7 @@ impl Manager {
             .into_iter()
             .filter_map(|session| Some((session.initiator, session.target?)))
             .collect();
-        let mut luns = Vec::new();
+        let (mut luns, mut shown) = (Vec::new(), Vec::new());
         let targets = self.server.targets();
         self.look_for_claims(&targets).await;
         for target in targets {
@@ -188,8 +189,10 @@ impl Manager {
                 let claim = self.claims.of(named.lun.naa, &status.record);
                 let lun = reserved_lun(address.to_string(), path, &status.record, is_here);
                 luns.push(model::ReservedLun { claim, ..lun });
+                shown.push(confirm_reservations(named));
             }
         }
+        futures_util::future::try_join_all(shown).await?;
         Ok(model::Reservations { luns })
     }
 
@@ -204,6 +207,7 @@ impl Manager {
         let lines = reading
             .map_err(|error| Refusal::failed(error.to_string()))?
             .map_err(|error| Refusal::failed(format!("the audit trail cannot be read: {error}")))?;
+        confirm_reservations(named.clone()).await?;
         let entry = |line: &serde_json::Value| -> Option<model::HistoryEntry> {
             let text = |name: &str| line.get(name)?.as_str().map(str::to_owned);
             let number = |name: &str| line.get(name)?.as_u64();

@@ -144,11 +144,13 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
             let (world, record) = (&server.world, server.unit.record.get());
             // The real unit reports a record only after its own drain.
             server.drain(record).await;
-            let is_good = match (world.has(Safeguard::Confirmation), world.has(Safeguard::Enforcement)) {
-                (true, true) => protocol::confirm_record(&*link).await.is_ok(),
-                (true, false) => protocol::read(&*link).await.is_ok(),
-                (false, _) => true,
-            };
+            let is_good = !world.has(Safeguard::Confirmation)
+                || match protocol::confirm_membership(&*link).await {
+                    Ok(Some(pending)) if world.has(Safeguard::Enforcement) => {
+                        protocol::wait_for_record(&*link, pending).await.is_ok()
+                    }
+                    confirmed => confirmed.is_ok(),
+                };
             // An initiator relies on a change that it sees, as on one that it has made.
             if is_good && world.has(Safeguard::Confirmation) {
                 world.fenced_below.set(world.fenced_below.get().max(record));

@@ -51,10 +51,12 @@ pub(crate) async fn wait_for_record(link: &impl Member, sequence: u64) -> Result
     Ok(())
 }
 
-/// Confirms an answer that `link` gave from its own reservation record.
+/// Confirms that an answer from `link`'s own reservation record is not outdated: no change completes before every
+/// member has applied it.
 ///
-/// The record is not outdated, since no change completes before every member has applied it. It must not be ahead
-/// of the others either: a fence agent takes a missing key for a completed fence, even if its PREEMPT has failed.
-pub(crate) async fn confirm_record(link: &impl Member) -> Result<()> {
-    wait_for_record(link, read(link).await?.sequence()).await
+/// Returns a record for which the answer must still [wait](wait_for_record). A fence agent takes a missing key for
+/// a completed fence, even if its PREEMPT has failed.
+pub(crate) async fn confirm_membership(link: &impl Member) -> Result<Option<u64>> {
+    let sequence = read(link).await?.sequence();
+    Ok((link.enforced().load(SeqCst) < sequence).then_some(sequence))
 }

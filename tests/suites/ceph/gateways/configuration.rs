@@ -572,6 +572,39 @@ fn paused_owner_is_shut_out(change: &[&str], delay: bool) {
 }
 
 #[test]
+fn removal_is_incomplete_while_a_write_can_land() {
+    if !full() {
+        return skip("", "waits for a removal to time out: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let image = site.pool.spec("d0");
+    site.pool.rbd(&["create", "--size", "4M", &image]);
+    // librbd holds the write below for two minutes.
+    site.pool.rbd(&["config", "image", "set", &image, "rbd_qos_write_bps_limit", "64"]);
+    let limits = "[limits]\nping_interval = 300\ndrain_timeout = 1";
+    let (_a, mut b) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("b", limits));
+    site.ctl("a", &["gateway", "move", "0", "b"]).expect_success();
+    let client = client_of(&site, "b");
+    let mut peer = site.login(&b, TWO, None).unwrap();
+    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
+    let mut write = peer.command_frame(0, &rw10(0x2a, 0, 16), 0xa1, 8192);
+    write.data = vec![7; 8192];
+    peer.send(&write);
+
+    assert!(site.ctl("a", &["--save", "lun", "remove", "0"]).expect_failure().contains("has not completed"));
+    let record =
+        || site.pool.run("rados", &["-p", site.pool.name(), "getxattr", "lunkeep.group.site", "removed.2.a"]);
+    assert_eq!(record().expect_success().trim(), format!(r#"[["{}",0,"rbd:{image}"]]"#, iqn_of(&site.pool)));
+    for _ in 0..2 {
+        assert!(site.ctl("a", &["access", "revoke", TWO]).expect_failure().contains("gateway b: "));
+    }
+    b.daemon().signal(Signal::STOP);
+    site.ctl("a", &["access", "revoke", ONE]).expect_success();
+    assert!(site.pool.ceph(&["osd", "blocklist", "ls"]).contains(&client));
+    record().expect_failure();
+}
+
+#[test]
 fn removal_blocklists_a_paused_owner() {
     paused_owner_is_shut_out(&["--save", "lun", "remove", "0"], false);
 }

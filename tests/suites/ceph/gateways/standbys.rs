@@ -53,6 +53,8 @@ fn failed_change_is_not_reported_before_the_owner_has_it() {
     );
     // More than once, since a unit attention may come first.
     assert!((0..4).all(|_| peer.command_in(0, &read_keys, 16).status == 2));
+    let listing = PROGRAMS.target(["ctl", "--state", &group.folder.name("b"), "reservations"]);
+    assert!(listing.expect_failure().contains("not confirmed"));
     group.gateway(0).daemon().signal(Signal::CONT);
     let answer =
         wait_for("the keys", || Some(peer.command_in(0, &read_keys, 16)).filter(|it| it.status == 0));
