@@ -70,11 +70,11 @@ pub const WRITE_SAME_LEN_MAX: u32 = 64 << 20;
 /// Logical blocks of one COMPARE AND WRITE: the maximum of its CDB field. All of its data is held in memory.
 pub const COMPARE_AND_WRITE_BLOCKS_MAX: u8 = 255;
 
-/// Bytes that one PRE-FETCH loads into the host's cache. For a longer range it loads the start, and returns
+/// Maximum bytes that one PRE-FETCH loads into the cache. For a longer range it loads the start, and returns
 /// GOOD instead of CONDITION MET.
 pub const PRE_FETCH_LEN_MAX: u64 = 64 << 20;
 
-/// Descriptors that one GET LBA STATUS returns. Each may need a lookup in the image's metadata.
+/// Maximum number of descriptors for one GET LBA STATUS. Each may need a lookup in the image's metadata.
 pub const LBA_STATUS_DESCRIPTORS_MAX: usize = 1024;
 
 /// Longest logical unit identifying information in bytes (SPC-4 §6.43: 64 at least).

@@ -86,7 +86,7 @@ fn majority_always_gets_an_owner() {
 }
 
 #[test]
-fn planned_move_fails_no_write() {
+fn planned_move_causes_no_io_errors() {
     let total = all_hold("planned moves", Plan { faults: false, ..EXCLUSIVE }, &[(3, [10, 2_000])]);
     assert!(total["parked"] > 0 && total["refused"] == 0 && total["lost"] == 0, "{total}");
 }

@@ -17,7 +17,7 @@ use super::guard::{Guard, Guards, Listener, Record, Step, Stops};
 use super::policy::{Cleaned, Consequence, Moment};
 use super::settings::{self, GroupSettings, Start};
 
-/// The directory that holds each group's directory of stop records.
+/// The directory that records how to stop each started resource, with one subdirectory per group.
 pub(super) fn directory(folder: &Path) -> PathBuf {
     folder.join("started")
 }

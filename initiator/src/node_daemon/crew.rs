@@ -483,8 +483,8 @@ impl ResourceTask {
         }
         if timeout(limit, process.ended()).await.is_err() {
             process.kill();
-            // A process blocked on an unreachable LUN dies only when its I/O fails, which killing the group
-            // ensures.
+            // A process blocked on an unreachable LUN dies only when its I/O fails. Killing the resource
+            // group makes that I/O fail.
             if timeout(limit, process.ended()).await.is_err() {
                 return Err("it was killed but has not exited".into());
             }

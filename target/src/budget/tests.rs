@@ -37,7 +37,7 @@ fn stalled_sessions_leave_headroom() {
 }
 
 #[test]
-fn hung_lun_spares_other_luns() {
+fn hung_lun_does_not_affect_other_luns() {
     let account = Budget::new(1024 * MIB, 1024).open(64 * MIB);
     let hung: Vec<_> = (0..128).map(|_| account.take(READ, MIB)).collect();
     assert_eq!(hung.iter().filter(|lease| lease.is_granted()).count(), 64);

@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn first_error_shows_until_success() {
+    fn health_reports_first_error_until_io_succeeds() {
         let (health, mut clock) = Clock::new();
         health.observe(Io::Flush, Err(&DiskError::Write(io::Error::other("cable"))));
         health.observe(Io::Flush, Err(&DiskError::Poisoned));

@@ -88,7 +88,7 @@ impl std::fmt::Debug for Configuration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
     pub(crate) targets: BTreeSet<IscsiName>,
-    /// Targets whose `others` was set to `deny`. That is saved even if the file's entries imply it.
+    /// Targets for which the next save must write `others = "deny"`, even if that is the default there.
     pub(crate) denials: BTreeSet<IscsiName>,
     /// Each LUN has its settings, unless it is `same_as` another LUN.
     pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,

@@ -129,8 +129,8 @@ pub(crate) fn open(
     open_file(&as_before(lun, before, &file)?, file, access, parents)
 }
 
-/// Checks that the locked `file` may be served as `lun`. With `break_children`, an image with dependents is
-/// accepted, and the result says whether it has any.
+/// Checks that the locked `file` may be served as `lun`. Returns true if other images depend on it, which
+/// is an error without `break_children`.
 pub(crate) fn admit(
     lun: &LunSpec,
     file: &Arc<HostFile>,

@@ -320,7 +320,7 @@ pub(crate) fn set_read_only(
     // They hold the lock that the new open needs.
     drop((image, file));
     may_reopen(lun, parents, &spec)?;
-    // A failure recurs in `reopen`, which reports it. This shortens the pause.
+    // Flush now, so that `reopen` pauses I/O for less time. It flushes again and reports any error.
     drop(lun.disk.flush());
     reopen(lun, parents, spec)
 }

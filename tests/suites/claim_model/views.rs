@@ -17,7 +17,7 @@ const IDLE: Agreement = Agreement::base(&[1, 1, 0], 1, 2, 0);
 const THREE: Agreement = Agreement::base(&[1, 1, 1], 0, 2, 1);
 
 #[test]
-fn view_agreement_is_safe_and_live() {
+fn view_agreement_is_consistent_and_completes() {
     let mut rows = vec![
         ("two nodes, one coordinator", PAIR),
         ("two nodes, three coordinators", Agreement { coordinators: 3, needed: 2, restarts: 0, ..PAIR }),

@@ -656,7 +656,7 @@ impl World {
 }
 
 #[test]
-fn redirected_io_fails_no_request() {
+fn redirected_io_causes_no_io_errors() {
     let total = hold("redirected requests", "of an owner alone", [20, 15_000], |seed| run(PLAN, seed));
     assert!(["redirected", "returned", "acknowledged"].into_iter().all(|what| total[what] > 0), "{total}");
 }

@@ -314,7 +314,7 @@ fn redirection_survives_helper_and_owner_death() {
 }
 
 #[test]
-fn move_fails_blocked_requests() {
+fn group_move_aborts_blocked_requests() {
     let lab = Lab::relayed("path_wait = \"200ms\"\npath_lost = \"move\"");
     let begun = lab.begun()[0].clone();
     // Imitates a process that is blocked on /dev/nbd0, which the kernel keeps alive until its I/O completes.

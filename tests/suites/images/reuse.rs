@@ -115,7 +115,8 @@ impl BlockFile for IgnoresZeroing {
     }
 }
 
-/// Returns the unwritten bytes of a unit allocated after another was freed, and whether it reused that slot.
+/// Frees an image block and allocates another. Returns the new block's unwritten bytes, and whether the freed
+/// space was reused.
 fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
     let env = TestEnvironment::shared();
     let file: Arc<dyn BlockFile> =

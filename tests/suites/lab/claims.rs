@@ -85,7 +85,7 @@ fn guest_survives_target_restart_and_moves_to_standby() {
 }
 
 #[test]
-fn live_migration_fails_no_request() {
+fn live_migration_causes_no_io_errors() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     if !lab.has_qemu() {
         return;

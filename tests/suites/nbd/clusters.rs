@@ -16,7 +16,7 @@ fn allocate_as_zero(peer: &mut Peer, lba: u64) {
 }
 
 #[test]
-fn zeroing_spares_concurrent_write() {
+fn zeroing_does_not_affect_concurrent_write() {
     if !has_qemu() {
         return;
     }

@@ -527,7 +527,7 @@ fn control_socket_is_private_and_reusable() {
 }
 
 #[test]
-fn control_socket_spares_other_files() {
+fn control_socket_does_not_affect_other_files() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     folder.write("a.raw", [7; 512]);

@@ -90,7 +90,7 @@ fn fence_waits_for_hung_write() {
 }
 
 #[test]
-fn hung_luns_spare_healthy_one() {
+fn hung_luns_do_not_affect_healthy_one() {
     // The number of hung LUNs. With 8 writes each, they have more requests than their device has threads.
     const HUNG: u8 = 70;
     for engine in ENGINES {

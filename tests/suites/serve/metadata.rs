@@ -227,7 +227,7 @@ fn whole_disk_lun_rejects_legacy_claims() {
 }
 
 #[test]
-fn damaged_area_spares_other_commands() {
+fn damaged_area_does_not_affect_other_commands() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     assert_eq!(swap(&mut login(&target, 1), 0, &[0; 512], &record(OWNER)).status, 0);

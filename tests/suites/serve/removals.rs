@@ -47,7 +47,7 @@ fn byte(peer: &mut Peer) -> u8 {
 }
 
 #[test]
-fn slow_removal_spares_other_export() {
+fn slow_removal_does_not_affect_other_export() {
     let folder = Folder::new();
     let shared = format!("{{ same_as = \"{ONE}/0\" }}");
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), &shared);
@@ -115,7 +115,7 @@ fn reload_reports_undrained_sessions() {
 }
 
 #[test]
-fn close_failure_spares_other_images() {
+fn close_failure_does_not_affect_other_images() {
     if !traced_folder::available() {
         return;
     }

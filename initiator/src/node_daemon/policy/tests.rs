@@ -108,7 +108,7 @@ fn all_nodes_choose_the_same_owner() {
 }
 
 #[test]
-fn shared_group_prefers_holders() {
+fn shared_group_stays_on_its_current_nodes() {
     let cluster = cluster("nodes_at_once = 2");
     let table = [
         ("...", "ab"),
@@ -435,7 +435,7 @@ fn only_absent_or_disowned_claims_are_preempted() {
         group.plan(now, &answered);
         assert_eq!(actions(&mut group), Vec::from_iter(expected));
     }
-    // The key's node has left the cluster.
+    // The node that registered the key has left the cluster.
     group.refused(now, &Refusal::Held(held(theirs)));
     group.plan(now, &situation(".-."));
     assert_eq!(actions(&mut group), [Action::Claim { over: Some(theirs) }]);

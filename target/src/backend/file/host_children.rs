@@ -94,7 +94,7 @@ pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     if folder_of(&parent) != folder || parent.metadata().is_ok_and(|found| found.nlink() > 1) {
         let value = folder.as_os_str().as_bytes();
         let name = format!("{CHILD_FOLDER}{:08x}", crc32c::crc32c(value));
-        // Even a refused change would wait for a frozen file system.
+        // Check first: on a frozen file system `setxattr` blocks even if the attribute exists.
         if getxattr(&parent, &name, &mut [0; 0][..]).is_err() {
             let _ = setxattr(&parent, name, value, XattrFlags::CREATE);
         }

@@ -109,7 +109,7 @@ fn file_advice(spec: &ServeSpec) -> String {
     format!("raise the limit of open files to {needed} (LimitNOFILE, --ulimit nofile, ulimit -n)")
 }
 
-/// The lowest of the user's process limit, which does not bind root, and the limits of the process's cgroups.
+/// The lowest thread limit among RLIMIT_NPROC and this process's cgroups. RLIMIT_NPROC does not apply to root.
 fn task_limit() -> Option<u64> {
     let user = getrlimit(Resource::Nproc).current.filter(|_| !getuid().is_root());
     let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();

@@ -46,7 +46,7 @@ fn standby_allows_reservations_and_queries() {
 }
 
 #[test]
-fn unavailable_allows_only_basic_queries() {
+fn unavailable_port_allows_only_basic_queries() {
     let found = passed(AccessState::Unavailable, Asc::TARGET_PORT_IN_UNAVAILABLE_STATE);
     assert_eq!(
         found,

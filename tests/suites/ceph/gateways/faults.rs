@@ -264,7 +264,7 @@ fn fencing_needs_blocklist_and_drain() {
 }
 
 #[test]
-fn moves_and_restarts_fail_no_request() {
+fn moves_and_restarts_cause_no_io_errors() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 3);
     let claim = Arc::new(group.claim(1));

@@ -38,7 +38,7 @@ const CONTROLS: [(&str, Missing); 9] = [
 ];
 
 #[test]
-fn locks_are_safe_and_live() {
+fn locks_are_exclusive_and_eventually_granted() {
     let mut total = Findings::default();
     for (nodes, runs) in [(3, [10, 15_000]), (5, [4, 5_000]), (16, [1, 1_000])] {
         let row = format!("{nodes} nodes");

@@ -31,7 +31,7 @@ pub(super) struct Task {
     /// Blocks still to be written, in order.
     pub(super) left: VecDeque<(usize, u64)>,
     pub(super) begun: bool,
-    /// The blocks when the task began. A flush covers no later write.
+    /// The content of each block when the task began, which is all that a flush makes durable.
     covers: [(u64, u64); BLOCKS],
 }
 

@@ -93,7 +93,7 @@ mod tests {
             }
         }
 
-        /// Milliseconds until the verdict, with a sample every `gap`.
+        /// Milliseconds until the owner is declared dead, with a sample every `gap`.
         fn verdict(&mut self, gap: u64) -> Option<u64> {
             (1..1000).find(|_| self.after(gap)).map(|samples| samples * gap)
         }

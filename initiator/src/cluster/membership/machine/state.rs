@@ -44,8 +44,8 @@ pub struct Proposal {
     pub epoch: u64,
     /// The voting members.
     pub nodes: BTreeSet<NodeId>,
-    /// True if the view exists already and only needs recording; false if it needs the coordinators for
-    /// quorum.
+    /// Whether the view has quorum already. If so, the coordinators only record it; otherwise they break
+    /// the tie.
     pub agreed: bool,
     /// The epoch and voting members of the proposer's last view, which some coordinators may have missed.
     pub last_view: Option<(u64, BTreeSet<NodeId>)>,

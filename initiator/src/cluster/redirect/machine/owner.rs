@@ -205,7 +205,7 @@ impl Owner {
                 self.queue.hold();
                 self.way = Way::None;
             }
-            // The direct path is already back, and the claim aborts the helper's outstanding commands.
+            // No need to finish draining: claiming the LUN directly aborts the other node's commands.
             Way::Draining(_) => self.claim_directly(),
             _ => {}
         }

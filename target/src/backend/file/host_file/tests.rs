@@ -79,7 +79,7 @@ fn next_data_skips_holes() {
 }
 
 #[test]
-fn cached_read_is_correct_or_declines() {
+fn cached_read_returns_correct_data_or_a_miss() {
     let folder = folder();
     let file = HostFile::create_new(&folder.path().join("f")).unwrap();
     file.write_all_at(&[9; 8192], 0).unwrap();
