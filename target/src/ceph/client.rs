@@ -150,7 +150,7 @@ impl Client {
         let opened =
             with_timeout(move || Ok(cluster.connect()?.open_pool(&pool, &namespace))).map_err(refused)?;
         let io = opened.map_err(|errno| match errno.0 {
-            libc::ENOENT => CephError::new(format!(
+            libc::ENOENT => CephError::not_found(format!(
                 "the Ceph pool {:?} does not exist; `ceph osd pool ls` lists the pools",
                 name.pool
             )),

@@ -22,7 +22,11 @@ impl CephError {
         Self { message: message.into(), errno: None }
     }
 
-    /// Whether the object, attribute, image or snapshot does not exist.
+    pub(super) fn not_found(message: String) -> Self {
+        Self { message, errno: Some(Errno(libc::ENOENT)) }
+    }
+
+    /// Whether the pool, object, attribute, image or snapshot does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         self.errno == Some(Errno(libc::ENOENT))
     }

@@ -203,6 +203,7 @@ impl Host for Arc<Shared> {
 
     async fn close_image(&self, link: &Arc<Link>) {
         image::close(self, link);
+        link.may_write.fetch_and(link.lost.is_cancelled(), Ordering::SeqCst);
     }
 
     async fn image_size(&self) -> Result<Option<u64>> {

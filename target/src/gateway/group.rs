@@ -6,7 +6,8 @@
 //! it.
 //!
 //! The object `lunkeep.founded.NAME` shows that a missing configuration was lost. Otherwise the next gateway to
-//! start would store its own outdated file, and admit initiators that were revoked since.
+//! start would store its own outdated file, and admit initiators that were revoked since. It also lists the LUNs
+//! of each version until no gateway can write to them under that version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,10 +27,18 @@ const LEN_MAX: usize = 8 << 20;
 const READ_ATTEMPTS_MAX: u32 = 3;
 const VERSION: &str = "version";
 const REPORT_PREFIX: &str = "gateway.";
-const REMOVAL_PREFIX: &str = "removed.";
+const LUNS_PREFIX: &str = "luns.";
 
 /// A LUN by its target, number and image.
 pub(crate) type LunPlace = (String, u16, String);
+
+/// The LUNs of one version, in the attribute `luns.VERSION.RANDOM`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LunList {
+    pub(crate) luns: BTreeSet<LunPlace>,
+    /// The version comes from `group restore`, so the reports of paused gateways may have been lost.
+    pub(crate) restored: bool,
+}
 
 /// One version of the configuration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -164,8 +173,10 @@ impl GroupStore {
         current: &Revision,
         text: String,
         secrets: Option<Zeroizing<String>>,
+        luns: BTreeSet<LunPlace>,
         force: bool,
     ) -> Result<Option<u64>> {
+        self.list_luns(current.version + 1, &LunList { luns, restored: false })?;
         self.store(current, current.version + 1, (text, secrets), force)
     }
 
@@ -175,13 +186,16 @@ impl GroupStore {
         readable: Option<Revision>,
         text: String,
         secrets: Option<Zeroizing<String>>,
+        luns: BTreeSet<LunPlace>,
     ) -> Result<Option<u64>> {
         let current = Revision { version: self.poll()?.0, ..readable.unwrap_or_default() };
         if current.version == 0 {
             self.client.remove(&self.object())?;
         }
         // Running gateways notice only a version that they have not applied.
-        self.store(&current, current.version.max(self.marked_version()? + 1) + 1, (text, secrets), false)
+        let version = current.version.max(self.marked_version()? + 1) + 1;
+        self.list_luns(version, &LunList { luns, restored: true })?;
+        self.store(&current, version, (text, secrets), false)
     }
 
     fn store(
@@ -231,25 +245,27 @@ impl GroupStore {
         Ok((version_in(&attributes), attributes.iter().filter_map(report).collect()))
     }
 
-    /// Records the LUNs that `version` is about to remove. If that change does not complete, a later one must
-    /// still fence the gateways that had them open.
-    pub(crate) fn begin_removal(&self, version: u64, gateway: &str, luns: &BTreeSet<LunPlace>) -> Result<()> {
-        let json = serde_json::to_vec(luns).map_err(refused)?;
-        Ok(self.client.set_xattr(&self.object(), &format!("{REMOVAL_PREFIX}{version}.{gateway}"), &json)?)
+    fn list_luns(&self, version: u64, list: &LunList) -> Result<()> {
+        // Several gateways may try to store this version.
+        let name = format!("{LUNS_PREFIX}{version}.{:08x}", getrandom::u32().map_err(refused)?);
+        Ok(self.client.set_xattr(&self.marker(), &name, &serde_json::to_vec(list).map_err(refused)?)?)
     }
 
-    /// The incomplete removals up to `version`, by the name that [`Self::end_removal`] takes.
-    pub(crate) fn removals(&self, version: u64) -> Result<BTreeMap<String, Vec<LunPlace>>> {
-        let removal = |(name, json): (String, Vec<u8>)| {
-            let own: u64 = name.strip_prefix(REMOVAL_PREFIX)?.split('.').next()?.parse().ok()?;
-            (own <= version).then_some((name, serde_json::from_slice(&json).ok()?))
+    /// The lists that remain, by version and attribute.
+    pub(crate) fn lun_lists(&self) -> Result<BTreeMap<(u64, String), LunList>> {
+        let list = |(name, json): (String, Vec<u8>)| {
+            let version = name.strip_prefix(LUNS_PREFIX)?.split('.').next()?.parse().ok()?;
+            Some(((version, name), serde_json::from_slice(&json).ok()?))
         };
-        Ok(self.client.xattrs(&self.object())?.into_iter().filter_map(removal).collect())
+        match self.client.xattrs(&self.marker()) {
+            Err(error) if error.is_not_found() => Ok(BTreeMap::new()),
+            attributes => Ok(attributes?.into_iter().filter_map(list).collect()),
+        }
     }
 
-    /// A record that stays is only checked again.
-    pub(crate) fn end_removal(&self, name: &str) {
-        drop(self.client.remove_xattr(&self.object(), name));
+    /// Ignores errors: a list that stays is only checked again.
+    pub(crate) fn remove_lun_list(&self, attribute: &str) {
+        drop(self.client.remove_xattr(&self.marker(), attribute));
     }
 
     /// Must follow a poll that found a version: it would create the object.

@@ -23,6 +23,7 @@ pub(super) fn check(shared: &Shared, link: &Link, block_len: u32) -> Result<()> 
 pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<()> {
     let (config, client) = (&shared.config, &link.object.client);
     link.has_owned.store(true, Ordering::SeqCst);
+    link.may_write.store(true, Ordering::SeqCst);
     let image = client.attach_image(&shared.image_id, state.block_len, config.read_only)?;
     if !config.read_only {
         recovery::record_owner(client, &shared.image_id)?;

@@ -39,6 +39,7 @@ pub(super) fn join(
         id,
         data_pool,
         has_owned: false.into(),
+        may_write: false.into(),
         enforced: 0.into(),
         lost: Default::default(),
     };

@@ -140,6 +140,8 @@ pub(super) struct Link {
     pub(super) data_pool: DataPool,
     /// Whether this client has opened the image as the owner.
     pub(super) has_owned: AtomicBool,
+    /// Set from the opening of the image until all its requests have drained.
+    pub(super) may_write: AtomicBool,
     pub(super) enforced: AtomicU64,
     /// See [`Member::is_lost`].
     pub(super) lost: CancellationToken,

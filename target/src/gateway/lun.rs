@@ -151,9 +151,12 @@ impl GatewayLun {
     pub(crate) fn has_abandoned_writes(&self) -> bool {
         let is_leaving = self.shared.local.leaving.load(Ordering::SeqCst);
         let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
-            link.has_owned.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
+            link.may_write.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
         });
-        is_ending || lock(&self.shared.former_clients).values().any(FormerClient::may_write)
+        // A client that the state no longer lists has been blocklisted.
+        let (state, former) = (self.shared.state(), lock(&self.shared.former_clients));
+        let listed = state.instances().map(|(_, instance)| &instance.address).chain(&state.to_blocklist);
+        is_ending || listed.filter_map(|address| former.get(address)).any(FormerClient::may_write)
     }
 
     /// Whether this server has just created the image.

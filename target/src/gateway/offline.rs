@@ -189,8 +189,8 @@ fn blocklist(object: StateObject, state: &State) -> Result<()> {
         return Ok(());
     }
     let data_pool = object.client.attach_image(id, 512, true)?.data_pool();
-    let (name, has_owned, lost) = Default::default();
-    let outsider = Link { object, name, id: 0, data_pool, has_owned, enforced: 0.into(), lost };
+    let (name, has_owned, may_write, enforced, lost) = Default::default();
+    let outsider = Link { object, name, id: 0, data_pool, has_owned, may_write, enforced, lost };
     run_blocking(protocol::blocklist(&outsider, state, |_| None))?;
     let done = outsider.object.update(|now| {
         now.to_blocklist.retain(|address| !state.to_blocklist.contains(address));

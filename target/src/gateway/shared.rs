@@ -29,16 +29,23 @@ pub(super) struct FormerClient {
     /// How long after the shutdown its writes can still arrive.
     linger: Duration,
     closed_at: Option<Instant>,
+    /// It was lost before its requests had drained.
+    had_requests: bool,
 }
 
 impl FormerClient {
     pub(super) fn of(link: &Link) -> Self {
         let linger = if link.has_owned.load(Ordering::SeqCst) { WRITE_LINGER } else { Duration::ZERO };
-        Self { shutdown: link.object.client.shutdown(), linger, closed_at: None }
+        Self {
+            shutdown: link.object.client.shutdown(),
+            linger,
+            closed_at: None,
+            had_requests: link.may_write.load(Ordering::SeqCst),
+        }
     }
 
     pub(super) fn may_write(&self) -> bool {
-        !self.linger.is_zero() && !self.shutdown.is_finished()
+        self.had_requests && !self.shutdown.is_finished()
     }
 
     /// The time for which its writes can still arrive, once it has shut down.

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::changes::{self, Scope};
-use super::membership::{Group, POLL, blocking, lock, settings_of, stored_of};
+use super::membership::{Group, POLL, blocking, lock, luns_of, settings_of, stored_of};
 use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
@@ -263,7 +263,7 @@ impl Manager {
                 self.publish(group, current, &shared, force).await?
             };
             lock(&group.own)[1] = shared;
-            report.notes.extend(self.await_gateways(group, version, &stored).await?);
+            report.notes.extend(self.await_gateways(group, version).await?);
             report.done = true;
         }
         Ok(report)
@@ -277,30 +277,23 @@ impl Manager {
         force: bool,
     ) -> Result<u64, Refusal> {
         // Parse the new configuration first, since every gateway must be able to start with it.
-        let kept = luns_of(new)?;
+        new.parse().map_err(Refusal::conflict)?;
         self.restrict_luns(group).await?;
-        let removed = &luns_of(&stored_of(&current)?)? - &kept;
-        if !removed.is_empty() {
-            let (version, gateway) = (current.version + 1, group.gateway.clone());
-            group.call(move |store| store.begin_removal(version, &gateway, &removed)).await?;
-        }
         let version = group.publish(current, new, force).await?;
         version
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Whether the gateways that are `down` can no longer write to the LUNs of `before`, and no gateway to those
-    /// that were removed up to `version`. The coordinators see to the LUNs that are served here.
-    async fn are_shut_out(
-        &self,
-        down: BTreeSet<String>,
-        version: u64,
-        before: &Stored,
-    ) -> Result<bool, Refusal> {
+    /// Whether no gateway can write under a version before `version`, which all have applied that are not `down`.
+    /// The coordinators see to the LUNs that are served here.
+    async fn are_shut_out(&self, down: BTreeSet<String>, version: u64) -> Result<bool, Refusal> {
         let group = self.own_group()?;
-        let removals = group.call(move |store| store.removals(version)).await?;
-        let mut luns = if down.is_empty() { BTreeSet::new() } else { luns_of(before)? };
-        luns.extend(removals.values().flatten().cloned());
+        let mut lists = group.call(GroupStore::lun_lists).await?;
+        lists.retain(|(own, _), _| *own <= version);
+        let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
+        let current = luns_of(&self.configuration.current());
+        let have_all_reported = down.is_empty() && !lists.values().any(|list| list.restored);
+        let mut luns = if have_all_reported { &listed - &current } else { &listed | &current };
         for (at, lun) in self.inventoried() {
             if gateway_of(&lun).is_some_and(GatewayLun::is_fencing) {
                 return Ok(false);
@@ -322,20 +315,15 @@ impl Manager {
             .call(move |store| {
                 let results = parallel_map(luns.into_iter().collect(), shut_out);
                 let is_done = !results.into_iter().collect::<Result<Vec<_>, _>>()?.contains(&false);
-                removals.keys().filter(|_| is_done).for_each(|name| store.end_removal(name));
+                let earlier = lists.keys().filter(|(own, _)| is_done && *own < version);
+                earlier.for_each(|(_, attribute)| store.remove_lun_list(attribute));
                 Ok(is_done)
             })
             .await
     }
 
-    /// Waits until the gateways that are up have applied `version`, which follows `before`. Returns a note for each
-    /// other gateway.
-    async fn await_gateways(
-        &self,
-        group: &Group,
-        version: u64,
-        before: &Stored,
-    ) -> Result<Vec<String>, Refusal> {
+    /// Waits until the gateways that are up have applied `version`. Returns a note for each other gateway.
+    async fn await_gateways(&self, group: &Group, version: u64) -> Result<Vec<String>, Refusal> {
         let incomplete = |causes: String| Refusal::failed(format!("version {version} {STORED}: {causes}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
         let ((_, mut last), since) = (poll().await?, Instant::now());
@@ -357,8 +345,7 @@ impl Manager {
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the answer.
                 let names = down.iter().map(|(name, _)| (*name).clone()).collect();
-                let is_done =
-                    if version == 0 { Ok(true) } else { self.are_shut_out(names, version, before).await };
+                let is_done = self.are_shut_out(names, version).await;
                 if !matches!(is_done, Ok(true)) {
                     if since.elapsed() > APPLY_TIMEOUT {
                         let cause =
@@ -411,13 +398,13 @@ impl Manager {
             .changes
             .begin(changes.iter().map(Temporary::scope).chain([Scope::Configuration]).collect())?;
         refuse_outdated(group, &current)?;
-        let (before, mut new) = (stored_of(&current)?, self.configuration.current());
+        let mut new = self.configuration.current();
         changes.iter().try_for_each(|change| self.record(change, &mut new))?;
         let version =
             self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
         changes.iter().for_each(|change| self.adopt(change, &new));
         drop(under_way);
-        let notes = self.await_gateways(group, version, &before).await?;
+        let notes = self.await_gateways(group, version).await?;
         Ok((changes.iter().map(ToString::to_string).collect(), notes))
     }
 
@@ -450,8 +437,7 @@ impl Manager {
         let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
         refuse_outdated(group, &current)?;
-        let (before, mut new, mut version) =
-            (stored_of(&current)?, self.configuration.current(), current.version);
+        let (mut new, mut version) = (self.configuration.current(), current.version);
         let old = new.access(Some(name));
         let old =
             old.ok_or_else(|| Refusal::conflict(format!("the group has no target {name}; see `ctl save`")))?;
@@ -461,14 +447,14 @@ impl Manager {
                 self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
         }
         drop(locks);
-        self.await_gateways(group, version, &before).await
+        self.await_gateways(group, version).await
     }
 
     /// Fails unless the group's latest version is in force on every gateway.
     pub(super) async fn await_group(&self) -> Result<(), Refusal> {
         let Some(group) = &self.configuration.group else { return Ok(()) };
         let current = group.call(GroupStore::read).await?;
-        self.await_gateways(group, current.version, &stored_of(&current)?).await.map(drop)
+        self.await_gateways(group, current.version).await.map(drop)
     }
 
     /// Writes a temporary change into `spec`.
@@ -521,23 +507,6 @@ impl Manager {
         let limits = self.server.io_status(&lun.target, lun.number)?.limits;
         Ok(LunSource::Image(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..image }))
     }
-}
-
-fn luns_of(stored: &Stored) -> Result<BTreeSet<LunPlace>, Refusal> {
-    let mut luns = BTreeSet::new();
-    // A new group has no text to parse.
-    if stored.text.is_empty() {
-        return Ok(luns);
-    }
-    for target in stored.parse().map_err(Refusal::conflict)?.targets {
-        let Some(name) = &target.name else { continue };
-        luns.extend(
-            target
-                .images()
-                .map(|(number, image)| (name.to_string(), number, image.path.to_string_lossy().into())),
-        );
-    }
-    Ok(luns)
 }
 
 fn refuse_outdated(group: &Group, current: &Revision) -> Result<(), Refusal> {

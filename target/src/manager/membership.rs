@@ -1,5 +1,6 @@
 //! This server's access to the configuration of its [group](super::group).
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::refusal::Refusal;
 use crate::ceph::ClientConfig;
 use crate::gateway::GatewayError;
-use crate::gateway::group::{GroupStore, Report, Revision};
+use crate::gateway::group::{GroupStore, LunPlace, Report, Revision};
 use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
@@ -55,6 +56,17 @@ pub(super) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Resu
     spec.ceph.has_changed = version > 1;
     spec.check_rbd().map_err(Refusal::conflict)?;
     Ok(spec)
+}
+
+pub(super) fn luns_of(spec: &ServeSpec) -> BTreeSet<LunPlace> {
+    let mut luns = BTreeSet::new();
+    for target in &spec.targets {
+        let Some(name) = &target.name else { continue };
+        for (number, image) in target.images() {
+            luns.insert((name.to_string(), number, image.path.to_string_lossy().into()));
+        }
+    }
+    luns
 }
 
 fn has_shared_part(spec: &ServeSpec) -> bool {
@@ -129,7 +141,7 @@ impl Group {
         // Running gateways would remove the old LUNs, and then refuse the new ones.
         spec.ceph = CephSpec { client, gateway: Some(String::new()), group: Some(name), has_changed: true };
         spec.targets.iter().try_for_each(|target| check_numbers(&spec, target))?;
-        let version = store.restore(current, new.text.clone(), new.encoded_secrets());
+        let version = store.restore(current, new.text.clone(), new.encoded_secrets(), luns_of(&spec));
         version
             .map_err(|error| error.to_string())?
             .ok_or_else(|| "another change to the group came first".into())
@@ -161,7 +173,8 @@ impl Group {
         force: bool,
     ) -> Result<Option<u64>, Refusal> {
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
-        self.call(move |store| store.publish(&current, text, secrets, force)).await
+        let luns = luns_of(&new.parse().map_err(Refusal::conflict)?);
+        self.call(move |store| store.publish(&current, text, secrets, luns, force)).await
     }
 
     /// The settings for a reload of this server's own `file`. An edit of its shared part is refused, since

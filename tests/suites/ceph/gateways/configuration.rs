@@ -592,16 +592,46 @@ fn removal_is_incomplete_while_a_write_can_land() {
     peer.send(&write);
 
     assert!(site.ctl("a", &["--save", "lun", "remove", "0"]).expect_failure().contains("has not completed"));
-    let record =
-        || site.pool.run("rados", &["-p", site.pool.name(), "getxattr", "lunkeep.group.site", "removed.2.a"]);
-    assert_eq!(record().expect_success().trim(), format!(r#"[["{}",0,"rbd:{image}"]]"#, iqn_of(&site.pool)));
     for _ in 0..2 {
         assert!(site.ctl("a", &["access", "revoke", TWO]).expect_failure().contains("gateway b: "));
     }
     b.daemon().signal(Signal::STOP);
     site.ctl("a", &["access", "revoke", ONE]).expect_success();
     assert!(site.pool.ceph(&["osd", "blocklist", "ls"]).contains(&client));
-    record().expect_failure();
+}
+
+#[test]
+fn paused_owner_is_blocklisted_for_a_lun_that_a_restore_has_dropped() {
+    let Some(site) = Site::new() else { return };
+    let text = site.target(&initiators(&[ONE, TWO]));
+    let (a, mut b) = (site.start("a", &text), site.start("b", ""));
+    site.ctl("a", &["gateway", "move", "0", "b"]).expect_success();
+    let client = client_of(&site, "b");
+    let rados = |words: &[&str]| {
+        site.pool.run("rados", &[&["-p", site.pool.name()], words].concat()).expect_success()
+    };
+    let lists = || {
+        let names = rados(&["listxattr", "lunkeep.founded.site"]);
+        Vec::from_iter(names.lines().filter(|name| name.starts_with("luns.")).map(String::from))
+    };
+    let stored =
+        format!(r#"{{"luns":[["{}",0,"{}"]],"restored":false}}"#, iqn_of(&site.pool), site.pool.image("d0"));
+    assert_eq!(rados(&["getxattr", "lunkeep.founded.site", &lists()[0]]).trim(), stored);
+    a.stop();
+    b.daemon().signal(Signal::STOP);
+    rados(&["rm", "lunkeep.group.site"]);
+
+    // A pool that does not exist must not hold up the change.
+    let other = "lun = [{ number = 1, path = 'rbd:missing/d1', optional = true }]";
+    let text = text.replace(text.lines().find(|line| line.starts_with("lun")).unwrap(), other);
+    let file = site.folder.write("restored.toml", site.group() + &text);
+    PROGRAMS
+        .target(["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()])
+        .expect_success();
+    let _a = site.start("a", "");
+    site.ctl("a", &["access", "revoke", TWO]).expect_success();
+    assert!(site.pool.ceph(&["osd", "blocklist", "ls"]).contains(&client));
+    assert_eq!(lists().len(), 1);
 }
 
 #[test]
