@@ -182,7 +182,8 @@ impl Connection {
         while let Some(disturbance) = link.disturbed.now() {
             let Disturbance::Silent(until) = disturbance else { return Err(ConnectionError::Cut) };
             tokio::select! {
-                () = link.cancel.cancelled() => break,
+                // A command that was read just after the freeze began must not run now.
+                () = link.cancel.cancelled() => return Ok(()),
                 () = link.wake.notified() => {}
                 () = tokio::time::sleep_until(until.into()) => {}
             }
