@@ -260,11 +260,7 @@ impl Manager {
         let groups = self.inventory().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
             self.keep_ports(target, &groups, [&lun])?;
-            lun.keep_number(target, number);
-            // `tgtd` has its own index.
-            if self.fallback_state.is_none() {
-                designator::record(&lun, &lun.properties().identity)?;
-            }
+            self.record_export(target, number, &lun)?;
             let mut luns = self.served_luns(target);
             luns.insert(number, lun.clone());
             self.read_known_disks(target, &luns).await;
@@ -290,6 +286,21 @@ impl Manager {
                 Err(refusal)
             }
         }
+    }
+
+    /// Records the number and the chosen designator under which `lun` is about to be served.
+    pub(super) fn record_export(
+        &self,
+        target: &IscsiName,
+        number: u16,
+        lun: &PreparedLun,
+    ) -> Result<(), Refusal> {
+        lun.keep_number(target, number);
+        // `tgtd` has its own index.
+        if self.fallback_state.is_none() {
+            designator::record(lun, &lun.properties().identity)?;
+        }
+        Ok(())
     }
 
     /// Under `tgtd`, initiators know a LUN by its numbers and not by its stored identity. So its registrations are

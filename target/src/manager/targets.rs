@@ -196,8 +196,8 @@ impl Manager {
     ) -> Result<(), Refusal> {
         target.luns = opened.iter().map(|(number, lun)| (*number, lun.lun().clone())).collect();
         let name = target.name.clone();
-        target.luns.iter().for_each(|(number, lun)| drop(lun.keep_number(&name, *number)));
         let adding = async {
+            target.luns.iter().try_for_each(|(number, lun)| self.record_export(&name, *number, lun))?;
             self.read_known_disks(&name, &target.luns).await;
             self.record_active(&name, &target.access, target.luns.clone()).await?;
             let _one_at_a_time = self.additions.lock().await;

@@ -181,6 +181,19 @@ fn raw_format_ignores_name_and_content() {
 }
 
 #[test]
+fn naa_is_recorded_for_added_luns_and_targets() {
+    let folder = Folder::new();
+    let target = Target::configured(PROGRAMS, &configure(&folder, &[lun("a.raw", "")]), &[]);
+    for (command, naa) in
+        [("lun add", "5000000000000001"), ("target add iqn.2026-11.org.example:u --disk", NAA)]
+    {
+        let disk = folder.name(&format!("{naa}.raw,size=1M,naa={naa}"));
+        ctl(&target, &Vec::from_iter(command.split(' ').chain([&*disk])));
+        assert!(folder.file(&format!("{naa}.raw.lunkeep/naa-{naa}")).exists(), "{command}");
+    }
+}
+
+#[test]
 fn converted_image_needs_the_reservations_of_its_naa() {
     for has_state in [false, true] {
         let folder = Folder::new();
