@@ -284,8 +284,8 @@ impl Manager {
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Whether no gateway can write under a version before `version`, which all have applied that are not `down`.
-    /// The coordinators see to the LUNs that are served here.
+    /// Whether every gateway that could still write under an earlier version is blocklisted. All gateways except
+    /// those that are `down` have applied `version`. LUNs served here are fenced by their coordinators.
     async fn are_shut_out(&self, down: BTreeSet<String>, version: u64) -> Result<bool, Refusal> {
         let group = self.own_group()?;
         let mut lists = group.call(GroupStore::lun_lists).await?;

@@ -396,8 +396,7 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
 /// Records the links between directories in the open chain of `image`, which may have been moved or copied, or
 /// made by another program. A failure does not keep the image from being served.
 pub(super) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskFormat, parents: &ParentFolders) {
-    let files = std::iter::successors(Some(image.clone()), |child| parents.files.of(child.key().ok()?));
-    let paths: Vec<_> = files.take(depth).map(|file| real_name(file.path())).collect();
+    let paths: Vec<_> = parents.files.chain(image, depth).iter().map(|file| real_name(file.path())).collect();
     for (child, parent) in paths.iter().zip(paths.iter().skip(1)) {
         if folder_of(child) == folder_of(parent) {
             continue;

@@ -161,8 +161,7 @@ impl PreparedLun {
     /// The open files of the image and its parents, the nearest first. Does not block.
     pub(crate) fn files(&self, parents: &ParentFolders) -> Vec<Arc<HostFile>> {
         let file = self.image().file.clone();
-        let files = std::iter::successors(file, |file| parents.files.of(file.key().ok()?));
-        files.take(self.disk.chain_depth()).collect()
+        file.map(|file| parents.files.chain(&file, self.disk.chain_depth())).unwrap_or_default()
     }
 
     /// Device and inode of the current image, unless it is closed.

@@ -29,8 +29,8 @@ pub(super) struct Rules {
     pub(super) names: Vec<String>,
     pub(super) incoming: Vec<Account>,
     pub(super) outgoing: Option<Account>,
-    /// Its only incoming account was refused. It admits nobody, since a caller that ignores errors would
-    /// otherwise leave it open without CHAP.
+    /// `tgtd` rejected the target's only incoming account. The target then denies all logins, so that a script
+    /// that ignores the error does not expose it without CHAP.
     pub(super) lacks_account: bool,
 }
 

@@ -224,21 +224,21 @@ fn shell_word(word: &str) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
-/// The network that an `initiator-address` admits. tgt accepts any text, and some admit nobody.
+/// The network that an `initiator-address` admits. tgt accepts any text, and some values match no initiator.
 fn network(text: &str) -> Result<String, String> {
     let plain = text.replace(['[', ']'], "");
-    let nobody = |advice: &dyn std::fmt::Display| {
-        Err(format!("{text:?} admits nobody in tgt; remove it, or write {advice}"))
+    let unmatched = |advice: &dyn std::fmt::Display| {
+        Err(format!("{text:?} matches no initiator in tgt; remove it, or write {advice}"))
     };
     if let Ok(address) = plain.parse::<IpAddr>() {
         let canonical = address.to_canonical();
-        return if canonical == address { Ok(address.to_string()) } else { nobody(&canonical) };
+        return if canonical == address { Ok(address.to_string()) } else { unmatched(&canonical) };
     }
     match plain.parse::<IpNet>() {
-        Err(_) => nobody(&"one numeric address or network on each line"),
-        Ok(net) if net.prefix_len() == net.max_prefix_len() => nobody(&net.addr()),
-        Ok(IpNet::V4(net)) if net.prefix_len() == 0 => nobody(&"ALL"),
-        Ok(IpNet::V4(net)) if net != net.trunc() => nobody(&net.trunc()),
+        Err(_) => unmatched(&"one numeric address or network on each line"),
+        Ok(net) if net.prefix_len() == net.max_prefix_len() => unmatched(&net.addr()),
+        Ok(IpNet::V4(net)) if net.prefix_len() == 0 => unmatched(&"ALL"),
+        Ok(IpNet::V4(net)) if net != net.trunc() => unmatched(&net.trunc()),
         Ok(net) => Ok(net.trunc().to_string()),
     }
 }
