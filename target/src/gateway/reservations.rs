@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::error::{GatewayError, Result};
 use super::link::Link;
@@ -143,6 +144,10 @@ impl LunStateStore for Store {
         link.and_then(|link| run_blocking(wait_for_record(&*link, notice.ticket.0)))
             .map(|()| Vec::new())
             .map_err(|error| self.failed(notice.ticket.0, &error))
+    }
+
+    fn enforced(&self) -> Option<SwapTicket> {
+        Some(SwapTicket(self.shared.link().map_or(0, |link| link.enforced.load(Ordering::SeqCst))))
     }
 
     fn publish_abort(&self, abort: Abort) -> std::result::Result<(), LunStateError> {

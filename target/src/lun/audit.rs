@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use tokio::sync::oneshot;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::backend::pool::Pool;
@@ -36,6 +36,8 @@ struct Backlog {
     dropped: u64,
     /// Since when the writer has had entries. `None` while it is not running.
     since: Option<Instant>,
+    /// A channel that closes when the last entry is written, and the deadline for that.
+    last: Option<(watch::Receiver<()>, Instant)>,
 }
 
 #[derive(Debug)]
@@ -43,7 +45,7 @@ struct Entry {
     time: SystemTime,
     event: ReservationEvent,
     outcome: Result<(), FenceFailure>,
-    _written: oneshot::Sender<()>,
+    _writing: watch::Sender<()>,
 }
 
 impl Audit {
@@ -51,26 +53,28 @@ impl Audit {
         Arc::new(Self { trail, lun, pool: Pool::for_status(storage), backlog: Mutex::default() })
     }
 
-    /// Queues an entry, and waits briefly for it to be written. The wait counts from the start of the backlog,
-    /// so a hung file delays commands only once.
-    pub(crate) async fn append(self: &Arc<Self>, event: ReservationEvent, outcome: Result<(), FenceFailure>) {
-        let (writing, written) = oneshot::channel();
-        let since = self.push(Entry { time: SystemTime::now(), event, outcome, _written: writing });
-        let _ = timeout_at(since + if outcome.is_ok() { WAIT } else { WAIT_AFTER_FAILURE }, written).await;
-    }
-
-    fn push(self: &Arc<Self>, entry: Entry) -> Instant {
+    /// Queues an entry.
+    pub(crate) fn append(self: &Arc<Self>, event: ReservationEvent, outcome: Result<(), FenceFailure>) {
+        let (writing, written) = watch::channel(());
         let mut backlog = self.lock();
         if backlog.entries.len() < BACKLOG_MAX {
-            backlog.entries.push_back(entry);
+            backlog.entries.push_back(Entry { time: SystemTime::now(), event, outcome, _writing: writing });
         } else {
             backlog.dropped += 1;
         }
-        *backlog.since.get_or_insert_with(|| {
+        let since = *backlog.since.get_or_insert_with(|| {
             let audit = self.clone();
             self.pool.spawn(move || audit.write_backlog());
             Instant::now()
-        })
+        });
+        backlog.last = Some((written, since + if outcome.is_ok() { WAIT } else { WAIT_AFTER_FAILURE }));
+    }
+
+    /// Waits briefly for the queued entries to be written. The wait counts from the start of the backlog, so a
+    /// hung file delays commands only once.
+    pub(crate) async fn written(&self) {
+        let Some((mut written, deadline)) = self.lock().last.clone() else { return };
+        let _ = timeout_at(deadline, written.changed()).await;
     }
 
     fn write_backlog(&self) {

@@ -25,6 +25,7 @@ mod notices;
 mod operations;
 mod range_lock;
 pub(crate) mod record_keeper;
+pub(crate) mod reports;
 pub(crate) mod request;
 pub(crate) mod reservations;
 pub(crate) mod throttle;

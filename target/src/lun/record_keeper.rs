@@ -1,20 +1,19 @@
-//! Persists the reservation record of a logical unit, and reports each change to the log, the event stream
-//! and the audit trail.
+//! Persists the reservation record of a logical unit.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::audit::Audit;
 use super::config::ReservationConfig;
 use super::notices::Notices;
-use crate::device::reservation::{Holder, Record};
+use super::reports::Reports;
+use crate::device::reservation::Record;
 use crate::device::{AccessState, FenceFailure, Followed, ReservationEvent, TaskId};
 use crate::image::Storage;
 use crate::store::{LunStateError, Notice, SwapTicket};
-use crate::telemetry::events::{Event, EventKind, Events};
+use crate::telemetry::events::Events;
 
 /// Minimum time allowed for writing a record, even if the drain has used up `drain_timeout`.
 const RECORD_TIME_MIN: Duration = Duration::from_secs(1);
@@ -25,8 +24,7 @@ pub(crate) struct RecordKeeper {
     pub(super) config: ReservationConfig,
     /// The logical unit's name in messages.
     pub(super) place: String,
-    events: Arc<Events>,
-    audit: Option<Arc<Audit>>,
+    pub(crate) reports: Arc<Reports>,
     /// The record in the store, with its version. Never locked during I/O.
     stored: Mutex<(SwapTicket, Record)>,
     pub(super) notices: Notices,
@@ -45,9 +43,9 @@ impl RecordKeeper {
         events: Arc<Events>,
         storage: Storage,
     ) -> Self {
-        let audit = config.audit.clone().map(|trail| Audit::new(trail, place.clone(), storage));
+        let reports = Reports::new(&config, place.clone(), events, storage);
         let (stored, notices, fence, writes) = Default::default();
-        Self { config, place, events, audit, stored, notices, fence, writes, retired: AtomicBool::new(false) }
+        Self { config, place, reports, stored, notices, fence, writes, retired: AtomicBool::new(false) }
     }
 
     /// Loads the record. A damaged record counts as lost: the unit refuses medium access until an initiator
@@ -59,6 +57,8 @@ impl RecordKeeper {
         match self.config.store.load() {
             Ok((record, ticket)) => {
                 *self.stored() = (ticket, record.clone());
+                // Its last change may be unfinished, and no earlier record is known.
+                self.reports.show_until(ticket, Arc::new(record.clone()));
                 Ok(record)
             }
             Err(LunStateError::Damaged { error, ticket }) => {
@@ -200,15 +200,6 @@ impl RecordKeeper {
         let stored = self.stored().clone();
         self.persist(stored, &record, change, timing, written)
     }
-
-    /// Reports a change to the log, the event stream and the audit trail. Waits briefly for the last.
-    pub(super) async fn report(&self, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
-        log_change(&self.place, event, outcome);
-        self.events.add(to_event(&self.place, event, outcome));
-        if let Some(audit) = &self.audit {
-            audit.append(event.clone(), outcome).await;
-        }
-    }
 }
 
 /// Set once, by the writer or by its timer. Whichever is first completes the command.
@@ -218,54 +209,6 @@ pub(super) type Timing = OnceLock<Arrival>;
 pub(super) enum Arrival {
     InTime,
     Overdue,
-}
-
-/// Builds the event for a reservation change.
-fn to_event(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
-    let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
-    let mut text = event.action.to_owned();
-    if !removed.is_empty() {
-        text.push_str(&format!(", out are {}", removed.join(" ")));
-    }
-    if event.aborted > 0 {
-        text.push_str(&format!(", aborted commands {}", event.aborted));
-    }
-    if outcome.is_err() {
-        text.push_str(", which failed");
-    }
-    let holder = event.record.reservation.as_ref().map(|reservation| match &reservation.holder {
-        Holder::AllRegistrants => "all registrants".into(),
-        Holder::One(nexus) => nexus.initiator.to_string(),
-    });
-    Event {
-        number: 0,
-        time: SystemTime::now(),
-        kind: EventKind::Reservation,
-        initiator: event.nexus.initiator.to_string(),
-        subject: lun.to_owned(),
-        text,
-        holder: outcome.is_ok().then_some(holder),
-    }
-}
-
-pub(super) fn log_change(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
-    let removed: Vec<String> =
-        event.removed.iter().map(|(nexus, key)| format!("{} {key}", nexus.initiator)).collect();
-    tracing::info!(
-        target: "lunkeep::reservations",
-        lun,
-        action = event.action,
-        initiator = %event.nexus.initiator,
-        port = %event.nexus.target,
-        key = %event.key,
-        service_action_key = %event.service_action_key,
-        ?removed,
-        aborted = event.aborted,
-        generation = event.record.generation,
-        reservation = ?event.record.reservation.as_ref().map(|reservation| reservation.kind),
-        failure = ?outcome.err(),
-        "reservations"
-    );
 }
 
 #[cfg(test)]

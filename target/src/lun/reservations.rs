@@ -7,6 +7,7 @@
 //! A write that outlasts `drain_timeout` fails its command. The write is then abandoned before it replaces
 //! the record, or undone afterwards, and no other write begins until that is finished.
 
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
@@ -18,7 +19,8 @@ use tokio::sync::oneshot;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::health::Io;
-use super::record_keeper::{Arrival, Timing, log_change};
+use super::record_keeper::{Arrival, Timing};
+use super::reports::log_change;
 use super::unit::{FenceWaits, Unit, Waits};
 use crate::device::reservation::Record;
 use crate::device::{
@@ -38,7 +40,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
     unit.context.tasks.clone().spawn(async move {
         let outcome = drain(&unit, *waits.unwrap_or_default(), deadline).await;
         if let Err(failure) = outcome {
-            unit.keeper.report(&event, Err(failure)).await;
+            unit.keeper.reports.failed(event.clone(), failure).await;
         }
         // The drain may have finished just as the command was aborted.
         let mut over = false;
@@ -49,7 +51,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
         let go_on = |(resumed, waits)| resume(&unit, resumed, waits);
         unit.steps(drained, go_on);
         if over && outcome.is_ok() {
-            unit.keeper.report(&event, Err(FenceFailure::GivenUp)).await;
+            unit.keeper.reports.failed(event, FenceFailure::GivenUp).await;
         }
     });
 }
@@ -86,7 +88,7 @@ impl Recording {
         let Self { unit, task, .. } = &self;
         let lun = &unit.keeper.place;
         tracing::error!(%lun, "the state directory does not respond: reservation changes fail until it does");
-        unit.keeper.report(&event, Err(FenceFailure::Persist)).await;
+        unit.keeper.reports.failed(event, FenceFailure::Persist).await;
         unit.steps(|unit| unit.record_overdue(*task), |(resumed, waits)| resume(unit, resumed, waits));
         unit.keeper.idle().await;
         unit.lock().overdue_record_ended();
@@ -107,7 +109,13 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         // After a lost race, the command is re-evaluated or retried by its initiator.
         Err(failure) => failure != FenceFailure::Replaced || !is_shared,
     };
-    if persist.is_none() && unit.keeper.config.audit.is_none() {
+    let is_tracked = unit.keeper.config.store.enforced().is_some();
+    let before = (is_tracked && !is_heartbeat).then(|| Arc::new(unit.lock().reservation_record().clone()));
+    let followed = unit.keeper.notices.of(task).map(|(version, _)| version);
+    if let Some((version, before)) = followed.zip(before.clone()) {
+        unit.keeper.reports.show_until(version, before);
+    }
+    if persist.is_none() && unit.keeper.config.audit.is_none() && !is_tracked {
         let outcome = unit.keeper.may_change();
         if is_reported(outcome) {
             log_change(&unit.keeper.place, &change.event, outcome);
@@ -127,7 +135,12 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
             let _context = runtime.enter();
             let held = (writing, in_progress);
             let keeper = &recording.unit.keeper;
+            let is_stored = Cell::new(false);
             let written = || {
+                if let Some(before) = &before {
+                    keeper.reports.show_until(keeper.ticket(), before.clone());
+                    is_stored.set(true);
+                }
                 if is_shared {
                     recording.commit();
                 }
@@ -143,8 +156,16 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
                 if !is_reported(outcome) {
                     return recording.end(outcome);
                 }
+                let (version, is_stored) = (followed.unwrap_or_else(|| keeper.ticket()), is_stored.get());
                 tokio::spawn(async move {
-                    recording.unit.keeper.report(&event, outcome).await;
+                    let reports = &recording.unit.keeper.reports;
+                    if let Err(failure) = outcome {
+                        reports.failed(event.clone(), failure).await;
+                    }
+                    // A change that gateways share takes effect even if its command has failed since.
+                    if outcome.is_ok() || is_stored {
+                        reports.succeeded(version, event).await;
+                    }
                     recording.end(outcome);
                     drop(held);
                 });

@@ -50,6 +50,9 @@ pub(crate) struct LunGateway {
     pub(crate) access: String,
     /// How often this server has fenced another gateway to serve the LUN.
     pub(crate) takeovers: u64,
+    /// Whether a reservation change is not yet known to be enforced by all gateways.
+    #[serde(default)]
+    pub(crate) reservations_pending: bool,
 }
 
 /// Which LUN to move where.
@@ -88,7 +91,7 @@ impl LunGateway {
             AccessState::Standby => "standby",
             AccessState::Unavailable => "unavailable",
         };
-        Some(Self { owner, access: access.into(), takeovers })
+        Some(Self { owner, access: access.into(), takeovers, reservations_pending: false })
     }
 }
 

@@ -436,9 +436,13 @@ impl Manager {
     ) -> Result<Vec<String>, Refusal> {
         let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
-        refuse_outdated(group, &current)?;
-        let (mut new, mut version) = (self.configuration.current(), current.version);
+        let (own, mut version) = (self.configuration.current(), current.version);
+        // Start from the stored version, so that a LUN which cannot be added here does not block a revocation.
+        let mut new = settings_of(&stored_of(&current)?, version, own.clone())?;
         let old = new.access(Some(name));
+        if old != own.access(Some(name)) {
+            refuse_outdated(group, &current)?;
+        }
         let old =
             old.ok_or_else(|| Refusal::conflict(format!("the group has no target {name}; see `ctl save`")))?;
         if old != access {

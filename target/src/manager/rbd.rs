@@ -199,7 +199,7 @@ async fn maintain<T: Send + 'static>(
     done.map_err(|error| Refusal::failed(error.to_string()))?
 }
 
-/// Fails unless the reservations that were just read from a LUN are current, and hold on all its gateways.
+/// Fails unless this gateway has every completed reservation change of a LUN, and all enforce the last one.
 pub(super) async fn confirm_reservations(named: Named) -> Result<(), Refusal> {
     let Some(confirmation) = named.lun.unit.reservations.ownership.confirmation() else { return Ok(()) };
     if tokio::time::timeout(CONFIRMATION_TIMEOUT, confirmation).await == Ok(true) {

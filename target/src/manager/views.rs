@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::persistent::ReservationType;
 
 use super::gateways::LunGateway;
@@ -25,6 +26,8 @@ use crate::store::audit::timestamp;
 
 /// Default number of history entries.
 const HISTORY_DEFAULT: usize = 100;
+/// Allows for two polls of the other gateways' heartbeats.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl Manager {
     /// How many LUNs are served.
@@ -35,6 +38,7 @@ impl Manager {
 
     /// Reports the targets and LUNs.
     pub(crate) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<health::Status, Refusal> {
+        self.await_reports().await;
         let targets = self.server.targets();
         self.look_for_claims(&targets).await;
         let targets = targets.into_iter().map(|target| self.target_view(target));
@@ -48,6 +52,23 @@ impl Manager {
             warnings: self.server.warnings(),
             temporary: self.temporary().iter().map(ToString::to_string).collect(),
         })
+    }
+
+    /// Whether a LUN's last reservation change is not known to be enforced by all its gateways.
+    fn has_pending_change(&self, target: &IscsiName, number: u16) -> bool {
+        self.server.reports(target, number).is_some_and(|reports| reports.earlier_record().is_some())
+    }
+
+    /// Waits briefly for pending reservation changes, which another gateway may have just completed.
+    async fn await_reports(&self) {
+        let (mut luns, deadline) = (self.inventoried(), Instant::now() + REPORT_TIMEOUT);
+        loop {
+            luns.retain(|(at, _)| self.has_pending_change(&at.target, at.number));
+            if luns.is_empty() || Instant::now() >= deadline {
+                return;
+            }
+            tokio::time::sleep(REPORT_TIMEOUT / 50).await;
+        }
     }
 
     /// Refreshes the claim records of these targets' LUNs.
@@ -79,7 +100,8 @@ impl Manager {
                 ..health
             });
             let io = self.io_status(&target.name, status.number, lun);
-            let gateway = LunGateway::of(lun);
+            let reservations_pending = self.has_pending_change(&target.name, status.number);
+            let gateway = LunGateway::of(lun).map(|gateway| LunGateway { reservations_pending, ..gateway });
             let properties = lun.properties();
             let (geometry, image) = (lun.disk.geometry(), lun.image());
             let lun = model::Lun {
@@ -167,13 +189,20 @@ impl Manager {
     ) -> Result<model::Reservations, Refusal> {
         let only = request.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
         let only = only.map(|Named { target, number, .. }| (target, number));
+        // Also LUNs without registrations, since an evicted gateway may have missed those.
+        let mut asked = self.inventoried();
+        asked.retain(|(at, _)| {
+            only.as_ref().is_none_or(|(name, number)| *name == at.target && *number == at.number)
+        });
+        let asked = asked.into_iter().map(|(at, lun)| Named { target: at.target, number: at.number, lun });
+        futures_util::future::try_join_all(asked.map(confirm_reservations)).await?;
         let here: BTreeSet<_> = self
             .server
             .sessions()
             .into_iter()
             .filter_map(|session| Some((session.initiator, session.target?)))
             .collect();
-        let (mut luns, mut shown) = (Vec::new(), Vec::new());
+        let mut luns = Vec::new();
         let targets = self.server.targets();
         self.look_for_claims(&targets).await;
         for target in targets {
@@ -189,10 +218,8 @@ impl Manager {
                 let claim = self.claims.of(named.lun.naa, &status.record);
                 let lun = reserved_lun(address.to_string(), path, &status.record, is_here);
                 luns.push(model::ReservedLun { claim, ..lun });
-                shown.push(confirm_reservations(named));
             }
         }
-        futures_util::future::try_join_all(shown).await?;
         Ok(model::Reservations { luns })
     }
 
@@ -202,12 +229,15 @@ impl Manager {
         request: model::HistoryAsked,
     ) -> Result<model::History, Refusal> {
         let named = self.named(&request.lun)?;
+        confirm_reservations(named.clone()).await?;
+        if let Some(reports) = self.server.reports(&named.target, named.number) {
+            reports.flush().await;
+        }
         let (trail, limit) = (named.lun.folder.audit_trail(), request.limit.unwrap_or(HISTORY_DEFAULT));
         let reading = tokio::task::spawn_blocking(move || trail.last(limit)).await;
         let lines = reading
             .map_err(|error| Refusal::failed(error.to_string()))?
             .map_err(|error| Refusal::failed(format!("the audit trail cannot be read: {error}")))?;
-        confirm_reservations(named.clone()).await?;
         let entry = |line: &serde_json::Value| -> Option<model::HistoryEntry> {
             let text = |name: &str| line.get(name)?.as_str().map(str::to_owned);
             let number = |name: &str| line.get(name)?.as_u64();
@@ -237,6 +267,7 @@ impl Manager {
         self: Arc<Self>,
         request: model::EventsAsked,
     ) -> Result<model::Events, Refusal> {
+        self.await_reports().await;
         let events = self.server.events();
         let after = request.after.unwrap_or(0);
         if let Some(wait) = request.wait {

@@ -136,6 +136,13 @@ pub trait LunStateStore: Debug + Send + Sync {
         Ok(())
     }
 
+    /// The last version that every other member is known to enforce, or `None` if the store does not track
+    /// that. Must not block.
+    #[doc(hidden)]
+    fn enforced(&self) -> Option<SwapTicket> {
+        None
+    }
+
     /// Returns when every other member has carried out `abort` or is fenced. Blocks.
     ///
     /// # Errors

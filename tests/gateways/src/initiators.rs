@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::SeqCst;
 
 use crate::Safeguard;
 use crate::ceph::{Client, HEADER_OSD, OSDS, Record};
@@ -144,6 +145,12 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
             let (world, record) = (&server.world, server.unit.record.get());
             // The real unit reports a record only after its own drain.
             server.drain(record).await;
+            // The status shows it without a confirmation once the others are known to enforce it.
+            if world.has(Safeguard::Confirmation) && !link.is_lost() {
+                world
+                    .fenced_below
+                    .set(world.fenced_below.get().max(record.min(link.enforced().load(SeqCst))));
+            }
             let is_good = !world.has(Safeguard::Confirmation)
                 || match protocol::confirm_membership(&*link).await {
                     Ok(Some(pending)) if world.has(Safeguard::Enforcement) => {

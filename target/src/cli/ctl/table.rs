@@ -119,6 +119,10 @@ fn notes(Lun { lun, health, gateway, .. }: &Lun) -> Vec<String> {
             None => format!("no owner is known, {} here", gateway.access),
         }),
         lun.holder.as_ref().map(|holder| format!("held by {holder}")),
+        gateway
+            .as_ref()
+            .filter(|gateway| gateway.reservations_pending)
+            .map(|_| "a reservation change is not yet enforced by all gateways".into()),
         lun.claim.as_ref().map(show::claim),
         lun.erasing.map(|part| format!("being erased, {:.0}% done", part * 100.0)),
     ];

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::backoff::Backoff;
 use super::error::{GatewayError, Result};
 use super::host::{Activity, Host, PERIOD, SILENCE_MAX};
+use super::members::observe_enforced;
 use super::placement::{Candidate, FailureDetector, Placement};
 use super::rados::{Attributes, Member as _, Rados as _, StateOf, blocklist_evicted, modify, poll, read};
 use super::state::LunData as _;
@@ -136,6 +137,7 @@ impl<H: Host + Clone> Coordinator<H> {
         }
         let attributes = poll(&*self.link, &mut self.state).await?;
         self.detector.observe(self.link.id(), &self.state, &attributes.heartbeats);
+        observe_enforced(&*self.link, &self.state, &attributes);
         let has_initiators = attributes.heartbeats.values().any(|beat| !beat.initiators.is_empty());
         self.host.local().has_initiators.store(has_initiators, Relaxed);
         self.host.follow(&self.link, &self.state)?;

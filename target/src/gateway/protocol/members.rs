@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::error::Result;
 use super::host::SILENCE_MAX;
 use super::placement::FailureDetector;
-use super::rados::{Heartbeat, Member, Rados as _, blocklist_evicted, modify, poll, read};
+use super::rados::{Attributes, Heartbeat, Member, Rados as _, StateOf, blocklist_evicted, modify, poll, read};
 use super::state::LunData as _;
 
 /// The time that a gateway with heartbeats gets to drain before it is evicted.
@@ -49,6 +49,15 @@ pub(crate) async fn wait_for_record(link: &impl Member, sequence: u64) -> Result
         link.enforced().fetch_max(sequence, SeqCst);
     }
     Ok(())
+}
+
+/// Notes how far the other members enforce the record, without waiting for them or evicting any.
+pub(super) fn observe_enforced<M: Member>(link: &M, state: &StateOf<M>, attributes: &Attributes) {
+    if state.to_blocklist.is_empty() {
+        let others = state.instances().map(|(_, instance)| instance.id).filter(|id| *id != link.id());
+        let applied = others.map(|id| attributes.heartbeats.get(&id).map_or(0, |beat| beat.applied));
+        link.enforced().fetch_max(applied.fold(state.sequence(), u64::min), SeqCst);
+    }
 }
 
 /// Confirms that an answer from `link`'s own reservation record is not outdated: no change completes before every

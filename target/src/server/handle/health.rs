@@ -8,6 +8,7 @@ use lunkeep_common::scsi::Asc;
 
 use super::ServerHandle;
 use crate::lun::health::Health;
+use crate::lun::reports::Reports;
 use crate::lun::unit::Unit;
 
 impl ServerHandle {
@@ -18,6 +19,10 @@ impl ServerHandle {
     /// The health of a LUN. Targets that export the same unit share it.
     pub(crate) fn health(&self, target: &IscsiName, number: u16) -> Option<Arc<Health>> {
         Some(self.unit_at(target, number)?.health.clone())
+    }
+
+    pub(crate) fn reports(&self, target: &IscsiName, number: u16) -> Option<Arc<Reports>> {
+        Some(self.unit_at(target, number)?.keeper.reports.clone())
     }
 
     pub(crate) fn has_medium(&self, target: &IscsiName, number: u16) -> bool {

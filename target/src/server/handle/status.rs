@@ -138,16 +138,20 @@ impl ServerHandle {
         let status = |target: &Arc<_>| {
             let target: &crate::iscsi::target::Target = target;
             let luns = target.units.iter().map(|(number, unit)| {
-                let totals = unit.counters.totals();
-                let unit = unit.lock();
-                LunStatus {
+                let (totals, device) = (unit.counters.totals(), unit.lock());
+                let status = LunStatus {
                     totals,
                     number: *number,
-                    medium: unit.has_medium(),
-                    reserved: unit.is_reserved(),
-                    record: Arc::new(unit.reservation_record().clone()),
-                    erasing: unit.erasing(),
-                    tasks: unit.task_count(),
+                    medium: device.has_medium(),
+                    reserved: device.is_reserved(),
+                    record: Arc::new(device.reservation_record().clone()),
+                    erasing: device.erasing(),
+                    tasks: device.task_count(),
+                };
+                drop(device);
+                match unit.keeper.reports.earlier_record() {
+                    Some(record) => LunStatus { reserved: record.reservation.is_some(), record, ..status },
+                    None => status,
                 }
             });
             TargetStatus {

@@ -242,6 +242,10 @@ fn unusable_image_does_not_delay_revocation() {
         )
     };
     assert_eq!([&a, &b].map(health), [r#""ok" "ok" 200"#, r#""degraded" "failed" 503"#]);
+    // The gateway that is behind can revoke too, and keeps the LUN that it lacks in the configuration.
+    assert!(site.ctl("b", &["access", "revoke", ONE]).expect_failure().contains("is stored"));
+    assert!(site.login(&a, ONE, None).is_none() && site.login(&b, ONE, None).is_none());
+    assert_eq!(lun_count(&a), 2);
     site.apply("a", &site.target(&initiators(&[ONE]))).expect_success();
     assert_eq!(health(&b), health(&a));
 }

@@ -39,9 +39,16 @@ fn evicted_gateway_reports_no_old_keys() {
 fn failed_change_is_not_reported_before_the_owner_has_it() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
-    // This standby cannot blocklist the owner.
+    // These standbys cannot blocklist the owner.
     group.use_new_user("allow r", "profile rbd");
     group.add();
+    group.add();
+    let reported = |group: &Group, gateway| {
+        let (status, events) = (group.ctl(gateway, &["status"]), group.ctl(gateway, &["events"]));
+        let has_event = events["events"].as_array().unwrap().iter().any(|event| event["text"] == "REGISTER");
+        let lun = &status["targets"][0]["luns"][0];
+        json!([lun["registrations"], has_event, lun["gateway"]["reservations_pending"]])
+    };
     let mut peer = session(&group, 1);
     let read_keys = [0x5e, 0, 0, 0, 0, 0, 0, 0, 16, 0];
     wait_for("the standby answers", || (peer.command_in(0, &read_keys, 16).status == 0).then_some(()));
@@ -55,10 +62,16 @@ fn failed_change_is_not_reported_before_the_owner_has_it() {
     assert!((0..4).all(|_| peer.command_in(0, &read_keys, 16).status == 2));
     let listing = PROGRAMS.target(["ctl", "--state", &group.folder.name("b"), "reservations"]);
     assert!(listing.expect_failure().contains("not confirmed"));
+    for standby in [1, 2] {
+        assert_eq!(reported(&group, standby), json!([0, false, true]));
+    }
     group.gateway(0).daemon().signal(Signal::CONT);
     let answer =
         wait_for("the keys", || Some(peer.command_in(0, &read_keys, 16)).filter(|it| it.status == 0));
     assert_eq!(answer.data[8..], 7_u64.to_be_bytes());
+    for standby in [1, 2] {
+        wait_for("the report", || (reported(&group, standby) == json!([1, true, false])).then_some(()));
+    }
 }
 
 #[test]

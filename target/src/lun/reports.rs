@@ -1,0 +1,182 @@
+//! Reports reservation changes to the log, the event stream, the audit trail and the status.
+//!
+//! A reader takes a reported PREEMPT for a completed fence. So a change that gateways share is reported only
+//! once all of them enforce it, which may be long after this one has applied it.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, SystemTime};
+
+use super::audit::Audit;
+use super::config::ReservationConfig;
+use crate::device::reservation::{Holder, Record};
+use crate::device::{FenceFailure, ReservationEvent};
+use crate::image::Storage;
+use crate::store::{LunStateStore, SwapTicket};
+use crate::telemetry::events::{Event, EventKind, Events};
+
+/// Maximum number of changes that wait for other gateways, per logical unit.
+const PENDING_MAX: usize = 256;
+const POLL: Duration = Duration::from_millis(10);
+
+/// The reports of one logical unit.
+#[derive(Debug)]
+pub(crate) struct Reports {
+    lun: String,
+    store: Arc<dyn LunStateStore>,
+    events: Arc<Events>,
+    audit: Option<Arc<Audit>>,
+    pending: Mutex<Pending>,
+}
+
+/// What waits until all gateways enforce a version of the record, oldest first.
+#[derive(Debug, Default)]
+struct Pending {
+    events: VecDeque<(SwapTicket, ReservationEvent)>,
+    /// The record to show until then.
+    records: VecDeque<(SwapTicket, Arc<Record>)>,
+    is_polling: bool,
+}
+
+impl Reports {
+    pub(super) fn new(
+        config: &ReservationConfig,
+        lun: String,
+        events: Arc<Events>,
+        storage: Storage,
+    ) -> Arc<Self> {
+        let audit = config.audit.clone().map(|trail| Audit::new(trail, lun.clone(), storage));
+        Arc::new(Self { lun, store: config.store.clone(), events, audit, pending: Mutex::default() })
+    }
+
+    fn enforced(&self) -> u64 {
+        self.store.enforced().map_or(u64::MAX, |version| version.0)
+    }
+
+    /// Reports and removes what all gateways enforce by now, and returns the rest.
+    fn pending(&self) -> MutexGuard<'_, Pending> {
+        let enforced = self.enforced();
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        pending.records.retain(|(version, _)| version.0 > enforced);
+        let due = pending.events.iter().take_while(|(version, _)| version.0 <= enforced).count();
+        pending.events.drain(..due).for_each(|(_, event)| self.emit(event, Ok(())));
+        pending
+    }
+
+    /// Makes the status show `record` until all gateways enforce `version`.
+    pub(super) fn show_until(&self, version: SwapTicket, record: Arc<Record>) {
+        if version.0 <= self.enforced() {
+            return;
+        }
+        let records = &mut self.pending().records;
+        // At the limit, the last record stays for longer.
+        let last = if records.len() == PENDING_MAX { records.pop_back() } else { None };
+        records.push_back((version, last.map_or(record, |(_, last)| last)));
+    }
+
+    /// The record to show in place of the device's, if a change is not enforced everywhere. Call it after
+    /// reading the device's record.
+    pub(crate) fn earlier_record(&self) -> Option<Arc<Record>> {
+        self.pending().records.front().map(|(_, record)| record.clone())
+    }
+
+    /// Reports a successful change once all gateways enforce `version`. Does not wait for them.
+    pub(super) async fn succeeded(self: &Arc<Self>, version: SwapTicket, event: ReservationEvent) {
+        {
+            let events = &mut self.pending().events;
+            if events.len() == PENDING_MAX {
+                events.pop_front();
+                tracing::error!(lun = %self.lun, "a reservation change is not reported: too many wait for other gateways");
+            }
+            events.push_back((version, event));
+        }
+        {
+            let mut pending = self.pending();
+            if !pending.events.is_empty() && !std::mem::replace(&mut pending.is_polling, true) {
+                tokio::spawn(poll(Arc::downgrade(self)));
+            }
+        }
+        self.flush().await;
+    }
+
+    pub(super) async fn failed(&self, event: ReservationEvent, failure: FenceFailure) {
+        self.emit(event, Err(failure));
+        self.flush().await;
+    }
+
+    /// Reports the changes that are due, and waits briefly for the audit trail.
+    pub(crate) async fn flush(&self) {
+        drop(self.pending());
+        if let Some(audit) = &self.audit {
+            audit.written().await;
+        }
+    }
+
+    fn emit(&self, event: ReservationEvent, outcome: Result<(), FenceFailure>) {
+        log_change(&self.lun, &event, outcome);
+        self.events.add(to_event(&self.lun, &event, outcome));
+        if let Some(audit) = &self.audit {
+            audit.append(event, outcome);
+        }
+    }
+}
+
+/// Runs until no event is pending, or the unit is gone.
+async fn poll(reports: Weak<Reports>) {
+    let has_more = |reports: Arc<Reports>| {
+        let mut pending = reports.pending();
+        pending.is_polling = !pending.events.is_empty();
+        pending.is_polling
+    };
+    while reports.upgrade().is_some_and(has_more) {
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Builds the event for a reservation change.
+fn to_event(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
+    let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
+    let mut text = event.action.to_owned();
+    if !removed.is_empty() {
+        text.push_str(&format!(", out are {}", removed.join(" ")));
+    }
+    if event.aborted > 0 {
+        text.push_str(&format!(", aborted commands {}", event.aborted));
+    }
+    if outcome.is_err() {
+        text.push_str(", which failed");
+    }
+    let holder = event.record.reservation.as_ref().map(|reservation| match &reservation.holder {
+        Holder::AllRegistrants => "all registrants".into(),
+        Holder::One(nexus) => nexus.initiator.to_string(),
+    });
+    Event {
+        number: 0,
+        time: SystemTime::now(),
+        kind: EventKind::Reservation,
+        initiator: event.nexus.initiator.to_string(),
+        subject: lun.to_owned(),
+        text,
+        holder: outcome.is_ok().then_some(holder),
+    }
+}
+
+pub(super) fn log_change(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {
+    let removed: Vec<String> =
+        event.removed.iter().map(|(nexus, key)| format!("{} {key}", nexus.initiator)).collect();
+    tracing::info!(
+        target: "lunkeep::reservations",
+        lun,
+        action = event.action,
+        initiator = %event.nexus.initiator,
+        port = %event.nexus.target,
+        key = %event.key,
+        service_action_key = %event.service_action_key,
+        ?removed,
+        aborted = event.aborted,
+        generation = event.record.generation,
+        reservation = ?event.record.reservation.as_ref().map(|reservation| reservation.kind),
+        failure = ?outcome.err(),
+        "reservations"
+    );
+}
