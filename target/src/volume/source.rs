@@ -148,7 +148,7 @@ impl Request<'_> {
         let mut current = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
         // A compressed image has the parents that it would have if it were decompressed in place.
         let mut lineage = self.parents.lineage(&current.file).map_err(at(path))?;
-        let mut containers = Vec::new();
+        let (outermost, mut containers) = (current.file.key().map_err(at(path))?, Vec::new());
         while let Some(container) = current.container().map_err(at(path))? {
             if containers.len() == CONTAINERS_MAX {
                 return Err(at(path)(UnpackError::TooDeep));
@@ -157,7 +157,10 @@ impl Request<'_> {
                 // An appliance has no business with the files around it.
                 lineage = Lineage::none();
             }
-            current = self.unpack(container, &current, report).map_err(at(path))?;
+            let stamps = Stamps::of([&current.file]);
+            let inner = self.unpack(container, &current, report);
+            stamps.check().map_err(at(path))?;
+            current = inner.map_err(at(path))?;
             containers.push(container);
         }
         let format = self.identify(&current.file, &current.name, !containers.is_empty()).map_err(at(path))?;
@@ -167,7 +170,7 @@ impl Request<'_> {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
         refuse_changed((&file, format, &*disk), &StateLocation::BesideImage, self.parents)?;
-        let stamps = Stamps::of(self.parents.files.chain(&file, disk.chain_depth()));
+        let stamps = Stamps::of(self.parents.files.dependencies(outermost).into_iter().chain([file.clone()]));
         Ok(Source { disk, format, file, lineage, containers, stamps })
     }
 

@@ -288,15 +288,21 @@ fn suggested_commands_for_unsupported_files_work() {
 
 #[test]
 fn source_that_changes_is_not_copied() {
-    let Some(shell) = Shell::with(&[]) else { return };
-    shell.ok("yes | head -c 200M > large.raw");
-    let outcome = shell.run(
-        "(for i in $(seq 20000); do printf x 1<>large.raw; sleep 0.002; done) >/dev/null 2>&1 &
-         trap \"kill $!\" EXIT
-         lunkeep-target image convert large.raw new.vhdx",
-    );
-    assert!(outcome.expect_failure().contains("large.raw was modified by another process"));
-    shell.ok("test ! -e new.vhdx");
+    let Some(shell) = shell() else { return };
+    shell.ok(r#"yes | head -c 200M > large.raw; zstd -q large.raw
+        printf '# Disk DescriptorFile\nversion=1\nRW 409600 FLAT "large.raw" 0\n' > flat.vmdk
+        qemu-img create -q -f qcow2 -b large.raw -F raw top.qcow2; gzip top.qcow2"#);
+    let (raw, packed) = ("large.raw", "large.raw.zst");
+    for (source, changed) in [(raw, raw), (packed, packed), ("flat.vmdk", raw), ("top.qcow2.gz", raw)] {
+        let outcome = shell.run(&format!(
+            "(for i in $(seq 20000); do head -c 1 {changed} 1<>{changed}; sleep 0.002; done) >/dev/null 2>&1 &
+             trap \"kill $!\" EXIT
+             lunkeep-target image convert {source} new.vhdx"
+        ));
+        let error = outcome.expect_failure();
+        assert!(error.contains(&format!("{changed} was modified by another process")), "{error}");
+        shell.ok("test ! -e new.vhdx");
+    }
 }
 
 #[test]

@@ -284,7 +284,7 @@ impl HostParents {
         let file = HostFile::open(path, access).map_err(|e| e.to_string())?;
         let key = file.key().map_err(|e| format!("{}: {e}", path.display()))?;
         let file = Arc::new(file);
-        self.folders.files.opened(key, &file);
+        self.folders.files.opened(self.child, key, &file);
         let folder = path.parent().unwrap_or(Path::new("/")).to_owned();
         let mut allowed = Arc::clone(&self.allowed);
         if is_golden {

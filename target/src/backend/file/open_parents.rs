@@ -1,7 +1,7 @@
 //! Remembers which file each open differencing disk uses as its parent, so that the health monitor can watch
 //! those files.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::host_file::HostFile;
@@ -16,6 +16,8 @@ struct Inner {
     /// Oldest first, since the oldest is the one that the children share.
     files: Vec<(FileKey, Weak<HostFile>)>,
     parent_of: HashMap<FileKey, FileKey>,
+    /// Each image, paired with each parent or extent that was opened for it.
+    references: HashSet<(FileKey, FileKey)>,
 }
 
 impl OpenParents {
@@ -23,14 +25,17 @@ impl OpenParents {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a file that was opened as a possible parent.
-    pub(super) fn opened(&self, key: FileKey, file: &Arc<HostFile>) {
-        let Inner { files, parent_of } = &mut *self.lock();
+    /// Records a file that was opened as a possible parent or extent of `image`.
+    pub(super) fn opened(&self, image: FileKey, key: FileKey, file: &Arc<HostFile>) {
+        let Inner { files, parent_of, references } = &mut *self.lock();
         let before = files.len();
         files.retain(|(_, file)| file.strong_count() > 0);
         if files.len() < before {
-            parent_of.retain(|_, parent| files.iter().any(|(key, _)| key == parent));
+            let open: HashSet<_> = files.iter().map(|(key, _)| key).collect();
+            parent_of.retain(|_, parent| open.contains(parent));
+            references.retain(|(_, file)| open.contains(file));
         }
+        references.insert((image, key));
         files.push((key, Arc::downgrade(file)));
     }
 
@@ -42,6 +47,21 @@ impl OpenParents {
     /// `image` and its open parents, `depth` files at most.
     pub(crate) fn chain(&self, image: &Arc<HostFile>, depth: usize) -> Vec<Arc<HostFile>> {
         std::iter::successors(Some(image.clone()), |file| self.of(file.key().ok()?)).take(depth).collect()
+    }
+
+    /// The open parents and extents of `image`, at any depth.
+    pub(crate) fn dependencies(&self, image: FileKey) -> Vec<Arc<HostFile>> {
+        let (inner, mut found, mut next) = (self.lock(), HashSet::new(), vec![image]);
+        while let Some(image) = next.pop() {
+            let named = inner.references.iter().filter(|(from, _)| *from == image).map(|(_, to)| *to);
+            next.extend(named.filter(|key| found.insert(*key)));
+        }
+        inner
+            .files
+            .iter()
+            .filter(|(key, _)| found.contains(key))
+            .filter_map(|(_, file)| file.upgrade())
+            .collect()
     }
 
     /// The open parent of `child`.

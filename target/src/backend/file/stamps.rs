@@ -1,7 +1,10 @@
 //! Detects that another process has written files which this one only reads. Locks do not stop `cp`.
 
+use std::borrow::Borrow;
+use std::fs::File;
 use std::io;
-use std::sync::{Arc, Weak};
+use std::path::PathBuf;
+use std::sync::Weak;
 use std::time::SystemTime;
 
 use rustix::fs::fstatfs;
@@ -12,38 +15,45 @@ use crate::store::replace::is_smb;
 
 /// The length and modification time of some files. It keeps none of them open.
 #[derive(Debug)]
-pub(crate) struct Stamps(Vec<(Weak<HostFile>, (u64, SystemTime))>);
+pub(crate) struct Stamps(Vec<Stamp>);
 
-fn stamp(file: &HostFile) -> Option<(u64, SystemTime)> {
-    let metadata = file.descriptor().upgrade()?.metadata().ok()?;
-    Some((metadata.len(), metadata.modified().ok()?))
+#[derive(Debug)]
+struct Stamp {
+    file: Weak<File>,
+    path: PathBuf,
+    len: u64,
+    /// `None` on SMB, whose server may update the time long after a write.
+    modified: Option<SystemTime>,
+}
+
+impl Stamp {
+    fn of(file: &HostFile) -> Option<Self> {
+        let open = file.descriptor().upgrade().filter(|_| !file.is_device())?;
+        let metadata = open.metadata().ok()?;
+        let modified = metadata.modified().ok().filter(|_| !is_smb(fstatfs(&*open)));
+        Some(Self { file: file.descriptor(), path: file.path().into(), len: metadata.len(), modified })
+    }
+
+    fn has_changed(&self) -> bool {
+        self.file.upgrade().and_then(|open| open.metadata().ok()).is_some_and(|now| {
+            now.len() != self.len || self.modified.is_some() && self.modified != now.modified().ok()
+        })
+    }
 }
 
 impl Stamps {
-    /// Leaves out devices, and files on SMB, whose server may update the time long after a write.
-    pub(crate) fn of(files: impl IntoIterator<Item = Arc<HostFile>>) -> Self {
-        let is_reliable = |file: &Arc<HostFile>| {
-            !file.is_device() && file.descriptor().upgrade().is_some_and(|open| !is_smb(fstatfs(&*open)))
-        };
-        Self(
-            files
-                .into_iter()
-                .filter(is_reliable)
-                .filter_map(|file| Some((Arc::downgrade(&file), stamp(&file)?)))
-                .collect(),
-        )
+    /// Leaves out devices.
+    pub(crate) fn of(files: impl IntoIterator<Item = impl Borrow<HostFile>>) -> Self {
+        Self(files.into_iter().filter_map(|file| Stamp::of(file.borrow())).collect())
     }
 
     /// Fails if a file has changed.
     pub(crate) fn check(&self) -> io::Result<()> {
-        for (file, before) in &self.0 {
-            if let Some(file) = file.upgrade().filter(|file| stamp(file).is_some_and(|now| now != *before)) {
-                return Err(io::Error::other(format!(
-                    "{} was modified by another process",
-                    file.path().display()
-                )));
+        match self.0.iter().find(|stamp| stamp.has_changed()) {
+            Some(Stamp { path, .. }) => {
+                Err(io::Error::other(format!("{} was modified by another process", path.display())))
             }
+            None => Ok(()),
         }
-        Ok(())
     }
 }
