@@ -36,4 +36,6 @@ pub(crate) mod snapshots;
 pub(crate) mod source;
 mod swapped;
 #[cfg(feature = "cli")]
+pub(crate) mod tgtd_index;
+#[cfg(feature = "cli")]
 pub(crate) mod writable;

@@ -195,7 +195,7 @@ fn naa_is_recorded_for_added_luns_and_targets() {
 
 #[test]
 fn converted_image_needs_the_reservations_of_its_naa() {
-    for has_state in [false, true] {
+    for (has_state, has_blank_between) in [(false, false), (true, false), (false, true), (true, true)] {
         let folder = Folder::new();
         let state = ["--state", &folder.name("state")];
         let flags = if has_state { &state[..] } else { &[] };
@@ -211,6 +211,9 @@ fn converted_image_needs_the_reservations_of_its_naa() {
         holder.logout();
         target.stop();
         PROGRAMS.target(["image", "convert", &folder.name("a.raw"), &folder.name("a.vhdx")]).expect_success();
+        for _ in (0..2).filter(|_| has_blank_between) {
+            Target::serve(PROGRAMS, [&[config("blank.raw").to_str().unwrap()], flags].concat()).stop();
+        }
 
         let config = config("a.vhdx");
         let error = refused(&[&["serve", config.to_str().unwrap()], flags].concat(), 1);

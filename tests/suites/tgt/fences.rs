@@ -2,7 +2,9 @@
 
 use std::fs;
 
+use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::skip;
+use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::Peer;
 
 use super::front_end::{Loop, advice, fill, is_fenced, node, reserve};
@@ -231,4 +233,33 @@ fn loop_device_locks_its_file() {
     rig.ok(DELETE);
     fs::remove_file(file).unwrap();
     rig.refused(&add(&device.0), "was deleted");
+}
+
+#[test]
+fn imported_device_needs_the_reservations_from_tgtd() {
+    for is_deleted in [false, true] {
+        let mut rig = Rig::ours();
+        let Some(device) = Loop::with(&rig.disk("disk"), "-o 4096") else {
+            return skip("", "cannot attach loop devices");
+        };
+        let link = rig.folder.name("volume");
+        std::os::unix::fs::symlink(&device.0, &link).unwrap();
+        rig.serve(&link);
+        reserve(&rig);
+        if is_deleted {
+            rig.ok(DELETE);
+        }
+        rig.kill();
+        rig.folder.write("targets.conf", format!("<target {TARGET}>\nbacking-store {link}\n</target>\n"));
+        let program = || rig.command(lunkeep_tests::programs!().target);
+        let import = ["import", "targets.conf", "-o", "lab.toml", "--listen", "127.0.0.1:0"];
+        run(program().args(import), PATIENCE).expect_success();
+        let error = run(program().args(["serve", "--check", "lab.toml"]), PATIENCE).expect_failure();
+        let advice = error.split('`').find(|part| part.contains("mv -T")).expect(&error);
+        run(rig.command("sh").args(["-c", advice]), PATIENCE).expect_success();
+        let state = [("LUNKEEP_TGTD_STATE", &*rig.folder.name("state"))];
+        let target = Target::configured(lunkeep_tests::programs!(), &rig.folder.file("lab.toml"), &state);
+        rig.portal = target.portal();
+        assert!(is_fenced(&rig));
+    }
 }

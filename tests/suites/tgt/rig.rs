@@ -57,6 +57,10 @@ impl Rig {
         self.start_with(self.command("tgtd"));
     }
 
+    pub(super) fn kill(&mut self) {
+        self.daemon = None;
+    }
+
     pub(super) fn start_with(&mut self, mut tgtd: Command) {
         self.daemon = None;
         self.daemon = Some(Daemon::start(tgtd.args(["-f", "--iscsi", "portal=127.0.0.1:0"])));

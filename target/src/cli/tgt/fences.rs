@@ -1,7 +1,7 @@
 //! Keeps a fence in force when a backing store gets another name, or another takes its place.
 //!
 //! tgt forgets reservations with the LUN, so a fenced node can write again after a restart. Here they stay in the
-//! backing store's state directory. The [index](super::index) has each state under the names by which initiators
+//! backing store's state directory. The [index](crate::volume::tgtd_index) has each state under the names by which initiators
 //! knew it, and under the bytes that it covered. One rule applies to both: other state may follow state with
 //! registrations only if it is known to belong to another disk.
 //!
@@ -13,19 +13,14 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest as _, Sha256};
-
-use super::index::{Holder, Index, Name, set_link};
 use super::replaced;
-use crate::backend::file::extent::{self, Extent};
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
-use crate::store::record::hex;
 use crate::store::registered::{is_outdated, mark_of};
 use crate::store::{LunFolder, Naa, StateLocation};
+use crate::volume::tgtd_index::{Disk, Holder, Index, Name, set_link};
 
 /// The most that is read of a device to see whether it is new.
 const BLANK_DEVICE_MAX: u64 = 4 << 30;
@@ -41,39 +36,26 @@ pub(super) struct Store {
     pub(super) opened_as: PathBuf,
     location: StateLocation,
     folder: PathBuf,
-    /// Identifies the file or device.
-    key: String,
-    /// False for a device that the kernel does not identify.
-    is_identified: bool,
-    /// Its bytes, in the file or device that holds them in the end.
-    extent: Name,
-    /// That file.
-    file: Option<PathBuf>,
+    disk: Disk,
 }
 
 impl Store {
     pub(super) fn find(root: &Path, path: &Path) -> io::Result<Self> {
-        let (metadata, found) = (path.metadata()?, extent::identify(path));
-        let is_identified = found.is_some();
-        let (key, base, bytes, file) = match found {
-            Some(Extent { name, base, bytes, file }) => (key_of(&name), key_of(&base), bytes, file),
-            None => {
-                let key = key_by_name(root, path, metadata.rdev());
-                (key.clone(), key, 0..u64::MAX, None)
-            }
-        };
-        if file.as_ref().is_some_and(|file| file.to_string_lossy().ends_with(" (deleted)") && !file.exists())
+        let (metadata, disk) = (path.metadata()?, Disk::find(root, path)?);
+        if disk
+            .file
+            .as_ref()
+            .is_some_and(|file| file.to_string_lossy().ends_with(" (deleted)") && !file.exists())
         {
             return Err(io::Error::other(
                 "its backing file was deleted, so earlier reservations cannot be found",
             ));
         }
         let opened_as =
-            if metadata.is_file() { path.canonicalize()? } else { root.join("devices").join(&key) };
+            if metadata.is_file() { path.canonicalize()? } else { root.join("devices").join(&disk.key) };
         let location = StateLocation::BesideImage.or_fallback(path, Some(root));
-        let (folder, extent) = (location.folder_of(&opened_as), Name { key: base, text: "it".into(), bytes });
-        let (root, path) = (root.into(), path.into());
-        Ok(Self { root, path, opened_as, location, folder, key, is_identified, extent, file })
+        let folder = location.folder_of(&opened_as);
+        Ok(Self { root: root.into(), path: path.into(), opened_as, location, folder, disk })
     }
 
     fn is_device(&self) -> bool {
@@ -99,8 +81,8 @@ impl Store {
         // The server would take the state of any other link that leads to the device now.
         let node = self.path.canonicalize()?;
         self.unlink_devices(|link| link.read_link().is_ok_and(|to| to == node))?;
-        if !self.is_identified {
-            set_link(&self.root, &self.root.join("names").join(&self.key), &self.path)?;
+        if !self.disk.is_identified {
+            set_link(&self.root, &self.root.join("names").join(&self.disk.key), &self.path)?;
         }
         set_link(&self.root, &self.opened_as, &node)
     }
@@ -159,24 +141,24 @@ impl Store {
     /// test and no other has had the name since. Registrations of its own show nothing, since they may be older.
     fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
         let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
-        Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.key, naa))
-            || self.is_identified && replaced::is_blank(&self.path, limit)?)
+        Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.disk.key, naa))
+            || self.disk.is_identified && replaced::is_blank(&self.path, limit)?)
     }
 
     /// Checks that no other state governs any of its bytes.
     pub(super) fn check_extent(&self) -> io::Result<()> {
         // The file may have been served by `serve` or on another host, which the index does not know.
-        let of_file = self.file.iter().flat_map(|file| {
+        let of_file = self.disk.file.iter().flat_map(|file| {
             [Self::find(&self.root, file).ok().map(|store| store.folder), replaced::state_by_other_name(file)]
         });
         let mut states = Vec::from_iter(of_file.flatten().filter(|folder| !self.is_own(folder)));
-        let others = self.others(&self.extent)?;
+        let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };
             // Its state may have gone to a file that took its name.
             let is_here = || {
                 let now = Self::find(&self.root, identity.image.as_ref());
-                now.is_ok_and(|now| now.extent.key == self.extent.key)
+                now.is_ok_and(|now| now.disk.extent.key == self.disk.extent.key)
             };
             if holder.has_registrations() || is_here() {
                 states.push(folder.clone());
@@ -198,7 +180,7 @@ impl Store {
             )));
         }
         let lost = others.iter().find(|holder| holder.has_registrations());
-        lost.map_or(Ok(()), |lost| self.may_follow(&self.extent, lost, &lost.mark))
+        lost.map_or(Ok(()), |lost| self.may_follow(&self.disk.extent, lost, &lost.mark))
     }
 
     /// Checks that initiators that know a disk as `name` are not unfenced by finding this one there.
@@ -247,9 +229,9 @@ impl Store {
     pub(super) fn record(&self, name: &Name) -> io::Result<()> {
         let naa =
             self.naa().ok_or_else(|| io::Error::other(format!("cannot read {}", self.folder.display())))?;
-        [&self.extent, name]
+        [&self.disk.extent, name]
             .into_iter()
-            .try_for_each(|name| self.index(name).record(&self.key, naa, &self.folder))
+            .try_for_each(|name| self.index(name).record(&self.disk.key, naa, &self.folder))
     }
 
     /// Removes its links once it is no longer served. Those in the index stay if it has registrations.
@@ -257,25 +239,6 @@ impl Store {
         if self.is_device() {
             drop(fs::remove_file(&self.opened_as));
         }
-        names.iter().chain([&self.extent]).for_each(|name| self.index(name).prune());
+        names.iter().chain([&self.disk.extent]).for_each(|name| self.index(name).prune());
     }
-}
-
-/// The key of a device without an identity: by `path`, or by an earlier name that leads to the same `node`.
-fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
-    let (names, own) = (root.join("names"), format!("name-{}", hash(path.as_os_str().as_encoded_bytes())));
-    if names.join(&own).is_symlink() {
-        return own;
-    }
-    let mut known = names.read_dir().into_iter().flatten().flatten();
-    let alias = known.find(|name| name.path().metadata().is_ok_and(|found| found.rdev() == node));
-    alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own)
-}
-
-fn key_of(identity: &str) -> String {
-    format!("device-{}", hash(identity.as_bytes()))
-}
-
-fn hash(text: &[u8]) -> String {
-    hex(&Sha256::digest(text)[..16])
 }

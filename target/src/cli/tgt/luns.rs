@@ -12,13 +12,13 @@ use super::api::Api;
 use super::args::{Backing, number};
 use super::error::{Error, Result};
 use super::fences::Store;
-use super::index::Name;
 use crate::image::Format;
 use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
 use crate::manager::{health, model};
 use crate::settings::identity::TgtIdentity;
 use crate::settings::io::Cache;
 use crate::settings::lun::{self, LunSettings};
+use crate::volume::tgtd_index::Name;
 
 /// The caching mode page as `tgt-admin` sets it for `write-cache off`, without its third byte.
 const CACHING_PAGE: (&str, &str) = ("8:0:18:", ":0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0");

@@ -11,7 +11,6 @@ mod api;
 mod args;
 mod error;
 mod fences;
-mod index;
 mod keys;
 mod luns;
 mod paths;

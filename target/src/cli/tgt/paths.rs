@@ -11,6 +11,7 @@ use crate::settings::address;
 use crate::store::files::{HostFiles, can_make_files_in};
 use crate::store::lun_folder::make_folder;
 use crate::store::runtime;
+use crate::volume::tgtd_index;
 
 /// The directory with the sockets of the daemon on one control port.
 #[derive(Clone, Debug)]
@@ -57,17 +58,10 @@ impl RunDirectory {
 /// Creates the directory for the index of fences, and for state that cannot be beside its image. All control ports
 /// share it, so that a disk keeps its reservations whichever daemon serves it.
 pub(super) fn state_directory() -> io::Result<PathBuf> {
-    let default = || {
-        if geteuid().is_root() {
-            return Some("/var/lib/lunkeep-tgtd".into());
-        }
-        let home = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
-        Some(home?.join("lunkeep-tgtd"))
-    };
     let failed =
         |reason| io::Error::other(format!("{reason}; set LUNKEEP_TGTD_STATE to a writable directory"));
-    let path = variable("LUNKEEP_TGTD_STATE").or_else(default);
-    let path = path.ok_or_else(|| failed("there is no home directory for reservations".into()))?;
+    let path =
+        tgtd_index::root().ok_or_else(|| failed("there is no home directory for reservations".into()))?;
     make_folder(&HostFiles, &path).map_err(|error| failed(error.to_string()))?;
     can_make_files_in(&path)
         .and_then(|()| path.canonicalize())

@@ -14,7 +14,8 @@ use rustix::io::Errno;
 use crate::image::Access;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
-use crate::store::{LunFolder, Naa, StateLocation};
+use crate::store::{LunFolder, StateLocation};
+use crate::volume::tgtd_index::aside_of;
 
 /// Sets the state of an earlier file aside if the canonical `path` is a new disk, and returns whether it did. State
 /// that cannot be read is left for the server to refuse.
@@ -28,11 +29,6 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
     // The earlier file may still be served, although it was deleted.
     let Some(_lock) = LunFolder::lock_unused(&folder) else { return Ok(false) };
     fs::rename(&folder, aside_of(&folder, identity.naa)).map(|()| true)
-}
-
-/// Where the state `naa` in `folder` is set aside.
-pub(super) fn aside_of(folder: &Path, naa: Naa) -> PathBuf {
-    folder.with_file_name(format!("old-{naa}.lunkeep"))
 }
 
 /// A state directory beside the file `path` in which that has registrations. It finds those that were made through

@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::error::Result;
 use super::host::SILENCE_MAX;
 use super::placement::FailureDetector;
-use super::rados::{Attributes, Heartbeat, Member, Rados as _, StateOf, blocklist_evicted, modify, poll, read};
+use super::rados::{
+    Attributes, Heartbeat, Member, Rados as _, StateOf, blocklist_evicted, modify, poll, read,
+};
 use super::state::LunData as _;
 
 /// The time that a gateway with heartbeats gets to drain before it is evicted.

@@ -1,4 +1,4 @@
-//! Remembers which states were served under each name, so that another state cannot lift their fences.
+//! Remembers which states `tgtd` has served under each name, so that another state cannot lift their fences.
 //!
 //! `index/NAME/NAA-START-END` is a symbolic link to the state directory of the LUN with that stored designator. It
 //! stays for as long as the LUN is served or has registrations, whatever has had the name since.
@@ -7,12 +7,16 @@
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use super::replaced::aside_of;
+use rustix::process::geteuid;
+use sha2::{Digest as _, Sha256};
+
+use crate::backend::file::extent::{self, Extent};
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
+use crate::store::record::hex;
 use crate::store::registered::mark_of;
 use crate::store::runtime::within;
 use crate::store::{LunFolder, LunIdentity, Naa};
@@ -22,39 +26,39 @@ const LINK_ATTEMPTS_MAX: u32 = 3;
 
 /// A name by which initiators know a disk, or a part of a file or device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Name {
+pub(crate) struct Name {
     /// Of its directory in the index.
-    pub(super) key: String,
+    pub(crate) key: String,
     /// For messages.
-    pub(super) text: String,
-    pub(super) bytes: Range<u64>,
+    pub(crate) text: String,
+    pub(crate) bytes: Range<u64>,
 }
 
 impl Name {
-    pub(super) fn of_lun(target: &str, number: u16) -> Self {
+    pub(crate) fn of_lun(target: &str, number: u16) -> Self {
         let key = format!("lun-{number}-{}", target.to_ascii_lowercase());
         Self { key, text: format!("LUN {number} of {target}"), bytes: 0..u64::MAX }
     }
 
     /// `naa` is the designator that initiators derive from `scsi_id`.
-    pub(super) fn of_id(scsi_id: &str, naa: &str) -> Self {
+    pub(crate) fn of_id(scsi_id: &str, naa: &str) -> Self {
         Self { key: format!("id-{naa}"), text: format!("scsi_id {scsi_id}"), bytes: 0..u64::MAX }
     }
 }
 
 /// A LUN that was served under a name.
-pub(super) struct Holder {
-    link: PathBuf,
-    pub(super) naa: Naa,
+pub(crate) struct Holder {
+    pub(crate) link: PathBuf,
+    pub(crate) naa: Naa,
     /// Where its state was then.
-    pub(super) folder: PathBuf,
+    pub(crate) folder: PathBuf,
     /// Where that is now, unless it was moved or deleted.
-    pub(super) state: Option<(PathBuf, LunIdentity)>,
-    pub(super) mark: PathBuf,
+    pub(crate) state: Option<(PathBuf, LunIdentity)>,
+    pub(crate) mark: PathBuf,
 }
 
 impl Holder {
-    pub(super) fn has_registrations(&self) -> bool {
+    pub(crate) fn has_registrations(&self) -> bool {
         match &self.state {
             // They may have changed through `serve`, or on another host.
             Some((folder, _)) => LunFolder::registered_in(folder).is_some(),
@@ -62,19 +66,19 @@ impl Holder {
         }
     }
 
-    pub(super) fn is_served(&self) -> bool {
+    pub(crate) fn is_served(&self) -> bool {
         self.state.as_ref().is_some_and(|(folder, _)| LunFolder::is_in_use(folder))
     }
 }
 
 /// The entries of one name. `root` is tgtd's state directory.
-pub(super) struct Index<'a> {
-    pub(super) root: &'a Path,
-    pub(super) name: &'a Name,
+pub(crate) struct Index<'a> {
+    pub(crate) root: &'a Path,
+    pub(crate) name: &'a Name,
 }
 
 impl Index<'_> {
-    pub(super) fn folder(&self) -> PathBuf {
+    pub(crate) fn folder(&self) -> PathBuf {
         self.root.join("index").join(&self.name.key)
     }
 
@@ -83,7 +87,7 @@ impl Index<'_> {
     }
 
     /// Those that had any of the name's bytes.
-    pub(super) fn holders(&self) -> io::Result<Vec<Holder>> {
+    pub(crate) fn holders(&self) -> io::Result<Vec<Holder>> {
         let entries = match self.folder().read_dir() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
@@ -105,19 +109,19 @@ impl Index<'_> {
     }
 
     /// Whether `disk`, with the state `naa`, had the name last.
-    pub(super) fn was_last(&self, disk: &str, naa: Naa) -> bool {
+    pub(crate) fn was_last(&self, disk: &str, naa: Naa) -> bool {
         self.link("last").read_link().is_ok_and(|last| last == last_of(disk, naa))
     }
 
     /// Records that `disk` has the name, with the state `naa` in `folder`.
-    pub(super) fn record(&self, disk: &str, naa: Naa, folder: &Path) -> io::Result<()> {
+    pub(crate) fn record(&self, disk: &str, naa: Naa, folder: &Path) -> io::Result<()> {
         self.prune();
         set_link(self.root, &self.link(&naa.to_string()), folder)?;
         set_link(self.root, &self.link("last"), &last_of(disk, naa))
     }
 
     /// Removes the entries that protect nothing.
-    pub(super) fn prune(&self) {
+    pub(crate) fn prune(&self) {
         let Ok(mut holders) = self.holders() else { return };
         holders.retain(|it| it.has_registrations() || it.is_served() || fs::remove_file(&it.link).is_err());
         if holders.is_empty() {
@@ -132,7 +136,7 @@ fn last_of(disk: &str, naa: Naa) -> PathBuf {
 }
 
 /// Creates or replaces a symbolic link below `root`, atomically and durably.
-pub(super) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
     if link.read_link().is_ok_and(|now| now == to) {
         return Ok(());
     }
@@ -147,4 +151,68 @@ pub(super) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
     let placed = (1..LINK_ATTEMPTS_MAX).fold(place(), |placed, _| placed.or_else(|_| place()));
     let placed = placed.inspect_err(|_| drop(fs::remove_file(&new)));
     placed.and_then(|()| File::open(folder)?.sync_all()).map_err(|error| within(link, &error))
+}
+
+/// Where the state `naa` in `folder` is set aside.
+pub(crate) fn aside_of(folder: &Path, naa: Naa) -> PathBuf {
+    folder.with_file_name(format!("old-{naa}.lunkeep"))
+}
+
+/// The path of this user's `tgtd` state directory, which need not exist.
+pub(crate) fn root() -> Option<PathBuf> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    variable("LUNKEEP_TGTD_STATE").or_else(|| {
+        if geteuid().is_root() {
+            return Some("/var/lib/lunkeep-tgtd".into());
+        }
+        let home = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+        Some(home?.join("lunkeep-tgtd"))
+    })
+}
+
+/// How the index knows a file or device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Disk {
+    /// Identifies the file or device.
+    pub(crate) key: String,
+    /// False for a device that the kernel does not identify.
+    pub(crate) is_identified: bool,
+    /// Its byte range in the underlying file or device.
+    pub(crate) extent: Name,
+    /// The underlying file, if there is one.
+    pub(crate) file: Option<PathBuf>,
+}
+
+impl Disk {
+    pub(crate) fn find(root: &Path, path: &Path) -> io::Result<Self> {
+        let found = extent::identify(path);
+        let is_identified = found.is_some();
+        let (key, base, bytes, file) = match found {
+            Some(Extent { name, base, bytes, file }) => (key_of(&name), key_of(&base), bytes, file),
+            None => {
+                let key = key_by_name(root, path, path.metadata()?.rdev());
+                (key.clone(), key, 0..u64::MAX, None)
+            }
+        };
+        Ok(Self { key, is_identified, extent: Name { key: base, text: "it".into(), bytes }, file })
+    }
+}
+
+/// The key of a device without an identity: by `path`, or by an earlier name that leads to the same `node`.
+fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
+    let (names, own) = (root.join("names"), format!("name-{}", hash(path.as_os_str().as_encoded_bytes())));
+    if names.join(&own).is_symlink() {
+        return own;
+    }
+    let mut known = names.read_dir().into_iter().flatten().flatten();
+    let alias = known.find(|name| name.path().metadata().is_ok_and(|found| found.rdev() == node));
+    alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own)
+}
+
+fn key_of(identity: &str) -> String {
+    format!("device-{}", hash(identity.as_bytes()))
+}
+
+fn hash(text: &[u8]) -> String {
+    hex(&Sha256::digest(text)[..16])
 }
