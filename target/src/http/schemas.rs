@@ -415,6 +415,7 @@ mod generate;
 #[rustfmt::skip] pub(super) static LUN_GATEWAY: Schema = Schema { name: "LunGateway", about: "The place of a LUN in its gateway group.", fields: &[
     must("access", Text, "The state of the path through this server: `active`, `standby` or `unavailable`"),
     may("owner", Text, "The gateway that serves it; null during a move, or without contact to Ceph"),
+    may("reservations_pending", Flag, "Whether a reservation change is not yet known to be enforced by all gateways"),
     must("takeovers", Number(u64::MAX), "How often this server has fenced another gateway to serve the LUN"),
 ]};
 #[rustfmt::skip] pub(super) static LUN_HEALTH: Schema = Schema { name: "LunHealth", about: "The health of a LUN.", fields: &[
