@@ -35,7 +35,8 @@ fn checked_out_commit() -> Option<String> {
     };
     let commit = rev_parse(&["--short=10", "HEAD"])?;
     let branch = rev_parse(&["--symbolic-full-name", "HEAD"])?;
-    // The reflog covers a branch that is only in `packed-refs`. A missing path would rerun every build.
+    // Watch the reflog too, since a branch in `packed-refs` may have no file of its own. Skip missing paths,
+    // which would make Cargo rerun this script on every build.
     for name in ["HEAD", "logs/HEAD", "reftable", &branch] {
         if let Some(path) = rev_parse(&["--git-path", name]).filter(|path| Path::new(path).exists()) {
             println!("cargo::rerun-if-changed={path}");

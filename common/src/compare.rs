@@ -4,11 +4,11 @@
 /// Whether all bytes are zero.
 #[must_use]
 pub fn is_zero(bytes: &[u8]) -> bool {
-    // The first is zero, and each equals the next.
+    // All bytes are zero if the first is zero and each byte equals the next.
     bytes.split_first().is_none_or(|(first, rest)| *first == 0 && bytes.starts_with(rest))
 }
 
-/// The first index at which both have a byte, and those differ.
+/// The index of the first byte that differs, comparing only up to the length of the shorter slice.
 #[must_use]
 pub fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
     const CHUNK: usize = 512;

@@ -19,18 +19,19 @@ pub const AHS_LEN_MAX: usize = 255 * 4;
 /// requires support for at least 8192; eight times that holds every key with its longest value.
 pub const TEXT_LEN_MAX: usize = 64 * 1024;
 
-/// Pairs per text. A normal login has about thirty, and each unknown key causes a reply longer than itself.
+/// Maximum key=value pairs per text. A normal login has about thirty. The limit also bounds the reply, which
+/// is longer than the request for each unknown key.
 pub const TEXT_PAIRS_MAX: usize = 256;
 
-/// Bytes of a SendTargets response, over all its PDUs. This holds about 10,000 targets with several portals
-/// each.
+/// Maximum bytes of a SendTargets response, over all its PDUs. This holds about 10,000 targets with several
+/// portals each.
 pub const LISTING_LEN_MAX: usize = 4 << 20;
 
-/// Pairs in a SendTargets response: one per target and one per address.
+/// Maximum pairs in a SendTargets response, which has one per target and one per address.
 pub const LISTING_PAIRS_MAX: usize = 64 * 1024;
 
-/// Login requests per login phase. The longest legitimate login (mutual CHAP, text over several PDUs) needs
-/// fewer than twenty.
+/// Maximum login requests per login phase. The longest legitimate login (mutual CHAP, text over several PDUs)
+/// needs fewer than twenty.
 pub const LOGIN_EXCHANGES_MAX: u32 = 64;
 
 /// Longest key name (RFC 7143 §6.1, `key-name`).

@@ -266,7 +266,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Standard names, and foreign ones that are rich in separators.
+    /// Generates standard names, and nonstandard names with many separator characters.
     pub(crate) fn any_name() -> impl Strategy<Value = IscsiName> {
         let text = prop_oneof![
             r"iqn\.2026-11\.org\.example:[a-zA-Z0-9:.-]{1,40}",
@@ -327,7 +327,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn foreign_names_need_only_be_printable() {
+    fn nonstandard_names_need_only_be_printable() {
         for text in ["iqn.2008-11.org.linux-kvm:Windows 10", "iqn.PC79", "iqn.2020-01:n1", "<b>\"a\"/\\,i,0x"]
         {
             let name = IscsiName::foreign(text).unwrap();

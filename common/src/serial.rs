@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn opposite_numbers_are_unordered() {
+    fn numbers_half_the_range_apart_are_unordered() {
         assert_eq!(CmdSn(0).partial_cmp(&CmdSn(0x8000_0000)), None);
         assert!(CmdSn(0x7fff_ffff) > CmdSn(0));
         assert!(CmdSn(0x8000_0001) < CmdSn(0));

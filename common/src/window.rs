@@ -112,8 +112,8 @@ impl CommandWindow {
         self.ahead.remove(&cmd_sn);
     }
 
-    /// Accounts for a command whose slot was already freed. MaxCmdSN cannot decrease, so it stays unchanged
-    /// at the next completion instead.
+    /// Accounts for a command whose slot in the window was already freed. MaxCmdSN cannot decrease, so the
+    /// next completion leaves it unchanged to compensate.
     pub fn take_beyond(&mut self) {
         self.beyond = self.beyond.saturating_add(1);
     }

@@ -112,7 +112,7 @@ pub fn usage(mut error: clap::Error) {
             error.insert(kind, ContextValue::String(escape(&text)));
         }
     }
-    // The message of a value parser is not part of the context.
+    // A value parser's message may quote arguments too, and is not in the context escaped above.
     let quoted = arguments.iter().filter(|word| !word.trim().is_empty());
     stderr(quoted.fold(error.to_string(), |text, word| text.replace(word, &escape(word))).trim_end());
 }

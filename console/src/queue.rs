@@ -103,8 +103,8 @@ impl<S: Sink> Queue<S> {
         }
     }
 
-    /// Waits until everything is written or the backlog is `limit` old, so a stalled sink delays its callers
-    /// only once.
+    /// Waits until everything is written, or until the sink has been busy for `limit`. The time counts from
+    /// the start of the backlog, so a stalled sink delays its callers only once.
     pub fn settle(&self, limit: Duration) {
         self.wait(|busy_since, _| busy_since + limit);
     }

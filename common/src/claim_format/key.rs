@@ -28,8 +28,8 @@ impl NodeId {
         if number <= Self::MAX { Some(Self(number)) } else { None }
     }
 
-    /// Derives a default node number from an initiator name. Two nodes may collide; a claim that knows its
-    /// port detects that and refuses.
+    /// Derives a default node number from an initiator name. Two nodes may get the same number. A claim that
+    /// knows its own initiator port detects the collision and fails.
     #[must_use]
     pub fn of_name(name: &IscsiName) -> Self {
         let [high, low, ..] = crc32c::crc32c(name.as_str().as_bytes()).to_be_bytes();
@@ -102,7 +102,8 @@ pub struct ClaimKey {
     pub node: NodeId,
     /// The kind of claim.
     pub kind: KeyKind,
-    /// Epoch or incarnation.
+    /// The epoch of an exclusive claim. For a shared claim the incarnation, which differs between runs of a
+    /// node.
     pub epoch: u32,
 }
 

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn distinguishes_foreign_from_damaged() {
+    fn distinguishes_foreign_data_from_damaged_record() {
         assert_eq!(ClaimRecord::decode(&[7; 512]), Err(RecordError::Foreign));
         assert_eq!(ClaimRecord::decode(&[]), Err(RecordError::Foreign));
         let mut block = RECORD.encode(4096);

@@ -18,8 +18,8 @@ pub struct ClaimSupport {
     /// Changes when the LUN's content is replaced by something other than a SCSI command, and survives
     /// restarts.
     pub content_id: u64,
-    /// If it is the same before and after a restart of the target, no acknowledged write was lost. `None`
-    /// proves nothing.
+    /// Identifies the write cache. If the value is the same before and after a restart of the target, no
+    /// acknowledged write was lost. With `None`, any restart may have lost writes.
     pub cache_id: Option<NonZeroU128>,
     /// The LUN has a metadata area: see [`Layout::metadata`](super::Layout::metadata).
     pub metadata_area: bool,
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_round_trips_rejects_others() {
+    fn page_round_trips_and_invalid_pages_are_rejected() {
         let page = ClaimSupport::new(7, NonZeroU128::new(9), true);
         let body = page.encode();
         assert_eq!((&body[..8], body[15], body[31], body[32]), (&b"LUNKEEP1"[..], 7, 9, 1));

@@ -45,7 +45,7 @@ mod tests {
             (0o100644, of_service, service, Some("; chmod 640 /s ")),
             (0o100660, of_service, service, Some("; chmod 640 /s ")),
             (0o100644, root, service, Some("; chgrp 98 /s && chmod 640 /s ")),
-            // The members of another user's group are unknown.
+            // Group access to another user's file gets a warning, since the group's members are unknown.
             (0o100640, user, service, Some("; chmod 600 /s ")),
         ] {
             let note = note("/s", mode, owner, process);

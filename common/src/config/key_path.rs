@@ -26,7 +26,8 @@ impl KeyPath {
             match c {
                 '[' if starts_header => {
                     let name = line().trim_start_matches('[');
-                    // A name inside a header belongs to the table named before it.
+                    // If `at` is inside the header, the table is the part before it: `a` for the `b` of
+                    // `[a.b]`.
                     let within = text.get(offset + line().len() - name.len()..at);
                     let within = within.filter(|part| !part.contains([']', '\n']));
                     header = within.or(name.split(']').next()).unwrap_or_default();

@@ -178,7 +178,7 @@ const ELSEWHERE: [(&str, &str); 2] = [(SECRET_KEYS[0], NO_SECRET_HERE), (SECRET_
 
 /// Rewrites a toml or serde error as a message with advice.
 fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictionary) -> Problem {
-    // The span of a table that lacks a key starts at its brace.
+    // For a missing field, the span starts at the inline table's `{`. Skip it to get that table's path.
     let is_inside = |at: usize| message.starts_with("missing field") && text[at..].starts_with('{');
     let start = at.as_ref().map(|at| at.start + usize::from(is_inside(at.start)));
     let KeyPath { table, key } = start.map(|start| KeyPath::at(text, start)).unwrap_or_default();

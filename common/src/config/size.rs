@@ -8,8 +8,8 @@ const DECIMALS_MAX: usize = 15;
 
 /// Parses a number of bytes, which may be 0.
 ///
-/// A fractional result is rounded up to a whole byte, or from `M` on to a multiple of 4 KiB. So `1.33 GiB`,
-/// as [`display`] prints it, is a valid disk size.
+/// A fractional result is rounded up to a whole byte or, for units of `M` and larger, to a multiple of 4 KiB.
+/// So `1.33 GiB`, as [`display`] prints it, is a valid disk size.
 ///
 /// # Errors
 /// Returns a message for the user if the size is malformed or exceeds `u64`.

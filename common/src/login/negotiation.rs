@@ -419,7 +419,7 @@ impl Negotiation {
         }
     }
 
-    /// The current best knowledge of MaxBurstLength.
+    /// MaxBurstLength as far as it is known at this point of the negotiation.
     fn max_burst_length(&self) -> u32 {
         match self.results.get(&Key::MaxBurstLength) {
             Some(Outcome::Number(value)) => *value,
@@ -483,7 +483,7 @@ fn store_boolean(key: Key, value: bool, session: &mut SessionParameters) {
 }
 
 fn store_number(key: Key, value: u32, session: &mut SessionParameters) {
-    // The rows bound these values below their types' limits; saturation cannot happen.
+    // The ranges in the key table fit these types, so the conversions never saturate.
     let short = u16::try_from(value).unwrap_or(u16::MAX);
     let byte = u8::try_from(value).unwrap_or(u8::MAX);
     match key {

@@ -97,7 +97,7 @@ impl Rule {
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
         match self {
-            // A boolean default is acceptable if joining it with our value leaves it unchanged.
+            // A boolean default is acceptable if the AND or OR with our value leaves it unchanged.
             Self::And(ours) => boolean(value).is_ok_and(|value| !value || *ours),
             Self::Or(ours) => boolean(value).is_ok_and(|value| value || !*ours),
             Self::Minimum(ours) => number(value).is_ok_and(|value| value <= u64::from(*ours)),
@@ -148,7 +148,7 @@ impl Rule {
             return Some(Outcome::Unchanged);
         }
         match self {
-            // The result function already joined both values, so joining again must change nothing.
+            // The reply must be the AND or OR of both values, so applying our value again must not change it.
             Self::And(_) | Self::Or(_) => {
                 let result = boolean(answered).ok()?;
                 (self.join_boolean(result) == result).then_some(Outcome::Boolean(result))

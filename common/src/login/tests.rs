@@ -13,7 +13,7 @@ use crate::pdu::login::LoginStatus;
 use crate::serial::{CmdSn, StatSn};
 
 #[test]
-fn open_login_takes_two_exchanges() {
+fn login_without_auth_takes_two_exchanges() {
     let run = run(config(Offer::initiator()), &Policy::open(), Offer::target());
     let (initiator, target) = (run.initiator.unwrap(), run.target.unwrap().unwrap());
     assert_eq!(run.responses.len(), 2);
@@ -59,7 +59,7 @@ fn chap_works_one_way_and_mutual() {
 }
 
 #[test]
-fn wrong_secret_gets_0201() {
+fn wrong_secret_gets_authentication_failure() {
     let run = run(with_chap(config(Offer::initiator()), "wrong", None), &Policy::chap(), Offer::target());
     assert_eq!(run.status(), LoginStatus::AuthenticationFailure);
     assert_eq!(run.error(), &InitiatorLoginError::Refused { status: LoginStatus::AuthenticationFailure });
@@ -79,7 +79,7 @@ fn wrong_mutual_secret_fails() {
 }
 
 #[test]
-fn open_target_allows_only_one_way() {
+fn target_without_auth_fails_only_mutual_chap_logins() {
     let one_way = run(with_chap(config(Offer::initiator()), SECRET, None), &Policy::open(), Offer::target());
     assert!(one_way.initiator.is_ok());
     let mutual = with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET));

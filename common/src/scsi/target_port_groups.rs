@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decodes_groups_rejects_truncation() {
+    fn decodes_groups_and_rejects_truncated_data() {
         let data = [
             &[0, 0, 0, 28][..],
             &[0x80, 0xff, 0, 1, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 2],

@@ -168,7 +168,7 @@ pub enum ListingError {
 pub fn encode_listing(targets: &[DiscoveredTarget]) -> Pairs {
     let mut pairs = Pairs::new();
     for target in targets {
-        // Only standard names are known to be compared without regard to case.
+        // Keep the spelling of a nonstandard name, which the initiator may compare case-sensitively.
         let name = &target.name;
         pairs.push(Key::TargetName, if name.is_standard() { name.as_str() } else { name.as_given() });
         for address in &target.addresses {

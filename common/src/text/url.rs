@@ -136,7 +136,8 @@ fn without_scheme(text: &str) -> Result<Option<&str>, &'static str> {
 /// Splits from the right, since a password may contain a `/`. `None` if `body` does not have the shape of a
 /// URL.
 fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
-    // In a malformed URL this could be mistaken for part of the user, which is sent in clear text.
+    // In a malformed URL, `target_password` could be taken as part of the user name, which is sent in clear
+    // text.
     if body.to_ascii_lowercase().contains(TARGET_PASSWORD) {
         return None;
     }
@@ -168,7 +169,7 @@ fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), &'s
     let (user, password) = match (text.split_once('%'), text.split_once(':')) {
         (Some((user, password)), _) => (user, Some(password)),
         (None, Some((user, password))) if !is_iqn => (user, Some(password)),
-        // The user is sent in clear text, so a guess could disclose a password.
+        // The colon may start a password. Taking it all as the user would send that in clear text.
         (None, Some(_)) if text.parse::<IscsiName>().is_err() => return Err(AMBIGUOUS),
         (None, _) => (text, None),
     };

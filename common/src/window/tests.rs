@@ -68,7 +68,7 @@ fn window_handles_wraparound() {
 }
 
 #[test]
-fn opposite_number_is_out_of_window() {
+fn cmd_sn_half_the_range_away_is_out_of_window() {
     let mut window = CommandWindow::new(CmdSn(0), 1);
     assert_eq!(window.arrive(CmdSn(0x8000_0000), false), Arrival::OutOfWindow);
 }
@@ -81,7 +81,7 @@ fn reopen_never_exceeds_depth() {
 }
 
 #[test]
-fn excess_command_consumes_next_slot() {
+fn command_beyond_window_consumes_next_freed_slot() {
     let mut window = CommandWindow::new(CmdSn(0), 2);
     window.arrive(CmdSn(0), false);
     window.reopen();

@@ -46,7 +46,7 @@ impl ChapSecret {
         self.bytes.len() < CHAP_SECRET_LEN_MIN
     }
 
-    /// Whether any form of this secret is a form of `other`.
+    /// Whether this secret equals `other`, comparing the decoded and verbatim forms of both.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.has(other) || self.has(other.in_form(Form::Verbatim))

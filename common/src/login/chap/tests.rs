@@ -78,7 +78,7 @@ fn all_algorithms_authenticate() {
 }
 
 #[test]
-fn bad_credentials_are_denied_alike() {
+fn wrong_name_and_wrong_secret_get_the_same_error() {
     let denied = |error| matches!(error, ("target", ChapError::Denied { .. }));
     assert!(denied(run(target(None), initiator("wrong", None)).unwrap_err()));
     let nobody = ChapIdentity::new(credentials("nobody", ""), None);
@@ -166,7 +166,7 @@ fn reflected_challenge_is_rejected() {
 }
 
 #[test]
-fn same_secret_both_ways_rejected() {
+fn same_secret_in_both_directions_is_rejected() {
     let policy = ChapPolicy::new(vec![credentials(ALICE, SECRET)], Some(credentials("disk", SECRET)));
     assert_eq!(policy.check(), Err(ChapError::SameSecret));
     assert_eq!(

@@ -42,7 +42,7 @@ fn replies_keep_key_order() {
 }
 
 #[test]
-fn error_recovery_forces_one_r2t() {
+fn error_recovery_limits_outstanding_r2ts_to_one() {
     let recovering = |offer: &mut Offer| offer.error_recovery_level = 2;
     for offered in ["MaxOutstandingR2T=8 ErrorRecoveryLevel=1", "ErrorRecoveryLevel=2 MaxOutstandingR2T=8"] {
         let mut target = target(recovering);
@@ -95,7 +95,7 @@ fn discovery_makes_keys_irrelevant() {
 }
 
 #[test]
-fn leading_keys_irrelevant_when_joining() {
+fn leading_only_keys_are_irrelevant_on_added_connection() {
     let mut further = target(|_| {});
     further.set_not_leading();
     assert_eq!(
@@ -191,7 +191,7 @@ fn conflicting_burst_lengths_fail() {
 }
 
 #[test]
-fn target_originates_only_unacceptable_defaults() {
+fn target_offers_key_only_if_default_is_unacceptable() {
     assert_eq!(text(&target(|_| {}).begin()), "");
     let mut strict = target(|offer| {
         offer.header_digest = DigestPolicy::Require;

@@ -82,7 +82,7 @@ fn list_picks_first_common_value() {
 }
 
 #[test]
-fn inconsistent_reply_has_no_outcome() {
+fn reply_inconsistent_with_offer_is_rejected() {
     let conclude = |key: Key, ours: &Rule, answer: &str| ours.conclude(key.row(), answer);
     assert_eq!(conclude(Key::ImmediateData, &Rule::And(false), "Yes"), None);
     assert_eq!(conclude(Key::InitialR2T, &Rule::Or(true), "No"), None);

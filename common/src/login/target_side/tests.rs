@@ -123,7 +123,7 @@ fn authentication_cannot_be_skipped() {
 }
 
 #[test]
-fn open_target_chooses_auth_none() {
+fn target_without_auth_chooses_auth_method_none() {
     let (mut login, policy) = (login(), Policy::open());
     let first = request(Sec, Some(Op), &format!("{} AuthMethod=CHAP,None", names()));
     let answer = send(&mut login, &policy, &first);
@@ -171,7 +171,7 @@ fn wrong_chap_response_ends_login() {
 }
 
 #[test]
-fn policy_controls_joining_sessions() {
+fn policy_controls_adding_a_connection_to_a_session() {
     let mut first = request(Op, Some(Full), &names());
     first.header.tsih = Tsih(7);
     let refused = Policy::refusing(LoginRefusal::SessionDoesNotExist);
@@ -236,7 +236,7 @@ fn refusal_names_target_and_initiator() {
 }
 
 #[test]
-fn other_pdu_answered_only_during_login() {
+fn non_login_pdu_gets_a_response_only_after_login_began() {
     let failure = login().handle_other(InitiatorTaskTag(9));
     assert!(failure.response.is_none(), "nothing came before it");
     let mut begun = login();

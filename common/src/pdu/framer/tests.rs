@@ -289,7 +289,7 @@ fn next(framer: &mut Framer) -> Result<Option<RawPdu>, FrameError> {
 }
 
 #[test]
-fn placed_segments_are_contiguous() {
+fn segments_received_in_place_are_contiguous() {
     let limits = FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() };
     let mut framer = Framer::new(limits);
     let mut whole = BytesMut::with_capacity(300_000);
@@ -315,7 +315,7 @@ fn placed_segments_are_contiguous() {
 }
 
 #[test]
-fn unchecked_header_is_not_placed() {
+fn direct_data_placement_waits_for_header_digest() {
     let mut framer = framer(Digests { header: true, data: false });
     framer.push(&header_with_lengths(0, 8000));
     assert_eq!(framer.next_pdu(), Ok(None));
@@ -345,7 +345,7 @@ proptest! {
     }
 
     #[test]
-    fn errors_are_independent_of_split(
+    fn errors_do_not_depend_on_how_the_stream_is_split(
         pdus in prop::collection::vec(strategies::initiator_pdu(), 1..5),
         indices in prop::collection::vec(any::<Index>(), 0..12),
         flips in prop::collection::vec((any::<Index>(), 1..=255u8), 1..4),

@@ -37,7 +37,7 @@ fn aligned_name_still_gets_nul() {
 }
 
 #[test]
-fn transport_id_case_and_length() {
+fn transport_id_accepts_upper_case_and_longest_name() {
     let mut bytes = port("iqn.2026-11.org:a", 1).encode();
     bytes[4..7].copy_from_slice(b"IQN");
     assert_eq!(TransportId::decode(&bytes).unwrap().0, port("iqn.2026-11.org:a", 1));
@@ -75,7 +75,7 @@ proptest::proptest! {
     #![proptest_config(crate::config::seeded::config())]
 
     #[test]
-    fn foreign_port_names_round_trip(name in crate::name::tests::any_name(), isid: [u8; 6]) {
+    fn nonstandard_port_names_round_trip(name in crate::name::tests::any_name(), isid: [u8; 6]) {
         let id = TransportId::Port(InitiatorPort { name, isid: Isid(isid) });
         assert_eq!(TransportId::from_text(&id.to_string()).as_ref(), Ok(&id));
         assert_eq!(TransportId::decode(&id.encode()).unwrap().0, id);

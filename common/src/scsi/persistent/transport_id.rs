@@ -68,7 +68,7 @@ impl TransportId {
     /// # Errors
     /// Fails if the name or the ISID is invalid.
     pub fn from_text(text: &str) -> Result<Self, TransportIdError> {
-        // Split at the last separator, since a foreign name may contain the separator too.
+        // Split at the last separator, since a nonstandard name may contain the separator too.
         Ok(match text.rsplit_once(SEPARATOR) {
             Some((name, isid)) => {
                 Self::Port(InitiatorPort { name: IscsiName::foreign(name)?, isid: parse_isid(isid)? })

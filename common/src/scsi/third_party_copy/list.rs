@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_has_its_sense() {
+    fn each_exceeded_limit_returns_its_sense_code() {
         let mut many = list();
         many.cscds = vec![cscd(); 2];
         many.segments = vec![many.segments[0]; 3];
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_fields_get_pointers() {
+    fn sense_data_points_at_invalid_field() {
         let change = |at: usize, value: u8| {
             let mut bytes = list().encode();
             bytes[at] = value;

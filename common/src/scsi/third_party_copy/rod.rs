@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_lengths_get_pointers() {
+    fn sense_data_points_at_inconsistent_length_field() {
         let change = |at: usize, value: u8| {
             let mut bytes = populate().encode();
             bytes[at] = value;

@@ -72,7 +72,7 @@ proptest::proptest! {
     }
 
     #[test]
-    fn discovery_lists_foreign_names(name in crate::name::tests::any_name()) {
+    fn discovery_lists_nonstandard_names(name in crate::name::tests::any_name()) {
         let targets = vec![DiscoveredTarget { name, addresses: vec![] }];
         let pairs = Pairs::decode(&encode_listing(&targets).encode()).unwrap();
         assert_eq!(decode_listing(&pairs).unwrap().targets, targets);

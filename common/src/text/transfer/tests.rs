@@ -33,7 +33,7 @@ fn total_received_length_is_limited() {
 }
 
 #[test]
-fn listing_has_its_own_limit() {
+fn send_targets_response_has_its_own_length_limit() {
     let mut receiver = TextReceiver::within(TextBounds::LISTING);
     let pair = format!("TargetName=iqn.2026-11.org.example:{}\0", "x".repeat(100));
     let pieces = LISTING_LEN_MAX / pair.len();
