@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn truncated_tail_is_an_error() {
+    async fn extents_beyond_end_of_truncated_file_are_an_error() {
         let device = device(&[7; 1 << 20]);
         device.file.set_len(1 << 19).unwrap();
         assert_eq!(device.extents(0..1 << 19).unwrap().await.unwrap().len(), 1);

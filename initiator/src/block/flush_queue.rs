@@ -1,7 +1,8 @@
 //! Runs the flushes of several users of a device one at a time.
 //!
-//! A device reports lost writes to one flush only. Here no flush succeeds while an earlier one may still
-//! report a loss, and a flush outlives its requester, so that its result is never dropped.
+//! A device reports lost writes to one flush only. This queue therefore lets no flush succeed while an
+//! earlier flush may still report a loss. A flush continues if its requester goes away, so that its result is
+//! never dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn flush_outlives_its_requester() {
+    async fn flush_continues_after_its_future_is_dropped() {
         let queue = Arc::default();
         let (mut first, complete_first) = flush(&queue);
         assert!(is_pending(&mut first).await);

@@ -194,7 +194,7 @@ impl BlockDevice for MemoryDevice {
         self.state(|state| state.log.push(format!("{io:?}")));
         Box::pin(async move {
             let pass = device.shared.gate.acquire().await;
-            // Each permit of a held device is for one request.
+            // Consume the permit, so that `release(n)` lets exactly n requests through.
             pass.unwrap().forget();
             let request = io.name();
             device.state(|state| match state.failures.pop_front() {

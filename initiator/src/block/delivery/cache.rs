@@ -6,7 +6,8 @@ use lunkeep_common::scsi::Asc;
 
 use super::RequestId;
 
-/// A running count of the changes that were acknowledged without being durable. With replay it counts bytes.
+/// A running count of the changes that were acknowledged without being durable, in bytes if replay is on. A
+/// "cache position" is a value of this count.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     acknowledged: u64,
@@ -17,7 +18,7 @@ pub(super) struct Cache {
     reported_to: Option<RequestId>,
     /// The cache identifier that the device reported last.
     pub(super) id: Option<NonZeroU128>,
-    /// The unit attention of a restart whose outcome the next probe decides.
+    /// The unit attention of a device restart, kept until the next probe shows whether the cache survived.
     pub(super) restart: Option<Asc>,
     /// Restarts after which the cache was not proven intact.
     pub(super) unproven_restarts: u64,
@@ -34,7 +35,7 @@ impl Cache {
         self.acknowledged - self.flushed
     }
 
-    /// Forgets all changes so far, and their loss.
+    /// Forgets all unflushed changes, and any loss that is still to be reported.
     pub(super) const fn forget(&mut self) {
         (self.flushed, self.lost, self.reported_to) = (self.acknowledged, false, None);
     }

@@ -50,13 +50,14 @@ impl Delivery {
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
                 self.resend(id, index, false);
             }
-            // A fenced node can still read under reservation types 1 and 7. The unit attention that held the
-            // queue came first, so this data may be a successor's.
+            // A unit attention suspended I/O before this read completed, so the node may be fenced. Reads
+            // still succeed under reservation types 1 and 7, so the data may be the next owner's.
             Verdict::Done(_) if is_held && matches!(flight.piece, Piece::Read { .. }) => {
                 self.resend(id, index, false)
             }
             Verdict::Done(data) => self.done(id, index, data, now),
-            // A device may drop the writes that it could not flush, and complete the next flush.
+            // A device may drop the writes that it could not flush, and then let the next flush succeed. So
+            // replay the writes before retrying the flush.
             Verdict::Failed { maybe_done: true, .. }
                 if matches!(flight.piece, Piece::Flush) && can_replay && !job.internal =>
             {
@@ -107,7 +108,7 @@ impl Delivery {
         }
     }
 
-    /// Sends a piece again, because its status proves nothing.
+    /// Queues a piece to be sent again, because its status cannot be trusted.
     fn resend(&mut self, id: RequestId, index: usize, maybe_done: bool) {
         let Some(flight) = self.jobs.get_mut(&id).and_then(|job| job.flights.get_mut(index)) else { return };
         flight.place = PieceState::Waiting(None);
@@ -131,7 +132,7 @@ impl Delivery {
                 }
                 return self.failed(id, index, Cause::InDoubt, true);
             }
-            // The data may have been read from the cache.
+            // The read-back found the new data, but it may be only in the cache and still need a flush.
             (job.found_done, *force_unit_access) = (true, false);
         }
         let (flight, is_internal) = (job.flights.swap_remove(index), job.internal);

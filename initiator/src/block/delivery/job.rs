@@ -1,4 +1,5 @@
-//! The state of one request: its outstanding pieces, the data read so far, and its failure, if any.
+//! The state of one request: its outstanding pieces (one per SCSI command), the data read so far, and its
+//! failure, if any.
 
 use std::ops::Range;
 use std::time::Instant;

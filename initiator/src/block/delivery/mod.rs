@@ -80,7 +80,7 @@ use policy::Mode;
 use replay::Replay;
 use shape::Piece;
 
-/// Whether a safeguard is enabled. Always true, except in control tests that disable one.
+/// Whether a safeguard is enabled. Always true, except in negative control tests, which disable one.
 macro_rules! keeps {
     ($delivery:expr, $safeguard:ident) => {{
         #[cfg(test)]
@@ -141,7 +141,7 @@ pub struct Delivery {
     reason: Reason,
     cache: Cache,
     replay: Replay,
-    /// The safeguard that a control test disables.
+    /// The safeguard that a negative control test disables.
     #[cfg(test)]
     without: Option<tests::Safeguard>,
 }
@@ -382,8 +382,8 @@ impl Delivery {
         }
     }
 
-    /// The position that a flush sent outside this queue would cover, or `None` if nothing is unflushed.
-    /// Valid only while no command is in flight.
+    /// The cache position that a flush sent outside this queue would cover, or `None` if nothing is
+    /// unflushed. Valid only while no command is in flight.
     #[must_use]
     pub fn unflushed(&self) -> Option<u64> {
         self.cache.unflushed().filter(|_| self.shape.geometry.volatile_cache)

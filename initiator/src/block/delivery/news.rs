@@ -24,19 +24,21 @@ impl Delivery {
     pub(super) fn attention(&mut self, asc: Asc, on: Option<CommandId>, now: Instant) {
         let restarts = is_restart(asc);
         let resets = [Asc::SCSI_BUS_RESET, Asc::BUS_DEVICE_RESET, Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR];
-        // A LUN that was removed and added again reports a restart.
+        // A restart also leaves the identity unconfirmed, since a LUN that was removed and added again
+        // reports a restart.
         let replaces =
             [Asc::REPORTED_LUNS_CHANGED, Asc::INQUIRY_DATA_CHANGED, Asc::DEVICE_IDENTIFIER_CHANGED];
         let reshapes = [Asc::CAPACITY_DATA_CHANGED, Asc::MODE_PARAMETERS_CHANGED];
         self.unsure |= restarts || replaces.contains(&asc);
-        // Nothing is sent or completed while the device is `unsure`, so the decision can wait for the probe.
+        // The probe's cache identifier will show whether the restart lost the cache. Waiting for it is safe,
+        // because nothing is sent or completed while `unsure` is set.
         let deferred = restarts && self.cache.id.is_some() && asc != Asc::MEDIUM_MAY_HAVE_CHANGED;
         if restarts {
             self.start_replay();
         }
         if asc == Asc::MEDIUM_MAY_HAVE_CHANGED && self.has_unflushed_entries() && !self.replay.checks_content
         {
-            // The buffer may belong to the previous medium.
+            // The writes in the replay buffer may belong to the previous medium.
             self.stop_replay();
         }
         if deferred {
@@ -54,8 +56,8 @@ impl Delivery {
         self.consult_policy(Occasion::Attention(asc), now);
     }
 
-    /// Takes the cache identifier that a probe found, before the rest of its result; `None` if the probe
-    /// failed. A restart that left the identifier unchanged has lost nothing.
+    /// Reports the cache identifier that a probe found, or `None` if the probe failed. Call it before
+    /// reporting the probe's other results. A restart that left the identifier unchanged has lost no writes.
     pub(crate) fn handle_cache_id(&mut self, id: Option<NonZeroU128>) {
         let before = self.cache.id;
         if let Some(asc) = self.cache.restart.take() {
@@ -65,7 +67,8 @@ impl Delivery {
             self.cache.id = id;
             self.events.push_back(Event::UnitAttention { asc });
         } else if id.is_some() && id != before {
-            // The unit attention may have been lost with a session.
+            // The cache changed without a reported restart. The unit attention may have been lost in a
+            // disconnect.
             if before.is_some() {
                 self.handle_loss();
             }

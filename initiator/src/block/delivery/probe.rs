@@ -120,7 +120,8 @@ pub struct Probe {
     /// The NOT READY error of a device that will not become ready by itself.
     not_ready: Option<CommandError>,
     found: Found,
-    /// The result if a reservation hides the capacity. Without it the probe fails then.
+    /// The result to return if READ CAPACITY gets RESERVATION CONFLICT. With `None`, the conflict is an
+    /// error.
     assumed: Option<Shape>,
     hidden: bool,
 }
@@ -179,7 +180,7 @@ impl Probe {
         Self { assumed, ..Self::new() }
     }
 
-    /// The shape of a device of unknown capacity. Its size is zero, so it accepts no request.
+    /// Placeholder properties for a device of unknown capacity. Its size is zero, so it accepts no request.
     pub(crate) fn unknown_shape() -> Shape {
         Self { found: Found { block_len: 512, ..Found::default() }, ..Self::new() }.shape()
     }

@@ -80,7 +80,7 @@ impl Reconnect {
             return None;
         }
         let passed = now.saturating_duration_since(since) / 16;
-        // Divide the delay, so that each portal is tried once within it.
+        // Divide the delay by the number of portals, so that each portal is tried once per delay.
         let share = u32::try_from(self.portals).unwrap_or(u32::MAX);
         let pause = passed.clamp(self.limits.pause_min, self.limits.pause_max) / share;
         self.state = State::Down { since, next: now + pause };
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn delay_is_sixteenth_of_outage() {
+    fn retry_delay_is_a_sixteenth_of_the_outage_so_far() {
         let (reconnect, lost) = lost(1, BY_TARGET);
         let tries = tries(reconnect, lost + MS * 120_000);
         assert_eq!(tries[0].0, lost, "at once");

@@ -13,8 +13,8 @@
 //!   over its result, even if its response was lost.
 //! * Before a replay, and even with an empty buffer, the [`Witnesses`] must be intact.
 //!
-//! The witness reads, the replay and the flushes that bound the buffer run as internal jobs, which are
-//! retried like ordinary jobs.
+//! The reads of the witness blocks, the replayed writes and the flushes that limit the buffer's size run as
+//! internal jobs, which are retried like ordinary jobs.
 
 use std::time::Instant;
 
@@ -45,15 +45,15 @@ pub(crate) enum ClaimKind {
 
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    /// See [`ClaimKind::Shared`]; zero otherwise.
+    /// The `data_end` of [`ClaimKind::Shared`], or zero without a shared claim.
     pub(super) shared_end: u64,
     /// Bytes that may be unflushed. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
-    /// Only an exclusive claim has witnesses, whether or not it replays.
+    /// Whether the claim is exclusive. Only then are `witnesses` recorded, even if replay is off.
     is_exclusive: bool,
     pub(super) witnesses: Witnesses,
-    /// A witness has changed. Lasts until the next claim.
+    /// A flushed block read back differently, so the LUN's content was replaced. Cleared by the next claim.
     is_replaced: bool,
     /// See [`ClaimKind::Exclusive`].
     pub(super) checks_content: bool,
@@ -63,14 +63,14 @@ pub(super) struct Replay {
     active: bool,
     /// How often `active` has changed.
     transitions: u64,
-    /// Position of the last loss. Entries up to it have not been written since.
+    /// The cache position at the last possible cache loss. Entries up to this position still need replay.
     lost_at: u64,
-    /// The last command that was sent before that loss.
+    /// The ID of the last command sent before the last possible cache loss.
     suspect: u64,
-    /// Losses since the last successful flush. Each halves the batch, so that a flapping path still
-    /// makes progress.
+    /// Interrupted replays since the last successful flush. Each halves the replay's batch size, so that it
+    /// makes progress even on a flapping path.
     interruptions: u32,
-    /// What the commands in flight will add to the unflushed bytes.
+    /// The total `cost` of the commands in flight.
     pub(super) in_flight: u64,
     /// The internal jobs.
     pub(super) jobs: Vec<RequestId>,
@@ -85,8 +85,8 @@ impl Replay {
     }
 }
 
-/// What a command adds to the unflushed bytes. Overwritten data keeps counting until the next flush, because
-/// a trimmed entry still holds its whole allocation.
+/// The bytes that a command counts against the replay buffer's limit. Overwritten data keeps counting until
+/// the next flush, because a trimmed entry still holds its whole allocation.
 pub(super) fn cost(piece: &Piece) -> u64 {
     match piece {
         _ if piece.has_force_unit_access() => 0,
@@ -100,7 +100,7 @@ pub(super) fn cost(piece: &Piece) -> u64 {
 }
 
 impl Delivery {
-    /// Starts the accounting of a new claim. The writes of earlier claims are forgotten, and so is their loss.
+    /// Starts tracking unflushed writes for a new claim. Forgets the writes of earlier claims, lost or not.
     pub(crate) fn begin_claim(&mut self, kind: ClaimKind) {
         self.stop_replay();
         self.cache.forget();
@@ -116,8 +116,8 @@ impl Delivery {
         };
     }
 
-    /// Odd during a replay, and different after each. Commands that bypass this queue can see stale data
-    /// unless it stays even and unchanged.
+    /// Counts the starts and ends of replays, so it is odd during a replay. A command that bypasses this
+    /// queue may see stale data unless the count is even, and the same before and after the command.
     pub(crate) const fn replay_transitions(&self) -> u64 {
         self.replay.transitions
     }
@@ -137,7 +137,7 @@ impl Delivery {
             && self.replay.is_exclusive
         {
             let block = data.slice(..data.len().min(self.shape.geometry.block_len as usize));
-            // Every change moves the position, at the latest when its request completes.
+            // This write advances the cache position by at least 1, at the latest when its request completes.
             let is_cached = self.shape.geometry.volatile_cache && !force_unit_access;
             self.replay.witnesses.written(
                 lba * block_len,
@@ -170,7 +170,8 @@ impl Delivery {
         }
     }
 
-    /// A flush has succeeded that was sent at position `covers`.
+    /// Handles a successful flush sent at cache position `covers`, and drops the entries that it made
+    /// durable.
     pub(super) fn retire(&mut self, covers: u64) {
         let until = if keeps!(self, Covers) { covers } else { u64::MAX };
         let replay = &mut self.replay;
@@ -183,10 +184,11 @@ impl Delivery {
         }
     }
 
-    /// Restarts all timeouts when a replay makes progress, which is slow on a slow link or a limited LUN.
+    /// Restarts all request timeouts when a replay makes progress. A replay can take long on a slow link or a
+    /// rate-limited LUN.
     pub(super) fn extend_deadlines(&mut self, now: Instant) {
         let deadline = now + self.limits.request;
-        // A batch can have thousands of jobs, so they are not visited after every command.
+        // A batch can have thousands of jobs, so update them only when 1/16 of the timeout has passed.
         let is_due = self.deadlines.front().is_some_and(|(at, _)| *at + self.limits.request / 16 < deadline);
         if is_due && (self.replay.active || self.replay.witnesses.is_verifying()) {
             for (at, id) in &mut self.deadlines {
@@ -196,12 +198,12 @@ impl Delivery {
         }
     }
 
-    /// Whether a command was sent before the last possible loss, which may have undone it.
+    /// Whether a command was sent before the last possible cache loss, which may have undone its effect.
     pub(super) const fn is_suspect(&self, command: CommandId) -> bool {
         command.0 <= self.replay.suspect
     }
 
-    /// The device may have lost its cache. Returns whether the buffer can repair that.
+    /// Starts a replay after a possible cache loss. Returns false if replay is off.
     pub(super) fn start_replay(&mut self) -> bool {
         if keeps!(self, Witnesses) {
             self.replay.witnesses.suspect();
@@ -256,10 +258,10 @@ impl Delivery {
             return;
         }
         if let Io::Read { offset, len } = *io {
-            // A bad block proves nothing.
+            // A read error does not show that the content was replaced, so stop checking this block.
             return self.replay.witnesses.forget(&(offset..offset + len));
         }
-        // A device that cannot flush must remain readable.
+        // Stop holding reads for the claim's first flush: a device that cannot flush must remain readable.
         self.replay.inherited = false;
         if !self.replay.active {
             self.start_replay();
@@ -268,7 +270,7 @@ impl Delivery {
         self.fail_replay(&cause);
     }
 
-    /// Fails all requests and asks the claim to end, if a witness has changed.
+    /// Fails all requests and asks the claim to end, if a flushed block has read back differently.
     pub(super) fn fail_if_replaced(&mut self, now: Instant) {
         if self.replay.is_replaced && !matches!(self.mode, Mode::Failing(_)) {
             warn!("flushed data is missing from the LUN; it may have been restored from a backup");
@@ -322,7 +324,7 @@ impl Delivery {
             return *inherited && !blocked.is_empty();
         }
         if *active {
-            // An older command could overlap the replay.
+            // Wait for the commands in flight, which could overlap the replayed writes.
             return self.commands.is_empty();
         }
         self.buffered() >= limit / 2 || !blocked.is_empty() || self.is_draining() && self.commands.is_empty()

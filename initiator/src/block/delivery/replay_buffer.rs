@@ -19,12 +19,12 @@ pub(super) enum Content {
 struct Entry {
     len: u64,
     content: Content,
-    /// Position of its acknowledgement in the count that `Cache` keeps.
+    /// The position in `Cache` at which the change was acknowledged.
     position: u64,
 }
 
 impl Entry {
-    /// The bytes `part`, counted from its start.
+    /// The entry for the byte range `part`, which is relative to this entry's start.
     fn slice(&self, part: Range<u64>) -> Self {
         let index = |at| usize::try_from(at).unwrap_or(usize::MAX);
         let content = match &self.content {
@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matches_a_flat_array(steps in prop::collection::vec((0..5_u8, 0..24_u8, 1..9_u8), 1..25)) {
+        fn matches_flat_array_model(steps in prop::collection::vec((0..5_u8, 0..24_u8, 1..9_u8), 1..25)) {
             let (mut buffer, mut model) = (ReplayBuffer::default(), [None; 32]);
             for (position, (kind, start, len)) in (1_u8..).zip(steps) {
                 let range = u64::from(start)..u64::from(start + len);

@@ -1,4 +1,5 @@
-//! Checksums of a few blocks that an exclusive claim has made durable most recently.
+//! Detects a restored LUN with "witnesses": the checksums of a few blocks that an exclusive claim has most
+//! recently made durable.
 //!
 //! A crash cannot change these blocks, and no other initiator can write them. If one differs after an outage,
 //! the LUN was restored from a backup or has lost flushed data, and the claim must not continue.
@@ -24,7 +25,7 @@ struct Witness {
 struct Candidate {
     offset: u64,
     block: Bytes,
-    /// Position of its acknowledgement in the count that `Cache` keeps.
+    /// The position in `Cache` at which the write was acknowledged.
     position: u64,
 }
 
@@ -59,7 +60,7 @@ impl Witnesses {
         self.durable.push_back(Witness { range, checksum: crc32c::crc32c(block), unverified: false });
     }
 
-    /// A flush has succeeded that was sent at position `covers`.
+    /// Handles a successful flush sent at cache position `covers`. The flushed candidates become witnesses.
     pub(crate) fn flushed(&mut self, covers: u64) {
         while self.unflushed.front().is_some_and(|candidate| candidate.position <= covers)
             && let Some(candidate) = self.unflushed.pop_front()
@@ -68,7 +69,8 @@ impl Witnesses {
         }
     }
 
-    /// Drops the entries in `range`. Call it before a change is sent, since even a failed one may land.
+    /// Drops the entries in `range`. Call it before sending a write, which may change the medium even if it
+    /// fails.
     pub(crate) fn forget(&mut self, range: &Range<u64>) {
         let is_outside = |start: u64, end: u64| end <= range.start || range.end <= start;
         self.durable.retain(|witness| is_outside(witness.range.start, witness.range.end));
@@ -93,7 +95,7 @@ impl Witnesses {
         unverified.map(|Witness { range, .. }| Io::Read { offset: range.start, len: range.end - range.start })
     }
 
-    /// Takes the data of one of the [requests](Self::requests). Returns false if the block has changed.
+    /// Checks the data read by one of the [requests](Self::requests). Returns false if the block has changed.
     pub(crate) fn verify(&mut self, offset: u64, data: &[u8]) -> bool {
         let Some(witness) = self.durable.iter_mut().find(|witness| witness.range.start == offset) else {
             return true;

@@ -95,7 +95,7 @@ pub(super) enum Change {
 struct Shared {
     portal: TargetAddress,
     lun: LunNumber,
-    /// The unit must have it after each login.
+    /// The logical unit's designator, which must be the same after each login.
     designator: String,
     shape: Mutex<Shape>,
     session: Mutex<Option<SessionInfo>>,
@@ -134,7 +134,7 @@ impl std::fmt::Debug for Lun {
 }
 
 impl Lun {
-    /// How many of the restarts that its events have reported may have lost unflushed writes.
+    /// How many of the device restarts reported as events may have lost unflushed writes.
     pub(super) fn unproven_restarts(&self) -> u64 {
         self.0.shared.unproven_restarts.load(Ordering::SeqCst)
     }
@@ -162,8 +162,8 @@ impl Lun {
         Ok(lun)
     }
 
-    /// Opens another LUN of the target on this LUN's session, with the same limits. Both then share every
-    /// disconnect, so a LUN with a policy refuses.
+    /// Opens another LUN of the target on this LUN's session, with the same limits. A disconnect then affects
+    /// both LUNs, so this is not allowed for a LUN with a policy.
     ///
     /// # Errors
     /// [`OpenError::Alone`] if the session's LUN has a policy, [`OpenError::LunInUse`] if `number` is already
@@ -258,7 +258,7 @@ impl Lun {
         self.call(Message::Close).await;
     }
 
-    /// Starts the accounting of a claim that was just granted. Replay lasts until [`Lun::fail`].
+    /// Starts tracking unflushed writes for a newly granted claim. Replay stays on until [`Lun::fail`].
     pub(crate) async fn begin_claim(&self, kind: ClaimKind) {
         self.change(Change::BeginClaim(kind)).await;
     }

@@ -144,7 +144,7 @@ impl Roaming {
         }
     }
 
-    /// Moves the session to an optimized port, if one answers. Returns whether there is nothing to improve.
+    /// Moves the session to an optimized port, if one responds. Returns true if no move is needed.
     async fn improve(&self, scout: &Initiator) -> bool {
         let (engine, target, portals) = &*self.config;
         let groups = match self.lun.run(&ReportTargetPortGroups).await {
@@ -216,7 +216,8 @@ pub(super) async fn target_port(direct: &mut Direct, lun: LunNumber) -> Result<O
     }
 }
 
-/// Why a session must be left, if a command found its port in the standby, unavailable or offline state.
+/// Returns a reason to drop the session if a command found its target port in the standby, unavailable or
+/// offline state.
 pub(super) fn inaccessible(result: &Result<Completion, TaskFailure>) -> Option<LostCause> {
     let sense = result.as_ref().ok()?.decoded_sense().filter(|sense| sense.key == SenseKey::NotReady)?;
     let left = sense.asc.code == 0x04 && [0x0b, 0x0c, 0x12].contains(&sense.asc.qualifier);

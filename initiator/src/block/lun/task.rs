@@ -190,7 +190,7 @@ impl Task {
     }
 
     fn take(&mut self, Envelope { unit: id, message }: Envelope, now: Instant) {
-        // For a closed unit, dropping the message closes its reply channel.
+        // If the unit is closed, drop the message. The caller then sees its reply channel close.
         let Some(unit) = self.units.get_mut(&id) else { return };
         unit.touch(&mut self.touched);
         match message {
@@ -583,7 +583,7 @@ impl Task {
                     if let Some(sense) = news(&result) {
                         unit.core.handle_news(sense, Some(after), now);
                     }
-                    // The sender must be able to see any loss that was reported before this status.
+                    // Publish events first, so that the sender sees any earlier report of lost writes.
                     unit.deliver();
                     unit.touch(&mut self.touched);
                 }

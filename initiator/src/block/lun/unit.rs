@@ -29,21 +29,21 @@ pub(super) struct Unit {
     content_id: Option<u64>,
     /// Whether the unit was opened with a policy, as a claim is.
     has_policy: bool,
-    /// A probe has found it on the current session.
+    /// A probe has found the logical unit on the current session.
     pub(super) up: bool,
     /// The reason in the last [`Event::Replaced`], kept to avoid repeating it.
     replaced: Option<String>,
     /// Commands that wait for the device's identity to be confirmed, oldest first, with their deadlines.
     pub(super) waiting: Vec<(Instant, Message)>,
-    /// When to probe it again.
+    /// When to probe the unit again.
     pub(super) again: Option<Instant>,
-    /// Callers waiting for that probe.
+    /// Callers of `refresh` that wait for the next probe.
     refreshing: Vec<oneshot::Sender<()>>,
     replies: FxHashMap<RequestId, oneshot::Sender<Result<Bytes, IoError>>>,
     pub(super) draining: Vec<oneshot::Sender<()>>,
     /// New requests are rejected.
     closing: bool,
-    /// Callers waiting for it to close.
+    /// Callers waiting for the unit to close.
     pub(super) closed: Vec<oneshot::Sender<()>>,
     room: Arc<Semaphore>,
     /// Number of semaphore permits in use.
@@ -317,8 +317,9 @@ impl Unit {
         answered
     }
 
-    /// Reports a revert, a reset or a replaced image, which loses even flushed writes. A claim compares the
-    /// identifier itself.
+    /// Reports lost writes if the content identifier has changed. A revert, an image reset or a replaced
+    /// image changes it, and loses even flushed writes. Claims get no event, since they compare it
+    /// themselves.
     pub(super) fn note_content(&mut self, content_id: Option<u64>) {
         let before = content_id.and_then(|id| self.content_id.replace(id));
         if before.is_some() && before != content_id && !self.has_policy {

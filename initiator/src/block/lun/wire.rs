@@ -56,7 +56,7 @@ pub(super) struct Wire {
     pub(super) last_flushes: u32,
     /// The relative target port, for a LUN that may change it.
     pub(super) target_port: Option<u16>,
-    /// The portal for which this session is being left.
+    /// Index of the portal to log in to after leaving this session.
     pub(super) successor: Option<usize>,
 }
 
@@ -112,7 +112,8 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// Another group is usable only if both the nexus and the logical unit can be identified.
+    /// Whether the session may move to `port` in another portal group. Both target ports and all logical
+    /// units must be identifiable.
     fn may_roam_to(&self, port: Option<u16>) -> bool {
         let named = |unit: &Wanted| unit.identity.as_ref().is_some_and(|identity| !identity.is_empty());
         self.roams_from.zip(port).is_some_and(|(from, to)| from != to) && self.units.iter().all(named)

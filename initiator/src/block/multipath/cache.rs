@@ -17,8 +17,8 @@ struct PathState {
     last: u64,
     /// Another path reported a restart, so this session may have ended unnoticed.
     suspect: bool,
-    /// The number of restarts for which it is known whether they ended this path's last session. Later
-    /// restarts are still unresolved.
+    /// The value of `Cache::restarts` up to which this path is accounted for. Whether a later restart ended
+    /// the path's last session is still unknown.
     resolved: u64,
     /// The path has failed permanently.
     dead: bool,
@@ -160,7 +160,7 @@ impl Cache {
         self.lost = true;
     }
 
-    /// A suspect path, which the next flush must use.
+    /// A path whose session a restart may have ended unnoticed. The next flush must use it to find out.
     pub(super) fn suspect(&self) -> Option<PathId> {
         self.paths.iter().position(|path| path.suspect)
     }
@@ -171,7 +171,7 @@ impl Cache {
         !self.lost && self.paths.iter().any(open)
     }
 
-    /// Stops waiting for such a path and counts its writes as lost.
+    /// Stops waiting for disconnected paths, and counts their unconfirmed writes as lost.
     pub(super) fn give_up(&mut self) {
         self.lost |= self.awaits();
     }

@@ -25,7 +25,7 @@ use super::super::{Cause, Io, IoError, Outcome};
 use super::cache::{Cache, Flushed, RestartCount};
 use crate::block::io::overlap;
 
-/// A safeguard that control tests can disable.
+/// A safeguard that negative control tests can disable.
 #[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Safeguard {

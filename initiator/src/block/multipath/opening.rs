@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_uses_own_and_unknown_groups() {
+    fn path_uses_portals_of_its_own_or_unknown_portal_group() {
         let place = |portal: &str| ("iqn.2026-11.org.example:a".parse().unwrap(), portal.parse().unwrap());
         let other: TargetPortal = ("iqn.2026-11.org.example:b".parse().unwrap(), "10.0.0.5".parse().unwrap());
         let (one, two) = (Some(PortalGroupTag(1)), Some(PortalGroupTag(2)));

@@ -470,7 +470,7 @@ fn late_path_reports_no_false_loss() {
 }
 
 #[test]
-fn flush_reports_restart_losses() {
+fn flush_reports_writes_lost_in_a_restart() {
     let (count, first) = broken(1500, None, Faults::Restarts);
     assert_eq!(count, 0, "{}", first.unwrap_or_default());
 }
@@ -613,7 +613,7 @@ fn refused(request: &'static str, outcome: Outcome, absent: bool) -> IoError {
 }
 
 #[test]
-fn missing_lun_fails_over_keeping_outcome() {
+fn failover_from_missing_lun_preserves_unknown_outcome() {
     for outcome in [Outcome::NotDone, Outcome::Unknown] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -633,7 +633,7 @@ fn missing_lun_fails_over_keeping_outcome() {
 }
 
 #[test]
-fn uncertain_compare_and_write_not_retried() {
+fn compare_and_write_with_unknown_outcome_is_not_retried() {
     for (outcome, next) in [(Outcome::NotDone, Some(1)), (Outcome::Unknown, None)] {
         let mut core = world(Policy::Failover).core;
         let (expected, data) = (Bytes::from_static(b"1"), Bytes::from_static(b"2"));
@@ -653,7 +653,7 @@ fn lost() -> Cause {
 }
 
 #[test]
-fn only_uncertain_writes_pin_blocks() {
+fn only_writes_that_may_still_execute_pin_blocks_to_a_path() {
     for (cause, next) in [(lost(), 0), (Cause::Deadline, 1)] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -664,7 +664,7 @@ fn only_uncertain_writes_pin_blocks() {
 }
 
 #[test]
-fn abandoned_write_blocks_until_complete() {
+fn abandoned_write_blocks_overlapping_writes_until_done() {
     let mut core = world(Policy::Failover).core;
     assert_eq!(writes_over(&mut core, 1, 1), Some(0));
     core.abandon(1);

@@ -89,7 +89,7 @@ fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
 }
 
 #[test]
-fn each_loss_reported_until_flushed() {
+fn every_cache_loss_is_reported_until_a_flush_succeeds() {
     let write_error = Sense { deferred: true, ..Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR) };
     for loss in [write_error, Sense::unit_attention(Asc::POWER_ON)] {
         assert_eq!(reported_losses(&loss, None), [true, true, false]);

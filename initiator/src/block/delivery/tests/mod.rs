@@ -1,4 +1,4 @@
-//! Seeded simulations, and control tests that show what fails without each safeguard.
+//! Seeded simulations, and negative control tests that show what fails without each safeguard.
 
 mod deferred;
 mod durable;
@@ -19,14 +19,14 @@ use crate::block::io::{Cause, Io, IoError, Outcome};
 use crate::iscsi::commands::Completion;
 use world::{Faults, Without, World};
 
-/// A safeguard of [`Delivery`](super::Delivery) that a control test can disable.
+/// A safeguard of [`Delivery`](super::Delivery) that a negative control test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Safeguard {
     /// Of overlapping writes, only the oldest is in flight.
     Order,
     /// A flush fails if the device may have lost writes that it covers.
     Cache,
-    /// Writes stay unflushed after a loss, because some may have survived it.
+    /// Writes still count as unflushed after a cache loss, because any that survived can be lost later.
     Survivors,
     /// After a reset, the commands sent before it are aborted and retried.
     Recheck,
@@ -40,7 +40,7 @@ pub(super) enum Safeguard {
     Supersede,
     /// A flush retires only entries that were acknowledged before it was sent.
     Covers,
-    /// Commands that were in flight at a loss are sent again.
+    /// Commands that were in flight when the cache may have been lost are sent again.
     Resend,
     /// Requests wait for the replay.
     Hold,
@@ -74,7 +74,7 @@ const QUIET: Faults = Faults {
     abandon: 0,
 };
 
-/// Deferred errors without network faults, which could swallow the report of a loss.
+/// Injects deferred errors but no network faults, since a disconnect could drop the deferred error.
 const LOSSES: Faults = Faults { write_lost: 15, busy: 40, aborted: 80, abandon: 30, ..QUIET };
 
 fn run(seed: u64, faults: Faults, without: Without) -> World {
@@ -111,13 +111,13 @@ fn assert_invariants(faults: Faults) -> (u64, u64, u64) {
 }
 
 #[test]
-fn requests_survive_faults_exactly_once() {
+fn requests_take_effect_exactly_once_despite_faults() {
     let (cuts, _, done) = assert_invariants(FAULTS);
     assert!(cuts > 100 && done > 10_000, "{cuts} cuts, {done} done: the worlds are too quiet");
 }
 
 #[test]
-fn flush_is_truthful_after_restarts() {
+fn flush_after_restart_succeeds_only_if_data_is_durable() {
     let (_, restarts, done) = assert_invariants(Faults { restart: 25, ..FAULTS });
     assert!(restarts > 100 && done > 10_000, "{restarts} restarts, {done} done: the worlds are too quiet");
 }
@@ -180,7 +180,7 @@ fn negative_control_without_deadlines_requests_hang() {
 }
 
 #[test]
-fn reset_retries_before_deadline() {
+fn commands_lost_to_reset_are_retried_before_deadline() {
     let faults = Faults { reset: 10, ..QUIET };
     let slowest = |without| (1..60).map(|seed| run(seed, faults, without).oracle.longest).max().unwrap();
     let with = slowest(Without::Nothing);

@@ -17,7 +17,7 @@ use crate::limits::REPLAY_ENTRY_LEN;
 
 const CRASHES: Faults = Faults { restart: 12, ..FAULTS };
 
-/// What callers were promised. Values grow with each write, so a smaller one is older.
+/// The block values acknowledged to callers. Values grow with each write, so a smaller value is older.
 #[derive(Debug, Default)]
 pub(super) struct Promises {
     acknowledged: [u64; BLOCKS],
@@ -82,7 +82,7 @@ fn simulate(seed: u64, faults: Faults, without: Without) -> (World, Vec<&'static
 }
 
 #[test]
-fn crashes_lose_nothing() {
+fn target_crashes_lose_no_acknowledged_writes() {
     let (mut done, mut interrupted) = (0, 0);
     for faults in [CRASHES, LOSSES] {
         for seed in seeds() {
@@ -110,7 +110,7 @@ fn each_safeguard_is_needed() {
     }
 }
 
-/// A claim whose device is driven by hand.
+/// A claim whose commands the test completes one by one.
 struct Claim {
     core: Delivery,
     now: Instant,
@@ -128,7 +128,7 @@ impl Claim {
         Self { core, now: Instant::now(), last: 0, blocks: HashMap::new() }
     }
 
-    /// With an unflushed write to block 0.
+    /// Creates a claim with an unflushed write to block 0.
     fn dirty() -> Self {
         let mut claim = Self::new(1 << 20);
         assert_eq!(claim.run(write(0, 1)), ["write 1"]);
@@ -200,7 +200,7 @@ fn replays_only_the_latest_change() {
 }
 
 #[test]
-fn compare_waits_for_flush_and_is_not_replayed() {
+fn compare_and_write_waits_for_flush_and_is_not_replayed() {
     let mut claim = Claim::dirty();
     let compare = Io::CompareAndWrite { offset: 0, expected: vec![1; 8].into(), data: vec![2; 8].into() };
     assert_eq!(claim.run(compare), ["flush", "compare and write"]);
@@ -221,7 +221,7 @@ fn restored(limit: u64, without: Option<Safeguard>) -> Claim {
 }
 
 #[test]
-fn restored_backup_fails_every_request() {
+fn requests_fail_after_lun_is_restored_from_backup() {
     for limit in [0, 1 << 20] {
         let mut claim = restored(limit, None);
         assert_eq!(claim.run(Io::Read { offset: 0, len: 8 }), ["read"]);
@@ -290,7 +290,7 @@ fn read_after_a_fence_is_discarded() {
 }
 
 #[test]
-fn writes_wait_at_the_limit() {
+fn writes_wait_while_replay_buffer_is_full() {
     let mut claim = Claim::new(4 * REPLAY_ENTRY_LEN);
     (0..9).for_each(|block| claim.submit(write(block, 1)));
     let sent: Vec<_> = std::iter::from_fn(|| claim.core.poll_command(claim.now)).collect();
@@ -324,7 +324,7 @@ fn medium_change_reports_cache_loss() {
 }
 
 #[test]
-fn failed_flush_is_repaired() {
+fn failed_flush_is_retried_after_replay() {
     let (mut claim, first) = (Claim::dirty(), std::cell::Cell::new(true));
     claim.submit(Io::Flush);
     assert_eq!(claim.serve(|_| first.take().then(medium_error)), ["flush", "write 1", "flush", "flush"]);

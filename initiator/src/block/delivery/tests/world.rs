@@ -45,7 +45,7 @@ pub(super) struct Faults {
     pub(super) abandon: u64,
 }
 
-/// The guarantee that a control test removes.
+/// The guarantee that a negative control test removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Without {
     Nothing,
@@ -113,7 +113,7 @@ pub(super) struct World {
     left: u64,
     pub(super) cuts: u64,
     pub(super) restarts: u64,
-    /// The checks of a world that keeps writes for replay.
+    /// Additional checks that apply when replay is on.
     pub(super) promises: Option<Promises>,
     /// Restarts that interrupted a replay.
     pub(super) interrupted_replays: u64,
@@ -154,7 +154,7 @@ pub(super) fn shape() -> Shape {
 impl World {
     pub(super) fn new(seed: u64, faults: Faults, without: Without, requests: u64) -> Self {
         let now = Instant::now();
-        // Every other device has no FUA.
+        // Odd seeds simulate a device without FUA.
         let shape = Shape { force_unit_access: seed.is_multiple_of(2), ..shape() };
         let mut core = Delivery::new(LIMITS, shape.clone());
         if let Without::Safeguard(safeguard) = without {

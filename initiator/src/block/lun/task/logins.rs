@@ -126,8 +126,8 @@ impl Task {
         }
     }
 
-    /// Another portal group may have another cache, so a move counts as a restart until the cache identifier
-    /// shows otherwise.
+    /// Records the new session's target port and portal group. Another group may have a different cache, so a
+    /// change of group counts as a device restart until the cache identifier shows otherwise.
     fn enter_group(&mut self, wire: &Wire) {
         self.roaming.iter().for_each(|active| active.set(wire.target_port));
         if std::mem::replace(&mut self.group, wire.info.portal_group) != self.group {

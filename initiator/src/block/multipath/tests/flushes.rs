@@ -23,8 +23,9 @@ fn report_restart(core: &mut Core, paths: std::ops::Range<usize>) {
 }
 
 #[test]
-fn restart_loss_fails_one_flush() {
-    // For a write on path 0: FUA, flushed before logout, the paths that report a restart, loss expected.
+fn write_lost_in_restart_fails_only_the_next_flush() {
+    // Each case writes on path 0. Columns: FUA, flushed before logout, the paths that report a restart, and
+    // whether the flush must report a loss.
     let cases = [
         (false, false, 0..1, true),
         (true, false, 0..1, false),
@@ -50,7 +51,7 @@ fn restart_loss_fails_one_flush() {
 }
 
 #[test]
-fn flush_waits_for_disconnected_writer() {
+fn flush_waits_for_disconnected_path_with_unflushed_writes() {
     /// An event on the path that was written to, whether the flush then still waits, and whether it reports a
     /// loss.
     type Case = (fn(&mut Core), bool, bool);
