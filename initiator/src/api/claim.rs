@@ -129,8 +129,8 @@ impl Claim {
         Ok(())
     }
 
-    /// Operations on a claim wait for an unreachable target indefinitely. This ends the wait when the claim
-    /// is lost.
+    /// Awaits an operation on the claim, but fails once the claim is lost. The operation by itself would wait
+    /// indefinitely for an unreachable target.
     async fn unless_lost<T>(
         &self,
         operation: impl Future<Output = Result<T, ClaimError>>,
@@ -216,7 +216,7 @@ async fn loss(claimed: &Claimed, mut events: broadcast::Receiver<Event>, limit: 
             }
         }
     }
-    // The event follows the change of status immediately.
+    // The reason is in the `Lost` event, which is sent right after the status changes.
     loop {
         match events.recv().await {
             Ok(Event::Lost(loss)) => return Some(loss.to_string()),

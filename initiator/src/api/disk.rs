@@ -96,8 +96,9 @@ impl Disk {
 
     /// Makes all completed writes durable, or fails with [`WritesLost`](super::ErrorKind::WritesLost).
     ///
-    /// A loss fails the first flush after it, and the next flush of every clone that had unflushed writes. An
-    /// exclusive claim repairs losses itself; see [`Options::replay_buffer`].
+    /// If the target may have lost writes, the next flush fails, and so does the next flush of every clone
+    /// that had unflushed writes. An exclusive claim rewrites lost data itself; see
+    /// [`Options::replay_buffer`].
     pub async fn flush(&self) -> Result<(), Error> {
         self.run(Io::Flush).await
     }
@@ -137,7 +138,7 @@ impl Disk {
 
     async fn request(&self, io: Io) -> Result<Bytes, Error> {
         self.submit(io).await.map_err(|error| match (&self.backend, &error.cause) {
-            // A request can be the first to notice the fence. The conflict always ends the claim.
+            // A conflict always ends the claim, but this request may see it before the claim does.
             (Backend::Claim(_), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
             _ => error.into(),
         })

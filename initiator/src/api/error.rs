@@ -110,7 +110,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// Readable, because this is what `main` prints when it returns an error.
+/// Formats the error for users, because `main` prints a returned error with `Debug`.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {self}", self.kind)

@@ -156,8 +156,8 @@ impl Login {
         Ok(LunConfig { slot: Some(slot), limits: self.limits(path_timeout), ..config })
     }
 
-    /// A LUN to be claimed, and the node's number. An owner must notice quickly that the target is
-    /// unreachable.
+    /// Configures a LUN for a claim, and returns the node number too. The session has short timeouts, because
+    /// an owner must notice quickly that the target is unreachable.
     pub(crate) async fn claimed_lun(
         &self,
         url: &Url,
@@ -170,8 +170,8 @@ impl Login {
         Ok((config, node))
     }
 
-    /// As [`Self::claimed_lun`], with the default limits. The port is the claim's own unless a slot was
-    /// requested; `index` then counts the sessions configured before this one.
+    /// As [`Self::claimed_lun`], with the default limits. The claim gets a dedicated initiator port unless a
+    /// path slot was requested. In that case `index` is the number of sessions configured before this one.
     pub(crate) async fn claim_session(
         &self,
         url: &Url,

@@ -263,8 +263,8 @@ impl Options {
         self.claim_from(None).await
     }
 
-    /// Fences `owner`, dead or alive, and claims the LUN. Fails with [`ErrorKind::Busy`] if another claim has
-    /// replaced that one.
+    /// Fences `owner`, dead or alive, and claims the LUN. Fails with [`ErrorKind::Busy`] if a newer claim has
+    /// replaced `owner` in the meantime.
     pub async fn take_over(&self, owner: Owner) -> Result<Claim, Error> {
         self.claim_from(Some(owner)).await
     }

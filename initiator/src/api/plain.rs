@@ -1,8 +1,8 @@
 //! Opens a LUN without a claim, for the library and the command line alike.
 //!
-//! A claim that was given a path slot leaves its registration on that slot's port. Up to release 0.1.1 every
-//! claim had a slot. A session that got that slot by default would inherit the reservation, so it moves to
-//! another slot.
+//! A claim that was given a path slot leaves its registration on that slot's initiator port, as does every
+//! claim of release 0.1.1 or older. A session that picked the same slot automatically would inherit the
+//! reservation, so it moves to another slot.
 
 use std::time::Duration;
 

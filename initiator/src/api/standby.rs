@@ -9,8 +9,8 @@ use crate::cluster::claim::driver::Claimed;
 ///
 /// Failures are detected through the LUN alone: the owner sends heartbeats to the target, and standbys watch
 /// them. Heartbeats run on the owner's tokio runtime, so they stop when its process dies, freezes or loses
-/// the target, but not when a single task hangs. A wrong verdict cannot damage data, because the old owner is
-/// fenced before the new one starts.
+/// the target, but not when a single task hangs. Mistaking a live owner for dead cannot damage data, because
+/// the old owner is fenced before the new one starts.
 #[derive(Debug)]
 pub struct Standby {
     pub(super) claimed: Claimed,
@@ -24,7 +24,7 @@ impl Standby {
         Options::new(url).standby().await
     }
 
-    /// Waits indefinitely until this node owns the LUN. The claim sends heartbeats in its turn.
+    /// Waits indefinitely until this node owns the LUN. The returned claim sends heartbeats.
     ///
     /// A free or parked LUN is claimed at once. An owner is fenced when its heartbeats have stopped for
     /// [`Options::standby_timeout`]. An owner that does not send heartbeats, or belongs to another cluster,

@@ -1,4 +1,4 @@
-//! Reports a loss to every handle of a disk that had unflushed writes, not only to the first that flushes.
+//! Reports lost writes to every disk handle that had unflushed writes, not only to the first that flushes.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -13,7 +13,7 @@ struct Table {
     handles: u64,
     writes: u64,
     losses: u64,
-    /// The number of each handle's last unflushed write.
+    /// The sequence number of each handle's last unflushed write.
     unflushed: FxHashMap<u64, u64>,
     /// Handles whose next flush fails.
     lost: FxHashSet<u64>,
@@ -23,7 +23,7 @@ fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
     table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One handle's share of that state.
+/// Tracks the writes of one disk handle in the shared `Table`.
 #[derive(Default)]
 pub(super) struct Writer {
     number: u64,

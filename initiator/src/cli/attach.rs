@@ -203,7 +203,8 @@ async fn serve(
     let (end, writes_lost) = (server.end(), server.writes_lost());
     let mut serving = tokio::spawn(server.run());
     let variables = place.variables(&arguments.export);
-    // No other node waits for a plain attachment, so COMMAND needs no lease and Ctrl-Z is only a pause.
+    // Without a claim no other node waits to take over, so COMMAND needs no lease, and may be suspended with
+    // Ctrl-Z.
     let flags = JobArguments { grace: arguments.grace, foreground: true };
     let mut job = Job::start(&arguments.command, variables, flags, Limits::default()).await?;
     if !job.has_command() || arguments.connection.json {

@@ -148,7 +148,7 @@ async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), F
     Err(failure.while_doing(format_args!("the command was accepted, but is {what}{when}")))
 }
 
-/// Watches the status, and keeps the latest obstacle in `last`. Returns `true` when the command is in effect,
+/// Watches the status, and stores in `last` why the command is not yet in effect. Returns `true` once it is,
 /// and `false` when a blocked group makes further waiting pointless.
 async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<bool, Failure> {
     let mut client = ask(path, &Request::Watch).await?;
@@ -331,7 +331,7 @@ fn show_event(record: Entry) {
 struct Client {
     path: PathBuf,
     lines: Lines<BufReader<OwnedReadHalf>>,
-    /// Closing it would end a watch.
+    /// Kept open, because closing the write half would end a `--watch` stream.
     _writer: OwnedWriteHalf,
 }
 

@@ -53,7 +53,7 @@ enum Sharing {
 pub(super) struct Opened {
     pub(super) device: Arc<dyn BlockDevice>,
     connection: Connection,
-    /// The port of a single session whose slot was not requested.
+    /// The initiator port, if there is a single session and its path slot was chosen automatically.
     port: Option<InitiatorPort>,
     target: IscsiName,
 }

@@ -1,6 +1,7 @@
 //! The COMMAND of `claim`, `lock` and `attach`: its flags, its lease, and the signals that stop it.
 //!
-//! Each of them runs [`Job::wait`] beside a future that resolves when the disk has ended, and then [`Job::stop`].
+//! Each of these subcommands runs [`Job::wait`] concurrently with a future that resolves when the disk
+//! becomes unusable, and then calls [`Job::stop`].
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::supervisor::{Lease, Request, Status, now};
 const RENEWAL: Duration = Duration::from_millis(250);
 /// timeout(1) signals its child and then its process group. Signals this close together count as one.
 const SAME_SIGNAL: Duration = Duration::from_millis(100);
-/// How long killed processes are waited for before a further signal abandons them.
+/// How long to wait for killed processes to exit. After that, another signal ends the wait.
 const KILL_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -40,7 +41,7 @@ pub(super) struct JobArguments {
     pub(super) foreground: bool,
 }
 
-/// When the supervisor stops COMMAND without the help of this process.
+/// The conditions under which the supervisor stops COMMAND on its own, even if this process hangs.
 #[derive(Default)]
 pub(super) struct Limits {
     /// How long this process may be stopped or hung.
@@ -63,7 +64,8 @@ impl SelfFence {
         (self.timeout - self.timeout / 10).saturating_sub(age)
     }
 
-    /// Waits for a heartbeat that leaves time to start COMMAND. The first may follow the grant of the claim.
+    /// Waits for a confirmed heartbeat that is recent enough to leave time to start COMMAND. There may be
+    /// none yet when the claim is granted.
     async fn ready(&mut self, patience: Duration) -> Result<(), Failure> {
         let limit = self.timeout / 2;
         let recent = self.heartbeat.wait_for(|sent| sent.is_some_and(|sent| sent.elapsed() < limit));
@@ -78,7 +80,7 @@ impl SelfFence {
 impl Limits {
     fn lease(&self, grace: Duration) -> Lease {
         let now = now();
-        // The last renewal may precede the stall by one pause.
+        // Add `RENEWAL`, because a stall may begin up to that long after this renewal.
         let terminate_at = self.stall.map_or(Duration::MAX, |stall| now + stall + RENEWAL);
         let fence_at =
             self.self_fence.as_ref().map_or(Duration::MAX, |fence| now.saturating_add(fence.remaining()));
@@ -171,7 +173,8 @@ impl Job {
         matches!(self.stage, Stage::Abandoned)
     }
 
-    /// Renews the lease and acts on signals: the first starts the grace time, the second ends it. Cancel-safe.
+    /// Renews the lease and handles signals. The first signal starts COMMAND's grace period, and the second
+    /// ends it. Cancel-safe.
     pub(super) async fn wait(&mut self, signals: &mut Signals) -> Outcome {
         loop {
             let command = match (self.stage, &mut self.command) {

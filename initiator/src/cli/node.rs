@@ -95,7 +95,7 @@ pub(super) fn run_guard(cgroup: Option<PathBuf>) -> Result<ExitCode, Failure> {
     Ok(Exit::Success.into())
 }
 
-/// Runs the subreaper process, also without that runtime.
+/// Runs the subreaper process, without the runtime that other commands use.
 pub(super) fn run_warden() -> Result<ExitCode, Failure> {
     guard::warden().map_err(|error| Failure::local(format!("the subreaper of a program failed: {error}")))?;
     Ok(Exit::Success.into())

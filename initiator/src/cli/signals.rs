@@ -30,7 +30,8 @@ impl Signals {
         self.heard = true;
     }
 
-    /// Waits for a signal other than the first, which only asks for the orderly exit that is under way.
+    /// Waits for a repeated signal. The first signal only requests an orderly exit, which is already under
+    /// way.
     pub(super) async fn second(&mut self) {
         if !self.heard {
             self.next().await;

@@ -19,11 +19,11 @@ const PAUSE: Duration = Duration::from_millis(250);
 const SHORT_PAUSE: Duration = Duration::from_millis(10);
 /// The minimum time for one attempt, however short `--wait` is.
 const ATTEMPT: Duration = Duration::from_secs(1);
-/// How many successive owners `--force` fences.
+/// The maximum number of successive owners that `--force` fences.
 const FORCED_MAX: u32 = 8;
 /// Attempts in a row that may end with a failed command under `--wait`.
 const FAILURES_MAX: u32 = 8;
-/// The most nodes that a message names.
+/// The maximum number of nodes listed in a message.
 const NAMED_MAX: usize = 8;
 
 /// Claims the LUN as the arguments say, and returns the epoch.
@@ -64,7 +64,7 @@ pub(super) async fn acquire(
             Err(ClaimError::Failed(claim::Failure::InformationLost)) if arguments.force && forced == 0 => {
                 (None, Some(Key(0)))
             }
-            // A revert, for example, makes the LUN unready for a moment.
+            // Retry, since the LUN may be briefly not ready, for example during a snapshot revert.
             Err(ClaimError::Failed(claim::Failure::Command { .. }))
                 if until.is_some() && failures < FAILURES_MAX =>
             {

@@ -1,4 +1,4 @@
-//! The command line of `claim`, and the configuration that it stands for.
+//! The arguments of `claim`, and their conversion to a claim's configuration.
 
 use std::ffi::OsString;
 use std::num::NonZeroU16;
@@ -160,7 +160,7 @@ async fn interruption() -> Failure {
 }
 
 impl Arguments {
-    /// Whether it serves the LUN, rather than doing one task and exiting.
+    /// Whether this invocation serves the LUN, rather than doing one task and exiting.
     pub(in super::super) const fn serves(&self) -> bool {
         !(self.status || self.release || self.migrate)
     }

@@ -14,9 +14,9 @@ use crate::supervisor::{children, own_program};
 pub(super) struct Device {
     link: PathBuf,
     socket: PathBuf,
-    /// `None` after it has exited or was killed.
+    /// The helper that provides the device. `None` after it has exited or was killed.
     process: Option<Helper>,
-    /// `device abort`, which follows a kill.
+    /// The `device abort` helper, started after `process` is killed.
     aborting: Option<Helper>,
 }
 
@@ -100,7 +100,7 @@ impl Device {
 /// A `device` process. It has no supervisor, because it must outlive this process to release the device.
 struct Helper {
     group: Pid,
-    /// Whether it has succeeded.
+    /// Resolves to whether the process exited successfully.
     exit: JoinHandle<bool>,
 }
 

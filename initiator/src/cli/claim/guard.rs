@@ -82,7 +82,7 @@ pub(super) async fn run(
         Err(failure) => Err(failure),
     };
     if matches!(&result, Err(failure) if failure.exit == Exit::Lost) {
-        // Abandoned processes still exist, so the LUN is not parked.
+        // Some of COMMAND's processes have not exited, so the LUN must not be parked.
         return result.map(ExitCode::from);
     }
     if let Some(device) = &mut device {
@@ -99,7 +99,7 @@ pub(super) async fn run(
         () = signals.second() => if !lost { return Err(hurried()) },
     }
     if writes_lost.is_cancelled() {
-        // The loss may have been found only by the final flush of the device.
+        // Lost writes may have been detected only by the final flush of the device.
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
         // Park, so that any node can claim the LUN and recover it.
@@ -139,7 +139,7 @@ fn unflushed(reporter: &Reporter) -> Failure {
     Failure { exit: Exit::ClaimLost, message: message.into() }
 }
 
-/// Reports a loss that could not be replayed. `stopped` completes the first sentence.
+/// Reports lost writes that could not be replayed. `stopped` is appended to the message's first sentence.
 fn lost_writes(reporter: &Reporter, stopped: &str) -> Failure {
     reporter.writes_lost();
     let message = format!(
@@ -176,7 +176,7 @@ pub(super) async fn leave(
         } else {
             Ok(())
         };
-        // The loss may have gone unnoticed until the command had ended.
+        // A loss of the claim may have gone unnoticed until the command had ended.
         if lun.status().borrow().phase == Phase::Lost { Err(unflushed(reporter)) } else { left }
     };
     tokio::select! {
@@ -241,11 +241,11 @@ impl Disk<'_> {
             End::Device(failure) => failure,
         });
         if failure.as_ref().is_some_and(|failure| failure.exit == Exit::ClaimLost) {
-            // A process blocked on the device cannot be killed.
+            // Fail the device's I/O first, because a process blocked on it cannot be killed.
             self.device.iter_mut().for_each(|device| device.abort());
         }
         job.stop(signals).await;
-        // While this process is stopped, the device's timeout and the lease expire together.
+        // Suspending this process both times out the device and expires the lease. Report the expired lease.
         if let Some(reason) = job.expiry().filter(|_| device_failed) {
             (failure, parks) = (Some(lost(reason)), true);
         }

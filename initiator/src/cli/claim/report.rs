@@ -99,7 +99,7 @@ impl Reporter {
         self.say(&json!({ "event": "migrated", "epoch": epoch, "size": size }), Some(note));
     }
 
-    /// `loud` also prints a note, for a claim without a command.
+    /// Reports the granted claim. `loud` also prints a note, for a claim without a command.
     pub(super) fn claimed(
         &self,
         epoch: u32,

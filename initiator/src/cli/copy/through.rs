@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_data_block_is_data() {
+    fn block_with_data_and_hole_counts_as_data() {
         use ExtentKind::{Data, Hole};
         let of = |reported: &[(u64, ExtentKind)], len| {
             let reported: Vec<_> = reported.iter().map(|&(len, kind)| Extent { len, kind }).collect();

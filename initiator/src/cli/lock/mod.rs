@@ -157,7 +157,7 @@ async fn leave(locks: Option<&Locks>, luns: [Option<&Claimed>; 2]) {
 }
 
 impl Arguments {
-    /// Logs in with a port and a new key for this process.
+    /// Logs in with an initiator port and a new reservation key for this process.
     async fn open(
         &self,
         url: &Url,
@@ -167,7 +167,7 @@ impl Arguments {
     ) -> Result<Claimed, Failure> {
         let claimant = login::Claimant { cluster: self.cluster, node: self.node };
         let (mut lun, node) = self.connection.login().claim_session(url, slot, claimant).await?;
-        // A holder polls several times a second, so a longer silence is already suspect.
+        // A lock holder polls the target several times a second, so a second of silence suggests a failure.
         lun.engine.timing.silence = Duration::from_secs(1);
         if !self.portals.is_empty() {
             // Fail over from a silent path before the --holder-timeout of other nodes expires.
@@ -183,8 +183,8 @@ impl Arguments {
     }
 }
 
-/// Claims the LUN and any lock LUN in shared mode. That blocks the writes of other initiators, so checks come
-/// first.
+/// Claims the LUN and any lock LUN in shared mode. A claim blocks the writes of other initiators, so the LUNs
+/// are checked before they are claimed.
 async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dyn LockSpace>), Failure> {
     let incarnation = incarnation()?;
     let Some(url) = &arguments.lock_lun else {
@@ -208,7 +208,8 @@ async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dy
 }
 
 async fn share_for_locks(lun: &Claimed) -> Result<(), Failure> {
-    // A reservation may hide the last MiB. Joining then finds out whether it is free.
+    // A single holder's reservation may block reads of the last MiB. Whether it has room for locks is then
+    // known only after claiming.
     if lun.locks().blocks() == 0 && !matches!(lun.look().await?.holder, Holder::One { .. }) {
         return Err(AcquireError::NoRoom.into());
     }

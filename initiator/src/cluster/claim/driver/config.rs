@@ -52,7 +52,8 @@ pub struct ClaimOptions {
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
-    /// The owner needs a standby's whole timeout to stop, so a claim that ends by itself is not parked.
+    /// The owner may take a standby's whole timeout to stop (`--self-fence`). If the LUN's content is
+    /// replaced, the claim therefore ends without parking, which would let a standby start at once.
     pub(crate) self_fences: bool,
 }
 

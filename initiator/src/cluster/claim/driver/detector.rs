@@ -1,14 +1,14 @@
 //! Decides from samples of PRGENERATION that an owner's heartbeats have stopped. A state machine without I/O
 //! or a clock.
 //!
-//! Silence counts only while the target answers the standby promptly. A gap between two samples means that
-//! the target or the standby stalled, and says nothing about the owner. A wrong verdict costs the owner its
-//! claim, never data: the takeover fences it.
+//! Time without heartbeats counts only while the target answers the standby promptly. A gap between two
+//! samples means that the target or the standby stalled, and says nothing about the owner. A live owner that
+//! is declared dead loses its claim, but cannot corrupt data, because the takeover fences it.
 
 use std::time::{Duration, Instant};
 
-/// A gap of this length may have cost the owner its session
-/// ([`Timing::tight`](crate::iscsi::session::Timing::tight)).
+/// A gap of this length between samples counts as an outage of the target, in which the owner's session may
+/// have timed out ([`Timing::tight`](crate::iscsi::session::Timing::tight)).
 const OUTAGE: Duration = Duration::from_millis(500);
 /// Extra time for the owner after an outage: up to 1 s until its next connection attempt, and 1 s for the
 /// login.
@@ -37,7 +37,7 @@ impl FailureDetector {
         (self.timeout / 20).clamp(Duration::from_millis(20), Duration::from_millis(100))
     }
 
-    /// Takes a generation that arrived at `now`. Returns whether the owner counts as dead.
+    /// Records a PRGENERATION value received at `now`. Returns whether the owner counts as dead.
     pub(super) fn sample(&mut self, generation: u32, now: Instant) -> bool {
         let Some((before, then)) = self.last.replace((generation, now)) else { return false };
         let gap = now.saturating_duration_since(then);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     impl Run {
-        /// A timeout of 1 s, and so a sample every 50 ms.
+        /// Uses a timeout of 1 s, which gives a sampling interval of 50 ms.
         fn new() -> Self {
             let mut run = Self {
                 detector: FailureDetector::new(Duration::from_secs(1)),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_owner_dies_at_timeout() {
+    fn silent_owner_is_declared_dead_at_timeout() {
         assert_eq!(Run::connected().verdict(50), Some(1000));
     }
 
@@ -114,12 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn new_standby_allows_for_reconnection() {
+    fn new_standby_gives_owner_extra_time_to_reconnect() {
         assert_eq!(Run::new().verdict(50), Some(3000));
     }
 
     #[test]
-    fn outage_resets_silence() {
+    fn target_outage_restarts_the_timeout() {
         let mut run = Run::connected();
         assert!((0..19).all(|_| !run.after(50)));
         assert!(!run.after(60_000));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_samples_are_discounted() {
+    fn slow_polls_count_only_partly_towards_the_timeout() {
         assert_eq!(Run::connected().verdict(400), Some(4000));
         assert_eq!(Run::connected().verdict(500), None);
     }

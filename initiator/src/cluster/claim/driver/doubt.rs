@@ -1,8 +1,8 @@
 //! Suspends I/O in the LUN's task as soon as an event may have ended the claim, and then notifies the state
 //! machine.
 //!
-//! Suspensions are numbered. An I/O gate records the latest one that the machine had seen, and closes at the
-//! next. A check of the reservation that predates a suspension therefore never lifts it.
+//! Suspensions are numbered. An I/O gate records the latest number that the state machine had seen, and
+//! closes at the next suspension. A reservation check made before a suspension therefore cannot resume I/O.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

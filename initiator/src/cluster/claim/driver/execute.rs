@@ -43,7 +43,7 @@ impl Run {
             }
         };
         result.unwrap_or_else(|error| match error {
-            // A removed LUN cannot report a unit attention, but suspends the claim as one would.
+            // A removed LUN cannot report a unit attention, so synthesize one to suspend the claim.
             Error::Command { error, .. } if self.owned && error.is_absence() => {
                 Some(Answer::Attention(Asc::REPORTED_LUNS_CHANGED))
             }
@@ -63,7 +63,8 @@ impl Run {
     async fn send(&self, command: &Command) -> Result<Option<Answer>, Error> {
         Ok(Some(match command {
             Command::ReadFullStatus => {
-                // The content is checked last: a replacement after that raises a new unit attention.
+                // Check the content identifier last. A replacement after the check raises a new unit
+                // attention.
                 let status = registrations::read(&self.lun).await?;
                 if self.verifying && self.metadata.content_replaced().await? {
                     return Ok(None);
@@ -89,7 +90,7 @@ impl Run {
 /// never get a status (TAS = 0 on most devices). This happens when nodes start sharing a LUN simultaneously,
 /// because the first one resets it.
 async fn reset(lun: &Lun) {
-    // The unit attention is reported once, and a heartbeat may get it.
+    // Watch the events too: a unit attention is reported only once, and a heartbeat may consume it.
     let mut events = lun.events();
     let is_reset = |asc: Asc| matches!(asc.code, 0x29 | 0x2f);
     loop {

@@ -18,17 +18,19 @@ use crate::block::Lun;
 use crate::cluster::claim::Phase;
 use crate::iscsi::commands::PersistentReserveOut;
 
-/// The same for all owners, so that standbys can choose their timeouts.
+/// The heartbeat interval. It is the same for all owners, so that standbys can choose their timeouts.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Responses may wait behind read data for many seconds, and each unanswered heartbeat takes a slot of the
-/// command window. Beyond [`BACKLOG`] of them, only every [`SLOWDOWN`]th is sent, up to [`OUTSTANDING_MAX`].
+/// command window. With [`BACKLOG`] heartbeats unanswered, only every [`SLOWDOWN`]th is sent, and with
+/// [`OUTSTANDING_MAX`] none.
 const BACKLOG: usize = 8;
 const SLOWDOWN: u64 = 5;
 const OUTSTANDING_MAX: usize = 64;
-/// A reset can end a heartbeat without a response. It is aborted at this age if a later one was answered.
+/// A heartbeat is aborted at this age if a later one was answered, since a reset can end a command without a
+/// response.
 const LOST_AFTER: Duration = Duration::from_secs(2);
 
-/// Sends heartbeats whenever the claim's key announces them. Returns when the claim's task has ended.
+/// Sends heartbeats while the claim's key has the heartbeat flag. Returns when the claim's task has ended.
 /// `confirmed` receives the send time of the latest heartbeat that completed with GOOD.
 pub(super) async fn run(
     lun: Lun,

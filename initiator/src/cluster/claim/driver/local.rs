@@ -1,4 +1,4 @@
-//! Recognises this node's claims on ports other than the session's.
+//! Recognises claims that this node made from initiator ports other than the current session's.
 //!
 //! A restarted claim normally gets the same port, and with it its registration. It gets a different port if
 //! the earlier claim used a path slot or another URL, ran beside a second one, or is still logging out. The
@@ -38,7 +38,8 @@ impl LocalNode {
 }
 
 impl Claimed {
-    /// A handle that does not keep the claim from counting as abandoned.
+    /// A handle without the `ClaimGuard`, so that the claim can count as abandoned while the handle
+    /// exists.
     pub(crate) fn observer(&self) -> Self {
         Self { local: None, ..self.clone() }
     }
@@ -69,15 +70,15 @@ impl Claimed {
         })
     }
 
-    /// The keys of this node's claims that no longer run. The ports are tested after the keys were read: a
-    /// claim that starts later has another key.
+    /// The keys of this node's claims that no longer run. The keys are read before the ports' file locks are
+    /// tested. A claim that starts later has a different key, so it is never included.
     async fn abandoned_keys(&self) -> Vec<Key> {
         let Some(local) = &self.local else { return Vec::new() };
         let claims = claim_registrations(&self.lun).await;
         let own = claims.iter().filter(|(key, _)| self.is_own(*key));
         let (abandoned, running): (Vec<_>, Vec<_>) =
             own.partition(|(_, port)| local.has_abandoned(port.as_ref()));
-        // PREEMPT removes every registration with a key.
+        // Skip keys that a running claim also uses, because PREEMPT removes every registration with the key.
         let keys = abandoned.into_iter().map(|(key, _)| *key);
         keys.filter(|key| running.iter().all(|(other, _)| other != key)).collect()
     }

@@ -58,8 +58,8 @@ impl Claimed {
         Ok(epoch)
     }
 
-    /// Moves the locks, whose dead holders may still need recovery, and zeroes the old metadata. Other blocks
-    /// are left alone.
+    /// Moves the locks from the last MiB to the metadata area, since their dead holders may still need
+    /// recovery. Zeroes the old metadata blocks, and leaves other blocks alone.
     async fn vacate_last_mib(&self) -> Result<(), IoError> {
         let geometry = self.geometry();
         let block_len = u64::from(geometry.block_len);

@@ -38,7 +38,7 @@ impl Location {
     }
 }
 
-/// The result of the last read.
+/// The result of the last `read_record`.
 #[derive(Debug, Default)]
 struct Found {
     location: Location,
@@ -67,12 +67,12 @@ impl Metadata {
         self.found().location
     }
 
-    /// The content identifier at the last successful read; `None` on other targets.
+    /// The content identifier at the last successful read; `None` on targets other than Lunkeep.
     pub(super) fn content_id(&self) -> Option<u64> {
         self.found().content_id
     }
 
-    /// The target's support for claims; `None` on other targets.
+    /// The target's support for claims; `None` on targets other than Lunkeep.
     pub(super) async fn support(&self) -> Result<Option<ClaimSupport>, Error> {
         match self.lun.run(&VitalProductData(ClaimSupport::PAGE)).await {
             Ok(body) => Ok(ClaimSupport::decode(&body)),
@@ -191,7 +191,8 @@ impl Metadata {
             return Ok(Answer::Failed(format!("cannot encode COMPARE AND WRITE for block {lba}")));
         };
         let answer = wire::answer(&command, self.lun.execute("COMPARE AND WRITE", request).await?);
-        // The metadata area has no cache, and a flush of the image may fail for an earlier owner's writes.
+        // Skip the flush for the metadata area, which has no cache. It could fail because of an earlier
+        // owner's writes to the image.
         let is_cached = lba.saturating_mul(self.lun.geometry().block_len.into()) < Layout::METADATA_OFFSET;
         if answer == Answer::Good && !force_unit_access && is_cached {
             self.lun.run(&SynchronizeCache).await?;

@@ -122,7 +122,7 @@ impl Claimed {
         }
         let geometry = lun.geometry();
         let block_len = geometry.block_len;
-        // The size is zero while another node's reservation hides it.
+        // The size is zero if another node's reservation blocked READ CAPACITY.
         if options.layout == DiskLayout::LastMib && geometry.size > 0 {
             Layout::new(geometry.size / u64::from(block_len.max(1)), block_len)?;
         }
@@ -246,15 +246,15 @@ impl Claimed {
         LockArea::new(self.lun.clone(), self.space.clone())
     }
 
-    /// Whether the claim exposes the whole LUN. Until the claim is granted, this is a prediction from the
+    /// Whether the claim exposes the whole LUN. Until the claim is granted, this is a prediction made at
     /// login.
     #[must_use]
     pub fn is_whole_disk(&self) -> bool {
         self.space.borrow().location.last_mib.is_none()
     }
 
-    /// The content identifier under which the last claim was granted. A revert, a reset or a replaced image
-    /// changes it. `None` on other targets.
+    /// The LUN's content identifier when the last claim was granted. A revert, an image reset or a replaced
+    /// image changes it. `None` on targets other than Lunkeep.
     #[cfg(feature = "node")]
     pub(crate) fn content_id(&self) -> Option<u64> {
         self.space.borrow().content_id

@@ -219,7 +219,7 @@ mod tests {
     fn examples(end: u64) -> Vec<(&'static str, Fields)> {
         let (text, sectors) = (|at: usize, text: &str| (at, text.as_bytes().to_vec()), end / 512);
         let partition = vec![number(450, 0x83, 1), number(454, 8, 4), number(458, sectors - 8, 4)];
-        // Code that looks like a partition of 2 TiB.
+        // Boot code that, read as an MBR entry, looks like a partition of 2 TiB.
         let code = [number(450, 0x83, 1), number(458, 0xffff_ffff, 4)];
         let boot = [vec![number(11, 512, 2), (510, vec![0x55, 0xaa])], code.into()].concat();
         let with = |more: Fields| [boot.clone(), more].concat();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn formats_reaching_last_mib_are_named() {
+    fn formats_extending_into_last_mib_are_detected() {
         let examples = examples(64 * MIB);
         assert_eq!(examples.len(), FORMATS.len());
         for (name, fields) in &examples {
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn metadata_data_and_formats_are_distinguished() {
+    async fn last_mib_check_tells_claim_metadata_from_user_data() {
         let locks = Bucket { version: 1, entries: Vec::new() }.encode(512).unwrap();
         let record = ClaimRecord { key: lunkeep_common::scsi::persistent::Key(1), epoch: 1 }.encode(512);
         assert_eq!(examined(&[]).await, (true, false, None));

@@ -60,7 +60,8 @@ impl Space {
         if space.held { Ok(space) } else { Err(not_done(Cause::ClaimLost("the claim has ended".into()))) }
     }
 
-    /// The exposed bytes of a LUN of `size` bytes. A last MiB stays in place while the claim is held.
+    /// How many bytes a claim exposes of a LUN of `size` bytes. Metadata in the last MiB does not move while
+    /// the claim is held, even if the LUN grows.
     pub(super) fn size(&self, size: u64) -> u64 {
         match self.location.last_mib {
             None => size,

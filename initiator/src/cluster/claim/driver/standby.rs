@@ -18,7 +18,7 @@ use crate::iscsi::commands::PersistentReadReservation;
 
 /// The pause between two attempts while there are no heartbeats to watch.
 const RETRY: Duration = Duration::from_millis(100);
-/// Another node's reset can end a poll without a response.
+/// Polls need a timeout, because another node's reset can end a command without a response.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Attempts in a row that may end with a failed command.
 const FAILURES_MAX: u32 = 5;
@@ -80,7 +80,7 @@ impl Claimed {
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
         let (mut dead, mut reported, mut failures) = (None, None, 0);
-        // Defer only once per holder, since the other contender may have died.
+        // Yield to a competing standby only once per holder, since that standby may have died.
         let mut defers = true;
         loop {
             let departure = dead.take().map(|owner| {
@@ -134,7 +134,7 @@ impl Claimed {
         loop {
             sleep(detector.interval()).await;
             let Some(read) = self.poll().await else { return false };
-            // With any other type the key belongs to other software.
+            // Exclusive claims use only these two types. With any other, the key belongs to other software.
             let held = read.held.filter(|held| matches!(held.kind, ExclusiveAccess | WriteExclusive));
             if held.is_none_or(|held| held.key != owner) {
                 return false;
@@ -166,7 +166,7 @@ impl Claimed {
     }
 }
 
-/// Without random bytes there is no delay, which costs only efficiency.
+/// A random backoff. It is zero if `getrandom` fails, which only makes contention more likely.
 fn random_delay(timeout: Duration) -> Duration {
     let fraction = f64::from(getrandom::u32().unwrap_or(0)) / f64::from(u32::MAX);
     (timeout / 4).min(BACKOFF_MAX).mul_f64(fraction)

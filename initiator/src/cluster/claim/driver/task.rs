@@ -219,8 +219,9 @@ impl Task {
             SuspendCause::Session if self.running.is_some() => self.renewed = true,
             SuspendCause::Session => self.reconnected(),
             SuspendCause::Attention(asc) => self.machine.attention(asc),
-            // The target also rejects writes after the content was replaced, and then the key must still be
-            // parked. I/O is already suspended, so revalidation can distinguish the two cases.
+            // A conflict means that this node was fenced or that the LUN's content was replaced. In the
+            // second case the key must still be parked. I/O is already suspended, so let revalidation find
+            // out which.
             SuspendCause::Conflict if self.machine.phase() == Phase::Verifying => {
                 self.machine.attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
             }

@@ -98,7 +98,7 @@ impl Machine {
             }
             (Step::ChangeEpoch, Answer::Good) => self.write_record(self.epoch),
             (Step::WriteRecord, Answer::Good) => self.send(Step::Confirm, Command::ReadFullStatus),
-            // Another sharer has marked the LUN, or it is write-protected.
+            // Another sharing node has written the record first, or the LUN is write-protected.
             (Step::WriteRecord, Answer::Miscompare | Answer::Failed(_) | Answer::NotSupported)
                 if self.is_shared() =>
             {
@@ -130,7 +130,8 @@ impl Machine {
         }
     }
 
-    /// The target has lost its reservations, so all former users are fenced.
+    /// Sends REPLACE LOST RESERVATION after the target has lost its reservations. This fences all former
+    /// users.
     fn replace_lost(&mut self) {
         let (kind, epoch) = match self.config.mode {
             Mode::Shared { incarnation } => (KeyKind::Shared, incarnation),
@@ -153,7 +154,7 @@ impl Machine {
         self.flags.whole_disk = !site.is_last_mib_for_sure();
     }
 
-    /// The record was read, so its site decides the layout.
+    /// Sets the key's layout flag according to where the claim record was read.
     fn adopt_site(&mut self) {
         self.flags.whole_disk = matches!(self.site, RecordSite::Outside { .. });
     }
@@ -199,8 +200,8 @@ impl Machine {
         let stranger = self.blocking_foreign_key(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
-            // Another node has used the LUN in the meantime. A shared claim has no epoch that would show
-            // this.
+            // A direct takeover must fail if another node has used the LUN since the named claim. That has
+            // happened here, although a shared claim has no epoch to show it.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }
@@ -243,8 +244,8 @@ impl Machine {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
 
-    /// Whether all nodes that shared the LUN have parked it. A contender for an exclusive claim is not a user
-    /// yet.
+    /// Whether all nodes that shared the LUN have parked it. Ignores nodes that have only registered to
+    /// attempt an exclusive claim.
     fn all_left(&self, view: &View) -> bool {
         let left = |key| self.config.known(key).is_some_and(|key| key.kind != KeyKind::Shared);
         matches!(view.holder, Holder::AllRegistrants { .. }) && view.keys.iter().copied().all(left)
@@ -257,7 +258,7 @@ impl Machine {
     /// Continues an attempt on a LUN whose single holder has `key`.
     fn challenge(&mut self, view: &View, key: Key) {
         let known = self.known(view, key);
-        // Another nexus with our number has the same key.
+        // Check the port too, since another nexus with our node number may have the same key.
         let own = view.is_ours() && known.is_some_and(|known| known.node == self.config.node);
         if own {
             self.attempt.inherited = Some(key);
@@ -290,7 +291,8 @@ impl Machine {
         }
     }
 
-    /// The claim that a holder's key stands for, if it belongs to this cluster or is offered to it.
+    /// Decodes a holder's key if it belongs to this cluster, or if any cluster may take the LUN
+    /// (`View::is_offered`).
     fn known(&self, view: &View, key: Key) -> Option<ClaimKey> {
         view.claim(key).filter(|known| known.cluster == self.config.cluster || view.is_offered())
     }
@@ -332,8 +334,8 @@ impl Machine {
     }
 
     fn probe(&mut self) {
-        // A Lunkeep target recognises release 0.1.0 by its probe key, and keeps it off a whole-disk LUN. A
-        // machine with a layout makes that check itself, so it uses a different key.
+        // A Lunkeep target recognises release 0.1.0 by its probe key, and keeps it off a whole-disk LUN. If
+        // `layout` is set, this machine checks the LUN's layout itself, so it probes with a different key.
         let victim = self.key_of(KeyKind::Probe, u32::MAX - u32::from(self.layout.is_some()));
         self.preempt(Step::Probe, victim);
     }
@@ -341,7 +343,8 @@ impl Machine {
     fn registered(&mut self) {
         match (self.attempt.inherited, self.attempt.taken, self.key) {
             (Some(_), _, _) => self.send(Step::Inherit, Command::ReadFullStatus),
-            // Key zero preempts all registrants, including any that joined since the LUN was inspected.
+            // Key zero preempts all registrants, so first check that none has joined since the LUN was
+            // inspected.
             (None, Some(Key(0)), _) if self.attempt.proof != Some(Key(0)) => {
                 self.send(Step::StillLeft, Command::ReadFullStatus);
             }
@@ -353,7 +356,8 @@ impl Machine {
         }
     }
 
-    /// The reservation continues under the new key only if this nexus holds it, not another of this node.
+    /// Checks whether the existing reservation has carried over to our new key. It has only if this nexus is
+    /// a holder, rather than another nexus of this node.
     fn inherit(&mut self, view: &View) {
         let exclusive = matches!(self.config.mode, Mode::Exclusive { .. });
         if self.holds(view) {
@@ -382,8 +386,8 @@ impl Machine {
         }
     }
 
-    /// The reservation is ours. The reset aborts commands that began while the LUN was unreserved, and any
-    /// that the target failed to abort.
+    /// Resets the LUN after winning the reservation. That aborts commands that began while the LUN was
+    /// unreserved, and any that the target failed to abort.
     fn won(&mut self) {
         self.send(Step::Reset, Command::LogicalUnitReset);
     }
@@ -483,7 +487,7 @@ impl Machine {
         } else if last.is_some_and(|last| KeyFlags::of(last.key).whole_disk == self.flags.whole_disk) {
             self.send(Step::Confirm, Command::ReadFullStatus);
         } else {
-            // A shared claim has no epoch. It only marks the LUN with its layout.
+            // A shared claim has no epoch. It writes the record only to store the layout.
             self.write_record(last.map_or(0, |last| last.epoch));
         }
     }
@@ -538,7 +542,8 @@ impl Machine {
         let new = match view.holder {
             Holder::None => Key(0),
             Holder::One { key, .. } if exclusive && (key != own || !view.is_ours()) => Key(0),
-            // The reservation fences nobody, and would lock out the LUN's other users.
+            // Unregister instead of parking: the LUN was unreserved before, so the reservation fences no
+            // former owner, and would lock out the LUN's other users.
             Holder::One { .. } if exclusive && self.attempt.was_unreserved => Key(0),
             Holder::One { .. } | Holder::AllRegistrants { .. } => {
                 // The parked key keeps the layout of the key that it replaces.

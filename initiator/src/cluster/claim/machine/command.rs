@@ -122,7 +122,7 @@ pub enum Answer {
     Block(Vec<u8>),
     /// The space for the claim record is in other use.
     Occupied {
-        /// A clause that describes that use.
+        /// What occupies the space, phrased for an error message.
         by: String,
     },
     /// RESERVATION CONFLICT.

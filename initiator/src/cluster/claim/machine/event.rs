@@ -77,7 +77,7 @@ pub enum Failure {
         "the LUN's last MiB cannot hold the claim's metadata: {by}. `claim URL --migrate` switches to a whole-disk claim"
     )]
     Occupied {
-        /// A clause that describes that use.
+        /// What occupies the space, phrased for an error message.
         by: String,
     },
     /// The target lacks a feature that claims need.

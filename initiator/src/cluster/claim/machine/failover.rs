@@ -9,9 +9,9 @@
 //! | on this nexus alone, verified | done |
 //! | on no verified nexus | unregister here; the claim is lost |
 //!
-//! A registration made here is *unverified* until one read shows it together with a verified one. The node
-//! may have been fenced before the REGISTER arrived, and under type 7 the new registration would let it back
-//! in. `tests/model/src/failover.rs` is the model.
+//! A registration on the new nexus is *unverified* until a single READ FULL STATUS shows it together with a
+//! verified registration. The node may have been fenced before the REGISTER arrived, and under type 7 the new
+//! registration would let it back in. `tests/model/src/failover.rs` is the model.
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -25,33 +25,33 @@ use crate::limits::CLAIM_ROUNDS_MAX;
 pub(super) struct Path {
     /// Relative target port of the session.
     pub(super) port: Option<u16>,
-    /// The port has changed, and the key may still be registered at another.
+    /// The target port has changed, and the key may still be registered at an earlier port.
     pub(super) moving: bool,
-    /// The port has changed at some time.
+    /// The target port has changed at least once.
     moved: bool,
-    /// Ports to which a REGISTER was sent that no read has verified.
+    /// Target ports whose registration is unverified, as the module documentation defines it.
     unverified: Vec<u16>,
     steps: u32,
 }
 
 impl Path {
-    /// A new claim has no registration to move.
+    /// Clears the failover state for a new claim, which has no registration to move.
     pub(super) fn reset(&mut self) {
         self.moving = false;
         self.unverified.clear();
     }
 
-    /// Whether REGISTRATIONS PREEMPTED may report the node's own failover: the target keeps it for the nexus
-    /// that was left.
+    /// Whether REGISTRATIONS PREEMPTED may come from this node's own path failover. The failover preempts the
+    /// old nexus, and the target keeps the unit attention until that nexus is used again.
     pub(super) const fn may_be_self_preempted(&self, connected: bool) -> bool {
         self.moved || self.port.is_some() && !connected
     }
 }
 
 impl Machine {
-    /// Sets the relative target port (VPD page 83h) of the session: at first, and before each
-    /// [`Machine::connected`]. If it changes, the claim moves to the new nexus before permits are given
-    /// again, which also ends the commands of the old one. Needs [`Machine::at`].
+    /// Sets the relative target port (VPD page 83h) of the session. Call it at the start, and before each
+    /// [`Machine::connected`]. If the port changes, the claim moves to the new nexus before permits are
+    /// issued again. The move also aborts the old nexus's commands. Requires [`Machine::at`].
     ///
     /// The caller must send each command only through the port that was set when it was polled.
     pub fn set_target_port(&mut self, port: u16) {

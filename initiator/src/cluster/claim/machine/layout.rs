@@ -1,8 +1,8 @@
 //! Chooses between a whole-disk claim and one that keeps its metadata in the LUN's last MiB.
 //!
-//! The keys that hold a LUN carry its layout ([`KeyFlags::whole_disk`]), so every node reaches the same
-//! result and the reservation orders each change. Without such keys the last MiB is used only on positive
-//! evidence, since a whole-disk claim is always harmless.
+//! The holders' keys encode the LUN's layout ([`KeyFlags::whole_disk`]), so all nodes choose the same layout,
+//! and the reservation serialises changes to it. Without such keys, the last MiB is used only if it is known
+//! to be free, since a whole-disk claim never overwrites user data.
 
 use std::num::NonZeroU16;
 
@@ -71,13 +71,13 @@ impl LastMib {
     /// Checks that a claim may use the last MiB.
     ///
     /// # Errors
-    /// Returns a clause that explains why the space is, or may be, in use.
+    /// Returns the reason why the space is, or may be, in use, phrased for an error message.
     pub fn usable(&self, basis: Basis) -> Result<(), String> {
         if let Some(occupant) = &self.occupant {
             return Err(occupant.clone());
         }
-        // A leftover record proves nothing: a format that records no size, such as LUKS, may have been put
-        // over it.
+        // A leftover claim record does not prove that the space is free. The LUN may since have been given a
+        // format that records no size, such as LUKS.
         let known_free = self.content_fits && (self.has_metadata || !self.metadata_area);
         let usable = match basis {
             Basis::Requested | Basis::OwnKeys | Basis::Sharers => true,
@@ -87,8 +87,8 @@ impl LastMib {
         if usable { Ok(()) } else { Err("it is not known to be free".into()) }
     }
 
-    /// Whether other nodes may be using a last MiB that has since moved. A target with a metadata area
-    /// refuses such a resize.
+    /// Whether the LUN may have been resized while other nodes still use metadata at its old end. A target
+    /// with a metadata area refuses such a resize.
     #[must_use]
     pub fn may_have_moved(&self, basis: Basis) -> bool {
         basis == Basis::Sharers && !self.has_metadata && !self.metadata_area
@@ -104,7 +104,8 @@ struct Holders {
 }
 
 impl Holders {
-    /// `own` is the key of the current attempt, which does not count as evidence.
+    /// Summarises the holders' keys in `view`. `own`, the current attempt's key, is no evidence of the
+    /// layout.
     fn of(view: &View, cluster: NonZeroU16, own: Option<Key>) -> Option<Self> {
         let of_kind = |kind| -> Vec<Key> {
             let keys = view.keys.iter().copied().filter(|&key| Some(key) != own);

@@ -129,9 +129,9 @@ pub(super) enum Step {
 /// The state of a claim attempt.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempt {
-    /// The key that the caller's eviction proof names.
+    /// The key that the caller allows this attempt to preempt, from its `Departure`.
     pub(super) proof: Option<Key>,
-    /// Take the LUN only from that claim, and not from a later one even if it is parked.
+    /// Take the LUN only from the claim in `proof`, and not from a later claim even if that is parked.
     pub(super) directly: bool,
     /// See [`Machine::defer_to_contenders`].
     pub(super) defers: bool,
@@ -192,7 +192,7 @@ pub struct Machine {
     pub(super) successor: Option<Successor>,
     /// The key to fence from a shared claim.
     pub(super) victim: Option<Key>,
-    /// The victim's key as it is registered, if that has other flags.
+    /// The registered form of `victim`, whose flag bits may differ.
     victim_registered: Option<Key>,
     connected: bool,
     queued: Option<Command>,
@@ -263,8 +263,8 @@ impl Machine {
         self
     }
 
-    /// Where [`Command::ReadRecord`] and [`Command::WriteRecord`] go. Once the claim is granted, this is its
-    /// layout.
+    /// Where [`Command::ReadRecord`] and [`Command::WriteRecord`] access the record. Once the claim is
+    /// granted, this also gives the claim's layout.
     #[must_use]
     pub const fn record_site(&self) -> RecordSite {
         self.site
@@ -284,7 +284,7 @@ impl Machine {
         self.send(Step::Abandon, Command::ChangeKey { own, new: self.key_of(KeyKind::Parked, self.epoch) });
     }
 
-    /// Ends the claim and leaves its key, as the node's death would.
+    /// Ends the claim without parking. Its key stays registered, as if the node had died.
     pub(crate) fn abandon(&mut self) {
         if matches!(self.phase, Phase::Owned | Phase::Verifying) {
             self.lose(Loss::ReservationGone);
@@ -579,7 +579,7 @@ impl Machine {
                     None => {}
                 }
             }
-            // A failed check proves nothing, so wait for the next one.
+            // A failed command says nothing about the reservation, so wait for the next periodic check.
             _ => {}
         }
     }

@@ -15,7 +15,7 @@ use super::state::Step;
 use super::*;
 
 const KIND: ReservationType = ReservationType::ExclusiveAccess;
-/// Added to a node's number for its nexus with the next target port.
+/// The model's nexus number is the node number, plus this offset at the second target port.
 const NEXT_PORT: u16 = 1000;
 const OCCUPANT: &str = "a file system reaches into it";
 
@@ -261,7 +261,7 @@ fn acquire_steps_run_in_order() {
 }
 
 #[test]
-fn takeover_needs_death_proof_for_exact_key() {
+fn takeover_must_name_the_owners_exact_key() {
     let mut bench = Bench::new();
     let old = bench.owner(1).key().unwrap();
     let mut other = machine(2);
@@ -287,7 +287,7 @@ fn epoch_not_reused_after_clear() {
 }
 
 #[test]
-fn foreign_takeover_uses_recorded_epoch() {
+fn takeover_from_other_software_continues_recorded_epoch() {
     let mut bench = Bench::new();
     bench.owner(1);
     bench.unit.registered = BTreeMap::from([(9, Key(0xabc))]);
@@ -460,7 +460,7 @@ fn handover_falls_back_to_parking() {
 }
 
 #[test]
-fn foreign_record_block_is_preserved() {
+fn foreign_data_in_record_block_is_not_overwritten() {
     let mut bench = Bench::new();
     bench.unit.block = vec![0xeb; 512];
     let mut machine = machine(1);
@@ -565,7 +565,7 @@ fn parked_shared_lun_becomes_exclusive() {
 }
 
 #[test]
-fn join_removes_only_parked_keys() {
+fn joining_shared_lun_removes_only_parked_keys() {
     let mut bench = Bench::new();
     let mut stays = of_mode(1, Mode::Shared { incarnation: 1 });
     stays.acquire().unwrap();
@@ -586,7 +586,7 @@ fn join_removes_only_parked_keys() {
 }
 
 #[test]
-fn fence_during_cleanup_fails_join() {
+fn node_fenced_while_removing_parked_keys_fails_to_join() {
     let mut bench = Bench::new();
     let mut first = of_mode(1, Mode::Shared { incarnation: 10 });
     let mut left = of_mode(2, Mode::Shared { incarnation: 20 });
@@ -624,7 +624,7 @@ fn takeover_removes_all_dead_sharers() {
 }
 
 #[test]
-fn direct_takeover_rejects_later_parked_key() {
+fn direct_takeover_fails_if_a_later_owner_parked_the_lun() {
     let mut bench = Bench::new();
     let mut first = bench.owner(1);
     let over = first.key().unwrap();

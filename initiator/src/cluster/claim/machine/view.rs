@@ -147,7 +147,7 @@ impl View {
             match &one.transport_id {
                 AnyTransportId::Iscsi(TransportId::Device(name)) if *name == port.name => return,
                 AnyTransportId::Iscsi(TransportId::Port(other)) if other == port => {
-                    // Zero is reserved: such a target does not report its ports.
+                    // Relative target port 0 is reserved, so a target that returns it does not report ports.
                     if one.all_target_ports || [0, target_port].contains(&one.relative_target_port) {
                         own.here = Some(one.key);
                     } else {

@@ -118,7 +118,7 @@ fn racing_clusters_cannot_share() {
 }
 
 #[test]
-fn failed_claim_keeps_only_an_earlier_reservation() {
+fn failed_claim_leaves_lun_reserved_only_if_it_was_before() {
     let parked = key(2, KeyKind::Parked, 1);
     for mut bench in [Bench::new(), Bench::used(&[(2, parked)], Some(holder(2, KIND)))] {
         let (was_reserved, mut machine) =
@@ -137,7 +137,7 @@ fn failed_claim_keeps_only_an_earlier_reservation() {
 }
 
 #[test]
-fn only_own_last_mib_leftover_is_removed() {
+fn stale_last_mib_key_is_removed_only_by_its_own_node() {
     let mut whole_disk = KeyFlags::default();
     whole_disk.whole_disk = true;
     let sharer = ClaimKey::of(key(2, KeyKind::Shared, 3)).unwrap().key_with(whole_disk);
@@ -209,7 +209,7 @@ fn foreign_registration_blocks_unreserved_lun() {
 }
 
 #[test]
-fn key_on_unreserved_lun_is_not_parked() {
+fn foreign_key_that_looks_parked_blocks_unreserved_lun() {
     let looks =
         ClaimKey { cluster: NonZeroU16::new(8).unwrap(), node: id(9), kind: KeyKind::Parked, epoch: 1 };
     for mut machine in [machine(1), shared(1)] {
@@ -275,7 +275,7 @@ fn occupied_last_mib_is_preserved() {
 }
 
 #[test]
-fn lost_reservations_are_claimed_only_by_force() {
+fn lun_with_lost_reservations_needs_forced_claim() {
     for shares in [false, true] {
         let mut bench = Bench::new();
         let mut owner = bench.owner(1);
@@ -334,7 +334,7 @@ fn cloned_cluster_cannot_claim() {
 }
 
 #[test]
-fn cluster_takes_operator_handover() {
+fn cluster_claims_lun_parked_by_claim_command() {
     let left = ClaimKey {
         node: NodeId::of_name(&port(9).name),
         ..ClaimKey::of(key(9, KeyKind::Parked, 3)).unwrap()
@@ -345,7 +345,7 @@ fn cluster_takes_operator_handover() {
 }
 
 #[test]
-fn cluster_takes_only_parked_default_claims() {
+fn other_tag_is_claimable_only_if_parked_with_defaults() {
     use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
