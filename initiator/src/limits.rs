@@ -86,10 +86,11 @@ pub(crate) const REPLAY_ENTRY_LEN: u64 = 128;
 /// Bytes that a replay writes between two flushes. A further loss repeats only the current batch.
 pub(crate) const REPLAY_BATCH_MAX: u64 = 8 << 20;
 
-/// Flushed blocks that an exclusive claim reads back after an outage.
+/// Flushed blocks that an exclusive claim reads back after an outage, to detect a restored LUN.
 pub(crate) const WITNESSES_MAX: usize = 32;
 
-/// How many of them one flush adds. The others are from earlier flushes, in case these are overwritten.
+/// Blocks that one flush adds to the set that is read back. The rest of the set comes from earlier flushes,
+/// in case the newest blocks are overwritten.
 pub(crate) const WITNESSES_PER_FLUSH: usize = 4;
 
 /// Retries of an aborted or rejected command. Busy statuses are not counted, since they may persist.
@@ -255,8 +256,8 @@ pub(crate) const PAUSE_DETECTION_MAX: Duration = Duration::from_secs(10);
 #[cfg(feature = "node")]
 pub(crate) const GUARD_GRACE: Duration = Duration::from_millis(300);
 
-/// How long `stop` commands wait for killed processes to exit. One that is blocked in the kernel must not
-/// keep an address on the node.
+/// How long `stop` commands wait for killed processes to exit. A process that is blocked in the kernel must
+/// not prevent a `stop` from removing an IP address from the node.
 #[cfg(feature = "node")]
 pub(crate) const KILL_WAIT: Duration = Duration::from_millis(200);
 
@@ -340,7 +341,7 @@ pub const GUARD_PAUSE: Duration = Duration::from_secs(1);
 /// How long to wait for a member's state before groups are claimed without it.
 pub const REPORT_WAIT: Duration = Duration::from_secs(3);
 
-/// How long a node that leaves waits for others that are leaving too to stop their groups.
+/// How long a node that is shutting down waits for other leaving nodes to stop their groups.
 #[cfg(feature = "node")]
 pub(crate) const LEAVE_WAIT: Duration = Duration::from_secs(300);
 

@@ -1,6 +1,6 @@
-//! Numbers that look random and are the same for the same seed: for loads and for tests, not for secrets.
+//! Seeded pseudo-random numbers for load generation and tests. Not suitable for secrets.
 
-/// SplitMix64: even enough for addresses, and it costs next to nothing.
+/// SplitMix64, which is fast and uniform enough for choosing block addresses.
 #[derive(Debug)]
 pub(crate) struct Random(pub(crate) u64);
 
@@ -13,13 +13,14 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Below `bound`, which is not zero, by multiplication; the bias is below 2^-20 for any disk.
+    /// A number below `bound`, which must not be zero. It is scaled by multiplication, with a bias below
+    /// 2^-20 for any disk.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         let product = u128::from(self.next()) * u128::from(bound);
         u64::try_from(product >> 64).unwrap_or(0)
     }
 
-    /// Below `bound`, which is not zero.
+    /// An index below `bound`, which must not be zero.
     #[cfg(test)]
     pub(crate) fn index(&mut self, bound: usize) -> usize {
         usize::try_from(self.below(bound as u64)).unwrap_or(0)

@@ -33,16 +33,18 @@ struct State {
     device: Arc<dyn BlockDevice>,
     lost: CancellationToken,
     events: Mutex<Receiver<Event>>,
-    /// Events so far that may precede a loss, and how many of them a flush has ruled out.
+    /// `warnings` counts the events that may precede a loss of writes. `cleared` counts those that a flush
+    /// has shown to be harmless.
     warnings: AtomicU64,
     cleared: AtomicU64,
-    /// Non-durable changes that were submitted, that have ended, and that a successful flush covers.
+    /// Counts of non-durable changes: submitted, ended, and covered by a successful flush.
     submitted: AtomicU64,
     ended: AtomicU64,
     flushed: AtomicU64,
 }
 
-/// Whether a loss may follow. A restart's unit attention can itself be lost, so a new session counts.
+/// Whether the event may precede a loss of writes. A new session counts, because the unit attention that
+/// reports a restart can itself be lost.
 fn is_warning(event: &Event) -> bool {
     match event {
         Event::PathUp { .. } | Event::WriteLost { .. } => true,
@@ -161,7 +163,8 @@ impl FailStop {
         let state = &self.state;
         let warnings = state.count_warnings();
         if warnings > state.cleared.load(SeqCst) {
-            // Even without writes: under a shared claim, data that was read can be lost too.
+            // Flush even if this node has not written: under a shared claim, data that it has read can be
+            // lost too.
             if let Err(IoError { cause, .. }) = self.flush().await
                 && state.is_dirty()
                 // A device reports a loss without sending the flush to the target. So if the target refused
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn harmless_restart_costs_a_flush() {
+    async fn restart_without_lost_writes_only_triggers_a_flush() {
         let (device, export) = dirty().await;
         for _ in 0..2 {
             device.announce(RESTART);

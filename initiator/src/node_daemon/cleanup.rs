@@ -69,14 +69,16 @@ pub(super) struct Cleanup {
 }
 
 impl Cleanup {
-    /// `stops` is what the group's last guard has reported. All of its processes must be dead.
+    /// Runs the clean-up. `stops` has the results that the group's last guard reported. All processes of that
+    /// guard must be dead.
     pub(super) async fn run(self, stops: Stops) -> Vec<Cleaned> {
         let directory = self.directory.clone();
         let error = match self.try_run(stops).await {
             Ok(outcome) => return outcome,
             Err(error) => error,
         };
-        // A node that merely cannot write its probes, for example on a full disk, must not block the others.
+        // A node that merely cannot write its probe records, for example on a full disk, must not keep other
+        // nodes from running the group.
         let records = spawn_blocking(move || Record::list(&directory)).await;
         let is_idle =
             matches!(records, Ok(Ok(records)) if !records.iter().any(|(_, record)| record.is_current()));
@@ -115,7 +117,7 @@ fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf
             Some((path, stored)) if stored.stop.timeout < current.stop.timeout => {
                 extend_timeout(directory, path, current.stop.timeout)?;
             }
-            // A `run` process cannot outlive its guard and its warden.
+            // A `run` process needs no probe, because it cannot outlive its guard and its supervisor.
             None if current.is_current() || (current.probe.is_some() && !current.process) => {
                 let path = directory.join(format!("{}.probe", current.resource));
                 current.write(&path)?;
@@ -184,7 +186,8 @@ pub(super) async fn former_groups(
     for entry in std::fs::read_dir(directory(folder)).into_iter().flatten().flatten() {
         let group = entry.file_name().to_string_lossy().into_owned();
         if !is_current(&group) {
-            // Nothing retries these, so only the records of agents and units are kept for the next start.
+            // This daemon does not retry failed stops of former groups. Only the records of OCF agents and
+            // systemd units are kept for its next start.
             let records =
                 Record::list(&entry.path()).unwrap_or_default().into_iter().map(|(_, record)| record);
             let plain = records.filter(|record| record.agent == Agent::Commands);

@@ -272,7 +272,7 @@ pub(crate) async fn serve(
         format!("{kept}, process {}", std::process::id()),
     );
     let result = daemon.event_loop(&mut ends, &mut events, &mut crews, &mut storage, &mut orders).await;
-    // Guards finish their work without the daemon.
+    // After a second signal, wait only briefly: the guards stop their resources even without the daemon.
     let patience = if matches!(result, Err(EndError::Hurried)) { FENCE_SLACK } else { Duration::MAX };
     drop(timeout(patience, daemon.kill()).await);
     daemon.member.leave().await;
@@ -329,7 +329,7 @@ impl Daemon {
             self.decide();
             if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
                 let waited = now().saturating_sub(*idle_since.get_or_insert_with(now));
-                // Nodes of earlier releases never confirm a block.
+                // Limit the wait, because nodes of earlier releases never confirm a block.
                 if (self.are_blocks_known() || waited >= REPORT_WAIT) && !self.may_miss_block(waited) {
                     return self.report_blocks_at_exit();
                 }
@@ -344,7 +344,7 @@ impl Daemon {
         let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
         reports.any(|(node, report)| {
             let mut held = report.groups.iter().filter(|(_, share)| share.phase.holds());
-            // A node that got its signal at the same time may not have reported that yet.
+            // A node that was told to shut down at the same time may not have reported `Leaving` yet.
             let limit =
                 if report.standing == Standing::Leaving { LEAVE_WAIT } else { 2 * self.cluster.heartbeat };
             waited < limit && held.any(|(group, _)| self.wishes.block(group, node) != Block::Active)
@@ -440,7 +440,8 @@ impl Daemon {
                 self.journal.record(EventKind::Differs, None, None, format!("{name} {what}"));
             }
             if report.as_ref().is_some_and(|report| self.wishes.merge(&report.wishes)) {
-                // Another machine may have had this node's number.
+                // Restore this node's own origin: the merged state may hold that of another machine that had
+                // the same node number.
                 self.wishes.set_origin(self.me, self.origin);
                 self.keeper.keep(&self.wishes, None);
             }

@@ -17,7 +17,8 @@ fn known() -> MutexGuard<'static, Vec<Pid>> {
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Makes this process a subreaper. Its present children are spared, such as those of a shell that it replaced.
+/// Makes this process a subreaper. Its existing children, such as those of a shell that it replaced, do not
+/// count as orphans.
 pub(crate) fn adopt_orphans() -> io::Result<()> {
     // Most processes have no children, and need not search /proc.
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok() {

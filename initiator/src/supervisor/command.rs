@@ -49,15 +49,17 @@ pub(crate) fn main() -> io::Result<()> {
         let child =
             command.spawn().map_err(|error| io::Error::other(format!("{}: {error}", name.display())))?;
         if foreground {
-            // The program has inherited the owner's group. Leave it, so that Ctrl-Z cannot stop the supervisor.
-            // A new group in the same session would also change whether the owner's counts as orphaned.
+            // The program has inherited the owner's process group. Leave that group, so that Ctrl-Z cannot
+            // stop the supervisor. Leave the session too, or the supervisor would affect whether the owner's
+            // process group counts as orphaned.
             let _ = setsid();
         }
         Ok(child)
     })
 }
 
-/// The control socket is the supervisor's standard input, so the owner's own is passed over it (unix(7)).
+/// Passes the owner's standard input over the control socket (unix(7)). The supervisor cannot inherit it,
+/// because its own standard input is that socket.
 fn send_input(socket: &std::os::unix::net::UnixStream) -> io::Result<()> {
     let input = io::stdin();
     let descriptors = [input.as_fd()];

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn allow_commands_selects_expectation() {
+    fn expected_outcome_follows_allow_commands_field() {
         use Expected::{Conflicts, Either, Passes};
         for (name, kind, expected) in [
             ("MODE SENSE(6)", 1, [Either, Either, Either, Conflicts, Passes, Passes, Passes]),

@@ -121,7 +121,7 @@ struct IdentityFile {
 }
 
 const VERSION: u32 = 1;
-/// Another process may be testing the `.idle` lock at the same moment.
+/// Attempts to take the `.idle` lock, which another process may be holding briefly to test it.
 const IDLE_LOCK_TRIES: u32 = 100;
 const PREFIX: &str = "iqn.2026-11.org.lunkeep:node-";
 
@@ -247,7 +247,8 @@ impl StateFolder {
 }
 
 impl Locks {
-    /// A failure is harmless: the port then counts as a running claim's until it is released.
+    /// Takes the `.idle` lock. A failure is harmless: the port then appears to be in use by a claim until it
+    /// is released.
     fn mark_idle(&self) {
         for _ in 0..IDLE_LOCK_TRIES {
             match try_lock(&self.idle_path) {

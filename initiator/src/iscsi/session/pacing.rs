@@ -21,8 +21,8 @@ const BLOCK_LEN_MIN: u64 = 512;
 const DELAY_MAX: Duration = Duration::from_millis(100);
 /// The pause between a probe's response and the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
-/// Added for each prompt probe while the window is full, so that a stalled command does not block the others.
-/// With [`PROBE_INTERVAL`] this is 20 Mbit/s.
+/// Bytes added to a full window for each probe that is answered promptly, so that a stalled command does not
+/// block the others. With [`PROBE_INTERVAL`] this is 20 Mbit/s.
 const PROBE_GROWTH: u64 = 64 << 10;
 /// After this time without load the link may have changed, and the window starts again (RFC 5681 §4.1).
 const RESTART_AFTER: Duration = Duration::from_secs(1);

@@ -61,7 +61,7 @@ pub(crate) async fn run(
         result = provide(&link, server, silence, &listener) => result,
         () = interrupted => Ok(()),
     };
-    // The driver is dropped, so nothing below can wait for the server.
+    // The relay or nbdfuse was dropped with `provide`, so `release` cannot block on the server.
     result.and(release(&link))
 }
 
@@ -219,7 +219,7 @@ fn release(link: &Link) -> io::Result<()> {
             kernel::detach(index, link.id())?;
             continue;
         }
-        // The kernel does not reassign a device while it is open.
+        // Keep the loop device open, so that the kernel cannot reassign it between the check and the detach.
         let device = PathBuf::from("/dev").join(&name);
         let pinned = File::open(&device);
         if is_made_for(&name, link) {

@@ -36,7 +36,7 @@ fn only_stale_socket_is_replaced() {
 }
 
 #[test]
-fn drop_keeps_replacement_socket() {
+fn drop_does_not_remove_another_servers_socket() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nbd.sock");
     let ends = Socket::bind(&path).unwrap();

@@ -19,7 +19,8 @@ use super::{runs, warden};
 use crate::limits::GUARD_LINES_MAX;
 use crate::node_daemon::agent::{Agent, LAST_SIGNAL, NOT_EXECUTABLE, Operation};
 
-/// A report must fit one atomic write to a pipe (4096 bytes, pipe(7)), also if JSON escapes every character.
+/// Maximum length of a report's text. A report must fit one atomic write to a pipe (4096 bytes, pipe(7)),
+/// even if JSON escapes every character.
 const TEXT_MAX: usize = 500;
 /// How long to wait for the last output of a command that has exited.
 const OUTPUT_WAIT: Duration = Duration::from_millis(100);

@@ -74,7 +74,7 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
         cgroup.end();
     }
     cleanup::stop(&records.all);
-    // A `stop` that has timed out must not run beside the next start.
+    // Kill any `stop` command that has timed out, so that it cannot overlap the group's next start.
     kill_children();
     result
 }

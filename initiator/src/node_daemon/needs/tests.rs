@@ -18,7 +18,7 @@ fn cluster(address: &str) -> (ClusterSettings, NodeId) {
 }
 
 #[test]
-fn check_names_problems_and_creates_nothing() {
+fn check_reports_problems_and_creates_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path().join("lab/a");
     let told = |address: &str, elsewhere| {

@@ -187,7 +187,7 @@ fn latest_command_wins_in_any_merge_order() {
 }
 
 #[test]
-fn later_view_overrides_isolated_commands() {
+fn command_from_later_view_overrides_isolated_node() {
     let [before, after] = [7, 8].map(|round| (round << 12) | 1);
     let mut others = Wishes::default();
     others.set_place("g", Place::On(1), Voice { node: node(1), view: before });
@@ -507,7 +507,7 @@ fn claim_loss_is_not_a_resource_failure() {
 }
 
 #[test]
-fn failed_claim_is_retried_then_banned() {
+fn repeated_claim_failure_bans_the_group_from_the_node() {
     let cluster = cluster("restarts = 1");
     let mut now = Duration::from_secs(5);
     let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));

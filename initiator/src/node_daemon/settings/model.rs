@@ -209,7 +209,8 @@ impl ResourceSettings {
         }
     }
 
-    /// An agent advertises the least time that it needs, so its figures only ever raise the defaults.
+    /// The timeout of `operation`. An OCF agent advertises minimum timeouts, so they can only raise the
+    /// defaults.
     pub(crate) fn timeout(&self, operation: Operation) -> Duration {
         match operation {
             Operation::Run | Operation::Start => {

@@ -213,7 +213,7 @@ fn secret_files_are_checked() {
 }
 
 #[test]
-fn portals_belong_to_the_target_of_a_group() {
+fn portals_must_be_valid_and_for_a_configured_target() {
     let with = |table: &str| {
         let text = format!("{NODES}[[group]]\nname = \"g\"\n{LUN}\n[portals]\n{table}\n");
         parse("x", &text, Path::new("")).map(drop).map_err(|error| error.to_string())

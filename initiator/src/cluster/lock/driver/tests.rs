@@ -114,7 +114,7 @@ async fn attempt(locks: &Locks, name: &str, mode: Mode) -> Result<Lock, AcquireE
 }
 
 #[tokio::test]
-async fn holder_sees_waiter_and_converts() {
+async fn holder_sees_waiter_and_changes_lock_mode() {
     let lun = Arc::new(FakeLun::default());
     let (one, two) = (node(&lun, 1, LocksConfig::default()), node(&lun, 2, LocksConfig::default()));
     let held = get(&one, "a", Mode::Exclusive).await;
@@ -162,7 +162,7 @@ async fn exclusive_lock_serialises_users() {
 }
 
 #[tokio::test]
-async fn dropped_request_or_guard_releases() {
+async fn dropping_a_request_or_guard_frees_the_lock() {
     let lun = Arc::new(FakeLun::default());
     let (one, two) = (node(&lun, 1, LocksConfig::default()), node(&lun, 2, LocksConfig::default()));
     let held = get(&one, "a", Mode::Exclusive).await;

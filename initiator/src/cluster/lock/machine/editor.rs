@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_write_needs_version_bump() {
+    fn unanswered_write_is_resolved_by_a_version_bump() {
         let mut editor = Editor::new(7, 512);
         editor.step(wanted);
         editor.answer(&block(&Bucket { version: 4, entries: vec![] })).unwrap();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_conflict_is_reread() {
+    fn conflict_in_stale_cached_block_causes_a_reread() {
         let mut editor = Editor::with(7, 512, with(1).encode(512).unwrap(), with(1));
         assert_eq!(editor.step(|_| Edit::Blocked), READ);
         editor.answer(&block(&with(1))).unwrap();

@@ -325,7 +325,7 @@ fn silent_owner_is_reported_and_recovered() {
 }
 
 #[test]
-fn live_owner_is_never_silent() {
+fn live_owner_is_never_reported_silent() {
     let mut cluster = Cluster::new(2, false);
     cluster.acquire(0, "a", Exclusive, true);
     cluster.acquire(1, "a", Exclusive, true);
@@ -490,7 +490,7 @@ fn many_waiters_never_report_live_owner_silent() {
 }
 
 #[test]
-fn waiter_pause_is_not_owner_silence() {
+fn paused_waiter_does_not_report_owner_silent() {
     for (offset, waiters) in (0..20).flat_map(|offset| [(offset, 1), (offset, 3)]) {
         for owner_runs in [true, false] {
             let mut cluster = Cluster::new(waiters + 1, false);
@@ -565,7 +565,7 @@ fn full_block_fails_shared_request() {
 }
 
 #[test]
-fn dead_holders_free_block_space() {
+fn entries_of_dead_holders_are_freed_from_a_full_block() {
     // Node 59 was refused for lack of space while the holders were alive; node 60 was not.
     for (node, patient) in [(59, true), (60, true), (60, false)] {
         let mut cluster = Cluster::new(61, false);

@@ -188,7 +188,8 @@ impl Machine {
     /// Whether this node may move to a ballot of `members`, because no excluded node still relies on its
     /// support or that of its previous incarnation. Otherwise withdraws the support and schedules a retry.
     fn may_leave_ballot(&mut self, members: &Members) -> bool {
-        // A linked peer knows that the previous incarnation has ended.
+        // Only unlinked peers can still rely on this node's previous incarnation. A linked peer knows that it
+        // has ended.
         let mut left_out = self.peers.iter().filter(|(node, _)| !members.contains_key(node));
         if self.predecessor_lease > self.now && left_out.any(|(_, peer)| !peer.linked) {
             self.try_at(self.predecessor_lease);

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomer_displaces_no_member() {
+    fn newcomer_does_not_displace_a_member() {
         assert_eq!(wish(2, 3, &[(1, 3)], &[1]), [2, 3]);
         assert_eq!(wish(2, 5, &[(1, 3), (4, 3)], &[1, 4, 5]), [2, 3, 5], "not even two for one");
     }

@@ -37,9 +37,9 @@ pub(super) enum Check {
     /// Nothing has been received from the peer.
     #[default]
     Pending,
-    /// The record is recent, so its process may still be running.
+    /// The record is recent, so the process that it describes may still be running.
     Watching(Watch),
-    /// The peer gets heartbeats.
+    /// The check has passed, so this node sends the peer heartbeats instead of probes.
     Passed,
 }
 
@@ -56,7 +56,7 @@ impl Check {
         matches!(self, Self::Passed)
     }
 
-    /// A watch expires when its peer falls silent.
+    /// The watch in progress, unless the peer has been silent for the failure timeout.
     fn watch(self, now: Duration, timing: Timing) -> Option<Watch> {
         match self {
             Self::Watching(watch) if now < watch.received + timing.limit() => Some(watch),
@@ -86,7 +86,8 @@ impl Machine {
             return false;
         }
         let watch = check.watch(now, timing);
-        // A process that has displaced this one is not linked yet, but its record is certainly recent.
+        // A higher incarnation after a passed check means that another process has just displaced this one.
+        // Watch that record even if the peer has no link to the process yet.
         if let Some(heard) = record.filter(|heard| heard.linked || watch.is_some() || check.has_passed()) {
             let record = (heard.incarnation, heard.echo);
             let started = watch.map_or(now, |watch| watch.started);
@@ -104,7 +105,7 @@ impl Machine {
             Some(known) => self.reincarnate(known),
             None => {
                 self.checks.insert(from, Check::Passed);
-                // Delay the heartbeat so that one covers the many checks that pass together in a large cluster.
+                // Delay the heartbeat: in a large cluster many checks pass together, and can then share one.
                 self.next_heartbeat = self.next_heartbeat.min(now + timing.interval / 4);
                 return true;
             }
@@ -151,8 +152,8 @@ impl Machine {
         false
     }
 
-    /// Ends the recovery if a majority of the coordinator disks is unused, which `verdict.won` counts here.
-    /// Otherwise schedules another survey.
+    /// Ends the recovery of epochs if a majority of the coordinators is unused, and otherwise schedules
+    /// another survey. In a survey, `verdict.won` counts the unused coordinators.
     pub(super) fn surveyed(&mut self, verdict: Verdict) {
         if 2 * verdict.won > u16::from(self.config.coordinators) {
             self.finish_recovery();

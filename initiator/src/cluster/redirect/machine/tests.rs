@@ -48,7 +48,7 @@ fn redirected(owner: &mut Owner, helper: u16, epoch: u32, quiet: Duration, now: 
 }
 
 #[test]
-fn restart_between_routes_fails_one_flush() {
+fn target_restart_between_routes_fails_the_next_flush() {
     // Seconds since the device restarted, whether the write was flushed, and whether the next flush fails.
     for (quiet, flushes, lost) in [(3, false, true), (30, false, false), (3, true, false)] {
         let mut owner = Owner::new(node(1), key(1, 1));

@@ -28,7 +28,7 @@ fn arriving(header: &DataIn) -> Bhs {
 }
 
 #[test]
-fn placed_data_avoids_copy_and_survives_loss() {
+fn data_is_received_in_place_and_survives_a_lost_pdu() {
     for lost in [None, Some(0), Some(1), Some(2)] {
         let mut peer = Peer::new();
         let ticket = peer.submit(Transfer::In(1500));

@@ -349,7 +349,7 @@ fn logout_tolerates_closed_connections() {
 }
 
 #[test]
-fn logout_moves_connection_at_level_2() {
+fn logout_is_resent_on_another_connection_at_level_2() {
     let mut peer = with_two_connections(0);
     peer.session.logout(peer.now);
     logout_on(&mut peer, Cid(0));
@@ -364,7 +364,7 @@ fn logout_moves_connection_at_level_2() {
 }
 
 #[test]
-fn unanswered_ping_drops_only_connection() {
+fn unanswered_ping_drops_only_its_connection() {
     let mut peer = with_two_connections(2);
     peer.tick(5).unwrap();
     let on_the_second = peer.session.poll_pdu(Cid(1)).expect("a ping");

@@ -100,7 +100,7 @@ fn abort_waits_for_confirmation() {
 }
 
 #[test]
-fn early_status_overrides_abort() {
+fn command_that_completes_before_abort_keeps_its_status() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let itt = peer.command().header.itt;
@@ -126,7 +126,7 @@ fn refused_abort_leaves_command_running() {
 }
 
 #[test]
-fn reset_aborts_units_earlier_commands() {
+fn lun_reset_aborts_only_earlier_commands_on_that_lun() {
     let mut peer = Peer::new();
     let submit = |peer: &mut Peer, lun| {
         peer.session.submit(Lun(lun), Request::new([0; 16], Transfer::None), peer.now).unwrap()
@@ -204,7 +204,7 @@ fn endless_text_ends_session() {
 }
 
 #[test]
-fn malformed_text_fails_only_request() {
+fn malformed_text_fails_only_its_request() {
     let mut peer = Peer::new();
     let (ticket, itt) = send_targets(&mut peer);
     peer.send(text_response(itt, TargetTransferTag::RESERVED, false), &b"no pair"[..]).unwrap();
@@ -219,7 +219,7 @@ fn reject(peer: &mut Peer, reason: RejectReason, rejected: &InitiatorHeader) -> 
 }
 
 #[test]
-fn reject_is_survivable_without_sequence_gap() {
+fn reject_ends_session_only_with_a_cmd_sn_gap() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let header = peer.command().header.into();
@@ -235,7 +235,7 @@ fn reject_is_survivable_without_sequence_gap() {
 }
 
 #[test]
-fn rejected_text_fails_only_request() {
+fn rejected_text_fails_only_its_request() {
     let mut peer = Peer::new();
     let mut pairs = Pairs::new();
     pairs.push(Key::SendTargets, "All");

@@ -133,7 +133,8 @@ impl Group {
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
         let waived = self.leftovers.waived;
-        // Without a `monitor`, nothing shows that a resource whose plain `stop` keeps failing is gone.
+        // Selects the resources whose failing `stop` is given up. With plain commands and no `monitor`,
+        // nothing could ever show that the resource is gone, so an operator's `unblock` is enough.
         let gives_up = |name: &&String| match self.resource_named(name) {
             Some(resource) if resource.agent != Agent::Commands => false,
             Some(resource) => !can_block(resource) || (waived && resource.monitor.is_none()),
@@ -204,7 +205,8 @@ impl Group {
         !self.leftovers.owns_block && wishes.block_boot(&self.spec.name, self.me) == Some(self.leftovers.boot)
     }
 
-    /// Requests the clean-up that must precede the end of an inherited block.
+    /// Requests a clean-up if an earlier daemon raised this node's block, which must not be cleared without
+    /// one.
     fn plan_inherited_block(&mut self, wishes: &Wishes) {
         if self.leftovers.retrying || self.leftovers.has_blocking_failure() {
             self.leftovers.owns_block = true;

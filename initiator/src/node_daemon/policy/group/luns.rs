@@ -23,8 +23,8 @@ impl Group {
     /// The LUNs are claimed; `epoch` is that of the first. `is_member` says whether this node had quorum
     /// afterwards.
     ///
-    /// The nodes of a shared group list an absent node's keys only once, when they fence it. A key that it
-    /// registered later would escape the fence.
+    /// Without quorum a shared group is released again. The other nodes list an absent node's keys only once,
+    /// when they fence it, so a key that this node registered later would escape the fence.
     pub(crate) fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
         if self.stage == Stage::Claiming {
             self.stage = Stage::Up;

@@ -243,7 +243,7 @@ impl Group {
         };
         let fitness = match () {
             () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Fitness::Failed,
-            // For a holder without a path, `stuck` decides.
+            // A holder stays eligible without a path. `handle_lost_path` decides when it gives the group up.
             () if !self.path && !phase.holds() => Fitness::NoPath,
             // A clean-up may still end in a block, so a healthy node must not hand the group to this node in
             // the meantime.

@@ -50,7 +50,8 @@ impl Group {
             self.doubted = now;
         }
         if slept || !*quorate {
-            // An absent node may have had quorum meanwhile, which renews its guard's lease.
+            // Restart the absence timers: an absent node may have had quorum meanwhile, and so have renewed
+            // its guard's lease.
             self.absent.clear();
         }
         self.planned = now;
@@ -155,7 +156,8 @@ impl Group {
     fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Fitness::Failed, ..Share::default() };
         let other = self.suspended.then(|| {
-            // The other holders of a shared group stay eligible while they have no path either.
+            // Exclude holders of a shared group whose I/O is paused too. They report themselves as eligible
+            // although they have no path.
             let mut situation = situation.clone();
             situation
                 .members

@@ -88,7 +88,7 @@ fn stored_blocks_are_read() {
 }
 
 #[test]
-fn failed_stop_report_blocks_older_nodes() {
+fn older_nodes_do_not_claim_after_a_failed_stop() {
     assert!(!b_claims(&with_report(&failed(RESOURCE).0, Wishes::default())));
 }
 
@@ -119,7 +119,7 @@ fn inherited_block_needs_stop_or_reboot() {
 }
 
 #[test]
-fn failed_stop_is_abandoned_only_at_next_start() {
+fn failed_stop_is_abandoned_only_after_unblock_and_start() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);

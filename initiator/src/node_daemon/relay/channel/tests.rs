@@ -106,7 +106,7 @@ async fn altered_greeting_does_not_downgrade() {
 }
 
 #[tokio::test]
-async fn altered_bytes_deliver_nothing() {
+async fn tampered_stream_delivers_no_data() {
     let handshake = GREETING_LEN + 4 + NOISE_HANDSHAKE_LEN;
     assert_eq!(tampered([None, None]).await.1, TEXT);
     for at in [0, GREETING_LEN - 1, GREETING_LEN, GREETING_LEN + 4, handshake - 1, handshake, handshake + 4] {
