@@ -57,7 +57,7 @@ pub(crate) struct Budget(Mutex<State>);
 struct State {
     pools: [Pool; 2],
     accounts: FxHashMap<u64, Usage>,
-    /// The first waiter of each account and class; the last is the next to be served.
+    /// The first waiter of each account and class. The highest rank is served next.
     waiting: BTreeSet<Rank>,
     last_id: u64,
     /// The sum of [`Usage::promised`].
@@ -130,9 +130,9 @@ impl Pool {
 /// The memory that one session holds and waits for.
 #[derive(Debug, Default)]
 struct Usage {
-    /// By pool.
+    /// Bytes held in each pool.
     held: [u64; 2],
-    /// Requested data by storage.
+    /// Bytes of read and solicited write data held for each storage device.
     storage: Tally,
     /// Unsolicited data that the initiator may still send.
     promised: u64,
@@ -140,7 +140,7 @@ struct Usage {
     reads_max: u64,
     classes: FxHashMap<Class, Queue>,
     waiters: usize,
-    /// Its entries in `State::waiting`.
+    /// This session's entries in `State::waiting`.
     ranks: Vec<Rank>,
 }
 
@@ -207,7 +207,7 @@ impl Usage {
         }
     }
 
-    /// Brings its entries in `waiting` up to date. Needed after every change.
+    /// Updates this session's entries in `waiting`. Must be called after every change.
     fn update_ranks(&mut self, id: u64, pools: &[Pool; 2], waiting: &mut BTreeSet<Rank>) {
         self.ranks.drain(..).for_each(|rank| _ = waiting.remove(&rank));
         if self.waiters == 0 {
@@ -293,10 +293,11 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Replaces the session's promise with one for a number of `slots` of `bytes` each, and returns that number.
+    /// Reserves `bytes` of unsolicited data for each command window slot, replacing the session's previous
+    /// promise. Returns the number of slots, which is within `slots`.
     ///
-    /// A promise cannot be taken back from an idle session, so each gets less the more sessions there are. A
-    /// busy session stops growing when it holds as much as is free.
+    /// A promise cannot be taken back from an idle session, so each session gets less the more there are. A
+    /// busy session stops growing when it holds as much memory as remains free.
     pub(crate) fn promise(&self, bytes: u64, slots: RangeInclusive<u32>) -> u32 {
         let state = &mut *self.budget.lock();
         let (sessions, pool) = (state.accounts.len() as u64, &state.pools[Kind::Unsolicited.pool()]);

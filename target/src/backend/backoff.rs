@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Attempts that are skipped after a call that took the time limit. Longer calls count in proportion.
+/// Attempts to skip after a call that lasted exactly the time limit. A longer call skips proportionally more.
 const SKIPS_PER_LIMIT: u32 = 16;
 const SKIPS_MAX: u32 = 1024;
 
@@ -22,7 +22,7 @@ impl Skips {
     }
 }
 
-/// The record of one kind of call on one LUN.
+/// The backoff state of one kind of call on one LUN.
 #[derive(Debug)]
 pub(super) struct Backoff {
     limit: Duration,

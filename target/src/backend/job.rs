@@ -29,7 +29,7 @@ const CACHED_WRITE_MAX: usize = 32 << 10;
 /// read-ahead.
 const SKIPS_AFTER_MISS: u32 = 64;
 
-/// A write that takes longer has waited for a device.
+/// A cached write that takes longer than this is assumed to have waited for a device.
 const CACHED_WRITE_TIME: Duration = Duration::from_micros(200);
 
 /// The usual block size of a host file system.

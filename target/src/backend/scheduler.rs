@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn queues_take_turns_and_are_forgotten() {
+    fn queues_run_round_robin_and_are_removed_when_empty() {
         let mut scheduler = Scheduler::default();
         for (id, storage) in [(1, 1), (1, 1), (1, 1), (2, 1), (3, 2)] {
             scheduler.push(id, data(storage), ());

@@ -216,7 +216,7 @@ fn short_transfer_is_an_error() {
 }
 
 #[test]
-fn extent_pins_its_block() {
+fn block_is_not_deallocated_while_its_extent_is_in_use() {
     for (format, in_use) in
         [(Format::Vhd, true), (Format::Vhd, false), (Format::Vhdx, true), (Format::Vhdx, false)]
     {

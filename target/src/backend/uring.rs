@@ -63,7 +63,7 @@ pub(super) fn setup() -> io::Result<IoUring> {
     // From Linux 6.1, completions can be deferred and processed in batches.
     let deferred = IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(ENTRIES);
     let ring = deferred.or_else(|_| IoUring::new(ENTRIES))?;
-    // Multishot poll has no feature flag; it came in the same release as this one.
+    // Multishot poll has no feature flag, so test for resource tagging, which came in the same release.
     if ring.params().is_feature_resource_tagging() {
         Ok(ring)
     } else {

@@ -22,7 +22,7 @@ fn stall(budget: &Arc<Budget>, class: Class, bytes: u64) -> Vec<Lease> {
 }
 
 #[test]
-fn stalled_sessions_leave_headroom() {
+fn stalled_sessions_leave_memory_for_a_new_session() {
     // Each case is the number of stalled sessions, the length of their requests, and the bytes that a new
     // session must still get.
     for (sessions, bytes, next) in

@@ -35,7 +35,8 @@ pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     // An acknowledged write must be on the OSDs when another gateway takes over.
     ("rbd_cache", "false"),
     ("rbd_persistent_cache_mode", "disabled"),
-    // librbd's own entry would expire after an hour, and Ceph does not extend an existing entry.
+    // A blocklist entry made by librbd would expire after an hour, and Ceph does not extend an existing
+    // entry.
     ("rbd_blocklist_on_break_lock", "false"),
     // Requests are submitted from event loops.
     ("rbd_non_blocking_aio", "true"),
@@ -67,7 +68,7 @@ pub(crate) struct Client {
 
 #[derive(Clone, Debug)]
 struct Facts {
-    /// The image only appears in messages.
+    /// The pool and namespace. The image's name is used only in messages.
     place: ImageName,
     address: String,
     /// Cloned by each call to the monitors, to count them.
@@ -93,7 +94,7 @@ pub(crate) enum Presence {
     Removed,
 }
 
-/// Observes the end of a client, which comes when its last clone, image and watch are dropped.
+/// Observes a client's shutdown, which happens when its last clone, image and watch are dropped.
 #[derive(Debug)]
 pub(crate) struct Shutdown(std::sync::Weak<()>);
 
@@ -187,7 +188,8 @@ impl Client {
             .map_err(|errno| errno.during(format_args!("blocklist {address}")))
     }
 
-    /// Afterwards an OSD serves this client only when it knows every blocklist entry made before the call.
+    /// Fetches the latest OSD map. Afterwards an OSD serves this client only once that OSD knows every
+    /// blocklist entry made before the call.
     pub(crate) fn wait_for_latest_osdmap(&self) -> Result<()> {
         self.ask_monitors(IoCtx::wait_for_latest_osdmap)
             .map_err(|errno| errno.during("get the latest OSD map"))
@@ -251,8 +253,9 @@ impl Client {
             .map_err(|errno| self.failed(errno, "write", object))
     }
 
-    /// Atomically sets the data and the attribute `version` if that is `expected`, or with `None` if the
-    /// object does not exist. Also sets `attributes`. Returns whether it did.
+    /// Atomically replaces the object's data and sets `version` and `attributes`, provided that its current
+    /// version is `expected`. `None` requires that the object does not exist. Returns false if that check
+    /// fails.
     pub(crate) fn replace(
         &self,
         object: &str,
@@ -325,8 +328,8 @@ impl Client {
         Image::new(image, name.clone(), block_len, read_only)
     }
 
-    /// Asks the OSDs. `rbd rm` and `rbd migration` first move an image to the trash, and delete that entry
-    /// after the header, so the order of the two reads matters.
+    /// Reads the image's status from the OSDs. The trash must be read before the header: `rbd rm` and `rbd
+    /// migration` first move an image to the trash, and delete the trash entry after the header.
     pub(crate) fn presence(&self, id: &str) -> Result<Presence> {
         match self.io.trash_entry(id) {
             Err(Errno(libc::ENOENT)) => match self.read_header(id) {

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{CephError, Result};
 use crate::store::files::descriptors::usage;
 
-/// For a client's event loop and its first connections.
+/// Descriptors for a client's event loop and its first connections.
 const PER_CLIENT: u64 = 24;
-/// For what other threads open meanwhile.
+/// Descriptors left for other threads while a client starts.
 const SPARE: u64 = 24;
 
 static STARTING: AtomicU64 = AtomicU64::new(0);
@@ -25,7 +25,7 @@ impl Reservation {
             return Err(CephError::new(format!(
                 "too few file descriptors are left for a Ceph client; raise the limit of open files from {limit} to \
                  at least {} (LimitNOFILE, ulimit -n)",
-                // Opening a LUN starts further clients.
+                // Advise twice as many, because opening a LUN starts further clients.
                 2 * needed
             )));
         }

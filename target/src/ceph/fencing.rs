@@ -19,8 +19,8 @@ impl Client {
             .map_err(|errno| errno.during("open the image's data pool"))
     }
 
-    /// Returns when each placement group of this client's pool and of `data` has this client's OSD map, and
-    /// so rejects the clients that it blocklists. Waits for those that are inactive.
+    /// Waits until each placement group of this client's pool and of `data` has this client's OSD map, and so
+    /// rejects the clients on that map's blocklist. Blocks while a placement group is inactive.
     pub(crate) fn spread_osdmap(&self, data: DataPool) -> Result<()> {
         if data.0 != self.io.pool_id() {
             self.visit_placement_groups(&self.open_data_pool(data)?)?;
@@ -59,7 +59,7 @@ impl Client {
         count.and_then(|count| usize::try_from(count).ok()).ok_or(Errno(libc::EPROTO))
     }
 
-    /// Needs a capability that `profile rbd` lacks.
+    /// Removes a blocklist entry. This needs a capability that `profile rbd` lacks.
     pub(crate) fn unblocklist(&self, address: &str) -> Result<()> {
         let command = serde_json::json!({ "prefix": "osd blocklist", "blocklistop": "rm", "addr": address });
         let removed = self.ask_monitors(move |io| io.monitor_command(&command.to_string(), &[]));

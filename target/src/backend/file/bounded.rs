@@ -1,4 +1,4 @@
-//! Calls on files that a change must look at but does not own, with a time limit.
+//! Runs file system calls with a timeout, for files that an operation must inspect but does not own.
 //!
 //! A call that times out keeps its thread. Until it returns, further calls for its path fail at once, so
 //! retries take no more threads.
@@ -74,7 +74,7 @@ pub(crate) fn call<T: Send + 'static>(
     Call::start(path, Storage::default(), work).wait()
 }
 
-/// Blocks while the file system of `path` hangs. Network file systems answer statfs(2) from no cache.
+/// Blocks while the file system of `path` hangs. Network file systems never answer statfs(2) from a cache.
 pub(crate) fn ping(path: &Path) {
     let _ = rustix::fs::statfs(path);
 }

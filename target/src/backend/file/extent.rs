@@ -9,7 +9,7 @@ use rustix::fs::{major, minor};
 
 use crate::store::claims::ImageId;
 
-/// The attributes that are unique to a device: of device-mapper, MD, NVMe and SCSI.
+/// The sysfs attributes that uniquely identify a device-mapper, MD, NVMe or SCSI device.
 const UNIQUE: [&str; 4] = ["dm/uuid", "md/uuid", "wwid", "device/wwid"];
 
 /// The unit of a partition's `start` and `size`, whatever the device's sectors are.
@@ -18,11 +18,11 @@ const SECTOR: u64 = 512;
 /// Where a file or device stores its data.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
-    /// Unique to it.
+    /// A unique identifier of this file or device.
     pub(crate) name: String,
-    /// The name of what lies below all its partitions and loop devices.
+    /// The identifier of the underlying disk or file, after resolving partitions and loop devices.
     pub(crate) base: String,
-    /// Its part of that.
+    /// The range that this extent occupies in `base`.
     pub(crate) bytes: Range<u64>,
     /// The path of the base, if that is a file.
     pub(crate) file: Option<PathBuf>,
@@ -33,7 +33,7 @@ impl Extent {
         Self { base: name.clone(), name, bytes: 0..u64::MAX, file }
     }
 
-    /// A length of 0 means the rest.
+    /// The part of this extent that starts at `offset`. With a `len` of 0 it extends to the end.
     fn part(self, suffix: &str, offset: u64, len: u64) -> Self {
         let start = self.bytes.start.saturating_add(offset);
         let end = if len == 0 { self.bytes.end } else { self.bytes.end.min(start.saturating_add(len)) };
@@ -45,7 +45,7 @@ impl Extent {
 pub(crate) fn identify(path: &Path) -> Option<Extent> {
     let found = path.metadata().ok()?;
     if found.is_file() {
-        // Without a creation time, inode numbers repeat between file systems.
+        // Inode numbers repeat between file systems, so add the creation time, or else the device number.
         let ImageId { inode, born } = ImageId::of(&found);
         let name = format!("file-{inode}-{}", born.unwrap_or(found.dev()));
         return Some(Extent::whole(name, path.canonicalize().ok()));
@@ -66,7 +66,8 @@ fn in_sysfs(device: &Path) -> Option<Extent> {
         return Some(whole.part(&format!("from sector {start}"), offset, len));
     }
     if let Some(file) = read("loop/backing_file") {
-        // The file may be deleted or in another mount namespace. `diskseq` counts attachments (Linux 5.15).
+        // Fallback for a backing file that is deleted or in another mount namespace: identify the loop device
+        // by `diskseq`, which changes with each attachment (Linux 5.15).
         let attachment = || {
             let boot = procfs::sys::kernel::random::boot_id().ok()?;
             Some(Extent::whole(
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identity_ignores_the_name() {
+    fn identity_does_not_depend_on_the_device_name() {
         let sysfs = tempfile::tempdir().unwrap();
         for (path, text) in [
             ("sda/device/wwid", "naa.1"),

@@ -85,8 +85,8 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
     }
 }
 
-/// Records on `parent` that it has a child in `folder`, for release 0.1.1 and for a parent that is moved
-/// alone. Does nothing without extended attributes.
+/// Records on `parent` that it has a child in `folder`. Release 0.1.1 relies on this record, and it is also
+/// needed if the parent is moved on its own. Does nothing without extended attributes.
 pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
     // Record the directory if it is not the parent's own, or if the parent has several hard links. It would
@@ -117,16 +117,16 @@ pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     names.map(folder).collect()
 }
 
-/// The differencing disks of `format` in `folder`. What is missing or not permitted is skipped.
+/// The differencing disks of `format` in `folder`. Missing and inaccessible files are skipped.
 pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(PathBuf, Link)>> {
     // Initiators control the content of a raw image, which could pose as a child.
     let is_wanted = |path: &Path| Format::of_extension(path) != Some(Format::Raw) && !is_temporary(path);
     scan(folder, is_wanted, move |path| link_at(path, format))
 }
 
-/// The qcow2, VMDK and VDI images in `folder` that have a backing file, each with the canonical path of that.
-/// Files named `.img` count too, as cloud images are. So does with `any_name` every file but a VHD or VHDX, since
-/// libvirt gives its overlays any extension.
+/// The qcow2, VMDK and VDI images in `folder` that have a backing file, each with that file's canonical path.
+/// `.img` files are examined too, because cloud images use that extension. With `any_name`, so is every file
+/// except VHD and VHDX, because libvirt's overlays can have any extension.
 pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let is_wanted = |path: &Path| match DiskFormat::of_extension(path) {
         // Initiators control the content of a flat extent, which could pose as an overlay.
@@ -166,7 +166,8 @@ fn is_flat_extent(path: &Path) -> bool {
     suffix.is_some_and(|suffix| suffix == "lat" || (suffix.len() >= 3 && suffix.parse::<u16>().is_ok()))
 }
 
-/// A VDI names its parent by identifier, and VirtualBox keeps it in the subdirectory `Snapshots`.
+/// The (child, parent) pairs for the VDI parents in `folder`. A child names its parent by identifier, and
+/// VirtualBox keeps children in the subdirectory `Snapshots`.
 fn virtualbox_snapshots(folder: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let is_vdi = |path: &Path| QemuFormat::of_extension(path) == Some(QemuFormat::Vdi);
     let images = |folder: &Path| scan(folder, is_vdi, |path| vdi_identifiers(&*unlocked(path)?));

@@ -106,7 +106,8 @@ pub(super) fn key_of(metadata: &Metadata) -> FileKey {
     FileKey { device: metadata.dev(), inode: metadata.ino() }
 }
 
-/// Whether this is what NFS, FUSE or SMB renames a deleted file to while it is open.
+/// Whether `path` is a "silly rename": the name that NFS, FUSE or SMB gives a deleted file that is still
+/// open.
 pub(crate) fn is_silly_name(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     [".nfs", ".fuse_hidden", ".__smb"].iter().any(|prefix| name.starts_with(prefix))
@@ -322,8 +323,8 @@ impl HostFile {
         Arc::downgrade(&self.file)
     }
 
-    /// Checks that a child process that writes the file through a descriptor of its own keeps other writers
-    /// out by inheriting this one.
+    /// Checks that a child process can hold the file's lock by inheriting this descriptor, while it writes
+    /// through a descriptor of its own.
     pub(crate) fn check_lock_inheritance(&self) -> io::Result<()> {
         // SMB's locks are mandatory, and would shut out the child itself.
         if lock_holder::is_locked(&self.file) && !is_smb(fstatfs(&self.file)) {

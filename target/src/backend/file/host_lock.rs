@@ -52,7 +52,8 @@ const READER: &[Bytes] = &[
     (FlockType::Unlocked, DENIED + RESIZE + 1, 0),
 ];
 
-/// A reader's lock against a writable [`BackingLock`]. One that ends before it includes the bytes of [`READER`].
+/// A reader's lock on the file's data, which conflicts with a writable [`BackingLock`]. A `BackingLock` that
+/// ends before this range conflicts with [`READER`] instead.
 const READER_DATA: Bytes = (FlockType::ReadLock, 512, 0);
 
 /// Opens a file that is to be locked.
@@ -87,8 +88,8 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
             return Ok(false);
         }
     }
-    // EACCES is the expected conflict with the ranges just locked. A `nobrl` mount has local locks, which
-    // return EWOULDBLOCK and need both kinds.
+    // On SMB, `flock` normally fails with EACCES, because it conflicts with the ranges just locked. A `nobrl`
+    // mount has local locks instead, which fail with EWOULDBLOCK, and there the `flock` is needed too.
     if smb
         && flock(file, FlockOperation::NonBlockingLockExclusive) != Err(Errno::ACCESS)
         && !taken(flock(file, operation))?
@@ -103,7 +104,8 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
 pub(super) struct BackingLock(File);
 
 impl BackingLock {
-    /// `None` for other devices, and if the file cannot be opened. Fails on a conflict.
+    /// Locks the file behind a loop device. Returns `None` for other devices, and if the file cannot be
+    /// opened. Fails on a conflict.
     pub(super) fn take(device: &Path, access: Access) -> io::Result<Option<Self>> {
         let Some(Extent { file: Some(path), bytes, .. }) = extent::identify(device) else { return Ok(None) };
         // SMB's locks are mandatory, and would fail the device's own I/O.

@@ -34,7 +34,7 @@ pub(super) const NAMES_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub struct ParentFolders {
     folders: Vec<PathBuf>,
-    /// Files that the user has named with `from`.
+    /// Golden images: the files that the user has named with `from`.
     goldens: Mutex<HashSet<PathBuf>>,
     open: Mutex<HashMap<FileKey, Weak<dyn Disk>>>,
     pub(crate) files: super::open_parents::OpenParents,
@@ -64,7 +64,8 @@ impl ParentFolders {
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
     }
 
-    /// Whether `child` may open `parent` without that being a golden image. Both paths are canonical.
+    /// Whether `parent` is in a directory that is allowed for `child`, ignoring the exception for golden
+    /// images. Both paths are canonical.
     pub(crate) fn allows(&self, child: &Path, parent: &Path) -> bool {
         let mut folders = self.folders.iter().map(PathBuf::as_path).chain(child.parent());
         folders.any(|folder| parent.starts_with(folder))
@@ -240,7 +241,8 @@ impl HostParents {
     ) -> Result<(Arc<HostFile>, Self), String> {
         let path = self.folder.join(name).canonicalize();
         let path = path.map_err(|_| format!("{name:?} is needed and not found"))?;
-        // QEMU starts at the directory of a link, so the child may have been written on top of either file.
+        // If the child was reached through a symbolic link, QEMU resolves `name` from the link's directory.
+        // If that gives a different file, either could be the real parent.
         let named = self.named_folder.join(name);
         let key = |path: &Path| path.metadata().ok().map(|found| key_of(&found));
         if key(&named).is_some_and(|other| Some(other) != key(&path)) {

@@ -50,7 +50,7 @@ fn holders(file: &File) -> Vec<u32> {
     holders
 }
 
-/// Whether this descriptor holds a lock (proc_pid_fdinfo(5)). A file system without locks accepts none.
+/// Whether this descriptor holds a lock (proc_pid_fdinfo(5)). Always false on a file system without locks.
 pub(super) fn is_locked(file: &File) -> bool {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
     info.is_ok_and(|info| info.lines().any(|line| line.starts_with("lock:")))

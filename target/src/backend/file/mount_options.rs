@@ -14,7 +14,8 @@ pub(crate) enum Hazard {
     LocalLocks(&'static str),
 }
 
-/// The worst option of the mount that holds `file`, if that can be found.
+/// The most dangerous option of the mount that holds `file`. `None` if there is none, or the mount is not
+/// found.
 pub(crate) fn hazard(file: &HostFile) -> Option<Hazard> {
     let file = file.descriptor().upgrade()?;
     // The magic numbers of SMB are those of statfs(2).

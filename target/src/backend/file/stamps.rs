@@ -42,7 +42,7 @@ impl Stamp {
 }
 
 impl Stamps {
-    /// Leaves out devices.
+    /// Records the current state of `files`, skipping block devices.
     pub(crate) fn of(files: impl IntoIterator<Item = impl Borrow<HostFile>>) -> Self {
         Self(files.into_iter().filter_map(|file| Stamp::of(file.borrow())).collect())
     }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 /// With fewer requests in flight, latency matters more.
 const IN_FLIGHT_MIN: usize = 12;
-/// The part of the requests in flight that one pause waits for.
+/// One pause waits for 1/`FRACTION` of the requests in flight to complete.
 const FRACTION: u32 = 4;
-/// The data of longer reads would fill the socket and stop the server.
+/// The longest request whose reply is delayed. Longer reads would fill the socket and stall the server.
 const REQUEST_LEN_MAX: u64 = 16 << 10;
 /// A shorter sleep would be dominated by the timer slack (PR_SET_TIMERSLACK(2const)).
 const PAUSE_MIN: Duration = Duration::from_micros(50);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn only_deep_queues_of_short_requests_pause() {
+    fn pauses_only_for_deep_queues_of_short_requests() {
         assert_eq!(pause(30, 4096, 32), Some(240));
         assert_eq!(pause(100, 4096, 32), Some(300));
         assert_eq!(pause(30, 4096, 1), None);

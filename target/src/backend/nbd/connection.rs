@@ -47,7 +47,7 @@ pub(super) struct Connection {
 #[derive(Default)]
 struct State {
     queued: VecDeque<Job>,
-    /// By cookie. The job whose reply is being read is missing.
+    /// The jobs in flight by cookie, except the one whose reply is being read.
     sent: FxHashMap<u64, Job>,
     in_flight: usize,
     last_cookie: u64,
@@ -63,7 +63,7 @@ struct State {
     allocated: AllocatedClusters,
     /// Writes are no longer safe. After a failed sync, the next may succeed although data is gone (fsync(2)).
     is_poisoned: bool,
-    /// Waits for an orderly end.
+    /// The disconnect request, which completes when the server has ended.
     closing: Option<Completer<()>>,
     /// Why no more requests are sent.
     end: Option<String>,
@@ -105,8 +105,9 @@ impl State {
         }
     }
 
-    /// Overwrites can wait until the writes pause, and a write that completes leads to another check. They are
-    /// flushed then, so that a LUN whose QEMU is killed later can be reopened without an error.
+    /// Whether a background flush is due. Changes that may be only in the server's memory need one at once.
+    /// Overwrites can wait until no write is pending, since each completed write triggers another check. They
+    /// are still flushed, so that the LUN can be reopened without an error if QEMU is killed later.
     fn needs_flush(&self) -> bool {
         let is_writing = || self.sent.values().chain(&self.queued).any(Job::changes_data);
         self.last_volatile > self.flushed || (self.changes > self.flushed && !is_writing())
@@ -314,7 +315,7 @@ impl Connection {
         self.has_ended.notify_all();
         sent.into_values().for_each(|job| job.fail(&reason));
         queued.into_iter().for_each(|job| self.submit(job));
-        // The flush before it has succeeded, so nothing is lost however the server ended.
+        // A disconnect follows a successful flush, so no data is lost however the server ended.
         closing.into_iter().for_each(|closing| closing.complete(Ok(())));
     }
 
@@ -335,7 +336,7 @@ impl Connection {
     fn complete(self: &Arc<Self>, job: Job) {
         let mut state = self.lock();
         let (has_failed, syncs) = (job.error.is_some(), job.syncs(&self.export));
-        // A flush that overlapped the failed one proves nothing.
+        // After a failed sync, the success of a concurrent sync does not prove that the data is durable.
         let is_void = state.is_poisoned && syncs;
         match job.action {
             _ if has_failed => {
@@ -350,7 +351,8 @@ impl Connection {
         let queued = if has_failed { std::mem::take(&mut state.queued) } else { VecDeque::new() };
         self.wake_sender(state);
         if has_failed {
-            // These may have to be refused now.
+            // Submit the queued jobs again, so that writes and flushes fail if the connection is now
+            // poisoned.
             queued.into_iter().for_each(|job| self.submit(job));
             return job.fail_as_replied();
         }
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn only_overwrites_wait_for_a_pause() {
+    fn background_flush_is_deferred_only_for_overwrites() {
         let mut export = Export {
             size: 1 << 30,
             flags: 0,

@@ -30,7 +30,7 @@ pub(crate) struct Export {
 }
 
 impl Export {
-    /// Whether it has one of the transmission flags.
+    /// Whether the export has this transmission flag.
     pub(super) const fn has(&self, flag: u16) -> bool {
         self.flags & flag != 0
     }

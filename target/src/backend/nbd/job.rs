@@ -120,15 +120,17 @@ impl Job {
         export.cluster.map(u64::from).map(|len| self.part.start / len..self.part.end.div_ceil(len))
     }
 
-    /// Whether no other request may be in flight. QEMU extends a zeroing to a whole qcow2 cluster whose rest
-    /// reads as zero, and can free that under a concurrent write (`qcow2_co_pwrite_zeroes`).
+    /// Whether this request must be the only one in flight. QEMU extends a zeroing to a whole qcow2 cluster
+    /// if the rest reads as zero, and can then free the cluster during a concurrent write to it
+    /// (`qcow2_co_pwrite_zeroes`).
     pub(super) const fn is_exclusive(&self, export: &Export) -> bool {
         matches!(self.action, Action::Zero { .. } | Action::Flush { done: Done::Barrier, .. })
             || self.frees_clusters(export)
     }
 
-    /// QEMU reuses a qcow2 cluster while the file still maps it to its old place. So a flush separates such a
-    /// request from the next that [may reuse one](Self::stores_data).
+    /// Whether this request may free qcow2 clusters. QEMU can reuse a freed cluster while the tables on disk
+    /// still hold its old mapping, so a flush must precede the next request that
+    /// [allocates](Self::stores_data).
     pub(super) const fn frees_clusters(&self, export: &Export) -> bool {
         match (&self.action, export.cluster) {
             (Action::Zero { may_unmap, .. }, Some(_)) => *may_unmap,
@@ -269,7 +271,7 @@ impl Job {
         }
         let name = match number {
             ESHUTDOWN => "it is shutting down".into(),
-            // The other values are those of Linux.
+            // NBD's other error numbers equal Linux's errno values.
             number => io::Error::from_raw_os_error(number.cast_signed()).to_string(),
         };
         let message = if message.is_empty() { message } else { format!(": {}", message.escape_debug()) };

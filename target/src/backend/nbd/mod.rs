@@ -37,19 +37,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRIES: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The process at the other end. The defaults describe one that this process did not start.
+/// The NBD server process. The default methods are for an external server, which this process did not start.
 pub(super) trait Server: Send + Sync {
     /// See [`Backend::engine`].
     fn engine(&self) -> &'static str {
         "nbd"
     }
 
-    /// The maximum number of requests that it gets at a time.
+    /// The maximum number of requests in flight to the server.
     fn queue_depth(&self) -> usize {
         usize::MAX
     }
 
-    /// Whether it can safely be used again after a write has failed.
+    /// Whether the server can still be used safely after a write has failed.
     fn survives_failed_write(&self) -> bool {
         true
     }
@@ -62,8 +62,8 @@ pub(super) trait Server: Send + Sync {
     /// See [`Backend::cache_id`].
     fn cache_id(&self) -> Option<NonZeroU128>;
 
-    /// Called before requests are sent, which with `writes` may make it write, and after replies have arrived.
-    /// Fails if the replies cannot be trusted. May block.
+    /// Called before requests are sent and after replies have arrived. `writes` is true if the requests may
+    /// make the server write. Fails if its replies cannot be trusted. May block.
     fn check(&self, _writes: bool) -> io::Result<()> {
         Ok(())
     }
@@ -73,11 +73,11 @@ pub(super) trait Server: Send + Sync {
         false
     }
 
-    /// Makes it stop without writing anything more.
+    /// Stops the server without letting it write anything more.
     fn kill(&self) {}
 
-    /// Called when the connection has ended; blocks until it can no longer write. The error says how it
-    /// ended, if that was not in order.
+    /// Called when the connection has ended; blocks until the server can no longer write. An error describes
+    /// an abnormal exit.
     fn wait(&self, _is_orderly: bool) -> Result<(), String> {
         Ok(())
     }
@@ -96,11 +96,12 @@ impl Server for Foreign {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) access: Access,
-    /// `None`: 512, or 4096 if the server requires that.
+    /// The logical block size. `None` selects 512, or 4096 if the server requires that.
     pub(crate) logical_block: Option<u32>,
 }
 
-/// The files beside the image that a server of ours uses. They stay locked and watched if it dies.
+/// The backing files and extents used by a server that this process started. They stay locked and monitored
+/// if the server dies.
 #[derive(Default)]
 pub(super) struct Files {
     pub(super) backing: Vec<Arc<HostFile>>,
@@ -179,27 +180,27 @@ impl NbdBackend {
         disk.as_any()?.downcast_ref::<BlockingDisk<Self>>().map(|disk| &*disk.0)
     }
 
-    /// Why it serves no more requests.
+    /// Why the backend has stopped serving requests, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
         self.connection.failure()
     }
 
-    /// Whether another process has destroyed some of its data.
+    /// Whether another process has destroyed some of the image's data.
     pub(crate) fn is_overwritten(&self) -> bool {
         self.connection.server.is_overwritten()
     }
 
-    /// Looks for such damage now, and stops the server if there is any. Blocks.
+    /// Checks whether another process has damaged the image's files, and if so stops the server. Blocks.
     pub(crate) fn check_files(&self) -> io::Result<()> {
         self.connection.server.check(false)
     }
 
-    /// Whether it rejects writes, because an earlier write or flush has failed.
+    /// Whether writes are rejected, because an earlier write or flush has failed.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.connection.is_poisoned()
     }
 
-    /// Whether reads are rejected too.
+    /// Whether all requests are rejected, including reads.
     pub(crate) fn is_unusable(&self) -> bool {
         self.failure().is_some() || (self.is_poisoned() && !self.connection.server.survives_failed_write())
     }
@@ -209,12 +210,12 @@ impl NbdBackend {
         self.connection.is_intact()
     }
 
-    /// The nearest first.
+    /// The image's backing files, starting with its direct parent.
     pub(crate) fn backing(&self) -> &[Arc<HostFile>] {
         &self.files.backing
     }
 
-    /// The files that hold the data of its VMDK descriptors.
+    /// The VMDK extent files of the image and of its backing files.
     pub(crate) fn extents(&self) -> Vec<Arc<HostFile>> {
         self.files.extents.clone()
     }

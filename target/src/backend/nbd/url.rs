@@ -103,8 +103,8 @@ impl NbdUrl {
 
 pub(crate) fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // With the default of about 200 KiB, one long write takes many turns with the server. The kernel lowers the
-    // value to `wmem_max` (socket(7)).
+    // With the default buffer of about 200 KiB, a long write must wait for the server many times. The kernel
+    // caps the size at `wmem_max` (socket(7)).
     socket.set_send_buffer_size(SEND_BUFFER_LEN)?;
     // Also limits the wait for room in the server's backlog.
     socket.set_write_timeout(Some(timeout))?;

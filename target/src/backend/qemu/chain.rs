@@ -35,7 +35,7 @@ fn error(kind: OpenErrorKind, field: &'static str, detail: impl ToString) -> Ope
 }
 
 impl Chain {
-    /// Opens what `file` needs to be used with `access`. Changes nothing.
+    /// Opens the extents and backing files that are needed to use `file` with `access`. Modifies no file.
     pub(crate) fn open(
         file: Arc<HostFile>,
         format: QemuFormat,
@@ -108,7 +108,8 @@ impl Chain {
                 node["backing"] = backing;
             }
             if driver == "qcow2" {
-                // With them, QEMU does not sync a new cluster before it writes the table that maps it.
+                // With lazy refcounts, QEMU does not sync a new cluster before it writes the table that maps
+                // it.
                 node["lazy-refcounts"] = false.into();
             }
             if !extents.is_empty() {
@@ -125,7 +126,8 @@ fn inspect(file: &Arc<HostFile>, format: DiskFormat, access: Access) -> Result<L
     format.inspect(&content, access, &environment)
 }
 
-/// Content alone never decides: a guest can write any header to a raw disk.
+/// The format of a backing file. It is never inferred from the content alone, because a guest can write any
+/// header to a raw disk.
 fn format_of(parent: &Parent, file: &HostFile) -> Result<DiskFormat, OpenError> {
     let name = Path::new(&parent.name);
     let unsupported = |detail: String| error(OpenErrorKind::Unsupported, "format", detail);

@@ -49,14 +49,15 @@ impl Chain {
         }
         self.own_files().try_for_each(|file| file.check_lock_inheritance()).map_err(failed)?;
         self.files().iter().skip(1).for_each(|other| image.compare_with_record(other));
-        // What a killed QEMU had only in memory is gone.
+        // Metadata that a killed QEMU had only in memory cannot be recovered.
         image.track_cache(|| false);
         image.renew_cache_record();
-        // QEMU maps a new block before it is synced, so a power cut would expose what was there before.
+        // Truncate what an interrupted write left after a VDI's last block. QEMU maps a new block before it
+        // is synced, so a power cut would expose that stale data.
         if let Some(len) = self.used_len.filter(|used| length(image) > Some(*used)) {
             image.set_len(len).map_err(failed)?;
         }
-        // QEMU skips a flush until it has written, but the page cache may hold its predecessor's writes.
+        // QEMU ignores flushes until its first write, so sync what an earlier process left in the page cache.
         self.own_files().try_for_each(|file| file.sync_data()).map_err(failed)?;
         self.start(image, &graph, options).inspect_err(|_| image.close_cache_record()).map_err(failed)
     }
@@ -68,7 +69,8 @@ impl Chain {
         options: Options,
     ) -> io::Result<Arc<dyn Disk>> {
         let (files, is_writable) = (self.files(), options.access == Access::ReadWrite);
-        // Without a descriptor for the connection QEMU would retry forever. It inherits our limit.
+        // QEMU inherits our limit of open files, and would retry forever if it had no descriptor left for the
+        // connection.
         let needed = FILES_NEEDED + 2 * files.len() as u64;
         if getrlimit(Resource::Nofile).current.is_some_and(|limit| limit < needed) {
             return Err(io::Error::other(format!(
@@ -95,7 +97,7 @@ impl Chain {
             stopped_for: OnceLock::new(),
         };
         let connected = server.connect(&path).and_then(|socket| {
-            // The socket has no name from here on, so it stays private.
+            // Remove the socket's path, so that no other process can connect.
             drop(directory);
             Ok((NbdBackend::negotiate(&socket, "", START_TIMEOUT)?, socket))
         });
@@ -111,7 +113,8 @@ impl Chain {
                 export.size
             )));
         }
-        // Otherwise QEMU ends the connection, and exits, when one cluster cannot be read.
+        // Request each read as one chunk. Otherwise QEMU ends the connection, and exits, when one cluster
+        // cannot be read.
         export.reads_whole = true;
         export.cluster = self.cluster;
         let backing = self.members.iter().skip(1).map(|(file, _)| file.clone()).collect();
@@ -127,13 +130,14 @@ struct Qemu {
     written: Option<Weak<HostFile>>,
     /// The greatest length that each file has had.
     lengths: Vec<(Weak<HostFile>, AtomicU64)>,
-    /// The files that it only reads.
+    /// The files that QEMU only reads.
     unwritten: Stamps,
-    /// Why we have killed it.
+    /// Why this process killed QEMU, if it did.
     stopped_for: OnceLock<String>,
 }
 
-/// Asks for no time stamp, which would make NFS write back all dirty pages.
+/// The file's length. Only the size is queried, because a query for timestamps makes NFS write back all dirty
+/// pages.
 fn length(file: &HostFile) -> Option<u64> {
     let found = statx(&*file.descriptor().upgrade()?, "", AtFlags::EMPTY_PATH, StatxFlags::SIZE);
     found.ok().map(|found| found.stx_size)

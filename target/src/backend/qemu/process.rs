@@ -15,7 +15,7 @@ use crate::backend::file::HostFile;
 use crate::backend::file::lock_holder::QEMU_NAME;
 
 const PROGRAM: &str = "qemu-nbd";
-/// Bounds on what is kept and logged of its output.
+/// Limits on how much of QEMU's output is kept and logged.
 const LINE_LEN_MAX: u64 = 256 << 10;
 const LOGGED_LINES_MAX: usize = 100;
 
@@ -41,7 +41,7 @@ pub(super) struct Process {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Cleared before the process is reaped, so that no signal reaches a later one with that number.
+    /// Cleared before the process is reaped, so that no signal is sent to a reused PID.
     pid: Option<Pid>,
     last_line: String,
     end: Option<io::Result<ExitStatus>>,
@@ -59,12 +59,13 @@ impl Process {
             &mut command,
             files.iter().filter_map(|file| file.descriptor().upgrade()).collect(),
         );
-        // Its own process group keeps Ctrl-C from stopping it before our last flush.
+        // A separate process group keeps Ctrl-C from stopping QEMU before our last flush.
         command.arg0(QEMU_NAME).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let (process, image) = (Arc::<Self>::default(), image.to_owned());
         let (supervised, (report, started)) = (process.clone(), mpsc::channel());
-        // The parent-death signal follows the spawning thread (PR_SET_PDEATHSIG(2const)).
+        // Spawn from a thread that outlives the child: the parent-death signal is sent when the spawning
+        // thread exits (PR_SET_PDEATHSIG(2const)).
         std::thread::Builder::new().name("qemu".into()).spawn(move || {
             let spawned = command.spawn();
             drop(command);
@@ -97,7 +98,7 @@ impl Process {
                 let text = String::from_utf8_lossy(line.trim_ascii()).replace(char::is_control, " ");
                 let text =
                     text.strip_prefix(QEMU_NAME).map_or(&*text, |rest| rest.trim_start_matches([':', ' ']));
-                // QEMU names the image by its whole graph of nodes.
+                // QEMU's messages name the image by its whole JSON node graph. Replace that with the path.
                 let text = match text.split_once("json:{").zip(text.rsplit_once('}')) {
                     Some(((before, _), (_, after))) => &format!("{before}{}{after}", image.display()),
                     None => text,
@@ -122,7 +123,7 @@ impl Process {
         }
     }
 
-    /// Waits for its exit, and returns whether that came within `timeout`.
+    /// Waits up to `timeout` for the process to exit, and returns whether it has.
     pub(super) fn wait(&self, timeout: Duration) -> bool {
         let waited = self.has_ended.wait_timeout_while(self.lock(), timeout, |state| state.end.is_none());
         waited.unwrap_or_else(PoisonError::into_inner).0.end.is_some()
@@ -133,7 +134,7 @@ impl Process {
         matches!(self.lock().end, Some(Ok(status)) if status.success())
     }
 
-    /// Says how it ended.
+    /// Describes how the process ended.
     pub(super) fn describe_end(&self) -> String {
         let state = self.lock();
         let status = state.end.as_ref().and_then(|end| end.as_ref().ok());

@@ -25,7 +25,7 @@ pub(super) fn bind_to_parent(command: &mut Command, files: Vec<Arc<File>>) {
             libc::sigemptyset(blocked.as_mut_ptr());
             libc::sigaddset(blocked.as_mut_ptr(), libc::SIGTERM);
             libc::sigprocmask(libc::SIG_SETMASK, blocked.as_ptr(), std::ptr::null_mut());
-            // It is ignored under nohup.
+            // Under nohup, the child would inherit SIGHUP as ignored.
             libc::signal(libc::SIGHUP, libc::SIG_DFL);
         }
         set_parent_process_death_signal(Some(Signal::HUP))?;

@@ -22,7 +22,7 @@ impl Client {
         self.full_name(image)
     }
 
-    /// Needs no OSD.
+    /// Lists the pools, without contacting an OSD.
     pub(crate) fn pools(&self) -> Result<Vec<String>> {
         self.io.pools().map_err(|errno| errno.during("list the Ceph pools"))
     }

@@ -88,7 +88,7 @@ impl Connected {
 
 /// One step of [`IoCtx::change`].
 pub(in super::super) enum Change<'a> {
-    /// Fails with `EEXIST`.
+    /// Creates the object. Fails with `EEXIST` if it exists.
     Create,
     /// Fails with `ECANCELED` unless the attribute has this value.
     ExpectXattr(&'a str, &'a [u8]),
@@ -116,7 +116,7 @@ impl IoCtx {
         Connected(self.cluster.clone()).open_pool(pool, namespace)
     }
 
-    /// Dangles once `rados_shutdown` has returned.
+    /// A weak reference that expires once `rados_shutdown` has returned.
     pub(in super::super) fn lifetime(&self) -> std::sync::Weak<()> {
         Arc::downgrade(&self.cluster.alive)
     }

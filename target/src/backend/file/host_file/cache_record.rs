@@ -130,8 +130,8 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis().try_into().unwrap_or(0))
 }
 
-/// Waits until changes get a time of at least `time`, which is at most `ahead` ms from now. File times come
-/// from a clock that advances every 1 to 10 ms (`current_time` in Linux).
+/// Waits until new file timestamps are at least `time`, which is at most `ahead` ms from now. They come from
+/// a clock that advances every 1 to 10 ms (`current_time` in Linux).
 fn wait_for_file_clock(time: u64, ahead: u64) {
     let file_clock = || Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).unwrap_or_default();
     for _ in (0..ahead + 20).take_while(|_| file_clock() < Duration::from_millis(time)) {
