@@ -144,7 +144,8 @@ impl Console {
         // With a handler, exceeding the file size limit is an error and not the end of the process.
         drop(signal_hook::flag::register(SIGXFSZ, Arc::default()));
         for signal in [SIGINT, SIGTERM] {
-            // A second signal, or one without a handler, ends the process, which is safe at any step.
+            // A second signal kills the process, as does the first if registering the handler failed. That is
+            // safe at any step.
             drop(signal_hook::flag::register_conditional_default(signal, stop.clone()));
             drop(signal_hook::flag::register(signal, stop.clone()));
         }
@@ -211,14 +212,15 @@ fn post<A: DeserializeOwned>(client: &Client, path: &str, request: &BackupReques
 
 fn create(args: &CreateArgs, console: &Console, observer: Observer<'_>) -> Result<(), Failure> {
     let client = Client::new(args.place.socket().map_err(Failure::Usage)?);
-    // Create no directory for a server that is not there.
+    // Check that the server is running before creating the backup directory.
     client.ask(Method::GET, "/v1/connections", Vec::new())?;
     let mut directory = Directory::open(&args.dir, Purpose::Add)?;
     let _ = observer("Taking snapshots", 0, 1);
     let frozen =
         post(&client, "/v1/backups/freeze", &create::request(&directory, &args.only, &args.exclude)?)?;
     let created = create::create(&mut directory, frozen, args.full, observer);
-    // After a failure this deletes the new snapshots, and otherwise the old ones.
+    // Release the snapshots that are no longer needed: the new ones if the backup failed, otherwise the old
+    // ones.
     let _ = observer("Merging snapshots", 0, 1);
     let request = create::request(&directory, &args.only, &args.exclude).map_err(Failure::from);
     let notes = match request.and_then(|request| post(&client, "/v1/backups/release", &request)) {

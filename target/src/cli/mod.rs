@@ -54,7 +54,7 @@ fn command() -> clap::Command {
         .subcommands(tgt::commands())
 }
 
-/// A command line. [`Command`] is released, and so cannot gain a variant.
+/// A command line. [`Command`] is public API, and so cannot gain a variant.
 enum Parsed {
     Released(Box<(Cli, serve::IoArgs)>),
     Backup(backup::BackupArgs),

@@ -65,7 +65,7 @@ pub enum OpenLun {
     Shared(Arc<PreparedLun>),
 }
 
-/// Converts `luns`. A LUN that is in `done` keeps its conversion, so that targets go on sharing it.
+/// Converts `luns`. `done` caches the results, so that a LUN shared by several targets stays shared.
 fn convert<T, U>(
     luns: &BTreeMap<u16, Arc<T>>,
     done: &mut HashMap<*const T, Arc<U>>,
@@ -126,7 +126,8 @@ impl Prepared {
         current::Prepared { targets: targets.collect(), port_numbers, notes, parents: self.parents.clone() }
     }
 
-    /// Hands the files over, so that a LUN that the caller has kept does not hold their locks.
+    /// Converts to the current type and takes the open files along, so that a LUN that the caller still
+    /// references does not keep them locked.
     pub(super) fn into_current(self) -> current::Prepared {
         let current = self.current();
         self.luns().for_each(|lun| drop(lun.image().file.take()));
@@ -233,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conversion_keeps_sharing_and_locks() {
+    fn conversion_preserves_shared_luns_and_file_locks() {
         let folder = tempfile::tempdir().unwrap();
         let text = "[[target]]\nname = 'iqn.2026-11.org.example:a'\nlun = [{ path = 'a.raw', size = '1M' }]\n\
                     [[target]]\nname = 'iqn.2026-11.org.example:b'\nlun = [{ same_as = 'iqn.2026-11.org.example:a/0' }]";

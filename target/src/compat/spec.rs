@@ -163,13 +163,13 @@ impl ServeSpec {
         }
     }
 
-    /// Fails on settings that cannot be dropped without harm.
+    /// Converts to the released type. Fails on settings that it cannot represent and that are unsafe to drop.
     pub(super) fn frozen(spec: model::ServeSpec) -> Result<Self, &'static str> {
         if spec.chap_algorithms != model::ServeSpec::default().chap_algorithms {
             return Err("`chap_algorithms` is supported only by `lunkeep-target serve`");
         }
         if spec.images().any(|lun| lun.from.is_some()) {
-            // With `size`, an empty disk would be created in place of the clone.
+            // If `from` were dropped, `size` would create an empty disk in place of the clone.
             return Err("`from` is supported only by `lunkeep-target serve`");
         }
         if !spec.discovery_sources.is_any()

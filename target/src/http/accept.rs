@@ -72,7 +72,8 @@ pub(super) async fn accept<D: Listener>(
         match accepted {
             Ok((stream, peer)) => {
                 failing = false;
-                // `tgtd` translates the calls of `tgtadm` into requests to its own socket.
+                // `tgtd` translates `tgtadm` calls into requests to its own socket. Other clients get
+                // restricted rights.
                 let is_guest = manager.configuration.active().is_tgtd && !D::is_own(&stream);
                 let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
                 let slot = Arc::new(ConnectionSlot::enter(&pools, peer));

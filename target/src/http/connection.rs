@@ -43,7 +43,7 @@ const OPERATIONS: [&str; 6] =
 pub(super) enum Gate {
     /// Any client that can open the socket.
     Open,
-    /// The same, except for what `tgtadm` configures.
+    /// As `Open`, but clients may not change what `tgtadm` configures.
     BesideTgtadm,
     /// Clients that present the bearer token.
     Token,

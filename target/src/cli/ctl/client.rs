@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permission_denied_is_not_unreachable() {
+    fn permission_error_is_not_reported_as_unreachable_server() {
         let told = |kind: io::ErrorKind| Client::new("/run/x.sock".into()).unreachable(kind.into());
         assert!(told(io::ErrorKind::ConnectionRefused).to_string().contains("Check that it is running"));
         let forbidden = told(io::ErrorKind::PermissionDenied);

@@ -32,7 +32,7 @@ pub(super) enum Command {
 pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Show if context.json => context.get("/v1/group", text),
-        // The usual output would escape the line ends of the text.
+        // Print the text directly, because `context.get` would escape its newlines.
         Command::Show => {
             context.once()?;
             output::line(escape_lines(text(&context.fetch("/v1/group")?)));

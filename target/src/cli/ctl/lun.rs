@@ -125,7 +125,7 @@ impl CloneArgs {
         Ok(disk)
     }
 
-    /// The LUN that the first argument names, unless there is such a file.
+    /// The first argument, if it is a LUN number or address and no file has that name.
     fn origin(&self) -> Option<&str> {
         let is_lun = |text: &&str| text.parse::<u16>().is_ok() || text.parse::<LunAddress>().is_ok();
         self.golden.to_str().filter(is_lun).filter(|_| !self.golden.exists())
@@ -367,7 +367,7 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 NewSize::Absolute(size) => *size,
                 NewSize::Increment(_) => {
                     context.refuse_save()?;
-                    // The server reports a missing LUN for the request itself.
+                    // If the LUN does not exist, use size 0 and let the server reject the grow request.
                     size.of(find(context, lun)?.map_or(0, |(_, lun)| lun.size))
                 }
             };

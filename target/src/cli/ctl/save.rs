@@ -17,7 +17,7 @@ const ROUTE: &str = "/v1/save";
 const TEMPORARY: &str = "the change was applied, but it is temporary";
 
 impl CtlContext {
-    /// Changes a LUN or a target, and saves that or says that it is temporary.
+    /// Changes a LUN or a target. Then saves the change, or tells the user that it is temporary.
     pub(super) fn change<A: DeserializeOwned>(
         &self,
         path: &str,
@@ -39,7 +39,8 @@ impl CtlContext {
             self.refuse_temporary_access(path, request)?;
         }
         let answer: Value = match self.send(Method::POST, path, Some(request)) {
-            // The new rules are in force, so a restart must not undo them.
+            // Ending the sessions failed, but the new access rules are in force. Save them, so that a restart
+            // does not undo them.
             Err(Failure::Refused(reason))
                 if self.save && path == access::ROUTE && reason.contains(NOT_ENDED) =>
             {
@@ -59,7 +60,7 @@ impl CtlContext {
         self.print(answer, show)?;
         if self.save {
             let saved = save(Save { lun, target, discovery, check: false }, TEMPORARY)?;
-            // A target's temporary settings are saved together.
+            // Saving a target saves all its temporary changes, so list them if there were several.
             let all =
                 if saved.saved.len() > 1 { format!(": {}", saved.saved.join("; ")) } else { String::new() };
             output::note(format_args!("saved in {}{all}", saved.file.display()));
@@ -76,7 +77,8 @@ impl CtlContext {
         Ok(())
     }
 
-    /// A target's settings are saved together, which must not make temporary access permanent in passing.
+    /// Refuses to save a target's login or redirect settings while it has temporary access rules. A target is
+    /// saved as a whole, so those rules would become permanent too.
     fn refuse_temporary_access(&self, path: &str, request: &impl Serialize) -> Result<(), Failure> {
         if !["/v1/targets/login", "/v1/targets/redirect"].contains(&path) {
             return Ok(());

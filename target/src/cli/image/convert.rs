@@ -54,7 +54,8 @@ pub(super) struct ConvertArgs {
 /// The image that is read.
 struct Input {
     disk: Arc<dyn Disk>,
-    /// The geometry of `disk`. An image that records no sector size has the one with which it was served.
+    /// The geometry of `disk`. If the image records no sector size, the size with which it was served is
+    /// used.
     geometry: Geometry,
     file: Option<Source>,
     rbd: Option<rbd::Source>,

@@ -22,7 +22,8 @@ pub(super) struct ChildrenArgs {
 }
 
 impl ChildrenArgs {
-    /// Refuses unless the flag is given. Returns whether it has overridden a refusal.
+    /// Fails if `found` reports dependent images, unless `--break-children` is given. Returns whether the
+    /// flag was needed.
     pub(super) fn allow(self, image: &Path, found: Result<(), DependentsError>) -> Result<bool, String> {
         match found {
             Err(error) if !self.break_children => Err(format!(

@@ -12,7 +12,7 @@ use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::gateway::offline::{self, Leftover};
 
-/// Above the largest state with its metadata area.
+/// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
 const FILE_LEN_MAX: u64 = 64 << 20;
 
 /// Export, restore or remove the identity and reservations of RBD images

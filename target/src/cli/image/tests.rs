@@ -374,7 +374,7 @@ fn parent(path: &Path) -> String {
 }
 
 #[test]
-fn compact_and_rebase_keep_children() {
+fn compact_and_rebase_keep_children_valid() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let before = folder.path().join("before.raw");
@@ -444,7 +444,7 @@ fn merge_invalidates_siblings() {
 }
 
 #[test]
-fn merge_replace_keeps_children() {
+fn merge_with_replace_keeps_children_valid() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -533,7 +533,7 @@ fn parent_search_skips_wrong_files() {
     }
 }
 
-/// Leaves the image as a `serve` would that is killed after an unflushed write.
+/// Leaves the image as if `serve` had been killed after an unflushed write.
 fn write_and_be_killed(path: &Path, at: u64, bytes: &[u8]) {
     let opened = open::open(path, None, Access::ReadWrite, &open::ParentArgs::default());
     let opened = opened.map_err(|e| e.message).unwrap();
@@ -628,7 +628,7 @@ fn convert_keeps_sector_size() {
 }
 
 #[test]
-fn merge_replace_keeps_mode_and_parent() {
+fn merge_with_replace_keeps_file_mode_and_parent() {
     use std::os::unix::fs::PermissionsExt;
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();

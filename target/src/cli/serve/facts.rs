@@ -163,8 +163,8 @@ const fn authentication(authentication: &Authentication) -> &'static str {
     }
 }
 
-/// One address for each portal of `target`. The wildcards of IPv4 and IPv6 with one port are one path, and so
-/// are the default portals.
+/// One address for each portal of `target`. IPv4 and IPv6 wildcard portals with the same port, such as the
+/// default portals, count as one path.
 fn paths<'a>(target: &PreparedTarget, portals: &'a [PortalFacts]) -> Vec<&'a str> {
     let (mut paths, mut wildcard_ports) = (Vec::new(), BTreeSet::new());
     for portal in portals.iter().filter(|portal| target.portal_groups.contains(PortalGroupTag(portal.group)))

@@ -1,5 +1,5 @@
-//! Keeps the disks that initiators know across a restart, so that an edited configuration cannot redirect their
-//! writes.
+//! Remembers across restarts which disk each initiator has seen under each LUN number, so that an edited
+//! configuration cannot send its writes to another disk.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -15,13 +15,13 @@ use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
 
-/// How often changes are saved that no login waits for.
+/// The interval between background saves. A change that a login waits for is saved at once.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The known-disks record of one server. It is stored once for each portal, so that any portal may be removed
 /// from the configuration.
 pub(super) struct Record {
-    /// The state directory and the runtime directory. Empty if the server has no lasting address.
+    /// The state directory and the runtime directory. Empty if no portal has a fixed port.
     folders: Vec<PathBuf>,
     portals: Vec<SocketAddr>,
     pub(super) saved: KnownDisks,
@@ -35,7 +35,7 @@ impl Record {
             spec.portals.iter().map(|portal| portal.listen).filter(|at| at.port() != 0).collect();
         let mut folders = Vec::new();
         if !portals.is_empty() {
-            // The state next to an image goes away with that image.
+            // Use only a central state directory: one next to an image disappears with that image.
             if let StateLocation::Folder(folder) = &spec.state {
                 folders.push(folder.clone());
             }
@@ -55,7 +55,7 @@ impl Record {
         Self { folders, portals, saved: saved.unwrap_or_default() }
     }
 
-    /// Saves changes from now on. The result saves a last time when it is awaited.
+    /// Starts saving changes in the background. Awaiting the returned future saves once more and stops.
     pub(super) fn keep(self, server: &ServerHandle) -> impl Future<Output = ()> + use<> {
         let running = Arc::new(AtomicBool::new(true));
         // A thread for each directory, since a file system may hang.

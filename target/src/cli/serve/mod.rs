@@ -51,7 +51,7 @@ use crate::volume::lun::gateway_of;
 /// How long the sessions that did not log out get to end.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How long a start that is interrupted gets to end.
+/// How long to wait for startup to stop after a signal has interrupted it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time allowed for flushing the images before initiators are asked to log out.
@@ -166,7 +166,7 @@ async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exi
     let prepared = tokio::select! {
         opened = &mut opening => opened,
         () = signals.next() => {
-            // Let a copy of a golden image remove its partial file.
+            // Cancel any running copy of a golden image, and give it time to remove its partial file.
             clone::set_cancelled(true);
             drop(tokio::time::timeout(CANCEL_TIMEOUT, opening).await);
             output::error("stopped by a signal before anything was served");
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn close_error_fails_exit() {
+    fn image_close_error_gives_failure_exit_code() {
         assert_eq!(report_closed(Ok(vec![])), Exit::Success);
         assert_eq!(report_closed(Ok(vec![("a.vhdx".into(), CloseError::Gone)])), Exit::Failure);
         assert_eq!(report_closed(Err("gone".into())), Exit::Failure);

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_watchdog_is_ignored() {
+    fn watchdog_of_another_process_is_ignored() {
         assert!(ServiceManager::of_process(&|_| None).is_none());
         let other = |asked: &str| match asked {
             "NOTIFY_SOCKET" => Some("/nowhere".into()),

@@ -16,19 +16,20 @@ use crate::settings::model::ServeSpec;
 /// Workers of the runtime. They run fences, timers and the control interface, but no connections.
 const WORKERS_MAX: usize = 4;
 
-/// Threads for the blocking steps of `ctl` requests that are started in advance.
+/// Number of threads started in advance for the blocking steps of `ctl` requests.
 const CONTROL_THREADS: usize = 4;
 
-/// The threads of the first event loop, the pool, the health monitor, the known disks and the output.
+/// Thread allowance for the first event loop, the I/O pool, the health monitor, saving the known disks, and
+/// log output.
 const OTHER_THREADS: usize = 16;
 
 /// The file descriptors that the runtime opens at its start.
 const RUNTIME_FILES: usize = 6;
 
-/// Free file descriptors below which the limit is reported.
+/// With fewer free file descriptors than this, the limit is reported as too low.
 const FILES_FREE_MIN: u64 = 256;
 
-/// The image, its state directory, its sidecar and its metadata area.
+/// File descriptors per LUN: the image, its state directory, its sidecar and its metadata area.
 const FILES_PER_LUN: usize = 4;
 
 /// Each session and each image needs a file descriptor; the usual soft limit of 1024 is soon used up.
@@ -49,7 +50,7 @@ pub(super) fn runtime() -> io::Result<Runtime> {
     probe_threads(workers + CONTROL_THREADS + OTHER_THREADS).map_err(|error| {
         io::Error::other(format!("{error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"))
     })?;
-    // It also panics if it has no descriptors for its signal handling.
+    // tokio also panics if it has no descriptors for its signal handling.
     let pipes: io::Result<Vec<_>> = (0..RUNTIME_FILES / 2).map(|_| io::pipe()).collect();
     drop(pipes?);
     let mut builder = Builder::new_multi_thread();
@@ -97,7 +98,7 @@ pub(super) fn low_limits(spec: &ServeSpec) -> Vec<String> {
     tasks.into_iter().chain(files).collect()
 }
 
-/// Adds the limit to set to the message of a start that ran out of descriptors.
+/// If the startup `error` is `EMFILE`, appends advice on raising the file descriptor limit.
 pub(super) fn advise(error: String, spec: &ServeSpec) -> String {
     if error.contains(&Errno::MFILE.to_string()) { format!("{error}; {}", file_advice(spec)) } else { error }
 }

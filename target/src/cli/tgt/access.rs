@@ -88,7 +88,7 @@ impl Rules {
         !self.lacks_account && self.addresses.iter().any(|address| address == ALL)
     }
 
-    /// The target's own account is used only once initiators have one.
+    /// The outgoing (mutual CHAP) account. It takes effect only if there is an incoming account.
     fn mutual(&self) -> Option<&Account> {
         self.outgoing.as_ref().filter(|_| !self.incoming.is_empty())
     }
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_never_widened() {
+    fn address_conversion_never_admits_more_hosts() {
         assert_eq!(network("[2001:db8::]/64").unwrap(), "2001:db8::/64");
         assert_eq!(network("192.0.2.7"), network("192.0.2.7/32"));
         for text in ["192.0.2.7/24", "host.example.org", "", "all"] {

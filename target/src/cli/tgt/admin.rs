@@ -27,7 +27,8 @@ const NO_ADDRESS: &str = "255.255.255.255";
 
 const READ_ONLY: &str = "readonly=1";
 
-/// File descriptors that new LUNs leave for logins and for `tgtadm`, each call of which takes several.
+/// File descriptors reserved for logins and `tgtadm`, which needs several per call. New LUNs may not use
+/// them.
 const DESCRIPTORS_KEPT: u64 = 64;
 
 /// How long `delete` waits for sessions that are just ending, such as after a logout.
@@ -36,7 +37,8 @@ const LOGOUT_WAIT: Duration = Duration::from_millis(300);
 /// How long a connection may take to close.
 const CLOSE_WAIT: Duration = Duration::from_secs(10);
 
-/// When idle initiators are pinged, and how many pings they may miss. 0 means never, and any number.
+/// The seconds between pings of an idle initiator (0: no pings), and how many pings it may miss (0:
+/// unlimited).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Nop {
     pub(super) interval: u16,
@@ -57,7 +59,7 @@ impl Nop {
 pub(super) struct Target {
     pub(super) name: String,
     pub(super) rules: Rules,
-    /// While it is offline, its address filter from before.
+    /// Set while the target is offline: the address filter to restore afterwards.
     pub(super) offline: Option<Vec<String>>,
     pub(super) units: BTreeMap<u16, Unit>,
 }
@@ -81,8 +83,8 @@ impl Records {
         self.accounts.iter().find(|account| account.user == user).cloned().ok_or(Error::Missing("account"))
     }
 
-    /// The error for binding a secret that is used in the other direction (RFC 7143 §9.2.1). The server cannot
-    /// tell, since it gets an outgoing account only with the first incoming one.
+    /// Returns an error for binding a secret that is used in the other direction (RFC 7143 §9.2.1). The
+    /// server cannot check this, since it is not given an outgoing account until there is an incoming one.
     fn same_secret(&self, new: &Account, outgoing: bool) -> Option<Error> {
         let all = self.targets.values().map(|target| &target.rules).chain([&self.discovery]);
         let mut opposite =
@@ -107,7 +109,8 @@ pub(super) struct Admin {
     idle: Condvar,
 }
 
-/// The requests for one target id that may wait for storage, or its others.
+/// The two request queues of a target id: `Storage` for requests that may block on storage, and `Access` for
+/// the rest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Queue {
     Storage(u32),
@@ -246,7 +249,8 @@ impl Admin {
         }
     }
 
-    /// Stops all I/O of an offline target, whose commands tgt holds back. Fails while a write can still land.
+    /// Logs out the sessions of an offline target to stop its I/O; tgt holds the commands back instead. Fails
+    /// while a write can still reach the disk.
     fn end_sessions(&self, target: &str) -> Result<()> {
         self.api.post("/v1/sessions/logout", &json!({ "target": target, "within": 0 }))
     }
@@ -394,7 +398,8 @@ impl Admin {
         let unit = self.records().target(tid)?.units.get(&served.lun.number).cloned();
         let mut unit = unit.filter(|unit| unit.is(&served.lun)).ok_or(Error::Missing("logical unit"))?;
         let updated = unit.update(&self.api, name, params, served);
-        // Callers that ignore errors must not be left with a writable LUN because of another parameter.
+        // If the update failed, still apply its read-only parameter, so that a script that ignores errors is
+        // not left with a writable LUN.
         if updated.is_err() && params != READ_ONLY && params.split(',').any(|param| param == READ_ONLY) {
             drop(unit.update(&self.api, name, READ_ONLY, served));
         }
@@ -409,7 +414,7 @@ impl Admin {
             return Err(Error::Missing(if own.is_empty() { "session" } else { "connection" }));
         };
         self.api.post("/v1/connections/close", &json!({ "session": session, "connection": id }))?;
-        // Callers delete the target next.
+        // Wait until the connection is gone, because scripts delete the target next.
         let is_gone = self
             .api
             .wait_for_close(CLOSE_WAIT, |open| open.session == session && open.peer == closing.peer)?;

@@ -1,6 +1,6 @@
 //! Rewrites the advice in the server's errors, which is meant for `serve` and `ctl`, for `tgtadm`.
 
-/// The server's words, and those that take their place.
+/// Phrases in the server's errors, and their replacements.
 const ADVICE: [(&str, &str); 4] = [
     (
         "Serve it read-only (`ro`) or serve a clone (`from=`). The option `break_children` overrides this, and makes \

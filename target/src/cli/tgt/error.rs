@@ -1,4 +1,5 @@
-//! The errors of `tgtadm`. Callers match tgt's words, so an explanation comes only after them.
+//! The errors of `tgtadm`. Scripts match on tgt's messages, so each error starts with tgt's text and any
+//! explanation follows it.
 
 use std::fmt::Display;
 

@@ -22,7 +22,7 @@ use crate::store::registered::{is_outdated, mark_of};
 use crate::store::{LunFolder, Naa, StateLocation};
 use crate::volume::tgtd_index::{Disk, Holder, Index, Name, set_link};
 
-/// The most that is read of a device to see whether it is new.
+/// Maximum number of bytes read from a block device to check whether it is blank.
 const BLANK_DEVICE_MAX: u64 = 4 << 30;
 
 /// A backing store and its state.
@@ -30,9 +30,9 @@ const BLANK_DEVICE_MAX: u64 = 4 << 30;
 pub(super) struct Store {
     /// tgtd's state directory.
     root: PathBuf,
-    /// As it was given.
+    /// The path as given to `tgtadm`.
     path: PathBuf,
-    /// The name under which the server opens it.
+    /// The path under which the server opens the backing store.
     pub(super) opened_as: PathBuf,
     location: StateLocation,
     folder: PathBuf,
@@ -73,12 +73,12 @@ impl Store {
         links.filter(|link| stale(link)).try_for_each(fs::remove_file)
     }
 
-    /// Makes `opened_as` lead to it.
+    /// For a block device, creates the symbolic link `opened_as` that points to it.
     pub(super) fn link_device(&self) -> io::Result<()> {
         if !self.is_device() {
             return Ok(());
         }
-        // The server would take the state of any other link that leads to the device now.
+        // Remove other links to the same device, or the server would use their state.
         let node = self.path.canonicalize()?;
         self.unlink_devices(|link| link.read_link().is_ok_and(|to| to == node))?;
         if !self.disk.is_identified {
@@ -87,8 +87,8 @@ impl Store {
         set_link(&self.root, &self.opened_as, &node)
     }
 
-    /// Checks that serving it as `name` lifts no fence, and sets the state of a replaced file aside. Returns a note
-    /// if it comes with registrations.
+    /// Checks that serving this store as `name` lifts no fence, and sets the state of a replaced file aside.
+    /// Returns a note for the user if the store has existing registrations.
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
         self.check_extent()?;
         self.may_take(name)?;
@@ -116,7 +116,7 @@ impl Store {
         }))
     }
 
-    /// The stored designator in its state.
+    /// The NAA designator recorded in this store's state.
     fn naa(&self) -> Option<Naa> {
         LunFolder::state_in(&self.folder).map(|(_, identity)| identity.naa)
     }
@@ -127,9 +127,10 @@ impl Store {
         real(folder) == real(&self.folder)
     }
 
-    /// The holders of `name` whose reservations it would not have.
+    /// The other disks that the index lists under `name`. Their reservations would not apply to this store.
     fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
-        // Its state may have moved. One without registrations may be an old copy.
+        // An entry with this store's NAA is its own state, which has moved. Assume that only if the store has
+        // registrations, since state without any may be an old copy.
         let moved = LunFolder::registered_in(&self.folder).and_then(|_| self.naa());
         let mut holders = self.index(name).holders()?;
         holders
@@ -137,15 +138,17 @@ impl Store {
         Ok(holders)
     }
 
-    /// Whether it is known not to be a disk that had `name`, or a copy: it holds only zeros, or it has passed this
-    /// test and no other has had the name since. Registrations of its own show nothing, since they may be older.
+    /// Whether this store is certainly neither an earlier disk of `name` nor a copy of one. That holds if it
+    /// contains only zeros, or if it passed this test before and no other disk has had the name since. Its
+    /// own registrations prove nothing, since they may be outdated.
     fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
         let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
         Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.disk.key, naa))
             || self.disk.is_identified && replaced::is_blank(&self.path, limit)?)
     }
 
-    /// Checks that no other state governs any of its bytes.
+    /// Checks that this store shares no bytes with a disk that is served, or that has registrations in
+    /// another state directory.
     pub(super) fn check_extent(&self) -> io::Result<()> {
         // The file may have been served by `serve` or on another host, which the index does not know.
         let of_file = self.disk.file.iter().flat_map(|file| {
@@ -155,7 +158,8 @@ impl Store {
         let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };
-            // Its state may have gone to a file that took its name.
+            // Check that the holder's state still refers to these bytes: another file may have taken its
+            // path.
             let is_here = || {
                 let now = Self::find(&self.root, identity.image.as_ref());
                 now.is_ok_and(|now| now.disk.extent.key == self.disk.extent.key)
@@ -183,14 +187,16 @@ impl Store {
         lost.map_or(Ok(()), |lost| self.may_follow(&self.disk.extent, lost, &lost.mark))
     }
 
-    /// Checks that initiators that know a disk as `name` are not unfenced by finding this one there.
+    /// Checks that serving this store as `name` does not lift a fence on a disk that initiators knew by that
+    /// name.
     pub(super) fn may_take(&self, name: &Name) -> io::Result<()> {
-        // A disk that is served has only changed its number.
+        // Skip disks that are still served: they have only changed their LUN number.
         let fenced = self.others(name)?.into_iter().find(|it| it.has_registrations() && !it.is_served());
         fenced.map_or(Ok(()), |fenced| self.may_follow(name, &fenced, &self.index(name).folder()))
     }
 
-    /// Checks that it may have `name` after `fenced`. Deleting `record` overrides that.
+    /// Checks that this store may take over `name` from `fenced`, a disk with registrations. The user can
+    /// override a refusal by deleting `record`.
     fn may_follow(&self, name: &Name, fenced: &Holder, record: &Path) -> io::Result<()> {
         if self.is_another_disk(name)? {
             return Ok(());
@@ -211,21 +217,22 @@ impl Store {
         )))
     }
 
-    /// Says how to give this store the state `other`, or one whose place is unknown.
+    /// Tells the user how to move the state directory `other` to this store. `None` means that its location
+    /// is unknown.
     fn advise_rename(&self, other: Option<&Path>) -> io::Result<String> {
-        // With a link that a killed daemon left, the server would take the renamed state for a copy.
+        // Remove links left by a killed daemon, or the server would mistake the renamed state for a copy.
         let state = StateLocation::Folder(self.root.clone());
         self.unlink_devices(|link| Some(&*state.folder_of(link)) == other)?;
-        // If this fails, so does the rename, with its own message.
+        // Ignore errors: the user's rename then fails with its own message.
         drop(self.folder.parent().map(|parent| make_folder(&HostFiles, parent)));
         let from = other.map_or_else(|| "that directory".into(), |other| other.to_string_lossy());
         let to = self.folder.display();
-        // `mv` would put it inside a directory that exists, where it has no effect.
+        // If the destination exists, `mv` would move the state into it, where the server does not look.
         let first = if self.folder.exists() { format!("delete {to} and then ") } else { String::new() };
         Ok(format!("{first}rename {from} to {to}"))
     }
 
-    /// Records that it is served as `name`.
+    /// Records in the index that this store is served as `name`.
     pub(super) fn record(&self, name: &Name) -> io::Result<()> {
         let naa =
             self.naa().ok_or_else(|| io::Error::other(format!("cannot read {}", self.folder.display())))?;
@@ -234,7 +241,8 @@ impl Store {
             .try_for_each(|name| self.index(name).record(&self.disk.key, naa, &self.folder))
     }
 
-    /// Removes its links once it is no longer served. Those in the index stay if it has registrations.
+    /// Removes this store's links once it is no longer served. Its index entries stay if it has
+    /// registrations.
     pub(super) fn forget(&self, names: &[Name]) {
         if self.is_device() {
             drop(fs::remove_file(&self.opened_as));

@@ -6,7 +6,8 @@ use super::api::Api;
 use super::args::number;
 use super::error::{Error, Result};
 
-/// The member of the control API's `login` that a parameter is, or its only value.
+/// How a parameter maps to the control API: the name of its field in `login`, or for `Fixed` the only
+/// supported value.
 #[derive(Clone, Copy)]
 enum Key {
     Number(&'static str),

@@ -27,15 +27,15 @@ const CACHING_PAGE: (&str, &str) = ("8:0:18:", ":0:0xff:0xff:0:0:0xff:0xff:0xff:
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Unit {
     pub(super) number: u16,
-    /// As it was given: callers look for it in `show`.
+    /// The options exactly as given to `tgtadm`, because scripts look for them in the output of `show`.
     pub(super) backing: Backing,
     pub(super) identity: TgtIdentity,
-    /// All but the identity.
+    /// The LUN's settings, excluding `identity`.
     pub(super) settings: LunSettings,
     /// The path under which the server lists it.
     real_path: PathBuf,
     store: Store,
-    /// The names that the index has for it. A LUN that was opened read-only has none, since it lifts no fence.
+    /// The LUN's names in the fence index. A LUN that was opened read-only has none, since it lifts no fence.
     names: Vec<Name>,
     /// Whether a removable medium is loaded.
     online: bool,
@@ -93,7 +93,7 @@ impl Unit {
         served.number == self.number && served.path == self.real_path
     }
 
-    /// This LUN with the comma-separated `params`. `served` is its present state.
+    /// Returns a copy with the comma-separated `params` applied. `served` is the LUN's current state.
     fn with(&self, params: &str, served: &health::Lun) -> Result<Self> {
         let mut new = Self { online: served.lun.medium, ..self.clone() };
         for param in params.split(',').filter(|param| !param.is_empty()) {
@@ -132,7 +132,7 @@ impl Unit {
         self.backing.flags.as_ref().is_some_and(|flags| flags.contains("sync"))
     }
 
-    /// Its settings with the identity.
+    /// The LUN's settings with `identity` applied.
     fn options(&self) -> Result<LunSettings> {
         let mut settings = self.settings.clone();
         self.identity.apply(&mut settings).map_err(Error::Invalid)?;
@@ -143,7 +143,7 @@ impl Unit {
         Error::invalid(format_args!("{}: {error}", self.settings.path.display()))
     }
 
-    /// Serves it. Returns a note for the caller, if there is one.
+    /// Adds the LUN to `target`. Returns a note for the caller, if there is one.
     pub(super) fn add(&mut self, api: &Api, target: &str) -> Result<Option<String>> {
         let name = (!self.settings.read_only).then(|| Name::of_lun(target, self.number));
         let (number, path) = (Some(self.number), Some(self.store.opened_as.clone()));
@@ -194,7 +194,7 @@ impl Unit {
         Ok(())
     }
 
-    /// Call once it is no longer served.
+    /// Removes the backing store's links. Call once the LUN is no longer served.
     pub(super) fn forget(&self) {
         self.store.forget(&self.names);
     }

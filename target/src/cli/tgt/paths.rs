@@ -23,7 +23,7 @@ impl RunDirectory {
             path.push(format!(".{port}.lunkeep"));
             path.into()
         } else if geteuid().is_root() && variable(runtime::VARIABLE).is_none() {
-            // Root's runtime directory differs between a service and a login shell.
+            // Use a fixed path, because root's runtime directory differs between a service and a login shell.
             format!("/run/lunkeep-tgtd/{port}").into()
         } else {
             let missing = || io::Error::other("the runtime directory is disabled; set TGT_IPC_SOCKET");

@@ -31,8 +31,8 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
     fs::rename(&folder, aside_of(&folder, identity.naa)).map(|()| true)
 }
 
-/// A state directory beside the file `path` in which that has registrations. It finds those that were made through
-/// `serve` or on another host.
+/// Searches the directory of `path` for a state directory, under any name, with registrations for that file.
+/// This finds registrations made through `serve` or on another host.
 pub(super) fn state_by_other_name(path: &Path) -> Option<PathBuf> {
     let id = ImageId::of(&path.metadata().ok()?);
     let mut folders = folder_of(path).read_dir().ok()?.flatten().map(|entry| entry.path());
@@ -52,7 +52,7 @@ fn is_near(path: &Path, id: ImageId) -> io::Result<bool> {
     Ok(is_it(path) || entries.any(|entry| entry.ino() == id.inode && is_it(&entry.path())))
 }
 
-/// Whether `path` holds only zeros, and at most `limit` bytes of them.
+/// Whether `path` holds only zeros. Returns false if it has allocated data beyond offset `limit`.
 pub(super) fn is_blank(path: &Path, limit: u64) -> io::Result<bool> {
     let (file, mut offset) = (File::open(path)?, 0);
     let (mut buffer, zeros) = (vec![0; 1 << 20], vec![0; 1 << 20]);

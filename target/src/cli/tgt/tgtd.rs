@@ -147,7 +147,7 @@ fn lock(directory: &RunDirectory) -> io::Result<File> {
 /// Starts the daemon in the background. Unlike tgt, returns only once it is ready or has failed.
 fn spawn(arguments: &[OsString], directory: &RunDirectory) -> io::Result<ExitCode> {
     let path = directory.log();
-    // The lock protects the log of a running daemon.
+    // Take the lock first, so that the log of a running daemon is not truncated.
     let held = lock(directory)?;
     let log = File::create(&path).map_err(|error| within(&path, &error))?;
     drop(held);
