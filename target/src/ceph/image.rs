@@ -19,7 +19,8 @@ use crate::backend::pool::Pool;
 use crate::backend::{Backend, Buffer, Completer, Request};
 use crate::image::{BlockStatus, DiskError, Geometry};
 
-/// Objects that one block status request looks at. Without the feature `fast-diff` each costs a round trip.
+/// Maximum number of objects that one block status request looks at. Without the feature `fast-diff` each
+/// costs a round trip.
 const STATUS_OBJECTS_MAX: u64 = 256;
 
 /// An open image. Dropping it blocks until all requests have completed, and releases the lock.
@@ -34,8 +35,8 @@ pub(crate) struct Image {
     /// The bytes of one set of objects that data is striped over.
     period: u64,
     uncached_stripe_unit: Option<NonZeroU64>,
-    /// The count of header updates at which the options were last read, and at which they last sent all reads
-    /// to the primary OSDs.
+    /// The header update count when the options were last read, and when they were last found to direct all
+    /// reads to the primary OSDs.
     options_read_at: AtomicU64,
     primary_reads_at: AtomicU64,
     /// For the calls that librbd has no asynchronous form of.
@@ -47,7 +48,7 @@ pub(crate) struct Snapshot {
     /// Grows with each snapshot.
     pub(crate) id: u64,
     pub(crate) name: String,
-    /// The size that the image had.
+    /// The size of the image when the snapshot was taken.
     pub(crate) size: u64,
 }
 
@@ -398,8 +399,8 @@ impl Backend for Image {
         let (rbd, expected, data) =
             (self.rbd.clone(), Bytes::from(expected.concat()), Bytes::from(data.concat()));
         self.rbd.compare_and_write(offset, expected.clone(), data.clone(), move |result| match result {
-            // librbd refuses more than one stripe unit, and older releases more than one sector. After a
-            // mismatch this finds its position.
+            // Fall back to a separate read and write. librbd returns `EINVAL` for more than one stripe unit
+            // (older releases: one sector). After a mismatch (`EILSEQ`), the fallback finds its offset.
             Err(Errno(libc::EINVAL | libc::EILSEQ)) => {
                 read_compare_write(rbd, offset, expected, data, completer)
             }
@@ -422,7 +423,7 @@ impl Backend for Image {
         })
     }
 
-    /// Only grows.
+    /// Grows the image. Shrinking is rejected.
     fn resize(&self, size: u64) -> Request<()> {
         if self.geometry.read_only {
             return Request::ready(Err(DiskError::ReadOnly));

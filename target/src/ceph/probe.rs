@@ -23,7 +23,7 @@ pub(crate) struct Probe {
     /// We hold the exclusive lock, so `rbd rm` has to blocklist us first.
     locked: bool,
     /// The image is writable but has no lock. Once our watch has expired it can be migrated or removed, and
-    /// the OSDs still serve its old objects. So no result proves anything.
+    /// the OSDs still serve its old objects. So every result needs a probe, even one that came from an OSD.
     unprotected: bool,
     /// The numbers of the last probe that was sent, and of the last that passed.
     sent: AtomicU64,
@@ -66,8 +66,8 @@ impl Probe {
         self.locked && self.image.uncached_stripe_unit().is_none()
     }
 
-    /// Awaits `request`, and a probe unless its result `is_proven`. With `at_once` the two run concurrently.
-    /// The outer error means that the result may be outdated.
+    /// Awaits `request`, and also a probe unless `is_proven` shows that the result came from an OSD. With
+    /// `at_once` the two run concurrently. The outer error means that the result may be outdated.
     pub(crate) async fn confirm<T: Unpin>(
         &self,
         request: Request<T>,
@@ -101,7 +101,7 @@ impl Probe {
         let own = self.sent.fetch_add(1, SeqCst) + 1;
         let (client, image, locked) = (self.client.clone(), self.image.clone(), self.locked);
         let probe = move || {
-            // After a failure, reads keep getting probes.
+            // Ignore errors: until the options have been read again, every read is confirmed by a probe.
             drop(image.recheck_options());
             if locked { client.read_header(&image.id()) } else { client.check_image(&image.id()) }
         };

@@ -8,7 +8,7 @@ use super::history::Binding;
 use super::state::Lun;
 use crate::ceph::{ClientConfig, ImageName};
 
-/// The setting that stands for all of a group's login settings and masks.
+/// The key of the shared setting that holds the group's name. It replaces all login settings and LUN masks.
 const GROUP: &str = "group";
 const NAME_LEN_MAX: usize = 63;
 
@@ -35,7 +35,8 @@ pub(crate) struct LunConfig {
     pub(crate) group: Option<String>,
     pub(crate) target: IscsiName,
     pub(crate) number: u16,
-    /// The disks that initiators may know under the LUN's numbers. It is refused unless it is each of them.
+    /// The disks that initiators may have seen under this LUN's numbers. The LUN is refused if any of them is
+    /// a different disk.
     pub(crate) predecessors: Vec<Binding>,
     /// As `host:port`.
     pub(crate) portals: Vec<String>,
@@ -47,13 +48,14 @@ pub(crate) struct LunConfig {
 }
 
 impl LunConfig {
-    /// The name under which this server is a member. Servers without `--gateway` share one, and so exclude
-    /// each other.
+    /// The name under which this server is a member. Servers without `--gateway` all use the same name, and
+    /// so exclude each other.
     pub(super) fn member(&self) -> &str {
         self.gateway.as_deref().unwrap_or("-")
     }
 
-    /// With the group's name in place of its login settings, which may change at any time.
+    /// Returns a copy whose `settings` hold only the group's name, because a group's login settings may
+    /// change at any time.
     pub(crate) fn in_group(&self) -> Self {
         let settings = self.group.iter().map(|name| (GROUP.into(), name.clone())).collect();
         Self { settings, ..self.clone() }

@@ -22,7 +22,7 @@ pub(super) async fn watchdog(shared: &Arc<Shared>) {
         tokio::time::sleep(PERIOD).await;
         if let Some(link) = protocol::watchdog_tick(shared) {
             let shared = shared.clone();
-            // Without a thread the gateway counts as cut off.
+            // If the thread cannot be started, the monitors count as unreachable.
             drop(spawn("gateway-monitor", move || run_blocking(protocol::ask_monitors(&shared, &link))));
         }
     }
@@ -106,7 +106,7 @@ impl Host for Arc<Shared> {
         if watch.as_ref().is_none_or(Watch::is_broken) {
             let shared = Self::downgrade(self);
             let wake = move || shared.upgrade().iter().for_each(|shared| shared.coordinator.wake());
-            // Without a watch, changes are only noticed later.
+            // Ignore errors: without a watch, changes are still found by polling.
             *watch = link.object.client.watch(&link.object.name, wake).ok();
         }
     }

@@ -24,7 +24,7 @@ use crate::image::{BlockStatus, DiskError, Geometry};
 
 const STATES: [AccessState; 3] = [AccessState::Active, AccessState::Standby, AccessState::Unavailable];
 
-/// The access state, which a lost instance can never raise again.
+/// The ALUA access state. Once an instance is lost, it cannot make the ports standby or active again.
 #[derive(Debug, Default)]
 pub(super) struct Access {
     /// An index into [`STATES`].
@@ -149,7 +149,8 @@ impl Gate {
         lock(&self.geometry).size = size;
     }
 
-    /// A result that `is_proven` does not accept as coming from the OSDs waits for a probe.
+    /// Submits a request to the image. Its result is held until a probe has passed, unless `is_proven` shows
+    /// that it came from the OSDs.
     fn submit<T: Send + Unpin + 'static>(
         &self,
         is_read: bool,
@@ -227,8 +228,8 @@ impl Backend for Gate {
         self.submit(false, |image| image.write(offset, data, fua), |_, ()| true)
     }
 
-    /// Without librbd's cache a write is durable when it completes, so GOOD is true even from a former
-    /// owner, and where the image is closed.
+    /// Without librbd's cache a write is durable when it completes, so a flush may succeed even on a former
+    /// owner or while the image is closed.
     fn flush(&self) -> Request<()> {
         if self.with(|_| ()).is_none() {
             Request::ready(Ok(()))

@@ -99,7 +99,8 @@ impl GroupStore {
         format!("lunkeep.founded.{}", self.name.image)
     }
 
-    /// A version that was stored, and at most one behind the latest. 0 for a new group.
+    /// The version in the marker object `lunkeep.founded.NAME`, which lags the configuration by at most one.
+    /// 0 for a new group.
     fn marked_version(&self) -> Result<u64> {
         match self.client.xattrs(&self.marker()) {
             Err(error) if error.is_not_found() => Ok(0),
@@ -123,7 +124,8 @@ impl GroupStore {
     }
 
     pub(crate) fn read_without_secrets(&self) -> Result<Revision> {
-        // In this order, a group that is just being founded does not look lost.
+        // Read the marker first. Otherwise a group created between the two reads would seem to have lost its
+        // configuration.
         let is_founded = self.marked_version()? > 0;
         let bytes = match self.client.read(&self.object(), 0, LEN_MAX) {
             Err(error) if error.is_not_found() => Vec::new(),
@@ -180,7 +182,8 @@ impl GroupStore {
         self.store(current, current.version + 1, (text, secrets), force)
     }
 
-    /// Stores a version in place of whatever there is. `readable` is the current one, if it could be read.
+    /// Overwrites the stored configuration, even if it is damaged or missing. `readable` is the current
+    /// revision, if it could be read.
     pub(crate) fn restore(
         &self,
         readable: Option<Revision>,
@@ -192,7 +195,8 @@ impl GroupStore {
         if current.version == 0 {
             self.client.remove(&self.object())?;
         }
-        // Running gateways notice only a version that they have not applied.
+        // Choose a version above all earlier ones, because running gateways ignore a version that they have
+        // applied.
         let version = current.version.max(self.marked_version()? + 1) + 1;
         self.list_luns(version, &LunList { luns, restored: true })?;
         self.store(&current, version, (text, secrets), false)
@@ -268,15 +272,16 @@ impl GroupStore {
         drop(self.client.remove_xattr(&self.marker(), attribute));
     }
 
-    /// Must follow a poll that found a version: it would create the object.
+    /// Stores a gateway's progress report. Call it only after a poll has found a version, because the write
+    /// would create a missing object.
     pub(crate) fn report(&self, gateway: &str, report: &Report) -> Result<()> {
         let json = serde_json::to_vec(report).map_err(refused)?;
         Ok(self.client.set_xattr(&self.object(), &format!("{REPORT_PREFIX}{gateway}"), &json)?)
     }
 }
 
-/// Refuses a gateway that has not reported its group's latest version. The others do not wait for one that they
-/// have evicted, so it must not return with the access rules or LUNs that it had before.
+/// Refuses a gateway that has not reported its group's latest version. Configuration changes do not wait for
+/// an evicted gateway, which could otherwise rejoin with outdated access rules or LUNs.
 pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> {
     let Some(name) = config.group.as_ref().and_then(|name| name.parse().ok()) else { return Ok(()) };
     let (version, reports) = GroupStore { client: client.at(&name)?, name }.poll()?;
@@ -294,8 +299,9 @@ impl GatewayLun {
         self.shared.config.is_named_by(&self.shared.state())
     }
 
-    /// Replaces the login settings in the LUN's state with the group's name. A gateway outside the group, which
-    /// would miss its changes, is refused from then on. Fails while one that is not among `members` runs.
+    /// Replaces the login settings in the LUN's state with the group's name. A gateway outside the group,
+    /// which would miss its changes, is refused from then on. Fails while a gateway that is not in `members`
+    /// is running.
     pub(crate) fn restrict_to_group(&self, members: &BTreeSet<String>) -> Result<()> {
         let (config, link) = (&self.shared.config, self.shared.link()?);
         let state = link.read()?;

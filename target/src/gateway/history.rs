@@ -17,29 +17,31 @@ use crate::ceph::{Client, ClientConfig, ImageName};
 use crate::store::Naa;
 use crate::store::record::{self, Fault};
 
-/// The oldest are forgotten first.
+/// Maximum number of bindings. The oldest are dropped first.
 const BINDINGS_MAX: usize = 100_000;
 const LEN_MAX: usize = 80 << 20;
 const ATTEMPTS_MAX: u32 = 50;
 const TIMEOUT: Duration = Duration::from_secs(28);
-/// Long enough for a pool that is just being created.
+/// Timeout for searching the pools again after one did not respond. Long enough for a pool that is being
+/// created.
 const SECOND_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A disk that an initiator may have seen under a LUN number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Binding {
-    /// `None` for all that the target does not name.
+    /// `None` stands for all initiators that the target's access rules do not name.
     pub(crate) initiator: Option<String>,
     pub(crate) number: u16,
     pub(crate) image: PathBuf,
     pub(crate) naa: Naa,
     pub(crate) block_len: u32,
-    /// It was recorded by a gateway that never redirects. A start may replace it, as in release 0.1.1.
+    /// The binding was recorded by a gateway that never redirects logins. A restart may give the number to
+    /// another disk, as in release 0.1.1.
     pub(crate) until_restart: bool,
 }
 
 impl Binding {
-    /// Whether this is the disk with `naa`. A block size of `None` is the one that the disk had.
+    /// Whether this is the disk with `naa`. A `block_len` of `None` matches any block size.
     pub(crate) fn is(&self, naa: Option<Naa>, block_len: Option<u32>) -> bool {
         naa == Some(self.naa) && block_len.is_none_or(|len| len == self.block_len)
     }
@@ -56,7 +58,7 @@ impl Binding {
         )
     }
 
-    /// The same, with the remedy for commands that have no `--force`.
+    /// As `conflict`, with the remedy for commands that have no `--force`.
     pub(crate) fn refusal(&self, target: &IscsiName, image: &Path) -> String {
         format!(
             "{}. Restore the old numbers, or stop the initiators that use the old disk and run \
@@ -86,7 +88,7 @@ impl record::Record for Stored {
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) client: ClientConfig,
-    /// Name the pools and namespaces that get new bindings. The first must be readable.
+    /// New bindings are stored in the pools and namespaces of these images. The first must be readable.
     pub(crate) homes: Vec<ImageName>,
     pub(crate) target: IscsiName,
 }
@@ -124,7 +126,8 @@ impl History {
         search::everywhere(&Client::connect(&self.client, first)?, &self.homes, timeout, load)
     }
 
-    /// Skips pools that do not respond if the bindings of the others are `enough`, and fails otherwise.
+    /// Reads the bindings from all pools. Fails if a pool does not respond, unless `enough` accepts the
+    /// bindings from the others.
     pub(crate) fn read(self, enough: impl Fn(&[Binding]) -> bool + Send + 'static) -> Result<Vec<Binding>> {
         bounded(TIMEOUT, move || {
             let mut timeout = search::TIMEOUT;

@@ -11,7 +11,7 @@ use super::shared::Shared;
 use super::state::State;
 use crate::ceph::{Image, Probe};
 
-/// Tries each step of a takeover, as far as that disturbs no owner.
+/// Tests whether this gateway could take over the LUN, without disturbing the current owner.
 pub(super) fn check(shared: &Shared, link: &Link, block_len: u32) -> Result<()> {
     let (client, read_only) = (&link.object.client, shared.config.read_only);
     client.check_blocklisting()?;

@@ -76,7 +76,7 @@ pub(crate) struct KnownRecord {
     object: String,
     gateway: String,
     latest: Stored,
-    /// What [`Self::take_news`] has returned.
+    /// The entries that [`Self::take_news`] has already returned.
     taken: Stored,
     /// The version and content of the object in each namespace.
     copies: BTreeMap<ImageName, (Option<u64>, Stored)>,

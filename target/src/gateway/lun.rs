@@ -24,7 +24,7 @@ use crate::image::{Disk, Geometry};
 use crate::store::{Confirmation, GatewayUnit, LunStateStore, Naa, Ownership, ParameterStore};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// For a move, a drain and leaving.
+/// Timeout for moving the LUN, draining a gateway and leaving the group.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This server's membership in the group of one RBD LUN. It leaves when dropped.
@@ -137,7 +137,7 @@ impl GatewayLun {
         })
     }
 
-    /// Whether an initiator is logged in to any gateway, or was when that went down.
+    /// Whether an initiator is logged in to any gateway, or was when that gateway went down.
     pub(crate) fn has_initiators(&self) -> bool {
         self.shared.local.has_initiators.load(Ordering::Relaxed)
     }
@@ -147,7 +147,8 @@ impl GatewayLun {
         !self.shared.state().to_blocklist.is_empty()
     }
 
-    /// Whether a write can still land that this gateway has given up on, because it was lost or is leaving.
+    /// Whether a write may still reach the image after this gateway abandoned it, because its instance was
+    /// lost or is leaving.
     pub(crate) fn has_abandoned_writes(&self) -> bool {
         let is_leaving = self.shared.local.leaving.load(Ordering::SeqCst);
         let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
@@ -210,7 +211,7 @@ impl GatewayLun {
         }
     }
 
-    /// Changes the shared state, and returns the first one that is `done`.
+    /// Applies `change` to the shared state, then waits for a state that satisfies `done` and returns it.
     fn request(
         &self,
         change: impl FnMut(&mut State) -> Result<()> + Send + 'static,
@@ -311,7 +312,8 @@ impl Ownership for GatewayLun {
         });
         let confirmed = async move {
             let Some(pending) = membership.await.ok()?.ok()? else { return Some(()) };
-            // Not on the state threads, which this gateway needs for the change that the others wait for.
+            // Do not wait on the state threads. This gateway needs them to apply a change that the other
+            // gateways may be waiting for.
             let guard = waiting.lock_owned().await;
             let wait = move || {
                 let _guard = guard;

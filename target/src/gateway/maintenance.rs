@@ -87,7 +87,8 @@ impl GatewayLun {
         Ok(snapshots.iter().find(|snapshot| snapshot.name == name).map(|snapshot| snapshot.id))
     }
 
-    /// Keeps all clients from deleting a snapshot, and returns its identifier. `None` if that is too late.
+    /// Protects a snapshot from deletion by any client, and returns its identifier. `None` if it is missing
+    /// or already being deleted.
     fn hold_snapshot(&self, client: &Client, name: &str) -> Result<Option<u64>, GatewayError> {
         let image_id = &self.shared.image_id;
         let Some(id) = self.snapshot_id(client, name)? else { return Ok(None) };
@@ -122,7 +123,7 @@ impl GatewayLun {
         Ok(self.snapshot_id(client, name)? == Some(id))
     }
 
-    /// Leaves a protection that an administrator has set.
+    /// Unprotects a snapshot if a revert protected it. Protection set by an administrator stays.
     fn unprotect(&self, client: &Client, id: u64, name: &str) -> Result<(), GatewayError> {
         if Mark::Protected(id).is_set(client, &self.shared.image_id)? {
             self.fresh_image(client)?.unprotect(name)?;
@@ -131,7 +132,7 @@ impl GatewayLun {
         Ok(())
     }
 
-    /// Removes the protection that reverts have set, unless one has not ended. Blocks.
+    /// Unprotects the snapshots that reverts have protected, unless a revert is unfinished. Blocks.
     pub(crate) fn release_snapshots(&self) -> Result<(), GatewayError> {
         let link = self.shared.link()?;
         let (client, image_id) = (&link.object.client, &self.shared.image_id);
@@ -158,13 +159,14 @@ impl GatewayLun {
 
     /// Rolls the image back while the LUN's I/O is paused. Blocks.
     ///
-    /// A rollback is not atomic. So it is recorded in the shared state, and no gateway does I/O until one has
-    /// completed. `instance` is [that](Self::instance) of the time when the command began.
+    /// A rollback is not atomic. So it is recorded in the shared state, and no gateway does I/O until a
+    /// rollback has completed. `instance` is the value of [`Self::instance`] when the command began.
     pub(crate) fn revert(&self, snapshot: &str, instance: Option<String>) -> Result<(), String> {
         let gate = &self.shared.gate;
         let (open, _token) = gate.enter().ok_or("another gateway has just taken the LUN; try again")?;
         let client = &open.link.object.client;
-        // After a pause, the command may have been repeated through another gateway.
+        // While this gateway was paused and evicted, the user may have repeated the revert through another
+        // gateway.
         if instance != Some(client.address()) {
             return Err("this gateway was evicted after the command began; the LUN was not reverted".into());
         }
@@ -182,7 +184,8 @@ impl GatewayLun {
         gate.is_reverting.store(true, Ordering::SeqCst);
         let reverted: Result<bool, GatewayError> = record(Some(snapshot)).and_then(|()| {
             open.image.roll_back(snapshot)?;
-            // An administrator can override the protection.
+            // Check that the snapshot still exists: an administrator may have unprotected and removed it
+            // during the rollback.
             if self.fresh_image(client)?.snapshots()?.iter().any(|found| found.id == id) {
                 record(None).map(|()| true)
             } else {

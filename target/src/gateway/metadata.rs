@@ -25,7 +25,7 @@ impl Metadata {
         self.0.link().and_then(|link| work(&link)).map_err(|error| store_error(&self.0, &error))
     }
 
-    /// Only the owner changes these, and a handover waits for it.
+    /// Applies `change` to the shared state. Only the owner may do so, and a handover waits until it is done.
     fn change(&self, change: impl Fn(&mut State)) -> std::result::Result<(), StoreError> {
         self.with(|_| {
             let refused = || GatewayError::Refused("another gateway owns the LUN".into());

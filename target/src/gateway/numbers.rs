@@ -50,7 +50,7 @@ fn search(client: &Client, config: &LunConfig) -> Result<Entries> {
     Ok(found.into_iter().flatten().collect())
 }
 
-/// Refuses a LUN that would take the place of another disk. `state` is its own, if it has one.
+/// Refuses a LUN that would take the place of another disk. `state` is the LUN's shared state, if it has one.
 pub(super) fn check_history(config: &LunConfig, state: Option<&State>) -> Result<()> {
     let block_len = config.block_len.or(state.map(|it| it.block_len));
     match config.predecessors.iter().find(|old| !old.is(state.map(|it| it.naa), block_len)) {
@@ -95,7 +95,8 @@ pub(super) fn check(
     Ok(silent)
 }
 
-/// Refuses a configuration that has stayed the same while its image's name has gone to the image `id`, or to none.
+/// Refuses a LUN whose image was renamed while the configuration still has the old name. `id` is the image
+/// that has that name now, if any.
 pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) -> Result<()> {
     let object = object_name(&config.target);
     let mut attributes = match client.xattrs(&object) {
@@ -125,7 +126,7 @@ pub(super) fn forget_name(client: &Client, target: &IscsiName, name: &ImageName)
         attributes => attributes?,
     };
     attributes.retain(|key, entry| !key.contains('.') && entry.ends_with(format!(" {name}").as_bytes()));
-    // An empty value is no entry, also for release 0.1.1.
+    // An empty value counts as a missing entry, in release 0.1.1 too.
     attributes.keys().try_for_each(|number| client.set_xattr(&object, number, &[]))?;
     Ok(!attributes.is_empty())
 }
@@ -146,7 +147,8 @@ pub(super) fn claim(own: &StateObject, config: &LunConfig, image_id: &str) -> Re
     let Some(gateway) = &config.gateway else { return Ok(()) };
     let (object, entry) = (object_name(&config.target), format!("{image_id} {}", config.image));
     own.client.set_xattr(&object, &format!("{}.{gateway}", config.number), entry.as_bytes())?;
-    // A gateway that was only paused must then rejoin, and is checked again.
+    // Evict silent gateways that have another image under this number. One that was only paused must then
+    // rejoin, and is checked again.
     for (other, id) in check(&own.client, config, Some(own))? {
         other.update(|state| {
             state.evict(id);

@@ -28,7 +28,7 @@ type Result<T> = std::result::Result<T, GatewayError>;
 
 const STATE_PREFIX: &str = "lunkeep.lun.";
 const CLAIMS_PREFIX: &str = "lunkeep.claims.";
-/// The sender of the change that makes the reservations lost.
+/// The name recorded as the sender when a restore marks the reservations as lost.
 const RESTORE_NAME: &str = "lunkeep-restore";
 
 #[derive(Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub(crate) fn refuse_reverting(client: &Client, image_id: &str) -> Result<()> {
 
 /// The objects of one image, which need not exist any more.
 struct Objects {
-    /// With the identifier in place of the name.
+    /// The image's pool and namespace, with its identifier in place of its name.
     location: ImageName,
     state: StateObject,
 }
@@ -136,7 +136,7 @@ impl Objects {
     }
 }
 
-/// The objects of an existing image, and the location that its metadata names.
+/// The state objects of an existing image, and the origin recorded in its metadata.
 fn find(client: &Client, name: &str) -> Result<(Objects, Option<ImageName>)> {
     let image = client.open_image(name, 512, true)?;
     Ok((Objects::new(client.clone(), &image.id()), origin::recorded(&image)?))
@@ -148,9 +148,9 @@ fn evict_all(state: &mut State) {
     members.into_iter().for_each(|id| state.evict(id));
 }
 
-/// Evicts and blocklists `gateways` for a LUN that may have no other member to do so, and all members if none of
-/// them runs. `place` is in the namespace of its image, which may have been renamed. Returns false if one of
-/// `gateways` still sends heartbeats.
+/// Evicts and blocklists `gateways` from outside the LUN's group, which may have no member left to do so. If
+/// no other member is running, all are evicted. `place` gives only the pool and namespace, since the image
+/// may have been renamed. Returns false if one of `gateways` still sends heartbeats.
 pub(crate) fn shut_out(
     config: &ClientConfig,
     place: &ImageName,
@@ -219,8 +219,8 @@ pub(crate) fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>>
     record::encode(&Export { image: objects.location.to_string(), state, claims }, 0).map_err(refused)
 }
 
-/// Gives the image the identity in `file`, with lost reservations: those in the file may admit a node that
-/// was fenced since. `force` replaces a state that is intact.
+/// Gives the image the identity in `file`, and marks its reservations as lost, because those in the file may
+/// admit a node that was fenced since. `force` replaces a state that is intact.
 pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], force: bool) -> Result<()> {
     let Export { image, mut state, claims } = record::decode(file).map_err(|fault| match fault {
         Fault::Version(found) => GatewayError::Newer(found),
@@ -336,7 +336,7 @@ pub(crate) fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
 pub(crate) struct Leftover {
     /// The image's identifier.
     pub(crate) id: String,
-    /// Why they are not removed.
+    /// The reason for keeping the objects, if they are not removed.
     pub(crate) kept: Option<String>,
 }
 
@@ -373,7 +373,8 @@ pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Re
     unlisted.into_iter().map(decide).collect()
 }
 
-/// The images without a state, in all pools that the Ceph user may read, by the location that they name.
+/// Finds possible migration targets: images that record an origin but have no state, keyed by that origin.
+/// Searches all pools that the Ceph user may read.
 fn heirs(client: &Client) -> Result<BTreeMap<ImageName, ImageName>> {
     fn or_unreadable<T: Default>(result: Result<T>) -> Result<T> {
         match result {

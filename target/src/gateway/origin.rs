@@ -18,7 +18,8 @@ fn location(config: &LunConfig, image: &Image) -> ImageName {
     ImageName { image: image.id(), ..config.image.clone() }
 }
 
-/// The image that was served when this one, or the one it was made from, was last opened by a gateway.
+/// The location of the LUN state that `image`'s metadata records. A clone, copy or migration target inherits
+/// that of its source.
 pub(super) fn recorded(image: &Image) -> Result<Option<ImageName>> {
     Ok(image.metadata(KEY)?.and_then(|text| text.parse().ok()))
 }

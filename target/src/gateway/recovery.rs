@@ -1,6 +1,6 @@
-//! Records, apart from a LUN's state, what a state that replaces a lost or damaged one must know: the last owner,
-//! which may only be paused, and an unfinished revert. Snapshots that are being deleted, or that a revert has
-//! protected, are recorded beside them.
+//! Records the facts needed to rebuild a lost or damaged LUN state, in a separate object: the last owner,
+//! which may only be paused, and any unfinished revert. The same object records snapshots that are being
+//! deleted or that a revert has protected.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::state::State;
 use crate::ceph::Client;
 
 const OWNER: &str = "owner";
-/// Empty once the revert has ended.
+/// The attribute that names the snapshot of a running revert. It is empty once the revert has ended.
 const REVERTING: &str = "reverting";
 
 /// The object of the LUN's claim metadata, which has these attributes.
@@ -35,7 +35,7 @@ pub(super) fn reverting(client: &Client, image_id: &str) -> Result<Option<String
 pub(super) enum Mark<'a> {
     /// The snapshot with this identifier is being deleted.
     Deleting(u64),
-    /// It was protected by a revert, and not by an administrator.
+    /// The snapshot with this identifier was protected by a revert, and not by an administrator.
     Protected(u64),
     /// The client with this address is removing such protections.
     Unprotecting(&'a str),
@@ -54,7 +54,7 @@ impl Mark<'_> {
         Ok(client.set_xattr(&claims_object(image_id), &self.attribute(), b"1")?)
     }
 
-    /// Ignores errors: a mark that stays ends with its snapshot or its client.
+    /// Ignores errors: a leftover mark has no effect once its snapshot or client is gone.
     pub(super) fn clear(self, client: &Client, image_id: &str) {
         drop(client.remove_xattr(&claims_object(image_id), &self.attribute()));
     }

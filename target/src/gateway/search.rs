@@ -10,8 +10,9 @@ use crate::ceph::{Client, ImageName};
 /// A pool that is unavailable must not stop LUNs that do not use it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The results of `read` in the client's own namespace, which come first, and in the others where it succeeds.
-/// Those of `known` are read even if the user may not list them. Also returns the pools that did not respond within `timeout`.
+/// Runs `read` in every namespace and returns the results, starting with the client's own. Failures in other
+/// namespaces are skipped. The namespaces of `known` are read even if the user may not list them. Also
+/// returns the pools that did not respond within `timeout`.
 pub(super) fn everywhere<T: Send + 'static>(
     client: &Client,
     known: &[ImageName],

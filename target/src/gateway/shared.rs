@@ -29,7 +29,7 @@ pub(super) struct FormerClient {
     /// How long after the shutdown its writes can still arrive.
     linger: Duration,
     closed_at: Option<Instant>,
-    /// It was lost before its requests had drained.
+    /// The instance was lost with requests still in flight.
     had_requests: bool,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Shared {
     pub(super) data_pool: DataPool,
     pub(super) gate: Arc<Gate>,
     pub(super) link: Mutex<Option<Arc<Link>>>,
-    /// As the coordinator saw it last.
+    /// The shared state as the coordinator last saw it.
     pub(super) state: Mutex<Arc<State>>,
     pub(super) local: Local,
     pub(super) follower: Mutex<Option<Arc<dyn Follower>>>,

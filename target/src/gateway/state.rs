@@ -14,8 +14,8 @@ use crate::device::{Followed, Nexus, PortGroup, ReservationEvent};
 use crate::store::reservations::{Kept, KeptRegistration};
 use crate::store::{Naa, parameters, record};
 
-/// Reservation changes that are kept for their unit attentions. A gateway that has missed more only fails to
-/// report the older ones.
+/// Number of recent reservation changes kept for their unit attentions. A gateway that falls further behind
+/// misses only the unit attentions of the older changes.
 const CHANGES_MAX: usize = 16;
 
 pub(super) type State = protocol::State<Lun>;
@@ -61,7 +61,7 @@ pub(super) struct Change {
     /// The instance that made it.
     by: u64,
     action: String,
-    /// With the command's RESERVATION KEY.
+    /// The sending nexus, with the command's RESERVATION KEY.
     sender: KeptRegistration,
     service_action_key: u64,
     removed: Vec<KeptRegistration>,

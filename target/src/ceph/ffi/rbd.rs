@@ -76,9 +76,9 @@ pub(in super::super) enum Open<'a> {
 
 /// Owns an open image. Dropping it waits until every clone of its [`Handle`] is gone, and closes the image.
 ///
-/// Requests hold the handle and not this, because closing on one of librbd's threads would deadlock.
+/// Requests hold only the `Handle`, because closing the image on one of librbd's threads would deadlock.
 pub(in super::super) struct OpenImage {
-    // Dropped in this order.
+    // The fields are dropped in declaration order.
     handle: Arc<Handle>,
     closer: Closer,
 }
@@ -512,7 +512,7 @@ impl Handle {
     ) {
         let flags = if allocate { RBD_WRITE_ZEROES_FLAG_THICK_PROVISION } else { 0 };
         let done = |result, ()| done(result);
-        // SAFETY: nothing is lent.
+        // SAFETY: the request gives librbd no buffer.
         unsafe {
             self.submit((), done, |_, completion| {
                 (self.api.rbd_aio_write_zeroes)(self.raw.0, offset, len, completion, flags, 0) as isize
@@ -546,7 +546,7 @@ impl Handle {
 
     pub(in super::super) fn flush(self: &Arc<Self>, done: impl FnOnce(Result<usize>) + Send + 'static) {
         let done = |result, ()| done(result);
-        // SAFETY: nothing is lent.
+        // SAFETY: the request gives librbd no buffer.
         unsafe {
             self.submit((), done, |_, completion| (self.api.rbd_aio_flush)(self.raw.0, completion) as isize)
         }

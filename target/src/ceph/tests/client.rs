@@ -54,7 +54,7 @@ fn objects_and_attributes_are_stored() {
 }
 
 #[test]
-fn concurrent_replacements_lose_no_update() {
+fn concurrent_compare_and_swaps_do_not_lose_updates() {
     let Some(lab) = Lab::shared() else { return };
     let client = lab.client();
     assert!(client.replace("o", Some(0), 1, b"", &[]).unwrap_err().is_not_found());
@@ -135,7 +135,7 @@ fn takeover_fences_old_owner() {
 }
 
 #[test]
-fn full_pool_and_lost_monitor_fail() {
+fn full_pool_and_monitor_outage_cause_recoverable_errors() {
     let Some(lab) = Lab::own() else { return };
     let (client, other) = (lab.client(), lab.client());
     client.create_image("disk", 64 * MIB).unwrap();

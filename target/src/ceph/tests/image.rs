@@ -92,7 +92,7 @@ fn unmapped_ranges_read_as_zero() {
 fn compare_and_write_spans_objects() {
     let Some(lab) = Lab::shared() else { return };
     let (image, mut content) = (create(&lab, "--size 12M"), vec![0; 12 << 20]);
-    // The first two cover objects that do not exist.
+    // The first two ranges cover objects that do not exist.
     let ranges =
         [(512, 512), (2 * OBJECT - 512, 1024), (4096, 4096), (0, 255 * 4096), (OBJECT - 4096, 255 * 512)];
     for ((offset, len), byte) in ranges.into_iter().zip(1..) {
@@ -182,7 +182,7 @@ fn read_skips_probe_only_if_each_object_has_data() {
     };
     drop(create(&lab, "--size 8M --stripe-unit 8K --stripe-count 2"));
     let (plain, mut data) = (probe("disk"), vec![0; 12 << 10]);
-    // From offset 6K, these are the last, the first and the last byte in three stripe units.
+    // A read at offset 6K spans three stripe units. Put a non-zero byte at one end of each part in turn.
     for at in [(2 << 10) - 1, 2 << 10, (12 << 10) - 1] {
         assert!(!plain.is_from_osds(6 << 10, &data));
         data[at] = 1;

@@ -11,7 +11,7 @@ use super::{Client, ClientConfig, ImageName};
 
 const MIB: u64 = 1 << 20;
 
-/// A namespace of its own in the pool `rbd`.
+/// A private RADOS namespace for one test, in the pool `rbd`.
 struct Lab {
     dir: PathBuf,
     namespace: String,
@@ -49,7 +49,7 @@ impl Lab {
         Some(Self { dir: cluster()?, namespace: String::new(), own: None }.with_namespace())
     }
 
-    /// For a test that stops or fills the cluster.
+    /// Starts a private cluster, for a test that stops or fills it.
     fn own() -> Option<Self> {
         cluster()?;
         let own = tempfile::tempdir().unwrap();

@@ -29,16 +29,16 @@ pub(crate) struct Coordinator<H: Host> {
     link: H::Link,
     state: StateOf<H::Member>,
     detector: FailureDetector,
-    /// A better owner, and our heartbeat count when it became that.
+    /// A gateway that would be a better owner, and our heartbeat count when that was first seen.
     better: Option<(String, u64)>,
-    /// Requests are held for a planned move.
+    /// Since when requests have been held for a planned move.
     holding_since: Option<Duration>,
     unserved_since: Option<Duration>,
     verified_at: Duration,
-    /// The reservation record at the time of joining, for which no fence has waited. The ports are unavailable
-    /// until the unit has it.
+    /// The sequence number of the reservation record when this instance joined. Earlier fences did not wait
+    /// for this instance, so its ports are unavailable until the unit has applied that record.
     catching_up_to: Option<u64>,
-    /// Why this instance is not eligible.
+    /// Why this instance is not eligible to own the LUN.
     unfit: Option<GatewayError>,
     /// The addresses of this process's earlier instances, whose blocklist entries are still needed.
     former_clients: Vec<String>,
@@ -420,7 +420,8 @@ impl<H: Host + Clone> Coordinator<H> {
         .await
     }
 
-    /// Removes the blocklist entry of an earlier instance, once it is made and that client has shut down.
+    /// Removes the blocklist entry of an earlier instance, once that client has been blocklisted and none of
+    /// its writes can still arrive.
     async fn unblocklist_former_client(&mut self) {
         let is_over = |address: &String| {
             !self.state.to_blocklist.contains(address) && self.host.linger(address) == Some(Duration::ZERO)

@@ -1,6 +1,6 @@
 //! Tracks how far the local logical unit has followed the shared reservation record.
 
-/// The numbers are sequence numbers of records.
+/// The unit's progress, in sequence numbers of reservation records.
 #[derive(Debug, Default)]
 pub(crate) struct Following {
     /// The unit has begun to load a record. Before that it serves no commands, so every change can be
@@ -27,7 +27,7 @@ pub(crate) enum Next {
 }
 
 impl Following {
-    /// Handles the stored record `sequence`, which `is_own` if this instance made it.
+    /// Handles the stored record `sequence`, with `is_own` set if this instance wrote it.
     pub(crate) fn next(&mut self, sequence: u64, is_own: bool) -> Next {
         let outdated = sequence < self.applied || self.diverged_after.is_some_and(|after| sequence <= after);
         if self.busy || outdated || (sequence == self.applied && self.diverged_after.is_none()) {

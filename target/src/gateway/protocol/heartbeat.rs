@@ -15,10 +15,12 @@ const GRACE: u32 = 20;
 /// Periods after which a gateway that reaches neither its OSD nor the monitors fails its requests. The others
 /// have evicted it by then.
 const HEARTBEAT_STALL_MAX: u32 = 8;
-/// The same for a coordinator that is stuck, for example on an image that does not drain or open.
+/// The corresponding limit for a coordinator that is stuck, for example on an image that does not drain or
+/// open.
 const COORDINATOR_STALL_MAX: u32 = 60;
-/// Periods for which an initiator still counts on a standby after its logout. One that finds only standby
-/// ports logs in to each in turn. Shorter than the delay of a move, so that a single visit moves no LUN.
+/// Periods for which an initiator still counts as logged in to a standby after its logout. An initiator that
+/// finds only standby ports logs in to each in turn. Shorter than the delay of a move, so that a single visit
+/// moves no LUN.
 const INITIATOR_LINGER: u64 = 3;
 
 /// Runs until the gateway has left. It is independent of the coordinator, so that a slow takeover does not
@@ -42,7 +44,7 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
             last_seen.retain(|_, seen| count < *seen + INITIATOR_LINGER);
             let initiators = last_seen.keys().copied().collect();
             let heartbeat = Heartbeat { instance: link.id(), count, applied, aborts, ready, initiators };
-            // The coordinator's requests fail for the same reason, and it reports that.
+            // Ignore errors: the coordinator's requests fail for the same reason, and it reports them.
             drop(link.write_heartbeat(&heartbeat).await);
         }
         local.heartbeat_stall.store(0, SeqCst);
@@ -86,7 +88,7 @@ pub(crate) async fn ask_monitors<H: Host>(host: &H, link: &H::Link) {
             host.set_trouble(Some(&GatewayError::NotMember));
             host.lose(link);
         }
-        // The gateway counts as cut off.
+        // The monitors do not respond either, so this gateway counts as isolated.
         Err(_) => {}
     }
 }

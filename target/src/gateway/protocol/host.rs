@@ -25,7 +25,7 @@ pub(crate) enum Activity {
 #[derive(Debug, Default)]
 pub(crate) struct Local {
     following: Mutex<Following>,
-    /// The tasks that resets up to this count have aborted have ended.
+    /// The number of resets and CLEAR TASK SETs whose aborted tasks have all ended here.
     pub(crate) aborts: AtomicU64,
     pub(crate) takeovers: AtomicU64,
     /// This gateway is shutting down, and must not be given the LUN.
@@ -56,7 +56,7 @@ pub(crate) trait Host {
     type Link: Deref<Target = Self::Member>;
 
     fn local(&self) -> &Local;
-    /// Consecutive for the LUNs of a target.
+    /// A number that is consecutive for the LUNs of a target, used to spread them over the gateways.
     fn ordinal(&self) -> usize;
     /// The time since an arbitrary instant.
     fn now(&self) -> Duration;
@@ -79,7 +79,7 @@ pub(crate) trait Host {
     /// The time for which writes of this process's client at `address` can still arrive. `None` until that
     /// client has shut down.
     fn linger(&self, address: &str) -> Option<Duration>;
-    /// Has changes of the state wake the coordinator, if possible.
+    /// Sets a watch, if possible, so that changes of the shared state wake the coordinator.
     async fn watch(&self, link: &Self::Link);
     /// Publishes the state to the logical unit and to status requests.
     fn publish(&self, state: &StateOf<Self::Member>);

@@ -62,11 +62,12 @@ pub(super) fn observe_enforced<M: Member>(link: &M, state: &StateOf<M>, attribut
     }
 }
 
-/// Confirms that an answer from `link`'s own reservation record is not outdated: no change completes before every
-/// member has applied it.
+/// Confirms that an answer from `link`'s own reservation record is not outdated: no change completes before
+/// every member has applied it.
 ///
-/// Returns a record for which the answer must still [wait](wait_for_record). A fence agent takes a missing key for
-/// a completed fence, even if its PREEMPT has failed.
+/// Returns the sequence number of a record for which the answer must still [wait](wait_for_record), because
+/// other gateways may not enforce it yet. A fence agent treats a missing key as a completed fence, even if
+/// its PREEMPT has failed.
 pub(crate) async fn confirm_membership(link: &impl Member) -> Result<Option<u64>> {
     let sequence = read(link).await?.sequence();
     Ok((link.enforced().load(SeqCst) < sequence).then_some(sequence))

@@ -9,7 +9,7 @@ use super::state::State;
 /// silence accrues.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
-    /// By instance: its last count, and our own when that was first seen.
+    /// For each instance: its last heartbeat count, and our own count when we first saw that value.
     seen: BTreeMap<u64, (Option<u64>, u64)>,
     own: u64,
 }
@@ -44,7 +44,7 @@ pub(super) struct Candidate<'a> {
 pub(super) struct Placement<'a> {
     pub(super) candidates: Vec<Candidate<'a>>,
     pub(super) preferred: Option<&'a str>,
-    /// Consecutive for the LUNs of a target, which spreads them evenly.
+    /// A number that is consecutive for the LUNs of a target, used to spread them evenly over the gateways.
     pub(super) ordinal: usize,
 }
 
@@ -67,13 +67,14 @@ impl<'a> Placement<'a> {
             .map(|candidate| candidate.name)
     }
 
-    /// A better owner than `owner`, which has had the LUN `since` a version. No initiator loses its access by
-    /// such a move.
+    /// A better owner than `owner`, which has had the LUN since state version `since`. No initiator loses its
+    /// access by such a move.
     pub(super) fn better_than(&self, owner: &Candidate<'_>, since: u64) -> Option<&'a str> {
         let idle = self.candidates.iter().all(|candidate| candidate.initiators.is_empty());
         let best = self.pick(&Vec::from_iter(&self.candidates))?;
         let better = if idle {
-            // Otherwise a LUN would leave an initiator's only gateway after every logout.
+            // Move an idle LUN only to a gateway that became eligible after the last move. Otherwise the LUN
+            // would leave an initiator's only gateway after every logout.
             (best.eligible_since > since).then_some(best.name)
         } else if owner.initiators.is_empty() {
             self.successor()

@@ -12,7 +12,7 @@ use super::state::{Instance, LunData, State};
 const SWAP_ATTEMPTS_MAX: u32 = 100;
 /// Ten years. With Ceph's default of one hour, a gateway that was paused for longer could still write.
 const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// An entry that ends sooner was made by another program.
+/// A blocklist entry that expires sooner than this was made by another program.
 const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
@@ -24,7 +24,7 @@ pub(crate) struct Heartbeat {
     pub(crate) count: u64,
     /// The reservation record that the gateway enforces. The writes that this record excludes have completed.
     pub(crate) applied: u64,
-    /// The same for the number of resets and CLEAR TASK SETs.
+    /// The number of resets and CLEAR TASK SETs that the gateway has completed.
     #[serde(default)]
     pub(crate) aborts: u64,
     /// Whether the gateway accepts logins, can open the image and is not shutting down.

@@ -58,7 +58,7 @@ pub(crate) struct Gateway {
     pub(crate) relative_port: u16,
     pub(crate) portals: Vec<String>,
     pub(crate) drained: bool,
-    /// The version in which it last became able to own the LUN.
+    /// The state version in which the gateway last became eligible to own the LUN.
     pub(crate) eligible_since: u64,
     pub(crate) instance: Option<Instance>,
     #[serde(flatten)]
@@ -68,7 +68,7 @@ pub(crate) struct Gateway {
 /// A gateway from when it joins until it leaves or is evicted. Each has a RADOS client of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Instance {
-    /// The version in which it joined.
+    /// The state version in which the instance joined.
     pub(crate) id: u64,
     pub(crate) address: String,
     #[serde(flatten)]
@@ -79,7 +79,7 @@ pub(crate) struct Instance {
 pub(crate) struct Owner {
     pub(crate) name: String,
     pub(crate) since: u64,
-    /// Otherwise it is still opening the image.
+    /// False while the owner is still opening the image.
     pub(crate) serving: bool,
     /// In a planned move, the previous owner. It holds back new requests until this one serves.
     pub(crate) from: Option<String>,
