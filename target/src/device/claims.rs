@@ -149,11 +149,11 @@ impl LogicalUnit {
         self.claims.record
     }
 
-    /// Whether the LUN has sessions and is reserved by a claim whose metadata a change of size would
-    /// misplace.
+    /// Whether the LUN has sessions and is reserved by a claim that keeps its metadata in the last MiB. After
+    /// a resize that metadata would be at the wrong offset.
     pub(crate) fn is_last_mib_in_use(&self) -> bool {
         let record = self.reservation_record();
-        // A standby does not know the sessions of the owner.
+        // A standby gateway cannot see the owner's sessions, so it assumes that there are some.
         (!self.nexuses.is_empty() || self.access_refusal().is_some())
             && record.reservation.is_some()
             && record.registrations.values().any(|own| last_mib_key(own.key).is_some())

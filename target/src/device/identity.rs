@@ -91,7 +91,7 @@ pub(crate) struct ChosenIdentity {
 }
 
 impl ChosenIdentity {
-    /// Replaces the texts of `identity`.
+    /// Overrides the vendor, product and revision in `identity`, and pads its serial number.
     pub(super) fn apply(&self, identity: &mut Identity) {
         self.vendor.iter().for_each(|text| identity.vendor.clone_from(&text.0));
         self.product.iter().for_each(|text| identity.product.clone_from(&text.0));
@@ -114,11 +114,13 @@ impl ChosenIdentity {
         Designator::T10VendorId { vendor: vendor.into(), identifier }
     }
 
-    /// The logical unit's designators, the main NAA before the second. [`Self::apply`] has changed `identity`.
+    /// The logical unit's designators, with the main NAA before the secondary one. [`Self::apply`] must have
+    /// been called on `identity`.
     pub(super) fn designators(&self, identity: &Identity) -> Vec<Designation> {
         let mut all = vec![self.t10(&identity.vendor, &identity.product, &identity.serial)];
         if self.naa.is_some() {
-            // Linux ranks a SCSI name string above an NAA designator, so one would change the disk's `wwid`.
+            // Omit the SCSI name string. Linux prefers it to an NAA designator, so it would change the disk's
+            // `wwid`.
             all.extend(self.naas().map(|naa| Designator::Naa(naa.0.clone())));
         } else {
             all.push(Designator::Naa(identity.naa.clone()));

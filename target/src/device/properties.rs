@@ -17,7 +17,7 @@ pub(crate) struct Properties {
 }
 
 impl Properties {
-    /// Those that `config` gives a unit by itself.
+    /// The properties that `config` implies, without the operator's overrides.
     pub(crate) fn of(config: &LogicalUnitConfig) -> Self {
         Self {
             identity: ChosenIdentity::default(),
@@ -59,8 +59,8 @@ impl LogicalUnit {
         }
     }
 
-    /// Follows a medium that was reopened with another access. A read-only LUN ignores flushes, so the medium
-    /// must have been flushed and must refuse writes already.
+    /// Records that the medium was reopened read-only or writable. A read-only LUN ignores flushes, so the
+    /// medium must have been flushed and must refuse writes already.
     pub(crate) fn set_read_only(&mut self, read_only: bool) {
         if std::mem::replace(&mut self.config.medium.read_only, read_only) != read_only {
             // WP is in the mode parameter header.

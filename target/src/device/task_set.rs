@@ -102,7 +102,8 @@ pub(super) struct DormantCommand {
     pub(super) attribute: TaskAttribute,
     pub(super) expected_in: u32,
     pub(super) expected_out: u32,
-    /// The nexus's unit attention report count on arrival, if the initiator had seen the last report.
+    /// How many unit attentions had been reported to the nexus when the command arrived. `None` if the
+    /// initiator had not seen the last one.
     pub(super) knows: Option<u64>,
     /// The arrival time.
     pub(super) now_ms: u64,

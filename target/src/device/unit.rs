@@ -383,8 +383,8 @@ impl LogicalUnit {
         aborted
     }
 
-    /// Simulates power-on after a power failure. If given, `reservations` replaces the record, to lose more
-    /// than the persistence settings would. No session may be attached.
+    /// Simulates power-on after a power failure. If given, `reservations` replaces the record, to simulate
+    /// the loss of state that should have persisted. No session may be attached.
     pub fn power_on(&mut self, reservations: Option<Record>) -> Aborted {
         if let Some(record) = reservations {
             self.reservations.replace(record);
@@ -455,8 +455,8 @@ impl LogicalUnit {
             Cdb::StartStopUnit { start: true, .. } | Cdb::PreventAllowMediumRemoval { prevent: false } => {
                 ReservationRule::Allowed
             }
-            // SPC-4 §5.13.1 has this conflict, but Linux would then assume that there is no write cache, and
-            // send no flush after it has taken the disk over.
+            // SPC-4 §5.13.1 calls for RESERVATION CONFLICT here, but Linux would then assume that there is no
+            // write cache, and send no flush after it has taken the disk over.
             Cdb::ModeSense(sense) if sense.page == CACHING_PAGE => ReservationRule::Always,
             _ => info.reservation,
         };
@@ -591,7 +591,8 @@ impl LogicalUnit {
                 if let Some(sense) = self.state.exchange.refusal().filter(|_| on_medium) {
                     return Step::Done(Completion::check_condition(sense));
                 }
-                // Renewing a lock does not show that an initiator has dealt with lost data.
+                // Skip the metadata area. A write there only renews a lock, and does not show that the
+                // initiator has dealt with lost data.
                 if !self.is_metadata(op.touches().start)
                     && let Some(sense) = self.check_lost_writes(nexus, &op, &then)
                 {

@@ -21,8 +21,8 @@ fn serve(disk: &str) -> String {
     format!("`lunkeep-target serve --disk {}`", shell(disk))
 }
 
-/// A file name for a VHDX copy of `path`. It keeps the extension, since `from` would serve an unrelated
-/// `NAME.vhdx` that exists.
+/// A file name for a VHDX copy of `path`. `.vhdx` is appended to the old extension, because an unrelated
+/// `NAME.vhdx` may exist and `from` would then serve that file.
 fn copy_of(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".vhdx");

@@ -20,7 +20,8 @@ const UNSUPPORTED: &[(Signature, &str, Option<&str>)] = &[
     ((0, b"EVF\x09\x0d\x0a\xff\x00"), "an EWF (EnCase) image", None),
 ];
 
-/// Archives. They are not looked for in a file that is named as a raw image, which may be a backup on a disk.
+/// Archive signatures. They are not checked in a file with a raw extension, since a disk may hold a backup
+/// archive.
 const ARCHIVES: &[(Signature, &str)] =
     &[(TAR, "tar"), ((0, b"PK\x03\x04"), "zip"), ((0, b"7z\xbc\xaf\x27\x1c"), "7z")];
 
@@ -60,7 +61,7 @@ impl Container {
         self.facts().0
     }
 
-    /// The container that the file `path` is, if it begins with `head`.
+    /// Detects the container type of the file `path`, whose first bytes are `head`.
     pub(crate) fn of(head: &[u8], path: &Path) -> Option<Self> {
         let container = Self::ALL.into_iter().find(|container| is_named(path, container.facts().1))?;
         // pzstd begins with a skippable frame (RFC 8878 §3.1.2).

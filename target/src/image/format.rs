@@ -272,7 +272,8 @@ impl Format {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
-    /// The session in the stamp that `file` was left with, by which its sidecar is recognized under any name.
+    /// The session ID that a process stamped into `file` and did not remove. It identifies the matching
+    /// sidecar even after a rename.
     pub(crate) fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
         (self.ops().sidecar.as_ref()?.stamp)(file)
     }

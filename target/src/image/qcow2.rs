@@ -56,8 +56,8 @@ const EXTERNAL_DATA: u64 = 4;
 const COMPRESSION: u64 = 8;
 const EXTENDED_L2: u64 = 16;
 
-/// Whether the image in `file`, or one below it, has a feature or a format that QEMU reads and [`open`] does not.
-/// A broken chain is left to `open`.
+/// Whether the image in `file`, or one of its backing files, has a feature or a format that QEMU reads and
+/// [`open`] does not. A broken chain is left to `open`.
 pub(crate) fn needs_qemu(file: &dyn BlockFile, lineage: &Lineage) -> bool {
     let is_foreign = |backing: &BackingFile| {
         let extension = || Path::new(&backing.name).extension()?.to_str();
@@ -70,7 +70,7 @@ pub(crate) fn needs_qemu(file: &dyn BlockFile, lineage: &Lineage) -> bool {
     needs(file) || ancestors(file, lineage).any(|found| needs(&*found.parent.file))
 }
 
-/// The qcow2 files below the image in `file`, as far as they are found.
+/// The qcow2 files in the backing chain of `file`, as far as they can be found.
 fn ancestors(file: &dyn BlockFile, lineage: &Lineage) -> impl Iterator<Item = FoundParent> + use<> {
     let below = |file: &dyn BlockFile, lineage: &Lineage| match find_backing(file, lineage) {
         Ok(Some((Format::Qcow2, found))) => Some(found),
@@ -80,8 +80,9 @@ fn ancestors(file: &dyn BlockFile, lineage: &Lineage) -> impl Iterator<Item = Fo
     std::iter::successors(below(file, lineage), next).take(MAX_CHAIN_DEPTH)
 }
 
-/// Checks that no table or cluster is cut short, in `file` and in the qcow2 files below it. [`open`] accepts a
-/// short last cluster, as `qemu-img check` does, but a copy would turn it into zeros for good.
+/// Checks that no table or cluster is cut short, in `file` and in its qcow2 backing files. [`open`] accepts a
+/// short last cluster, as `qemu-img check` does, but a copy would permanently replace the missing part with
+/// zeros.
 pub(crate) fn check_complete(file: &dyn BlockFile, lineage: &Lineage) -> Result<(), OpenError> {
     let check = |file: &dyn BlockFile| Header::read(file)?.check_length(file, Tail::Complete);
     check(file)?;

@@ -226,7 +226,7 @@ impl FromStr for DiskFormat {
 /// What an image says about itself and the other files that it needs.
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
-    /// The size of the disk in bytes, unless QEMU may read another one.
+    /// The size of the disk in bytes; `None` if QEMU may compute a different size.
     pub(crate) size: Option<u64>,
     /// The files that hold a VMDK descriptor's data, in order.
     pub(crate) extents: Vec<Extent>,
@@ -235,7 +235,7 @@ pub(crate) struct Layout {
     pub(crate) id: Option<u32>,
     /// The size of a qcow2 image's clusters, or of its subclusters if it has them.
     pub(crate) cluster: Option<u32>,
-    /// Of a writable qcow2 image without subclusters.
+    /// The allocated clusters. Filled only for a writable qcow2 image without subclusters.
     pub(crate) allocated: AllocatedClusters,
     /// Whether it is a qcow2 image without data of its own, and without internal snapshots.
     pub(crate) is_empty: bool,

@@ -25,7 +25,7 @@ pub(super) fn start_stop(
         return Err(sense);
     }
     let next = match (start, load_eject) {
-        // SBC-3 leaves this open. An empty drive that is locked stays empty.
+        // Refuse to load an empty drive while medium removal is prevented. SBC-3 leaves this case open.
         (true, true) if state.medium == MediumState::Absent && !state.preventing.is_empty() => {
             return Err(Sense::illegal_request(Asc::MEDIUM_REMOVAL_PREVENTED));
         }

@@ -51,7 +51,8 @@ impl LogicalUnit {
         let Some((_, nexus)) = publishing.extract_if(.., |(own, _)| *own == task).next() else {
             return Vec::new();
         };
-        // A retry of the command would change nothing locally, but must still wait for the other gateways.
+        // After a failure, force the next command through the store: a retry would change nothing locally,
+        // but must still wait for the other gateways.
         self.reservations.suspect |= outcome.is_err();
         let alive = self.tasks.end_medium(task).is_some_and(|aborted| !aborted);
         let step = self.answer(alive, outcome);

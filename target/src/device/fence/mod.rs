@@ -55,7 +55,7 @@ use crate::limits::{FENCE_ROUNDS_OVERTAKEN_MAX, RESERVATION_COMMANDS_WAITING_MAX
 pub struct Fence {
     /// Tasks whose I/O must finish.
     pub drain: Vec<TaskId>,
-    /// Tasks that PREEMPT AND ABORT ended. Those that drain must be waited for too.
+    /// Tasks that PREEMPT AND ABORT ended. The fence must also wait for `aborted.draining`.
     pub aborted: Aborted,
     /// The intended change, for the audit log if the drain fails.
     pub event: ReservationEvent,

@@ -55,7 +55,7 @@ fn unavailable_port_allows_only_basic_queries() {
 }
 
 #[test]
-fn late_write_fails_after_ownership_loss() {
+fn write_awaiting_data_fails_after_ownership_loss() {
     let mut bench = Bench::new();
     let (task, step) = bench.begin(&write_cdb(Form::Ten, 0, 1)[..10], 512);
     assert!(matches!(step, Step::DataOut(512)));
@@ -66,7 +66,7 @@ fn late_write_fails_after_ownership_loss() {
 }
 
 #[test]
-fn unserved_io_reports_access_state() {
+fn not_served_error_maps_to_access_state_sense() {
     let mut bench = Bench::new();
     for (access, asc) in [
         (AccessState::Standby, Asc::TARGET_PORT_IN_STANDBY_STATE),

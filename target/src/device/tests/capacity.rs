@@ -39,7 +39,7 @@ fn lba_is_rejected_and_pmi_ignored() {
     good(bench.run(&pmi));
 }
 
-/// QEMU aborts if READ CAPACITY has it; the `interop` suite shows that.
+/// QEMU aborts if READ CAPACITY reports LBPRZ with 4096-byte blocks, as the `interop` suite shows.
 #[test]
 fn lbprz_only_in_vpd_for_4k_blocks() {
     let mut bench = Bench::with(|config| config.medium.logical_block = 4096);

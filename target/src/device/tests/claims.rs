@@ -24,7 +24,7 @@ fn page(bench: &mut Bench, code: u8) -> Completion {
 }
 
 #[test]
-fn page_and_area_require_claim_support() {
+fn vpd_page_and_metadata_area_require_claim_support() {
     let mut bench = Bench::new();
     assert!(!good(page(&mut bench, 0))[4..].contains(&ClaimSupport::PAGE));
     assert_eq!(sense(page(&mut bench, ClaimSupport::PAGE)), Sense::invalid_field_in_cdb(2, None));
@@ -38,7 +38,7 @@ fn page_and_area_require_claim_support() {
 }
 
 #[test]
-fn area_allows_only_read_and_compare_and_write() {
+fn metadata_area_allows_only_read_and_compare_and_write() {
     let mut bench = with_area(|_| {});
     for (lba, blocks) in [(FIRST - 1, 1), (FIRST - 1, 2), (END - 1, 2), (END, 1), (END, 0), (u64::MAX, 1)] {
         for opcode in [0x88, 0x89] {
@@ -64,7 +64,7 @@ fn area_allows_only_read_and_compare_and_write() {
 }
 
 #[test]
-fn area_offset_is_independent_of_block_size() {
+fn metadata_offset_is_independent_of_block_size() {
     let mut bench = with_area(|config| config.medium.logical_block = 4096);
     let (_, step) = bench.begin(&cdb(0x88, FIRST / 8, 1), 0);
     assert!(matches!(step, Step::Media(MediaOp::Read { offset: Layout::METADATA_OFFSET, len: 4096 })));
@@ -72,7 +72,7 @@ fn area_offset_is_independent_of_block_size() {
 }
 
 #[test]
-fn overlapping_medium_has_no_area() {
+fn metadata_area_is_disabled_if_medium_would_overlap_it() {
     let mut bench = with_area(|config| config.medium.size = Layout::METADATA_OFFSET + 512);
     assert!(!ClaimSupport::decode(&good(page(&mut bench, ClaimSupport::PAGE))[4..]).unwrap().metadata_area);
     assert!(!bench.unit.is_metadata(Layout::METADATA_OFFSET));
@@ -106,7 +106,7 @@ fn content_id_change_fences_only_claim_keys() {
         bench.unit.set_content_id(content_id);
         for _ in 0..2 {
             assert_eq!(write_status(&mut bench), expected, "{key:x}");
-            // Neither a probe nor a repeated registration starts a new claim.
+            // Neither reading the VPD page nor registering the same key again starts a new claim.
             good(page(&mut bench, ClaimSupport::PAGE));
             register(&mut bench, key);
         }

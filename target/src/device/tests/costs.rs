@@ -57,8 +57,8 @@ fn costs(count: u16) -> Vec<(&'static str, u64)> {
 }
 
 #[test]
-fn cost_scales_with_registrants() {
-    // Compare the smallest count that all commands need with far more than any cluster has.
+fn command_cost_is_subquadratic_in_registrants() {
+    // 16 registrants are the fewest with which all commands work. 1024 are far more than any cluster has.
     let (few, many) = (costs(16), costs(1024));
     for ((name, few), (_, many)) in few.into_iter().zip(many) {
         if matches!(name, "READ" | "WRITE") {

@@ -62,7 +62,7 @@ fn erase_rejects_media_commands_with_progress() {
 }
 
 #[test]
-fn erase_rejects_late_reservation_change() {
+fn erase_rejects_register_that_was_awaiting_data() {
     let mut bench = Bench::new();
     let (register, step) = bench.begin(&[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], 24);
     assert!(matches!(step, Step::DataOut(24)));
@@ -77,7 +77,7 @@ fn erase_rejects_late_reservation_change() {
 }
 
 #[test]
-fn immed_completes_once_marker_is_durable() {
+fn immed_completes_once_erasing_marker_is_durable() {
     let mut bench = Bench::new();
     let mut cdb = BLOCK_ERASE;
     cdb[1] |= 0x80;
@@ -130,7 +130,7 @@ fn exit_failure_mode_is_persisted() {
 }
 
 #[test]
-fn unstarted_erase_changes_nothing() {
+fn erase_that_fails_to_start_changes_nothing() {
     let mut bench = Bench::new();
     let (task, erase) = begin(&mut bench, &BLOCK_ERASE);
     let (answered, completion) = bench.unit.erase_never_begun().unwrap();
@@ -146,7 +146,7 @@ fn unstarted_erase_changes_nothing() {
 }
 
 #[test]
-fn restart_fails_interrupted_erase() {
+fn interrupted_erase_is_reported_failed_after_restart() {
     let mut bench = Bench::new();
     let (_, erase) = begin(&mut bench, &BLOCK_ERASE);
     let mut restarted = Bench::with(|config| config.saved = Some(erase.before.clone()));

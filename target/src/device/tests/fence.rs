@@ -293,21 +293,21 @@ fn no_write_lands_after_fence() {
 }
 
 #[test]
-fn negative_control_leaks_without_drain() {
+fn negative_control_write_passes_fence_without_drain() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::NoDrain), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn negative_control_leaks_with_non_atomic_admission() {
+fn negative_control_write_passes_non_atomic_admission() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::CheckBeforeEntering), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn negative_control_leaks_if_only_holders_are_aborted() {
+fn negative_control_write_lands_if_only_holders_are_aborted() {
     let scenario =
         SCENARIOS.iter().find(|scenario| scenario.name == "PREEMPT AND ABORT of a registrant").unwrap();
     assert_ne!(faults(scenario, Variant::OnlyHolders), []);
@@ -325,7 +325,7 @@ fn fence_drains_writes_of_closed_sessions() {
 }
 
 #[test]
-fn fence_ignores_permitted_writes() {
+fn fence_does_not_wait_for_permitted_writes() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     unit.out(1, OutAction::Reserve, 5, 1, 0);
@@ -360,7 +360,7 @@ fn status_of(unit: &mut Stalling, nexus: u64, cdb: &[u8]) -> Status {
 const WRITE: [u8; 10] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 
 #[test]
-fn fence_applies_old_and_new_rules() {
+fn pending_fence_enforces_old_and_new_reservations() {
     let (mut unit, task) = half_fenced();
     for nexus in 1..=3 {
         assert_eq!(status_of(&mut unit, nexus, &WRITE), Status::ReservationConflict, "{nexus}");
@@ -407,7 +407,7 @@ fn failed_fence_restores_old_rules() {
 }
 
 #[test]
-fn noop_rewrites_record_after_failed_write() {
+fn noop_command_saves_record_after_failed_save() {
     let (mut unit, task) = half_fenced();
     unit.land(|_| true);
     recorded(&mut unit, task, Err(FenceFailure::Persist));
@@ -418,14 +418,14 @@ fn noop_rewrites_record_after_failed_write() {
 }
 
 #[test]
-fn premature_drain_repeats_fence() {
+fn fence_drains_again_if_write_is_still_in_flight() {
     let (mut unit, task) = half_fenced();
     let resumed = unit.bench.unit.fence_drained(task, Ok(())).remove(0);
     assert!(matches!(&resumed.step, Step::Fence(fence) if fence.drain.len() == 1), "{resumed:?}");
 }
 
 #[test]
-fn late_write_data_is_fenced() {
+fn write_awaiting_data_conflicts_with_new_reservation() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     let (write, step) = unit.bench.begin_as(1, &WRITE, 512);

@@ -48,7 +48,7 @@ fn partly_mapped_granule_counts_as_mapped() {
 }
 
 #[test]
-fn long_run_is_cut_at_granule() {
+fn oversized_extent_is_truncated_to_unmap_granularity() {
     let mut bench = Bench::with(|config| config.medium.size = 4 << 40);
     let parts = [(1 << 32, false), (1 << 32, true)];
     assert_eq!(descriptors(&mut bench, 0, &parts), [((1 << 32) - 2048, false)]);

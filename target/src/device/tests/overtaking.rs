@@ -170,7 +170,7 @@ fn fence_cancels_only_unstarted_io() {
 }
 
 #[test]
-fn owner_defends_during_fence() {
+fn holder_can_change_its_reservation_during_fence() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 0x11);
     unit.good(1, OutAction::Reserve, 5, 0x11, 0);
@@ -220,7 +220,7 @@ fn nexus_registered_during_preempt_is_drained() {
 
 /// Each new node has a write in flight and registers the preempted key.
 #[test]
-fn overtaking_is_limited_in_rounds() {
+fn fence_cannot_be_overtaken_indefinitely() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     for round in 1..FENCE_ROUNDS_OVERTAKEN_MAX {
         let node = u64::from(round) + 5;
@@ -239,7 +239,7 @@ fn overtaking_is_limited_in_rounds() {
 }
 
 #[test]
-fn victims_cannot_overtake_fence() {
+fn preempted_nexuses_cannot_overtake_fence() {
     let mut unit = Waiting::new(WRITE_EXCLUSIVE, false);
     // The holder tries to escape by changing its key, releasing the reservation and clearing.
     unit.waits(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 9);
@@ -250,7 +250,7 @@ fn victims_cannot_overtake_fence() {
     assert_eq!(
         answers[1..],
         [
-            (1, Status::Good), // it is a stranger now, and strangers may register
+            (1, Status::Good), // the node is unregistered now, and may register again
             (1, Status::ReservationConflict),
             (1, Status::ReservationConflict),
         ]
@@ -304,7 +304,7 @@ fn overtaking_keeps_order_of_two_fences() {
         [
             (2, Status::Good),
             (4, Status::Good),
-            (5, Status::ReservationConflict), // the first one took that key away
+            (5, Status::ReservationConflict), // the first fence removed that key
         ]
     );
     assert_eq!(unit.keys(), [1, 4, 5]);
@@ -321,7 +321,7 @@ fn fence_timeout_keeps_overtaking_changes() {
 }
 
 #[test]
-fn aborted_fence_unblocks_next() {
+fn aborted_fence_unblocks_queued_preempt() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     let second = unit.waits(1, OutAction::Preempt, 5, 1, 2);
     let aborted = unit.bench.unit.abort_task(NexusId(2), unit.fence);

@@ -301,7 +301,7 @@ fn state_is_rechecked_after_data_transfer() {
 /// Control: the comparison detects changes to both the medium and the LUN state.
 #[test]
 #[should_panic(expected = "changed something")]
-fn control_detects_side_effects() {
+fn negative_control_detects_side_effects() {
     let mut bench = bench(Operation::Write10, false);
     let before = everything(&bench);
     bench.medium[512] ^= 1;

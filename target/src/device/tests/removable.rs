@@ -35,7 +35,7 @@ fn eject_and_load_notify_other_nexuses() {
 }
 
 #[test]
-fn any_nexus_can_prevent_eject() {
+fn any_nexus_can_prevent_medium_removal() {
     let mut bench = removable();
     good(bench.run(&PREVENT));
     bench.nexus = NexusId(2);
@@ -48,7 +48,7 @@ fn any_nexus_can_prevent_eject() {
 }
 
 #[test]
-fn prevent_blocks_load() {
+fn removal_prevention_also_blocks_load() {
     let mut bench = removable();
     good(bench.run(&EJECT));
     bench.nexus = NexusId(2);
@@ -64,7 +64,7 @@ fn prevent_blocks_load() {
 }
 
 #[test]
-fn reset_clears_prevent() {
+fn reset_clears_removal_prevention() {
     for kind in [Reset::LogicalUnit, Reset::TargetWarm, Reset::TargetCold] {
         let mut bench = removable();
         good(bench.run(&PREVENT));
@@ -75,7 +75,7 @@ fn reset_clears_prevent() {
 }
 
 #[test]
-fn preempt_and_abort_clears_prevent() {
+fn preempt_and_abort_clears_removal_prevention() {
     for (service_action, removable_again) in [(4, false), (5, true)] {
         let mut bench = removable();
         good(bench.run_out(&[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &registration(1)));

@@ -85,7 +85,7 @@ fn read_blocks_ordered_task_until_sent() {
 }
 
 #[test]
-fn head_of_queue_overtakes_and_blocks() {
+fn head_of_queue_task_runs_at_once_and_blocks_others() {
     let mut bench = bench();
     let older = reading(&mut bench, 1, TaskAttribute::Ordered);
     let younger = dormant(&mut bench, 1, TaskAttribute::Simple);
@@ -144,7 +144,7 @@ fn dormant_task_is_counted_and_abortable() {
 }
 
 #[test]
-fn all_aborts_unblock_other_nexuses() {
+fn every_kind_of_abort_unblocks_other_nexuses() {
     let ways: [fn(&mut LogicalUnit) -> Aborted; 3] = [
         |unit| unit.abort_task_set(NexusId(1)),
         |unit| unit.detach(NexusId(1)),
@@ -165,7 +165,7 @@ fn all_aborts_unblock_other_nexuses() {
 }
 
 #[test]
-fn hung_aborted_read_blocks_nothing() {
+fn hung_aborted_read_does_not_block_other_tasks() {
     let mut bench = bench();
     reading(&mut bench, 1, TaskAttribute::Ordered);
     let other = dormant(&mut bench, 2, TaskAttribute::Simple);
@@ -277,7 +277,7 @@ fn lun_removal_ends_dormant_tasks() {
 }
 
 #[test]
-fn dormant_command_repeats_newer_attention() {
+fn all_dormant_commands_report_attention_raised_meanwhile() {
     let mut bench = bench();
     let older = reading(&mut bench, 2, TaskAttribute::Ordered);
     for _ in 0..3 {

@@ -127,7 +127,7 @@ fn abort_task_ignores_other_nexuses() {
 }
 
 #[test]
-fn second_abort_waits_without_second_status() {
+fn second_abort_waits_for_write_and_adds_no_status() {
     let mut bench = Bench::with(|config| config.task_aborted_status = true);
     bench.attach(2);
     let task = writing(&mut bench, 2);

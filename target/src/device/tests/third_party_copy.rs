@@ -269,7 +269,7 @@ fn only_overlapping_changes_revoke_token() {
 }
 
 #[test]
-fn write_in_flight_prevents_token() {
+fn write_in_flight_prevents_token_creation() {
     let mut bench = Bench::new();
     let (task, _) = bench.begin(&write_cdb(Form::Ten, 8, 2), 1024);
     let Step::Media(op) = bench.unit.data_out(task, vec![vec![1; 1024].into()]) else { panic!() };
@@ -340,7 +340,7 @@ fn copy_io_stays_in_task_set_until_done() {
 }
 
 #[test]
-fn all_aborts_stop_copy() {
+fn every_kind_of_abort_stops_copy() {
     type Abort = fn(&mut LogicalUnit, TaskId) -> Aborted;
     let all: [(&str, Abort, bool); 6] = [
         ("ABORT TASK", |unit, task| unit.abort_task(NexusId(1), task), false),

@@ -33,7 +33,7 @@ impl LostWrites {
 }
 
 impl LogicalUnit {
-    /// Writes that were acknowledged but not flushed may be gone.
+    /// Records that acknowledged but unflushed writes may have been lost.
     pub(crate) fn lose_unflushed_writes(&mut self) {
         self.lost.affected = self.attentions.initiators().map(|port| port.name.clone()).collect();
     }
@@ -64,7 +64,8 @@ impl LogicalUnit {
         None
     }
 
-    /// Records a successful write. An earlier failed flush says nothing about the loss of this one.
+    /// Records a successful write. If it is lost, the initiator must be notified again, even if an earlier
+    /// flush has failed.
     pub(super) fn note_write(&mut self, nexus: NexusId) {
         if let Some(attached) = self.nexuses.get(&nexus) {
             self.lost.notified.remove(&attached.nexus.initiator.name);

@@ -19,7 +19,7 @@ pub(super) const SUBCLUSTERS_PER_CLUSTER: u64 = 32;
 pub(super) enum Tail {
     /// Its first byte, as for `qemu-img check`.
     MayBeShort,
-    /// All that is read from it.
+    /// Every byte that a read of the disk can reach.
     Complete,
 }
 
@@ -75,7 +75,8 @@ fn stored(entry: &[u64], cluster_size: u64, in_disk: u64) -> Option<(u64, u64)> 
         [entry, ..] if entry & COMPRESSED != 0 => {
             let bits = 62 - (cluster_size.ilog2() - 8);
             let (offset, further) = (entry & ((1 << bits) - 1), (entry & (COMPRESSED - 1)) >> bits);
-            // The data ends somewhere in its last sector, and so may the file.
+            // Compressed data may end anywhere in its last sector, so require only the first byte of that
+            // sector.
             return Some((offset, (further * 512).saturating_sub(offset % 512) + 1));
         }
         [entry] if entry & READS_AS_ZERO == 0 => (entry & OFFSET, cluster_size),

@@ -15,7 +15,7 @@ pub(crate) struct AllocatedClusters {
 }
 
 impl AllocatedClusters {
-    /// Returns whether any of them was not in the set.
+    /// Adds `clusters`, and returns whether any was not yet in the set.
     pub(crate) fn insert(&mut self, clusters: Range<u64>) -> bool {
         let mut is_new = false;
         for cluster in clusters {
@@ -31,7 +31,7 @@ impl AllocatedClusters {
         is_new
     }
 
-    /// May also remove their neighbours.
+    /// Removes `clusters`, and possibly neighbouring clusters too.
     pub(crate) fn remove(&mut self, clusters: Range<u64>) {
         self.words.range_mut(clusters.start / 64..clusters.end.div_ceil(64)).for_each(|(_, word)| *word = 0);
     }

@@ -57,7 +57,8 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
         return Err(VDI.error(OpenErrorKind::NotWritable, "its header counts fewer blocks than are in use"));
     }
     let used_len = u64::from(le32(&header, 0x158)) + u64::from(allocated) * u64::from(block);
-    // QEMU refuses other block sizes, and a refused file must stay as it is.
+    // Report `used_len` only for a usual layout. QEMU refuses other block sizes, and a file that it refuses
+    // must not be truncated.
     let is_usual = block == 1 << 20 && used_len >= u64::from(le32(&header, 0x154)) + map.len() as u64;
     Ok(Layout {
         size: size.checked_next_multiple_of(512),

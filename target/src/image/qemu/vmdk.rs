@@ -77,7 +77,7 @@ impl Extent {
             |text: &str| text.parse::<u64>().ok().filter(|number| *number < 1 << 48).ok_or_else(invalid);
         let (sectors, kind) = match words[..] {
             ["RW", sectors, kind @ ("FLAT" | "VMFS" | "SPARSE")] => (number(sectors)?, kind),
-            // QEMU would skip such a line, and move the later extents.
+            // QEMU would skip such a line, which shifts the later extents to wrong offsets.
             [access @ ("RW" | "RDONLY" | "NOACCESS"), _, kind] => {
                 return Err(unsupported(format_args!("extents of type {access} {kind:?} are not supported")));
             }

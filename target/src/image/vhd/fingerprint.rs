@@ -16,7 +16,8 @@ use super::layout::{Layout, find_footer};
 use crate::image::chain::Backing;
 use crate::image::{BlockFile, Disk, Format, OpenError, OpenErrorKind};
 
-/// The partition table and the superblock of a first partition at 1 MiB.
+/// Bytes sampled at the start of the disk: enough for the partition table and the superblock of a partition
+/// at 1 MiB.
 const HEAD: u64 = (1 << 20) + (128 << 10);
 const SAMPLES: u64 = 64;
 const SAMPLE_LEN: u64 = 4096;

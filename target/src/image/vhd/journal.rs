@@ -81,7 +81,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// Whether they apply to the image that has this footer `copy`.
+    /// Whether these records apply to the image whose footer copy is `copy`.
     pub(super) fn belong_to(&self, copy: &Footer) -> bool {
         copy.tag() == Some(self.tag) && copy.stamp().is_none_or(|stamp| self.end <= stamp)
     }

@@ -75,7 +75,7 @@ pub(in crate::image) fn is_recoverable(
     Ok(changes.iter().all(|change| blocks.contains_key(&change.block)))
 }
 
-/// The tag of a process that was keeping a journal when it left the file.
+/// The journal tag left in the footer copy by a process that did not close the file.
 pub(in crate::image) fn stamp(file: &dyn BlockFile) -> Option<uuid::Uuid> {
     let copy = find_footer(file).ok()?.copy.ok()?;
     copy.stamp().and(copy.tag())

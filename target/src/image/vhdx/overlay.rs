@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_reads_avoid_changed_ranges() {
+    fn cached_read_misses_on_changed_ranges() {
         let mut buf = [9; 100];
         assert!(overlay().read_cached_at(&mut buf, 0).unwrap());
         assert!(!overlay().read_cached_at(&mut buf, 4090).unwrap());
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_pages_are_mapped_and_bounded() {
+    fn changed_pages_count_as_data_and_are_limited_in_number() {
         assert_eq!(overlay().next_data(45_000).unwrap(), Some(53_248..57_344));
         assert_eq!(overlay().next_data(58_000).unwrap(), None);
         let mut overlay = overlay();

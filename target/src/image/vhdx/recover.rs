@@ -90,7 +90,7 @@ pub(super) fn sidecar_for(file: &Arc<dyn BlockFile>, container: &Container) -> R
     Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps).stamped_at(STAMP_AT)
 }
 
-/// The session of a process that was keeping a sidecar when it left the file.
+/// The session ID stamped into `file` by a process that kept a sidecar and did not close the file.
 pub(in crate::image) fn stamp(file: &dyn BlockFile) -> Option<Uuid> {
     Some(remnant::read_stamp(file, STAMP_AT).ok()?.0).filter(|session| !session.is_nil())
 }
@@ -129,7 +129,7 @@ pub fn take_up(
     Ok(true)
 }
 
-/// Whether the session that was left open, if any, has its sidecar.
+/// Whether the file was closed cleanly, or the sidecar of its interrupted session is valid.
 pub(in crate::image) fn is_recoverable(
     file: &Arc<dyn BlockFile>,
     env: &dyn Environment,

@@ -210,7 +210,7 @@ fn cached_read_needs_cached_bat_page() {
 }
 
 #[test]
-fn partial_block_maps_uniform_ranges() {
+fn partial_block_maps_only_ranges_stored_in_one_file() {
     let parent = created(&options(4 * MIB, MIB));
     let disk = open(&parent);
     write(&*disk, 0, &[1; 4096]);
@@ -247,7 +247,7 @@ fn truncated_file_is_refused() {
 }
 
 #[test]
-fn last_block_may_end_with_the_disk() {
+fn last_block_may_omit_bytes_past_disk_end() {
     let file = created(&options(5 * MIB, 4 * MIB));
     let disk = open(&file);
     write(&*disk, 4 * MIB, &vec![7; 1 << 20]);
@@ -262,7 +262,7 @@ fn last_block_may_end_with_the_disk() {
 }
 
 #[test]
-fn invalid_create_options_are_named() {
+fn create_error_names_the_invalid_option() {
     let base = options(MIB, MIB);
     for (option, wanted) in [
         ("size", CreateOptions { size: 0, ..base }),

@@ -257,7 +257,7 @@ fn overlapping_blocks_reject_writes() {
     disk.close().expect("nothing that was written can be lost");
 }
 
-/// A new block would take the place that the entry points at.
+/// The entry points past the end of the file, where it would overlap a block that is allocated later.
 #[test]
 fn dangling_entry_is_refused() {
     // 512 entries in a page: block 600 is in the second page, 5 in the first.
