@@ -94,13 +94,13 @@ pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 /// this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 
-/// How long a change waits for storage that it only has to look at. Enough for a disk to spin up.
+/// How long an administrative change waits for storage that it only inspects. Enough for a disk to spin up.
 pub(crate) const OTHER_STORAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The number of busy I/O threads in the process above which a LUN gets only its guaranteed threads.
 pub const SHARED_THREADS: usize = 256;
 
-/// I/O threads guaranteed to each LUN, unless its device has 96.
+/// I/O threads guaranteed to each LUN, unless its device has reached the hard maximum of 96.
 pub const UNIT_THREADS: usize = 2;
 
 /// Two limits on the busy I/O threads of one device: the number above which a LUN gets only its guaranteed
@@ -117,8 +117,8 @@ pub(crate) const TASKS_NEEDED: u64 = 256;
 /// Default memory budget for data in flight, over all sessions.
 pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
 
-/// Smallest memory budget. The eighth that is kept from deep queues must hold one command of
-/// [`TRANSFER_LEN_MAX`].
+/// Smallest memory budget. An eighth of the budget is reserved for each session's first request to a LUN, and
+/// must hold one command of [`TRANSFER_LEN_MAX`].
 pub const MEMORY_BUDGET_MIN: u64 = 256 << 20;
 
 /// Concurrent WRITE SAME commands of more than 1 MiB per medium. They use no buffer memory, so nothing else
@@ -270,7 +270,8 @@ pub const AUDIT_FILE_LEN_MAX: u64 = 8 << 20;
 /// The highest MaxConnections that can be configured.
 pub(crate) const CONNECTIONS_PER_SESSION_MAX: u16 = 64;
 
-/// Initiator ports that the status lists as used from two addresses. Peers choose the ports.
+/// Maximum number of initiator ports that the status lists as used from two addresses. A bound is needed
+/// because peers choose their port names.
 pub(crate) const DUPLICATE_INITIATORS_MAX: usize = 64;
 
 /// Names of removed targets that the running server remembers, so that logins get "target removed" instead of
@@ -352,7 +353,8 @@ pub const LOGOUT_SECONDS: u16 = 2;
 /// reconnects.
 pub const EVENTS_KEPT_MAX: usize = 2048;
 
-/// I_T nexuses without a session whose disks are remembered, and the LUNs of all of them together.
+/// Limits of the record of known disks: the number of I_T nexuses without a session, and their total number
+/// of LUNs.
 pub(crate) const KNOWN_NEXUSES_MAX: usize = 4096;
 pub(crate) const KNOWN_DISKS_MAX: usize = 1 << 18;
 

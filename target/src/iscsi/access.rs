@@ -13,7 +13,8 @@ use lunkeep_common::name::IscsiName;
 use super::config::LunMap;
 use super::sources::{Network, Sources};
 
-/// The access rules of a target. `A` is the authentication, which the settings and the login each have a type for.
+/// The access rules of a target. `A` is the authentication type, which differs between the settings and the
+/// login code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rules<A> {
     pub(crate) sources: Sources,
@@ -34,14 +35,14 @@ pub(crate) struct Selector {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry<A> {
     pub(crate) grant: Grant,
-    /// Replaces the target's.
+    /// If set, overrides the target's authentication.
     pub(crate) authentication: Option<A>,
 }
 
 /// The LUNs that a session sees and may write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
-    /// `None`: all, under their own numbers.
+    /// The LUN map. `None` grants all LUNs under their own numbers.
     pub(crate) luns: Option<LunMap>,
     pub(crate) read_only: ReadOnly,
 }
@@ -49,7 +50,7 @@ pub(crate) struct Grant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReadOnly {
     All,
-    /// By the numbers that the initiator sees.
+    /// Only these LUNs, by the numbers that the initiator sees.
     Luns(BTreeSet<u16>),
 }
 
@@ -81,7 +82,7 @@ impl Grant {
         map.iter().filter_map(|(seen, own)| Some((*seen, luns.get(own)?.clone()))).collect()
     }
 
-    /// The same, without any LUN that is added to `luns` later.
+    /// This grant, restricted to the present `luns`, so that it does not cover LUNs added later.
     pub(crate) fn limited_to<T>(&self, luns: &BTreeMap<u16, T>) -> Self {
         let present = luns.keys().map(|own| (*own, *own)).collect();
         Self { luns: Some(self.view(&present)), read_only: self.read_only.clone() }
@@ -93,14 +94,15 @@ impl ReadOnly {
 }
 
 impl Selector {
-    /// How one without a name is shown.
+    /// How a selector without an initiator name is displayed.
     pub(crate) const ANY_NAME: &str = "any initiator";
 
     pub(crate) const fn named(name: IscsiName) -> Self {
         Self { name: Some(name), from: BTreeSet::new() }
     }
 
-    /// How well a login matches, if it does: a name counts for more than any address.
+    /// How specifically this selector matches a login, or `None` if it does not. A name match outranks any
+    /// address match.
     fn rank(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(bool, Option<u8>)> {
         let prefix = self.from.iter().filter_map(|network| network.prefix_matching(peer)).max();
         let has_name = self.name.as_ref().is_none_or(|name| name == initiator);

@@ -90,7 +90,8 @@ impl ConnectionDirectory {
     }
 }
 
-/// A portal of another gateway. A wildcard address would lead an initiator to its own host.
+/// The address to report for another gateway's portal. Wildcard addresses are omitted, since an initiator
+/// would connect to its own host.
 fn remote_address(group: PortalGroupTag, portal: &str) -> Option<TargetAddress> {
     let address = TargetAddress { portal_group: Some(group), ..portal.parse().ok()? };
     (!address.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())).then_some(address)

@@ -21,7 +21,7 @@ use crate::store::known_disks::Disks;
 /// How long a login or a shutdown waits for the record, whose file system may hang.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Requests that a hung saver can accumulate.
+/// Maximum number of save requests that queue up for a hung saver thread.
 const REQUESTS_MAX: usize = 4096;
 
 pub(super) fn disk_of(unit: &Unit) -> u64 {
@@ -36,13 +36,14 @@ pub(super) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String 
     format!("{initiator} {target}")
 }
 
-/// The key for all sessions of an initiator with a target. libiscsi, and so QEMU, reconnects with a new ISID.
+/// The key shared by all sessions between an initiator and a target. It omits the ISID, because libiscsi, and
+/// so QEMU, reconnects with a new one.
 pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
     format!("{} {}", initiator.name, target.name)
 }
 
-/// The entries of `known` that change, and the new ones, when another gateway reports the disks that some
-/// initiators have last used in `target`.
+/// Merges `news` from another gateway, the disks that each initiator last used in `target`, with the entries
+/// of `known`. Returns only the updated and new entries.
 pub(crate) fn learn(
     known: impl Iterator<Item = (String, Disks)>,
     target: &IscsiName,
@@ -111,7 +112,7 @@ pub(crate) struct SaveRequest(mpsc::Sender<()>);
 
 impl SaveRequest {
     pub(crate) fn done(self) {
-        // It fails if another saver was faster.
+        // Sending fails if another saver has already completed the request.
         let _ = self.0.try_send(());
     }
 }
@@ -128,7 +129,8 @@ impl Savers {
         requests
     }
 
-    /// Waits until one copy is current. A login does that, so that a kill cannot lose an initiator that has written.
+    /// Waits until one saver has stored the known disks. A login calls this, so that an initiator that has
+    /// written is still known after the server is killed.
     pub(crate) async fn save_one(&self) {
         let _ = timeout(SAVE_TIMEOUT, self.request().recv()).await;
     }
@@ -148,8 +150,8 @@ impl Savers {
     }
 }
 
-/// Counts a session's completed scans. Its I/O waits until they are saved, so that a kill cannot bring back the
-/// record of a disk that the initiator has left.
+/// Counts a session's completed LUN scans. The session's I/O waits until they are saved. Otherwise, after a
+/// kill, the record would still name a disk that the initiator no longer uses.
 #[derive(Debug)]
 pub(super) struct Scans {
     savers: Arc<Savers>,

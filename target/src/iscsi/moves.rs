@@ -30,7 +30,7 @@ pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: 
         loop {
             match locate(&session.view.now().units, port.portal_group, route) {
                 Location::Here => (split_since, reported) = (None, false),
-                // An idle session can wait: the LUN may come back here.
+                // Keep an idle session while no owner is known: the LUN may return to this gateway.
                 Location::Unknown if !is_waiting => split_since = None,
                 Location::At(_) | Location::Unknown => {
                     tracing::info!(initiator = %session.initiator, "dropping a single-path session whose LUNs have moved");

@@ -76,7 +76,7 @@ pub(crate) struct SessionHandle {
     pub(crate) origin: Origin,
     /// Number of logins that are about to join the session.
     pub(super) joining: AtomicUsize,
-    /// The target has asked it to log out.
+    /// Whether the target has asked the initiator to log out.
     pub(crate) is_evicted: AtomicBool,
     /// Whether the initiator has logged out without a request from the target.
     pub(super) has_left: AtomicBool,

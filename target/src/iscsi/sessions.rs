@@ -76,7 +76,8 @@ impl Sessions {
         using
     }
 
-    /// See [`learn`]. It applies to later logins.
+    /// Records the disks that initiators have used through another gateway; see [`learn`]. Only later logins
+    /// are affected.
     pub(crate) fn learn(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
         if !news.is_empty() {
             let absent = &mut self.tables().absent;
@@ -142,7 +143,8 @@ impl Sessions {
         let node = node_name_of(&session.initiator, target);
         let mut disks = tables.absent.take(&node);
         let may_return = !session.has_left.load(Ordering::Relaxed);
-        // Test suites replace tgtd's files all the time, scan in one session, and do their I/O in the next.
+        // Under `tgtd`, update the record after a logout too: test suites often replace a LUN's file, scan it
+        // in one session, and do their I/O in the next.
         let is_tgtd = || seen.units.values().any(|unit| unit.config.reservations.store.medium().is_some());
         if may_return || !disks.is_empty() && is_tgtd() {
             seen.add_to(&mut disks);

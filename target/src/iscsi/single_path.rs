@@ -65,7 +65,7 @@ pub(super) enum Location {
     At(TargetAddress),
     /// No owner is known, as during a takeover.
     Unknown,
-    /// No redirection would reach all of them.
+    /// The LUNs have different owners, so no redirection would reach all of them.
     Split,
 }
 
@@ -79,7 +79,8 @@ fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
     }
 }
 
-/// If no LUN is here, the first one's owner is chosen: the others follow once no initiator uses their owners.
+/// Finds where a session's LUNs can be used. If this gateway owns none, the first known owner is chosen. The
+/// other LUNs move there once no initiator uses their current owners.
 pub(super) fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
     let all: Vec<_> = units.values().map(|unit| locate_unit(unit, own, route)).collect();
     if all.contains(&Location::Here) || all.is_empty() {
@@ -115,7 +116,7 @@ pub(super) fn admit(units: &LunView, own: PortalGroupTag, route: Route) -> Resul
     }
 }
 
-/// The part of a session that follows its LUNs.
+/// The state of a single-path session, which follows its LUNs between gateways.
 #[derive(Debug, Default)]
 pub(super) struct Follower {
     pub(super) answers_busy: AtomicBool,
@@ -123,7 +124,8 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Replaces the answer of a port that does not own the LUN. The caller may hold the unit's lock.
+    /// While `answers_busy` is set, turns the NOT READY of a port that does not own the LUN into BUSY. The
+    /// caller may hold the unit's lock.
     pub(super) fn filter(&self, completion: Completion) -> Completion {
         const NOT_OWNER: [Asc; 3] = [
             Asc::ASYMMETRIC_ACCESS_STATE_TRANSITION,

@@ -23,11 +23,11 @@ pub(crate) struct Target {
     pub(crate) units: LunView,
 }
 
-/// The terms of a target's logins.
+/// The access rules and login keys of a target.
 #[derive(Clone, Debug)]
 pub(crate) struct LoginPolicy {
     pub(crate) access: Rules<Authentication>,
-    /// `None`: the server's.
+    /// The login keys to offer; `None` uses the server's.
     pub(crate) offer: Option<ValidOffer>,
 }
 

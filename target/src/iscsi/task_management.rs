@@ -54,7 +54,8 @@ pub(super) fn start(
         };
         let closing = sessions_to_close(&shared, &session, function, response);
         {
-            // Under the lock, so that the initiator cannot go on in a session that is about to close.
+            // Respond and cancel under one lock, so that the initiator cannot continue in a session that is
+            // about to close.
             let mut state = session.lock();
             state.task_management_done(cid, itt, response);
             closing.iter().for_each(|other| other.cancel.cancel());

@@ -35,7 +35,8 @@ pub(crate) struct Topology {
     /// Non-persistent reservations are not stored, yet must survive removing and re-adding a LUN. Each unit
     /// has state on the host, which bounds their number.
     retired: BTreeMap<Vec<u8>, Arc<Unit>>,
-    /// The initiators that may have lost writes on such a unit. Their flushes fail if it is added again.
+    /// For each unit that is no longer exported, the initiators that may have lost writes on it. Their
+    /// flushes fail if the unit is added again.
     lost_writes: BTreeMap<Vec<u8>, HashSet<IscsiName>>,
     /// The portal groups of the server.
     groups: Vec<PortalGroupTag>,
@@ -252,8 +253,8 @@ impl Topology {
         last
     }
 
-    /// Records that the retired unit with this designator could not be flushed. That affects the initiators that
-    /// it remembers, and those that are `logged_in`.
+    /// Records that the retired unit with this designator could not be flushed. The initiators that the unit
+    /// remembers, and those that are `logged_in`, may have lost writes.
     pub(crate) fn lose_writes(&mut self, naa: &[u8], logged_in: impl Iterator<Item = IscsiName>) {
         let affected = self.lost_writes.entry(naa.into()).or_default();
         affected.extend(logged_in);

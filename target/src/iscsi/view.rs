@@ -26,7 +26,7 @@ pub(crate) struct ViewState {
     /// The disks that an earlier session of this nexus knew, and that this session did not find under the
     /// same LUN numbers.
     former: Disks,
-    /// The progress in attaching the present disks under those numbers.
+    /// The initiator's progress in scanning each LUN whose number is in `former`.
     scans: BTreeMap<u16, Scan>,
     /// The disks that were removed during this session.
     removed: Disks,
@@ -63,7 +63,7 @@ impl ViewState {
         self.removed.clone().into_iter().chain(present).chain(self.former.clone()).collect()
     }
 
-    /// The disks that it need not scan first.
+    /// The disks that the initiator may use without scanning them first.
     pub(super) fn usable_disks(&self) -> Disks {
         let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
         present.filter(|(number, disk)| self.former.get(number).is_none_or(|former| former == disk)).collect()

@@ -34,7 +34,7 @@ pub(crate) struct Audit {
 struct Backlog {
     entries: VecDeque<Entry>,
     dropped: u64,
-    /// Since when the writer has had entries. `None` while it is not running.
+    /// When the current backlog began. `None` while the writer is not running.
     since: Option<Instant>,
     /// A channel that closes when the last entry is written, and the deadline for that.
     last: Option<(watch::Receiver<()>, Instant)>,

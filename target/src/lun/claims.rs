@@ -23,7 +23,7 @@ pub(crate) fn load(
 ) -> Option<Arc<dyn Disk>> {
     let content_id = store.map_or(Ok(0), ClaimStore::content_id).or_else(|error| {
         tracing::warn!(lun, %error, "the content identifier is lost; claims that are held will end");
-        // A file that is only unreadable, or newer, is left alone.
+        // Overwrite only a damaged file, not one that is unreadable or from a newer version.
         renew_content_id(store.filter(|_| matches!(error, StoreError::Damaged { .. })))
             .or_else(|_| renew_content_id(None))
     });

@@ -38,7 +38,7 @@ pub(crate) enum Io {
     /// Anything that changes data, UNMAP included.
     Write,
     Flush,
-    /// Stores a reservation change. This and the next are observed, but never counted as in flight.
+    /// Stores a reservation change. `Record` and `Claim` are observed, but never counted as in flight.
     Record,
     /// Writes the metadata area.
     Claim,
@@ -233,7 +233,7 @@ impl Health {
     /// Counts a request as in flight.
     ///
     /// # Errors
-    /// Admits a request, or returns the error to fail it with. Do not pass that error to
+    /// Fails if this kind of request is blocked. Do not pass that error to
     /// [`observe`](Self::observe).
     pub(crate) fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
         if !self.allows(io) {

@@ -57,7 +57,7 @@ impl RecordKeeper {
         match self.config.store.load() {
             Ok((record, ticket)) => {
                 *self.stored() = (ticket, record.clone());
-                // Its last change may be unfinished, and no earlier record is known.
+                // Other gateways may not enforce this version yet, but there is no earlier record to show.
                 self.reports.show_until(ticket, Arc::new(record.clone()));
                 Ok(record)
             }

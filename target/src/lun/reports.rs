@@ -29,11 +29,11 @@ pub(crate) struct Reports {
     pending: Mutex<Pending>,
 }
 
-/// What waits until all gateways enforce a version of the record, oldest first.
+/// The reports that are held back until all gateways enforce their version of the record, oldest first.
 #[derive(Debug, Default)]
 struct Pending {
     events: VecDeque<(SwapTicket, ReservationEvent)>,
-    /// The record to show until then.
+    /// For each pending version, the earlier record that the status shows meanwhile.
     records: VecDeque<(SwapTicket, Arc<Record>)>,
     is_polling: bool,
 }
@@ -53,7 +53,7 @@ impl Reports {
         self.store.enforced().map_or(u64::MAX, |version| version.0)
     }
 
-    /// Reports and removes what all gateways enforce by now, and returns the rest.
+    /// Reports and removes the changes that all gateways now enforce, and returns those still pending.
     fn pending(&self) -> MutexGuard<'_, Pending> {
         let enforced = self.enforced();
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
@@ -69,7 +69,7 @@ impl Reports {
             return;
         }
         let records = &mut self.pending().records;
-        // At the limit, the last record stays for longer.
+        // If the queue is full, keep showing its last record until `version` is enforced.
         let last = if records.len() == PENDING_MAX { records.pop_back() } else { None };
         records.push_back((version, last.map_or(record, |(_, last)| last)));
     }

@@ -16,7 +16,7 @@ const SERIAL_MIN: u32 = 4;
 pub(super) struct Readiness {
     pub(super) is_readable: AtomicBool,
     pub(super) is_writable: AtomicBool,
-    /// The peer has closed its side, for which no further event comes.
+    /// The peer has closed its side. This is remembered because no further event will report it.
     pub(super) is_closed: AtomicBool,
     pub(super) waker: AtomicWaker,
 }

@@ -50,7 +50,7 @@ async fn eventually_makes(reactor: &Reactor, storage: u64) -> bool {
 }
 
 #[tokio::test]
-async fn hung_call_stops_only_its_storage() {
+async fn hung_call_does_not_affect_other_storage() {
     let reactor = Reactor::start(Handle::current()).unwrap();
     let (release, released) = mpsc::channel::<()>();
     assert!(makes(&reactor, 1, move || assert!(released.recv().is_err())).await);

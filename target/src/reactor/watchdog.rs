@@ -34,12 +34,12 @@ enum Standby {
 }
 
 struct State {
-    /// The loop and the storage of the leader's call, during that call.
+    /// While the leader makes a call: the parked event loop, and the call's storage ID.
     slot: Option<(Box<EventLoop>, u64)>,
     /// Changes with every call and takeover.
     sequence: u64,
     standby: Standby,
-    /// The storage of each call whose thread has lost the loop.
+    /// The storage ID of each call that is still running after the standby took over the loop.
     hung: Vec<u64>,
     has_ended: bool,
 }

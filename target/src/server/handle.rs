@@ -309,7 +309,8 @@ impl ServerHandle {
                 let Some(port) = &session.target else { continue };
                 let nexus = topology.nexus(&session.initiator, port);
                 if let Ok(target) = topology.target(target) {
-                    // A revoked session must not get the next LUN with this number.
+                    // Update the grant, so that a session whose access was revoked does not see the next LUN
+                    // added under this number.
                     settings::readmit(session, target);
                     session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
                 }

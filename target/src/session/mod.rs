@@ -158,7 +158,7 @@ pub struct Session {
     advertised_max_cmd_sn: CmdSn,
     /// Commands that arrived ahead of a hole in the CmdSN sequence.
     held: FxHashMap<CmdSn, (Cid, Bhs, InitiatorPdu, Admission)>,
-    /// Their unsolicited data.
+    /// The unsolicited data of the commands in `held`.
     early_data: FxHashMap<InitiatorTaskTag, Vec<(DataOut, Bytes)>>,
     connections: Vec<Connection>,
     /// Boxed, because tasks are large and move between maps.
@@ -525,7 +525,8 @@ impl Session {
         self.connection(cid).is_some_and(|connection| connection.leaving.is_some() || connection.finished)
     }
 
-    /// The command window of the queue depth. A server's memory budget may hold MaxCmdSN back further.
+    /// The command window as limited by the queue depth alone. A server's memory budget may hold MaxCmdSN
+    /// back further.
     #[must_use]
     pub fn window(&self) -> &CommandWindow {
         &self.window
@@ -684,7 +685,7 @@ impl Session {
         if self.solicited_bytes < max {
             return tasks.next().map(|_| 0);
         }
-        // A server's memory budget bounds these commands.
+        // Cap the excess over the quota only if no server-wide memory budget bounds it.
         if self.memory.is_none() && self.solicited_bytes >= max + max / 2 {
             return None;
         }

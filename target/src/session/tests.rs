@@ -523,7 +523,7 @@ fn unknown_transfer_tag_is_rejected() {
 }
 
 #[test]
-fn session_level_functions_complete_immediately() {
+fn session_level_tmfs_complete_immediately() {
     use TaskManagementFunction as F;
     use TaskManagementResult as R;
     for (function, expected) in [

@@ -21,14 +21,15 @@ use super::{Session, SessionKind};
 /// Commands that keep the window closed for this long count as hung.
 const HUNG_AFTER: Duration = Duration::from_secs(2);
 
-/// Slots that open beside hung commands.
+/// Extra slots that open when hung commands have closed the window.
 const SPARE_SLOTS: u32 = 16;
 
 /// Slots that open without reserved memory in a session with one LUN. They are few, because the initiator may
 /// fill them with more writes.
 const RESERVATION_SLOTS: u32 = 2;
 
-/// Window updates after which the promise is renewed, so that it follows the number of sessions.
+/// Number of window updates after which the budget's promise of memory is renewed, so that it adapts to the
+/// number of sessions.
 const RENEW_AFTER: u32 = 64;
 
 /// Commands that do not need the LUN's storage.
@@ -41,13 +42,14 @@ const WITHOUT_STORAGE: OpcodeSet = OpcodeSet::of(&[
 
 #[derive(Debug)]
 pub(super) struct FlowControl {
-    /// At most that of the [`CommandWindow`], which counts only the queue depth.
+    /// The effective MaxCmdSN. It never exceeds that of the [`CommandWindow`], which counts only the queue
+    /// depth.
     max_cmd_sn: CmdSn,
     /// The window's ExpCmdSN and MaxCmdSN at the last update.
     updated_for: (CmdSn, CmdSn),
     /// Slots for which the budget has promised memory.
     promised: u32,
-    /// Updates and unsolicited bytes since then.
+    /// Window updates and unsolicited bytes since the promise was last renewed.
     updates: u32,
     received: u64,
     closed_since: Option<Instant>,
@@ -73,8 +75,9 @@ impl FlowControl {
         }
     }
 
-    /// Records a command with `bytes` of immediate data. Returns false if it would take a spare slot from the
-    /// session's other LUNs. With one LUN, waiting is better: QEMU fails a command after seven refusals.
+    /// Records a command with `bytes` of immediate data. Returns false if it is for a hung LUN and would take
+    /// a spare slot from the session's other LUNs. A session with one LUN is never refused, because QEMU
+    /// fails a command after seven refusals.
     pub(super) fn admits(&mut self, command: &ScsiCommand, bytes: usize) -> bool {
         self.received +=
             if command.is_final { bytes as u64 } else { command.expected_data_transfer_length.into() };

@@ -166,7 +166,7 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
         return None;
     }
     let mapping = match disk.cached_mapping(piece.block)?.ok()? {
-        // Bits are cleared only when a block gets a new slot, which the pin prevents.
+        // The sector bitmap is cleared only when a block gets a new slot, and a pinned block keeps its slot.
         Mapping::Partial(place) => match disk.cached_runs(piece.block, disk.sectors_of(piece))?[..] {
             [(_, true)] => Mapping::At(place),
             [(_, false)] => Mapping::Parent,

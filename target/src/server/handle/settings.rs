@@ -98,7 +98,7 @@ impl ServerHandle {
     }
 }
 
-/// Sessions that a target no longer admits on their terms.
+/// Sessions that a target's new settings would refuse, or admit with different access.
 pub(crate) struct Excluded(Vec<Arc<SessionHandle>>);
 
 impl Excluded {

@@ -40,7 +40,7 @@ fn begun_after(function: TaskManagementFunction, result: TaskManagementResult) -
 }
 
 #[test]
-fn function_aborts_commands_it_overtook() {
+fn tmf_aborts_earlier_commands_that_arrive_late() {
     use TaskManagementFunction as F;
     for (function, expected) in [
         (F::AbortTaskSet, vec![3]),
@@ -60,7 +60,7 @@ fn function_aborts_commands_it_overtook() {
 }
 
 #[test]
-fn failed_function_aborts_nothing() {
+fn failed_tmf_aborts_no_commands() {
     let refused = TaskManagementResult::LunDoesNotExist;
     let (_, begun) = begun_after(TaskManagementFunction::LogicalUnitReset, refused);
     assert_eq!(begun, [1, 2, 3]);

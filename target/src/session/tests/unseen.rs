@@ -18,7 +18,7 @@ fn tell(peer: &mut Peer, task: TaskHandle, asc: Asc) {
 }
 
 #[test]
-fn commands_before_attention_are_flagged() {
+fn commands_sent_before_unit_attention_are_flagged() {
     let mut peer = Peer::normal();
     let (first, seen) = known(&mut peer, 1, 1, 100);
     assert_eq!(seen, [true]);

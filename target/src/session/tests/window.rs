@@ -55,7 +55,7 @@ fn rejected_header_does_not_block_window() {
 }
 
 #[test]
-fn replacement_command_runs_once() {
+fn retry_of_rejected_command_runs_once() {
     let mut peer = Peer::normal();
     let right = peer.command(1, 0);
     let mut wrong = right.to_bhs();
@@ -75,7 +75,7 @@ fn replacement_command_runs_once() {
 }
 
 #[test]
-fn replacement_commands_take_window_slots() {
+fn retries_of_rejected_commands_take_window_slots() {
     let mut peer = Peer::normal();
     let mut tasks = Vec::new();
     for itt in 0..100 {
@@ -97,7 +97,7 @@ fn replacement_commands_take_window_slots() {
 }
 
 #[test]
-fn replacement_command_keeps_cmd_sn_order() {
+fn retry_of_rejected_command_keeps_cmd_sn_order() {
     let mut peer = Peer::normal();
     let (first, second) = (peer.command(1, 0), peer.command(2, 0));
     let mut wrong = second.to_bhs();
