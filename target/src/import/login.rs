@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// By their keys in `[target.login]`.
+/// The converted login keys, by their names in `[target.login]`.
 pub(super) type LoginKeys = BTreeMap<&'static str, Offer>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,8 @@ const KEYS: [(&str, &str, Parse); 12] = [
     ("DefaultTime2Retain", "default_time2retain", number),
 ];
 
-/// Keys that only allow an initiator something, or limit what the target sends. Every initiator works without them.
+/// Keys that only permit optional initiator behaviour, or limit what the target sends. Every initiator works
+/// without them.
 const OPTIONAL: [&str; 7] = [
     "MaxXmitDataSegmentLength",
     "DataPDUInOrder",

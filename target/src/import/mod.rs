@@ -20,7 +20,7 @@ use lunkeep_common::config::encoding;
 use self::setup::Setup;
 use crate::limits::IMPORT_LEN_MAX;
 
-/// What to import, apart from the file.
+/// The options of an import, other than the input file.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     /// The names of the targets; empty: all.
@@ -61,7 +61,8 @@ impl Report {
     }
 }
 
-/// An option of a target is read once for each of its LUNs. The search is bounded, as a file may have many errors.
+/// Appends `text` unless it repeats a recent entry. Repeats occur because a target's options are read once
+/// per LUN. Only recent entries are searched, since a file may have many errors.
 fn add(list: &mut Vec<String>, text: String) {
     if !list.iter().rev().take(64).any(|other| *other == text) {
         list.push(text);

@@ -16,7 +16,7 @@ use crate::settings::spec::Serial;
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Setup {
-    /// With their portal group tags. Empty: the default portals.
+    /// The portals and their portal group tags. If empty, the default portals are used.
     pub(super) portals: BTreeMap<SocketAddr, u16>,
     pub(super) discovery: Chap,
     /// `ceph_conf` and `ceph_id`.
@@ -28,7 +28,7 @@ pub(super) struct Setup {
 pub(super) struct Target {
     pub(super) name: String,
     pub(super) alias: Option<String>,
-    /// Empty: all.
+    /// The portal groups that serve the target; empty means all.
     pub(super) groups: BTreeSet<u16>,
     pub(super) luns: BTreeMap<u16, LunSettings>,
     pub(super) chap: Chap,
@@ -116,7 +116,7 @@ impl ImageKey {
 }
 
 impl Setup {
-    /// Refuses one image with two identities, and two images with one.
+    /// Reports an image that is served under two identities, and two images that share an identity.
     pub(super) fn check(&self, report: &mut Report) {
         let (mut images, mut identifiers) = (BTreeMap::new(), BTreeMap::new());
         for target in &self.targets {

@@ -60,7 +60,8 @@ pub(super) fn render(setup: &Setup, folder: &Path, name: &str) -> (String, BTree
     let mut writer = Writer { name, secrets: BTreeMap::new(), images: BTreeMap::new() };
     let mut root = DocumentMut::new();
     // Set a state directory, since block devices and targets without a LUN cannot keep their state beside an
-    // image. Nothing leads from a device to its state, so that path must not change when the file is moved.
+    // image. A device has no pointer to its state, so with devices the path is absolute, and stays valid if
+    // the configuration file is moved.
     let mut luns = setup.targets.iter().flat_map(|target| target.luns.values());
     let has_device = luns.any(|lun| matches!(look_at(&lun.path), Ok(Found::Device)));
     let state = PathBuf::from(format!("{name}.state"));

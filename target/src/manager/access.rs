@@ -107,14 +107,16 @@ impl Manager {
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.access(target.as_ref())?;
         let (new, notes) = match self.changed(&old, target.as_ref(), &request) {
-            // After a revocation that has failed, "there is no entry" would read as its success.
+            // If an earlier revocation has not reached every gateway, report that instead. "There is no
+            // entry" would suggest that it had succeeded.
             Err(refusal) if !request.remove_initiators.is_empty() || !request.remove_chap.is_empty() => {
                 drop(under_way);
                 return self.await_group().await.and(Err(refusal));
             }
             changed => changed?,
         };
-        // A revocation must not wait for this lock, which others hold across disk I/O.
+        // Take the `users` lock only to add secrets. Other changes hold it across disk I/O, and a revocation
+        // must not wait for them.
         let adds_secrets = !request.set_chap.is_empty()
             || request.mutual_chap.is_some()
             || request.set_initiators.iter().any(|entry| !entry.chap.is_empty());
@@ -229,7 +231,7 @@ impl Manager {
         Ok(TargetLogin { target: Some(name.to_string()), login: login.map_err(Refusal::failed)? })
     }
 
-    /// Sessions keep what they have negotiated.
+    /// Changes a target's login keys. Existing sessions keep the values that they negotiated.
     pub(crate) async fn change_login(self: Arc<Self>, request: TargetLogin) -> Result<TargetLogin, Refusal> {
         let name = self.target(request.target.as_deref())?;
         let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;

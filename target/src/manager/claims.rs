@@ -98,7 +98,7 @@ impl Claims {
 pub(crate) fn bind_content(lun: &PreparedLun) {
     let image = lun.image().clone();
     image.file.iter().for_each(|file| file.acknowledge_changes());
-    // The next start does not serve a medium that was inserted.
+    // Do not record an inserted medium: the next start serves the LUN's original image.
     let file =
         image.file.filter(|_| image.spec.path == lun.path).and_then(|file| file.descriptor().upgrade());
     lun.folder.bind_content(file.and_then(|file| file.metadata().ok()).map(|found| ImageId::of(&found)));

@@ -29,7 +29,7 @@ pub struct Configuration {
     pub(crate) file: Option<PathBuf>,
     /// The group that its shared part comes from.
     pub(crate) group: Option<Arc<Group>>,
-    /// Reads it again.
+    /// Rereads the configuration.
     pub(crate) read: Reader,
     /// The name for an unnamed target: flags serve one target, whose name may come from the stored state.
     kept: Option<IscsiName>,

@@ -48,7 +48,7 @@ impl Manager {
         detach::check(&named.lun, &volume).map_err(|error| {
             Refusal::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
         })?;
-        // They would go on depending on the golden image.
+        // Delete the snapshots taken by backups, which would still depend on the golden image.
         for entry in volume.catalog.snapshots.iter().rev().filter(|entry| is_backup(&entry.name)) {
             self.delete_own_snapshot(named.clone(), &change, &entry.name).await?;
         }

@@ -39,10 +39,10 @@ pub(super) const UNDONE: &str = "the change was undone";
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A LUN that is replaced can be opened only after the other gateways have closed it. So a change fails only
-/// when all gateways that remain have failed this many more times.
+/// A change fails only when every gateway that has not applied it has failed this many more times. Retries
+/// are needed because a replaced LUN can be opened only after the other gateways have closed it.
 const RETRIES: u32 = 2;
-/// A version is tried again after a second, and after this many failures at longer intervals.
+/// Applying a version is retried every second, and at longer intervals after this many failures.
 const QUICK_RETRIES_MAX: u32 = 60;
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -161,7 +161,8 @@ impl Manager {
         Ok(revision.version)
     }
 
-    /// A version is not in force while a write that no session waits for can still land.
+    /// Fails while an abandoned write, or I/O on a removed LUN, can still reach an image. Until then a new
+    /// configuration version does not count as applied.
     fn refuse_abandoned_writes(&self) -> Result<(), Refusal> {
         let served = self.inventoried().into_iter().map(|(_, lun)| lun);
         let served = served.filter(|lun| gateway_of(lun).is_some_and(GatewayLun::has_abandoned_writes));
@@ -173,14 +174,15 @@ impl Manager {
         }
     }
 
-    /// The gateways that are a member for any LUN.
+    /// The gateways that are currently a member of at least one LUN's gateway group.
     fn gateways_up(&self) -> BTreeSet<String> {
         let luns = self.inventoried();
         let all = luns.iter().filter_map(|(_, lun)| gateway_of(lun)).flat_map(|lun| lun.status().gateways);
         all.filter(|gateway| gateway.up).map(|gateway| gateway.name).collect()
     }
 
-    /// Shuts gateways that do not follow the group out of its LUNs. Fails while one of them runs.
+    /// Excludes gateways that do not use the group's configuration from its LUNs. Fails while such a gateway
+    /// is running.
     async fn restrict_luns(&self, group: &Group) -> Result<(), Refusal> {
         let mut luns = self.inventoried();
         luns.retain(|(_, lun)| gateway_of(lun).is_some_and(|lun| !lun.is_restricted()));
@@ -306,7 +308,8 @@ impl Manager {
                 return Ok(true);
             };
             match offline::shut_out(&client, &place, (&target, number), &down) {
-                // Every gateway has reported the LUN closed, and an unusable one must stay removable.
+                // Ignore the error: every gateway has reported the LUN closed, and an unusable LUN must stay
+                // removable.
                 Err(error) if down.is_empty() && error.is_permanent() => Ok(true),
                 result => result,
             }
@@ -382,7 +385,7 @@ impl Manager {
         }
     }
 
-    /// Makes temporary changes part of the group's configuration. With `check`, only reads that. Returns the
+    /// Makes temporary changes part of the group's configuration. With `check`, stores nothing. Returns the
     /// changes, and notes on gateways that have not applied them.
     pub(super) async fn save_to_group(
         &self,
@@ -408,8 +411,8 @@ impl Manager {
         Ok((changes.iter().map(ToString::to_string).collect(), notes))
     }
 
-    /// In a group, stores a change that shows initiators new disks, since a redirection must find the same ones
-    /// on every gateway. If it cannot be stored, runs `undo`, which returns what has become of the change.
+    /// In a group, stores a change that exposes new disks, since a redirected initiator must find the same
+    /// disks on every gateway. If storing fails, runs `undo`, whose result is appended to the error message.
     pub(super) async fn share(
         &self,
         change: Temporary,
@@ -426,8 +429,9 @@ impl Manager {
         }
     }
 
-    /// Stores a target's rules, and waits until every gateway has applied them. This one does so like the others, so
-    /// a refused change has no effect. `locks` are released once the rules are stored.
+    /// Stores a target's rules, and waits until every gateway has applied them. This gateway also applies
+    /// them only from the stored version, so a refused change has no effect. `locks` are released once the
+    /// rules are stored.
     pub(super) async fn share_access(
         &self,
         name: &IscsiName,
@@ -486,7 +490,7 @@ impl Manager {
                 let added = self.configuration.additions().lun(lun, &served).flatten().cloned();
                 let added =
                     added.ok_or_else(|| Refusal::conflict(format!("a group cannot share LUN {lun}")))?;
-                // A missing image is then an error, and is not created again.
+                // Omit the creation options, so that a missing image is an error and is not created again.
                 spec.put_lun(
                     lun,
                     Some(

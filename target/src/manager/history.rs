@@ -32,7 +32,8 @@ impl Manager {
         self.inventory().get(target).map(|own| own.luns.clone()).unwrap_or_default()
     }
 
-    /// What the initiators of `target` may have seen. `paths` are images that it is about to get, in `view`.
+    /// Reads which disks the initiators of `target` may have seen under each LUN number. `paths` are the
+    /// images about to be added, and `view` has their numbers.
     async fn read_history(
         &self,
         target: &IscsiName,
@@ -45,7 +46,8 @@ impl Manager {
         blocking(move || view.read(&config, history)).await.map_err(|refusal| unavailable(target, refusal))
     }
 
-    /// Finds a disk whose number one of `luns` would take with `access`, and returns it with that LUN's image.
+    /// Finds a disk in the history whose LUN number would pass to one of `luns` under the rules `access`.
+    /// Returns the old disk's binding and the new LUN's image.
     async fn replaced_disk(
         &self,
         target: &IscsiName,
@@ -105,7 +107,8 @@ impl Manager {
         self.access(Some(target)).is_ok_and(|old| view(access).extends(&view(&old)))
     }
 
-    /// Records that `target` shows `luns` with `access`, as a part of `config`.
+    /// Records in the history that `target` exports `luns` under the rules `access`, in the configuration
+    /// `config`.
     async fn record_numbers(
         &self,
         config: &ServeSpec,
@@ -120,7 +123,8 @@ impl Manager {
         recording.await.map_err(|refusal| unavailable(target, refusal))
     }
 
-    /// Must precede the removal of `luns`, which goes on if Ceph fails. It also makes up for a deleted record.
+    /// Updates the history before `luns` are removed, recreating the record if it was deleted. A Ceph failure
+    /// is only logged, so that the removal continues.
     pub(super) async fn record_removal(&self, target: &IscsiName, luns: Vec<u16>) {
         let (config, name, served) = (self.configuration.active(), target.clone(), self.served_luns(target));
         let mut removed = luns.iter().filter_map(|lun| gateway_of(served.get(lun)?));
@@ -133,7 +137,7 @@ impl Manager {
         }
     }
 
-    /// Records all that is served, as a part of `config`.
+    /// Records the numbers of all served LUNs, in the configuration `config`.
     pub(super) async fn record_all(&self, config: &ServeSpec) -> Result<(), Refusal> {
         let targets: Vec<_> = self.inventory().values().cloned().collect();
         for target in targets {

@@ -26,7 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct KnownRecords(BTreeMap<IscsiName, KnownRecord>);
 
-/// This gateway's name, if it takes part.
+/// This gateway's name, or `None` if the server is not a gateway or uses a group's configuration.
 fn gateway(spec: &ServeSpec) -> Option<String> {
     spec.ceph.gateway.clone().filter(|_| spec.ceph.group.is_none())
 }
@@ -61,7 +61,7 @@ impl KnownRecords {
         records
     }
 
-    /// Keeps them current from now on.
+    /// Keeps exchanging the records with other gateways in the background.
     pub(crate) fn keep(mut self, manager: &Arc<Manager>) {
         let Some(gateway) = gateway(&manager.configuration.active()) else { return };
         let (logins, manager) = (manager.server.known_disks_savers().add(), Arc::downgrade(manager));
@@ -70,7 +70,8 @@ impl KnownRecords {
             while let Some(targets) =
                 manager.upgrade().map(|it| Vec::from_iter(it.inventory().keys().cloned()))
             {
-                // Only a local copy counts as saved, so the requests are dropped.
+                // Save requests only wake this thread. They are dropped, since only a local copy counts as
+                // saved.
                 drop(logins.recv_timeout(INTERVAL));
                 logins.try_iter().for_each(drop);
                 for target in targets {
@@ -93,7 +94,7 @@ impl KnownRecords {
         gateway: &str,
         target: &IscsiName,
     ) -> Result<(), GatewayError> {
-        // Hold no LUN while Ceph may hang.
+        // Keep no reference to a LUN during the Ceph calls, which may hang.
         let found = |manager: Arc<Manager>| {
             Some((places(manager.served_luns(target).values())?, manager.server.clone()))
         };
@@ -109,7 +110,8 @@ impl KnownRecords {
 }
 
 impl Manager {
-    /// Must precede serving `luns` in `target`.
+    /// Reads the disks that initiators have used through other gateways. Call it before serving `luns` in
+    /// `target`.
     pub(super) async fn read_known_disks(&self, target: &IscsiName, luns: &BTreeMap<u16, Arc<PreparedLun>>) {
         if let Some(mut record) = read(&self.configuration.active(), target, places(luns.values())).await {
             self.server.learn_disks(target, &record.take_news());

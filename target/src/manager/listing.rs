@@ -107,7 +107,8 @@ pub(crate) struct ListedTarget {
     pub(crate) disk_usage: u64,
 }
 
-/// Asking for the times too would make NFS write back its cache.
+/// The space allocated to a file. Timestamps are not requested, since that would make NFS write back its
+/// cache.
 fn disk_usage(path: &Path) -> Option<u64> {
     let found = statx(CWD, path, AtFlags::empty(), StatxFlags::BLOCKS).ok()?;
     Some(found.stx_blocks.saturating_mul(512))
@@ -132,7 +133,7 @@ impl Manager {
             let (files, state) = (lun.files(&self.parents), health.report().state);
             let parents = files.iter().skip(1).map(|file| file.path().to_owned());
             let (own, others): (Vec<_>, Vec<_>) = parents.partition(|file| name_of(&path, file).is_some());
-            // Each request for a stalled file would leave a thread behind.
+            // Skip stalled files: each listing would leave another thread blocked on them.
             let file = files.first().filter(|file| !file.is_device() && state != State::Stalled);
             if let Some(key) = file.and_then(|file| file.key().ok()) {
                 // The files of a writable LUN are not held, since a snapshot may be replacing them.

@@ -303,8 +303,9 @@ impl Manager {
         Ok(())
     }
 
-    /// Under `tgtd`, initiators know a LUN by its numbers and not by its stored identity. So its registrations are
-    /// marked outside its state, and a file that inherits the state counts as another disk.
+    /// The server's setup for `lun`. Under `tgtd`, initiators know a LUN by its target and LUN numbers, not
+    /// by its stored identity. So a marker outside the state directory records that it has registrations, and
+    /// another file that inherits the state counts as a different disk.
     fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunSetup {
         let setup = lun.setup(number);
         let Some(root) = &self.fallback_state else { return setup };

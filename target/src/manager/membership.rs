@@ -21,12 +21,13 @@ pub(super) const POLL: Duration = Duration::from_millis(250);
 /// Calls to OSDs have no timeout of their own.
 const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// This server's place in its group.
+/// This server's membership in its gateway group.
 #[derive(Debug)]
 pub(crate) struct Group {
     store: GroupStore,
     pub(super) gateway: String,
-    /// The shared part of this server's own settings at its start, and the last one that was applied from here.
+    /// Two versions of the shared settings: this server's own at startup, and those last applied to the group
+    /// through this server.
     pub(super) own: Mutex<[Stored; 2]>,
     pub(super) report: Mutex<Report>,
 }
@@ -50,7 +51,7 @@ pub(super) fn stored_of(revision: &Revision) -> Result<Stored, Refusal> {
     Stored::decode(revision.text.clone(), secrets).map_err(Refusal::conflict)
 }
 
-/// `own` with the shared settings of a version.
+/// The server's `own` settings, with their shared part replaced by the group's `stored` version.
 pub(super) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, Refusal> {
     let mut spec = own.with_shared(&stored.parse().map_err(Refusal::conflict)?);
     spec.ceph.has_changed = version > 1;
@@ -138,7 +139,8 @@ impl Group {
         spec.check_rbd()?;
         let new = Stored::of(&spec)?;
         new.parse()?;
-        // Running gateways would remove the old LUNs, and then refuse the new ones.
+        // Check the LUN numbers first. Otherwise running gateways would remove the old LUNs, and then refuse
+        // the new ones.
         spec.ceph = CephSpec { client, gateway: Some(String::new()), group: Some(name), has_changed: true };
         spec.targets.iter().try_for_each(|target| check_numbers(&spec, target))?;
         let version = store.restore(current, new.text.clone(), new.encoded_secrets(), luns_of(&spec));
@@ -147,7 +149,7 @@ impl Group {
             .ok_or_else(|| "another change to the group came first".into())
     }
 
-    /// Stores this server's settings as the group's first, once its LUNs have been admitted.
+    /// Stores this server's settings as the group's first version, once its LUNs have been admitted.
     pub(crate) async fn found(&self, spec: &ServeSpec) -> Result<(), String> {
         if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;

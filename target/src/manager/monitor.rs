@@ -51,7 +51,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Stops it, before the images are flushed and closed.
+    /// Stops the health monitor. Call it before the images are flushed and closed.
     pub(crate) fn stop_monitor(&self) {
         self.monitor.stopped.store(true, Ordering::Release);
         self.monitor.wake();
@@ -215,7 +215,7 @@ impl Manager {
     }
 }
 
-/// The state of the NBD server behind a LUN. A backend that has lost it refuses requests by itself.
+/// The state of the NBD server behind a LUN. A backend that has lost its server refuses requests by itself.
 fn server_finding(backend: &NbdBackend) -> Finding {
     let Some(failure) = backend.failure() else {
         let reason = "a write or flush has failed, and writes are rejected until it is reopened".into();

@@ -162,7 +162,7 @@ impl Manager {
         if is_rbd(&new.path) {
             new.naa = self.peek_rbd(&new.path).await?;
         }
-        // The name of an RBD image may have gone to another.
+        // Compare RBD images by identity, since another image may have taken the name.
         let is_same = |old: &DiskId| match is_rbd(&new.path) {
             true => old.is(&new),
             false => old.path == new.path && old.may_be_in(new.file),
@@ -196,7 +196,7 @@ impl Manager {
         let find = |address: &LunAddress| {
             let path = real_name(&config.image(address)?.path);
             let naa = match served.iter().find(|(_, lun)| lun.path == path) {
-                // The name may belong to another image by now.
+                // Read the identity again: the name may belong to another RBD image by now.
                 _ if is_rbd(&path) => rbd::peek(&path, &config.ceph),
                 Some((_, lun)) => Some(lun.naa),
                 None if is_remote(&path) => nbd::peek(&path, &self.state),

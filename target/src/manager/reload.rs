@@ -56,7 +56,7 @@ enum Use {
 /// LUNs that are open for the new configuration and not yet served.
 type Opened = BTreeMap<IscsiName, BTreeMap<u16, OpenLun>>;
 
-/// One reason per line, whatever characters the file names in them have.
+/// Joins the reasons, one per line. They are escaped, since file names can contain line breaks.
 fn lines(reasons: &[String]) -> String {
     reasons.iter().map(escape).collect::<Vec<_>>().join("\n")
 }
@@ -113,7 +113,7 @@ impl Manager {
         if let (Ok(report), false) = (&mut reloaded, request.check) {
             let is_renamed = !renamed.is_empty();
             self.show_renames(renamed).await;
-            // For the new names, and to restore a record that was deleted.
+            // Update the LUN number history with the new image names, and recreate it if it was deleted.
             if (is_renamed || group.is_none())
                 && let Err(refusal) = self.record_all(&self.configuration.active()).await
             {
@@ -211,7 +211,7 @@ impl Manager {
         *renamed = self.follow_renames(&mut old, &new).await.map_err(|refusal| unchanged(refusal.reason))?;
         let may_update = |lun: &LunAddress, settings: &LunSettings| {
             self.named(&lun.to_string()).is_ok_and(|named| {
-                // A LUN that `ctl` has put in place of the configured one is replaced.
+                // If `ctl` has substituted another LUN for the configured one, it cannot be updated in place.
                 let is_configured = self.configuration.additions().lun(lun, &named.lun).is_none();
                 is_configured && self.may_update(&named, settings).is_ok()
             })
@@ -271,7 +271,8 @@ impl Manager {
             broken.extend(plan.leave_out(&lun).into_iter().map(|lun| (lun, failed.clone())));
         }
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
-        // Targets that `ctl` added stay, and the file does not know their users.
+        // Check these users against the running server too: targets that `ctl` added stay, and their users
+        // are not in the file.
         let users: Vec<_> = users.map(|(name, spec)| (Some(name), &spec.access)).collect();
         let discovery = self.discovery().updated(&old.discovery_access(), &new.discovery_access());
         // The lock is held across disk I/O below, so take it only if users change.
@@ -474,7 +475,7 @@ impl Manager {
         for (own, lun) in luns {
             let image = lun.image();
             let is_in = image.spec.path == path;
-            // A renamed RBD image has no claim to its old name.
+            // A renamed RBD image no longer counts as using its old name.
             if !is_in && (lun.path != path || is_rbd(&path)) {
                 continue;
             }
@@ -585,7 +586,7 @@ impl Manager {
                 && let (Ok(named), Some(image)) =
                     (self.named(&change.lun.to_string()), new.image(&change.lun))
             {
-                // The next reload then sees the difference again.
+                // Record the cache mode actually in use, so that the next reload retries the change.
                 let actual = LunSettings { cache: named.lun.cache(), ..image.clone() };
                 new.put_lun(&change.lun, Some(LunSource::Image(actual)));
             }

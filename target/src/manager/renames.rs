@@ -49,7 +49,7 @@ impl Manager {
                 named.lun.image().spec.path = path;
                 let record =
                     move || gateway_of(&named.lun).zip(name).map(|(lun, name)| lun.record_name(name));
-                // A failure only keeps the old name from being used for this LUN number.
+                // Ignore a failure: it only keeps the old name from being reused for this LUN number.
                 drop(tokio::task::spawn_blocking(record).await);
             }
         }

@@ -100,7 +100,7 @@ struct Plan {
     other: Option<OpenImage>,
     /// The size that the LUN will have, where that is known.
     size: Option<u64>,
-    /// False only if it is known to be the image that initiators wrote to.
+    /// False only if the reopened file is known to be the image that initiators wrote to.
     replaces_content: bool,
 }
 
@@ -125,7 +125,7 @@ fn plan(
         // The server may export another disk by now.
         return Ok(Plan { spec, other: None, size: None, replaces_content: true });
     }
-    // Extents and backing files have no identity by which a new open would notice another file.
+    // Extents and backing files have no identity, so reopening would not detect that they were replaced.
     let has_identity = format == Format::Vhd || format == Format::Vhdx;
     let backing = lun.files(parents).into_iter().skip(1).filter(|_| !has_identity);
     let others: Vec<_> = backing.chain(lun.extents()).collect();

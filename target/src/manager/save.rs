@@ -80,7 +80,7 @@ enum SaveError {
     Edit(#[from] EditError),
 }
 
-/// How a change conflicts with the file, unless another one is saved too.
+/// Why a change cannot be saved to the file unless another change is saved too.
 #[derive(Debug, thiserror::Error)]
 enum Conflict {
     #[error("{0} would export another image than it does now")]
@@ -282,7 +282,8 @@ impl Manager {
         ])))
     }
 
-    /// Without `size`, and without `from` for a full copy: an image that goes missing is then an error, not a new disk.
+    /// The TOML keys of an added LUN. They omit `size`, and `from` for a full copy, so that a missing image
+    /// is an error instead of being recreated.
     fn lun_keys(&self, editor: &Editor, address: &LunAddress) -> Result<InlineTable, SaveError> {
         let lun = self.named(&address.to_string()).map_err(SaveError::Gone)?.lun;
         let number = ("number", Some(i64::from(address.number).into()));
@@ -343,8 +344,8 @@ impl Manager {
         Ok(real)
     }
 
-    /// Refuses what would fail or serve another disk at the next start, because it depends on a change that
-    /// is not saved.
+    /// Refuses a save after which the next start would fail or serve a different disk, because the saved
+    /// `changes` depend on one that is not saved.
     fn check_images(
         &self,
         changes: &[Temporary],

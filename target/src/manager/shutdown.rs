@@ -17,7 +17,7 @@ use crate::volume::rbd;
 /// How long the shutdown waits for a change in progress: one that hangs must not keep all images open.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long it waits for I/O on the images of removed LUNs.
+/// How long the shutdown waits for I/O on the images of removed LUNs.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Manager {
@@ -34,7 +34,7 @@ impl Manager {
                 drop(lun.disk.flush());
                 lun.close()
             });
-            // The monitor has closed such a disk already.
+            // Report an overwritten disk explicitly, since the monitor has already closed it.
             let finding = health.finding();
             let overwritten = (finding.block == Block::Everything && !lun.disk.geometry().read_only)
                 .then(|| DiskError::Write(io::Error::other(finding.reason)).into());

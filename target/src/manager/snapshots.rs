@@ -107,7 +107,7 @@ impl Group {
         self.hung.values().next().cloned().map_or(Ok(()), Err)
     }
 
-    /// Whether every LUN of which the snapshot was taken is a member.
+    /// Whether this group contains every LUN that took part in the snapshot `name`.
     fn has_all_of(&self, name: &str) -> bool {
         let entries: Vec<_> = self.entries(name).map(|(_, entry)| entry).collect();
         let is_whole =
@@ -134,7 +134,8 @@ impl Group {
         }
     }
 
-    /// Keeps the members that have the snapshot, and checks that it is theirs.
+    /// Keeps only the members that have the snapshot, and checks that it was not taken of another disk with
+    /// the same file name.
     fn select(&mut self, name: &str) -> Result<(), Refusal> {
         if !self.has_all_of(name) {
             self.refuse_hung()?;
@@ -524,7 +525,7 @@ impl Manager {
         self.delete(group, &change, name).await
     }
 
-    /// Deletes the snapshot `name` of one LUN, if it has that.
+    /// Deletes the snapshot `name` of one LUN, if it exists.
     pub(super) async fn delete_own_snapshot(
         &self,
         named: Named,

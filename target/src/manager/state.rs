@@ -73,13 +73,13 @@ pub(crate) struct ServedTarget {
 }
 
 impl ServedTarget {
-    /// Without LUNs.
+    /// Creates a target that has no LUNs yet.
     pub(super) fn new(name: IscsiName, spec: TargetSpec) -> Self {
         let TargetSpec { alias, access, login, portal_groups, redirect, .. } = spec;
         Self { name, alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
     }
 
-    /// Without LUNs.
+    /// The target's settings, without its LUNs.
     pub(super) fn spec(&self) -> TargetSpec {
         let Self { name, alias, access, login, portal_groups, redirect, .. } = self.clone();
         TargetSpec { name: Some(name), alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }

@@ -54,7 +54,7 @@ impl Manager {
         } else if !new.removable && is_ejected() {
             Err("its medium is ejected")
         } else if changes_access && !lun.folder.counts() {
-            // Its state may be a reader's copy, which lacks the fences.
+            // A read-only LUN may be using a copy of the state that lacks later fences.
             Err("it was opened read-only; remove the LUN and add it again")
         } else if changes_access && has_failed() {
             // Reopening the image would clear the failure.

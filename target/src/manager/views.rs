@@ -189,7 +189,7 @@ impl Manager {
     ) -> Result<model::Reservations, Refusal> {
         let only = request.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
         let only = only.map(|Named { target, number, .. }| (target, number));
-        // Also LUNs without registrations, since an evicted gateway may have missed those.
+        // Confirm LUNs without registrations too: an evicted gateway may have missed new registrations.
         let mut asked = self.inventoried();
         asked.retain(|(at, _)| {
             only.as_ref().is_none_or(|(name, number)| *name == at.target && *number == at.number)

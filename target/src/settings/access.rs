@@ -17,7 +17,7 @@ impl Default for AccessRules {
 }
 
 impl AccessRules {
-    /// From a plain list of initiators.
+    /// Builds the rules from a plain list of initiators.
     pub(crate) fn of_list(authentication: Authentication, list: Access) -> Self {
         let Access::Only(list) = list else { return Self::open(authentication) };
         let map = |view| match view {
@@ -50,7 +50,8 @@ impl AccessRules {
         first.and_then(|entry| entry.authentication.as_ref()).unwrap_or(&self.authentication)
     }
 
-    /// Whether a generated file has the key `others`. An implied denial would end with the last entry.
+    /// Whether a generated file must state `others`. If the denial were only implied, removing the last entry
+    /// would admit everyone.
     pub(crate) fn states_others(&self) -> bool {
         self.others != Others::Allow || !self.entries.is_empty()
     }

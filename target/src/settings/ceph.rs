@@ -29,13 +29,15 @@ pub(crate) fn group_name(text: &str) -> Result<ImageName, String> {
     text.parse().map_err(|_| format!("{text:?} is not of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
 }
 
-/// Another gateway may take over at any time, so there is no restart at which reservations could be dropped.
+/// Checks that `force_aptpl` is set, as RBD LUNs require. Another gateway may take over at any time, so there
+/// is no restart at which reservations could be dropped.
 pub(crate) fn needs_aptpl(settings: &Settings) -> Result<(), String> {
     let reason = "RBD LUNs always keep their reservations; remove --no-force-aptpl or `force_aptpl = false`";
     if settings.force_aptpl { Ok(()) } else { Err(reason.into()) }
 }
 
-/// The state in RADOS records one target name and LUN number.
+/// The error for a `same_as` that names an RBD LUN, whose state in RADOS records only one target name and LUN
+/// number.
 pub(crate) fn no_same_as(origin: impl std::fmt::Display) -> String {
     format!("{origin} is an RBD LUN, which only one target can export; `same_as` cannot name it")
 }

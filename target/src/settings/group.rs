@@ -97,9 +97,9 @@ impl Stored {
         (!all.is_empty()).then(|| Zeroizing::new(serde_json::Value::Object(all).to_string()))
     }
 
-    /// From the text and [`Self::encoded_secrets`].
+    /// Rebuilds the stored form from its text and the output of [`Self::encoded_secrets`].
     pub(crate) fn decode(text: String, secrets: Option<&str>) -> Result<Self, String> {
-        // No error may quote its input.
+        // Use a fixed message, since a parser's error could quote a secret.
         let damaged = || "the group's secrets are damaged".to_owned();
         let secret = |form: &String| {
             Secret::checked(Zeroizing::new(BASE64.decode(form.as_bytes()).map_err(|_| damaged())?), true)
@@ -112,8 +112,8 @@ impl Stored {
         Ok(Self { text, secrets: all.into_iter().map(decode).collect::<Result<_, String>>()? })
     }
 
-    /// `text` with these secrets, for a gateway that cannot read those of `text`. A new user gets a random
-    /// secret, and so cannot log in.
+    /// Replaces the text but keeps the current secrets, for a gateway that cannot read the new version's
+    /// secrets. A new user gets a random secret, and so cannot log in.
     pub(crate) fn with_text(mut self, text: &str) -> Result<Self, String> {
         for name in text.split('"').filter(|word| word.starts_with(SECRET_PREFIX)) {
             let mut random = Zeroizing::new(vec![0; 32]);
@@ -137,7 +137,8 @@ impl Stored {
         Ok(self.fill_secrets(loaded.map_err(|error| error.to_string())?))
     }
 
-    /// A secret need not be text, so the parser gets its name in its place.
+    /// The value that the parser sees for the secret `name`. It is the name itself, since a secret need not
+    /// be text.
     fn placeholder(&self, name: &str) -> Option<String> {
         self.secrets.contains_key(name).then(|| name.to_owned())
     }
@@ -168,7 +169,7 @@ fn insert_list(table: &mut Table, key: &str, items: impl IntoIterator<Item = Str
     }
 }
 
-/// `None` unless it is an RBD image.
+/// The TOML table of a LUN, or `None` if it is not an RBD image.
 fn lun(number: u16, source: &LunSource) -> Option<Table> {
     let LunSource::Image(image) = source else { return None };
     let path = image.path.to_str().filter(|_| is_rbd(&image.path))?;
@@ -191,8 +192,8 @@ impl ServeSpec {
         self
     }
 
-    /// `new` without the targets and LUNs that would have to be opened. Its access rules and removals can then
-    /// be applied even if an image cannot.
+    /// `new` without the targets and LUNs that would have to be opened. Its access rules and removals can
+    /// then be applied even if an image cannot be opened.
     pub(crate) fn without_additions(&self, mut new: Self) -> Self {
         new.targets.retain_mut(|target| {
             let Some(old) = target.name.as_ref().and_then(|name| self.target(name)) else { return false };

@@ -34,7 +34,7 @@ impl TgtIdentity {
         }
     }
 
-    /// Sets a parameter, truncated as by tgt. Returns false if `key` is not one of the identity.
+    /// Sets a parameter, truncated as by tgt. Returns false if `key` is not an identity parameter.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> bool {
         let (field, len) = match key {
             "scsi_id" => (&mut self.scsi_id, TGT_ID_LEN),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn tgt_defaults() {
+    fn default_identity_matches_tgt() {
         let expected = [
             "serial=beaf12",
             "serial_width=36",

@@ -71,7 +71,7 @@ macro_rules! option {
     };
 }
 
-/// In the order of the manual.
+/// All LUN options, in the order of the manual.
 #[rustfmt::skip]
 pub(crate) const OPTIONS: &[LunOption] = &[
     option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw`, `qcow2`, `vmdk` or `vdi`; absent: the format it was last served with, else detected from name and content"),
@@ -108,7 +108,7 @@ pub(crate) struct LunOption {
     pub(crate) flag: &'static str,
     pub(crate) kind: Kind,
     pub(crate) effect: Effect,
-    /// For the generated schemas.
+    /// Its description in the generated schemas.
     #[cfg(test)]
     pub(crate) about: &'static str,
     pub(crate) set: fn(&mut LunSettings, &str) -> Result<(), String>,
@@ -301,7 +301,7 @@ impl LunSettings {
         self.path != new.path || self.differences(new).any(|option| option.effect == Effect::Reopen)
     }
 
-    /// Whether it needs that or an update in place.
+    /// Whether getting the `new` settings needs either a reopen or an update in place.
     pub(crate) fn needs_update(&self, new: &Self) -> bool {
         self.needs_reopen(new) || self.differences(new).any(|option| option.effect == Effect::Update)
     }

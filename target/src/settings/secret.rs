@@ -40,7 +40,8 @@ pub(crate) fn text(text: &str, allow_short: bool) -> Result<Secret, String> {
     Secret::checked(Zeroizing::new(text.into()), allow_short)
 }
 
-/// `verbatim` stays valid beside the typed text, since initiators may have a copy of the same file.
+/// Decodes a secret from `content`. The undecoded `verbatim` bytes are accepted too, since initiators may use
+/// a copy of the same file without decoding it.
 fn from_content(content: &[u8], verbatim: &[u8], source: &str, allow_short: bool) -> Result<Secret, String> {
     let new = |bytes: &[u8]| {
         Secret::checked(Zeroizing::new(bytes.to_vec()), allow_short)

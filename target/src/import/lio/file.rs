@@ -7,10 +7,10 @@ use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-/// The members that a structure has no field for.
+/// The JSON members that match no field of the enclosing struct.
 pub(super) type Rest = BTreeMap<String, Value>;
 
-/// Numbers and flags, which people also write in quotes.
+/// Numeric and boolean attributes. A hand-edited file may have them as quoted strings.
 #[derive(Default, Deserialize)]
 pub(super) struct Attributes(BTreeMap<String, Value>);
 
@@ -97,7 +97,7 @@ pub(super) struct Target {
     pub(super) fabric: String,
     #[serde(default)]
     pub(super) tpgs: Vec<Group>,
-    /// Only other fabrics have some.
+    /// Ignored: only fabrics other than iSCSI have parameters at the target level.
     #[serde(default, rename = "parameters")]
     _parameters: IgnoredAny,
     #[serde(flatten)]

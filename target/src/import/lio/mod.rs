@@ -15,7 +15,7 @@ use super::setup::{Account, Chap, Initiator, Others, Setup, Target, lun_number};
 use super::{Report, Selection, login, require_utf8};
 use crate::settings::lun::LunSettings;
 
-/// The parameters of a new portal group. Only those that were changed are imported.
+/// LIO's default parameters for a portal group. Only values that differ from these are imported.
 const DEFAULTS: [(&str, &str); 13] = [
     ("HeaderDigest", "CRC32C,None"),
     ("DataDigest", "CRC32C,None"),
@@ -72,7 +72,8 @@ pub(super) fn read(path: &Path, json: &str, selection: &Selection, report: &mut 
     Some(setup)
 }
 
-/// A member that is not understood could restrict access.
+/// Reports each JSON member that is not `known` as a problem, since ignoring it could drop an access
+/// restriction.
 fn refuse_unknown(rest: &Rest, known: &[&str], place: &str, report: &mut Report) {
     for key in rest.keys().filter(|key| !known.contains(&key.as_str())) {
         report.problem(place, format_args!("`{key}` is not supported"));
@@ -88,7 +89,7 @@ struct Port {
 
 struct Reader<'a> {
     objects: BTreeMap<String, &'a StorageObject>,
-    /// The objects that are in use, converted.
+    /// The LUN settings converted from each storage object in use, by the object's name.
     luns: BTreeMap<String, Option<LunSettings>>,
     ports: Vec<Port>,
     selection: &'a Selection,
@@ -148,7 +149,7 @@ impl Reader<'_> {
             let ip = ip.map_err(|_| format!("the portal {host:?} is not an IP address"));
             let Some(ip) = self.report.keep(place, ip) else { continue };
             all.insert((ip, portal.port).into());
-            // The kernel's socket accepts IPv4 too.
+            // LIO's IPv6 wildcard socket also accepts IPv4 connections.
             all.extend(
                 (ip == Ipv6Addr::UNSPECIFIED).then(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, portal.port))),
             );
@@ -156,7 +157,8 @@ impl Reader<'_> {
         all
     }
 
-    /// Initiators compare the tag at each login, so it cannot change.
+    /// Adds the portals to `setup`, and reports conflicting portal group tags. Tags cannot be renumbered,
+    /// because initiators compare them at each login.
     fn portals(&mut self, setup: &mut Setup) {
         for port in &self.ports {
             for address in &port.addresses {
@@ -315,7 +317,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the credentials among `rest`, which may have no other members than `known`.
+    /// Reads the CHAP credentials from `rest`. Any other member is a problem unless it is in `known`.
     fn credentials(&mut self, rest: &Rest, prefix: &str, known: &[&str], place: &str) -> Chap {
         let keys = CREDENTIALS.map(|key| format!("{prefix}{key}"));
         let known: Vec<_> = keys.iter().map(String::as_str).chain(known.iter().copied()).collect();

@@ -86,7 +86,8 @@ fn same_size(path: &Path, len: u64, size: u64, block: u64) -> Result<(), String>
     }
 }
 
-/// LIO reports the write cache of a block device's queue. A partition has that of its disk.
+/// Whether the block device's queue has a write cache, which is what LIO reports to initiators. A partition
+/// uses the queue of its disk.
 fn has_write_cache(device: &Path) -> bool {
     let Some(name) = device.canonicalize().ok().and_then(|real| Some(real.file_name()?.to_owned())) else {
         return false;

@@ -51,7 +51,8 @@ impl Host {
         self.read_bytes(self.expand(text).as_bytes(), &Selection::default())
     }
 
-    /// Each row replaces a text of `good`, and names a part of the error.
+    /// For each `(old, new, cause)` row, replaces `old` with `new` in the valid file `good`, and asserts that
+    /// the import fails with an error that contains `cause`.
     #[track_caller]
     fn assert_refuses(&self, good: &str, rows: &[(&str, &str, &str)]) {
         for (old, new, cause) in rows {

@@ -108,7 +108,7 @@ fn rbd_store_becomes_rbd_lun() {
     host.store(&setup).unwrap();
 }
 
-/// Writes an option in one of the ways that mean the same.
+/// Formats an option in one of several equivalent syntaxes, chosen by `style`.
 fn spelled(style: u8, key: &str, value: &str) -> String {
     match style % 6 {
         0 => format!("{key} {value}\n"),

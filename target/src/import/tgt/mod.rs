@@ -14,7 +14,8 @@ use self::syntax::{Block, Setting};
 use super::setup::{Account, Chap, Initiator, Others, Setup, Target};
 use super::{Report, Selection, login};
 
-/// Such a line is refused, because its author may rely on it having an effect.
+/// The error for a line that `tgt-admin` ignores. The line is refused, because its author may rely on it
+/// having an effect.
 const IGNORED: &str = "is not known here, and tgt-admin ignores it; correct or remove it";
 
 /// `tgt-admin` passes names and secrets to a shell without quotes.
@@ -143,7 +144,7 @@ impl Reader<'_> {
         target
     }
 
-    /// A login needs a listed address or a listed name.
+    /// Converts the access rules. tgt admits a login if either its address or its initiator name is listed.
     fn access(&mut self, block: &Block, target: &mut Target) {
         let addresses = || block.all("initiator-address");
         let networks = addresses().filter(|line| line.value != "ALL");

@@ -39,7 +39,7 @@ pub(super) fn is_option(key: &str) -> bool {
     PARAMETERS.contains(&key) || OTHER_OPTIONS.contains(&key)
 }
 
-/// The options of Ceph's client, of which a server has one set.
+/// The options of the Ceph client, which apply to the whole server.
 pub(super) type CephKeys = BTreeMap<&'static str, String>;
 
 pub(super) struct Stores<'a> {
@@ -195,7 +195,8 @@ impl Stores<'_> {
         Ok(())
     }
 
-    /// Applies the parameters in `tgt-admin`'s order, so that the same one wins.
+    /// Applies the parameters in `tgt-admin`'s order, so that conflicting parameters resolve as they do
+    /// there.
     fn parameters(&mut self, store: &Block, number: u16, lun: &mut LunSettings) -> Result<(), String> {
         let (mut own, mut inherited) = (Vec::new(), Vec::new());
         for key in PARAMETERS {

@@ -12,10 +12,10 @@ use crate::limits::{IMPORT_DEPTH_MAX, IMPORT_LEN_MAX};
 /// The content of a file or block. Blocks of one kind and name are merged.
 #[derive(Debug, Default)]
 pub(super) struct Block {
-    /// `FILE:LINE` of its first start.
+    /// The `FILE:LINE` at which the block is first opened.
     pub(super) place: String,
     pub(super) options: Vec<Setting>,
-    /// By kind and name.
+    /// The nested blocks, by kind and name.
     pub(super) blocks: BTreeMap<(String, String), Block>,
 }
 
@@ -43,7 +43,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Block, (String, String)> 
 
 #[derive(Default)]
 struct Lexer {
-    /// With their places, without comments, and with the included files in between.
+    /// Each line's `FILE:LINE` and text, with comments removed and includes expanded.
     lines: Vec<(String, String)>,
     /// Each file is read once.
     files: BTreeSet<PathBuf>,
@@ -57,7 +57,7 @@ impl Lexer {
         for (number, line) in (1u64..).zip(text.split(['\n', '\r'])) {
             let place = format!("{}:{number}", path.display());
             let failed = |reason| (place.clone(), reason);
-            // Files that were joined have a byte order mark in the middle.
+            // Concatenated files can have a byte order mark in the middle.
             let line = line.trim_start_matches('\u{feff}');
             let line = without_c_comment(line, &place, &mut comment).map_err(failed)?;
             let end = line.match_indices('#').map(|(at, _)| at).find(|at| !line[..*at].ends_with('\\'));
@@ -101,7 +101,8 @@ impl Lexer {
     }
 }
 
-/// `open` has the place where the current comment began. One of several lines begins at the start of a line.
+/// Strips C-style comments from `line`. `open` holds the place where an unfinished comment began. A
+/// multi-line comment must begin at the start of a line.
 fn without_c_comment(line: &str, place: &str, open: &mut Option<String>) -> Result<String, String> {
     let within = line.split_once("/*").and_then(|(before, rest)| Some((before, rest.rsplit_once("*/")?.1)));
     let rest = match (within, line.rsplit_once("*/")) {
@@ -119,7 +120,7 @@ fn without_c_comment(line: &str, place: &str, open: &mut Option<String>) -> Resu
     Ok(if open.is_some() { String::new() } else { rest })
 }
 
-/// The files that `include` names: one, those of a directory, or those that match.
+/// The files that an `include` names: a single file, the files in a directory, or the matches of a glob.
 fn included(pattern: &str, is_optional: bool) -> Result<Vec<PathBuf>, String> {
     let path = Path::new(pattern);
     if pattern.contains(['{', '\\']) {
@@ -136,7 +137,7 @@ fn included(pattern: &str, is_optional: bool) -> Result<Vec<PathBuf>, String> {
         glob::MatchOptions { require_literal_leading_dot: hides_dot_files, ..glob::MatchOptions::new() };
     let found = glob::glob_with(&pattern, options).map_err(|error| format!("{pattern}: {error}"))?;
     let found: Vec<_> = found.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
-    // The files may hold a target's access rules.
+    // A relative pattern without matches is an error: the missed files may hold a target's access rules.
     if found.is_empty() && path.is_relative() {
         return Err(format!("{pattern:?} matches no file from this directory; write an absolute path"));
     }

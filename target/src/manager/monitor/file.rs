@@ -78,8 +78,8 @@ pub(super) struct Watch {
     pub(super) key: FileKey,
     path: PathBuf,
     role: Role,
-    /// A new modification time counts as an overwrite. It is set for the files of a qcow2 LUN that are only read:
-    /// different images have equal headers, and the cached tables would map to other data.
+    /// Whether a new modification time alone counts as an overwrite. Set for the read-only files of a qcow2
+    /// LUN: different images can have equal headers, and the cached tables would then map to the wrong data.
     pub(super) trusts_time: bool,
     /// Locked for a whole check, which may hang.
     history: Mutex<History>,
@@ -96,7 +96,7 @@ struct History {
     /// [`Health::write_version`] at the last check.
     version: Option<u64>,
     content: Option<Content>,
-    /// A change of the content, which lasts until the image is reopened.
+    /// The finding that another process modified the file. It stays until the image is reopened.
     modified: Option<Finding>,
     /// The inode that has taken the file's name, and whether it looks like a copy.
     successor: Option<(u64, bool)>,
@@ -323,8 +323,8 @@ impl Watch {
             return Ok(());
         }
         if let Some(before) = before {
-            // The time alone proves nothing (`touch -m`, `fallocate --dig-holes`), and a failure discards
-            // unflushed writes.
+            // A new modification time alone does not prove an overwrite (`touch -m`, `fallocate
+            // --dig-holes`), and failing the LUN would discard its unflushed writes.
             if same_sample == Some(false) || (is_local && !is_raw && (len != before.len || self.trusts_time))
             {
                 // A raw image has no cached metadata that could be stale.
@@ -382,7 +382,7 @@ impl Watch {
     }
 
     /// Whether a parent was replaced by a file with the same length and headers, as by a restore. Its
-    /// children will open with that.
+    /// children will accept the replacement when they are reopened.
     fn is_copy(&self, file: &File, own: &Statx, named: &Statx, history: &mut History) -> bool {
         if !matches!(self.role, Role::Parent) || own.stx_size != named.stx_size {
             return false;
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn only_silly_rename_is_deletion() {
+    fn only_nfs_silly_rename_counts_as_deletion() {
         let folder = tempfile::tempdir().unwrap();
         for (name, block) in [(".nfs00000012", Block::Writes), ("b", Block::Nothing)] {
             let (_file, watch) = watch(&folder.path().join("a"), FileSystem::Remote);
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_check_stalls_one_volume() {
+    fn hung_check_stalls_only_its_file_system() {
         let folder = tempfile::tempdir().unwrap();
         let (_hung_file, mut hung) = watch(&folder.path().join("a"), FileSystem::Local);
         hung.key.device += 1;

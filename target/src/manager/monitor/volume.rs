@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::file::Watch;
 use crate::lun::health::{Block, Finding, STALL_AFTER, State};
 
-/// A file system is low on space below this share of free space, and recovers above the second.
+/// A file system is low on space below this percentage of free space, and recovers at `RECOVERED_PERCENT`.
 pub(super) const LOW_PERCENT: u64 = 10;
 const RECOVERED_PERCENT: u64 = 12;
 

@@ -35,7 +35,7 @@ use crate::volume::snapshots::replace;
 /// How long a backup waits for other changes to its LUNs, such as another directory's backup.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The characters of an image's name that the files of a backup keep.
+/// Maximum number of characters of an image's name that are used in a backup's file names.
 const NAME_LEN_MAX: usize = 100;
 
 /// How a LUN's content is kept from changing.
@@ -66,7 +66,7 @@ fn refused(lun: &LunAddress, reason: impl std::fmt::Display) -> Refusal {
     ))
 }
 
-/// The LUNs without further exports of the same disk.
+/// One LUN for each distinct disk, however many targets export it.
 fn units(luns: &[Named]) -> Vec<Named> {
     let mut seen = BTreeSet::new();
     luns.iter().filter(|named| seen.insert(named.lun.naa)).cloned().collect()
@@ -93,7 +93,7 @@ impl Manager {
         luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }).collect()
     }
 
-    /// Begins a change of the LUNs that `find` returns, once no other change has them.
+    /// Begins a change of the LUNs that `find` returns, once no other change involves them.
     async fn wait_for(&self, find: impl Fn() -> Vec<Named>) -> Result<(Vec<Named>, Change<'_>), Refusal> {
         let scopes = |luns: &[Named]| luns.iter().flat_map(Named::touched).collect::<Vec<_>>();
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
@@ -133,7 +133,8 @@ impl Manager {
             return Err("it has an inserted medium".into());
         }
         bounded::call(&spec.path, bounded::ping).map_err(|error| error.to_string())?;
-        // Snapshots are checked by their identity, and a merge may be renaming them.
+        // Skip the name check for writable VHD and VHDX images: their snapshots are checked by identity, and
+        // a merge may be renaming them.
         if spec.read_only || (format != Format::Vhd && format != Format::Vhdx) {
             let (lun, parents) = (named.lun.clone(), self.parents.clone());
             let stale = bounded::call(&spec.path, move |_| {
@@ -176,7 +177,8 @@ impl Manager {
             units(luns).into_iter().map(method).collect()
         };
         check(&self.selected_luns(&selection))?;
-        // Leftovers of killed runs go first, so that they cannot use up the chain's depth.
+        // First delete the snapshots left by killed backups, so that they cannot exhaust the chain depth
+        // limit.
         self.release(&selection, &request).await;
         let (luns, _under_way) = self.wait_for(|| self.selected_luns(&selection)).await?;
         let units = check(&luns)?;
@@ -280,7 +282,7 @@ impl Manager {
         spec.targets = self.inventory().values().map(|target| target.spec()).collect();
         spec.targets.retain(|target| {
             let Some(name) = target.name.clone() else { return false };
-            // No LUN has this number, so only a choice of whole targets covers it.
+            // No LUN has this number, so it matches only if the whole target is selected.
             let is_whole = selection.has(&LunAddress { target: name.clone(), number: u16::MAX });
             is_whole || luns.iter().any(|named| named.target == name)
         });

@@ -105,7 +105,7 @@ impl Editor {
 
     pub(crate) fn add_target(&mut self, keys: InlineTable) {
         if self.document.get("target").and_then(Item::as_array).is_some_and(Array::is_empty) {
-            // The comments at the top of the file belong to this key.
+            // `toml_edit` attaches the comments at the top of the file to this key, so carry them over.
             let key = self.document.remove_entry("target").map(|(key, _)| key);
             let mut comments = Table::new();
             comments.decor_mut().set_prefix(text_of(key.as_ref().and_then(|key| key.leaf_decor().prefix())));
@@ -298,7 +298,7 @@ fn lun_index(target: &mut dyn TableLike, number: u16) -> Option<usize> {
     })
 }
 
-/// Of a valid `[[target.initiator]]`.
+/// The selector of a valid `[[target.initiator]]` table.
 fn selector_of(table: &dyn TableLike) -> Selector {
     let name = table.get("name").and_then(Item::as_str).and_then(|name| IscsiName::foreign(name).ok());
     let from = table.get("from").and_then(Item::as_array).into_iter().flatten();
@@ -321,7 +321,7 @@ fn set(table: &mut dyn TableLike, key: &str, value: Option<Value>) -> Option<Tab
     }
     let removed = table.remove(key);
     if let Some(value) = value {
-        // The space before the closing brace of an inline table.
+        // Remove the space before an inline table's closing brace, or it would precede the new comma.
         let last = table.iter_mut().last().and_then(|(_, item)| item.as_value_mut());
         if let Some(last) = last.filter(|last| text_of(last.decor().suffix()) == " ") {
             last.decor_mut().set_suffix("");
@@ -374,7 +374,7 @@ fn remove(parent: &mut dyn TableLike, key: &str, index: usize) -> Option<Table> 
     if let Some(tables) = item.as_array_of_tables_mut() {
         return Some(tables.remove(index));
     }
-    // The comment at the end of a line is part of what follows.
+    // `toml_edit` attaches an end-of-line comment to whatever follows it.
     let values = item.as_array_mut()?;
     let removed = values.remove(index);
     let (before, after) = (text_of(removed.decor().prefix()), text_of(removed.decor().suffix()));

@@ -26,7 +26,7 @@ use crate::limits::CONFIG_LEN_MAX;
 pub(crate) struct Parser<'a> {
     /// Looks up an environment variable.
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
-    /// As the key of that name, which the file may also set.
+    /// Allows short secrets even if the file does not set `allow_short_secrets`.
     pub(crate) allow_short_secrets: bool,
 }
 
@@ -66,12 +66,12 @@ impl Parser<'_> {
     }
 }
 
-/// [`Parser::load`] for a file that stands alone.
+/// [`Parser::load`] without command-line overrides.
 pub(crate) fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
     Parser { variable, allow_short_secrets: false }.load(path)
 }
 
-/// [`Parser::parse`] for a text that stands alone.
+/// [`Parser::parse`] without command-line overrides.
 pub(crate) fn parse(
     name: &str,
     text: &str,

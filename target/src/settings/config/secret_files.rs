@@ -1,5 +1,5 @@
-//! Names the secrets of a configuration that is being saved. One that is in no file or variable yet gets a file in
-//! the directory `CONFIG.secrets`.
+//! Provides references to the secrets of a configuration that is being saved. A secret that is in no file or
+//! variable yet gets a file in the directory `CONFIG.secrets`.
 //!
 //! A file is never rewritten, so the old configuration stays valid until the new one replaces it.
 

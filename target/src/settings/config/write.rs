@@ -7,7 +7,8 @@ use crate::settings::access::AccessRules;
 use crate::settings::login::LoginKeys;
 use crate::settings::spec::{Authentication, Credential};
 
-/// Gives the key and value that name a secret. The text tells apart the places of a name within one target.
+/// Returns the TOML key and value that refer to a credential's secret. The string argument says where the
+/// credential is used, since one target can have the same user name in several places.
 pub(crate) type NameSecret<'a> = dyn FnMut(&str, &Credential) -> (&'static str, Value) + 'a;
 
 /// A table of the keys that have a value.
