@@ -28,7 +28,8 @@ impl Record for BackingFiles {
 }
 
 impl BackingFiles {
-    /// Whether a file of this name was different. One with a new name comes from a rebase or an external snapshot.
+    /// Whether `now` differs from the recorded backing file of the same name. An unknown name does not count
+    /// as a change, since it comes from a rebase or an external snapshot.
     pub(crate) fn has_changed(&self, now: &BackingFile) -> bool {
         // tar and some file systems keep only whole seconds.
         let has_time = |old: i64| [old, old - old.rem_euclid(1000)].contains(&now.modified);

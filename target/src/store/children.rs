@@ -22,7 +22,7 @@ pub(crate) const FOLDER: &str = "lunkeep-children";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ChildRecord {
-    /// From the parent's directory, for when both are moved together.
+    /// The child's path relative to the parent's directory, for when both are moved together.
     pub(crate) relative: PathBuf,
     pub(crate) absolute: PathBuf,
     /// The mount point of its file system.

@@ -16,7 +16,7 @@ pub(crate) type Disks = BTreeMap<u16, u64>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct KnownDisks {
-    /// By the names of the initiator and the target, both as ports and as nodes.
+    /// Keyed by initiator and target name. There are entries for both port names and node names.
     pub(crate) nexuses: BTreeMap<String, Disks>,
 }
 

@@ -319,7 +319,8 @@ impl LunFolder {
             && !record().is_ok_and(|(record, _)| record.registrations.is_empty())
     }
 
-    /// Where the state of the directory `folder` is, if it has registrations or cannot be read.
+    /// Follows any pointers from `folder`, and returns the directory that holds the state if that state has
+    /// registrations or cannot be read.
     pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
         let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
         let lookup = lookup?;
@@ -330,17 +331,17 @@ impl LunFolder {
         (!is_empty).then_some(lookup.folder)
     }
 
-    /// Where the state of the directory `folder` is, and its identity.
+    /// Follows any pointers from `folder`, and returns the directory that holds the state, with its identity.
     pub(crate) fn state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
         follow(&HostFiles, folder).ok()?.and_then(|lookup| Some((lookup.folder, lookup.identity?)))
     }
 
-    /// Locks the existing state directory `folder`. `None` if a server has it.
+    /// Locks the existing state directory `folder`. `None` if a server holds its lock.
     pub(crate) fn lock_unused(folder: &Path) -> Option<File> {
         File::open(folder.join(LOCK)).ok().filter(|lock| lock.try_lock().is_ok())
     }
 
-    /// Whether a server has the state directory `folder`.
+    /// Whether a server holds the lock on the state directory `folder`.
     pub(crate) fn is_in_use(folder: &Path) -> bool {
         File::open(folder.join(LOCK))
             .is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
@@ -528,7 +529,7 @@ impl Settled<'_> {
     /// Takes the [`IdentityLock`], which lasts as long as the directory's lock.
     pub(crate) fn lock_identity(&self) -> Result<(), StoreError> {
         let LunFolder { path, identity, identity_lock, .. } = &self.folder;
-        // A reader's copy of the state has the marker too.
+        // Ignore the marker in a read-only LUN's copy of the state, which inherits it.
         let is_restored = path.join(RESTORED).exists() && self.folder.counts();
         let Some(lock) = IdentityLock::take(identity.naa, is_restored) else {
             let other = if is_restored {

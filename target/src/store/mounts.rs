@@ -32,7 +32,8 @@ fn is_mount_root(folder: &Path) -> Option<bool> {
     found.stx_attributes_mask.contains(root).then(|| found.stx_attributes.contains(root))
 }
 
-/// Only the name and the modification time of this file count. It holds the path for people.
+/// The marker file for the mount point `point`. Only its name and modification time are used. Its content,
+/// the path, is for the operator.
 fn marker(directory: &Path, point: &Path) -> PathBuf {
     directory.join(format!("mount-{}", hex(&Sha256::digest(point.as_os_str().as_encoded_bytes())[..8])))
 }
@@ -62,7 +63,7 @@ pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
             Some(false) if listed.iter().any(|listed| listed == point) => fstab.clone(),
             _ => marker(directory.as_deref()?, point),
         };
-        // A directory that was deleted and made again has never been mounted on.
+        // Ignore a marker that is older than the directory, which has been recreated and never mounted on.
         let is_newer =
             |marked| point.metadata().and_then(|found| found.created()).is_ok_and(|born| born > marked);
         let counts = source == fstab || !is_newer(source.metadata().ok()?.modified().ok()?);

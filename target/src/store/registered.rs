@@ -70,7 +70,7 @@ impl MarkedState {
         }
     }
 
-    /// A mark that stays costs only a needless refusal.
+    /// Removes the mark. Errors are ignored, since a leftover mark only causes a needless refusal.
     fn clear(&self) {
         drop(self.mark.as_ref().map(fs::remove_file));
     }

@@ -39,7 +39,7 @@ fn directory() -> Option<PathBuf> {
     )
 }
 
-/// Another user with write access could redirect this user's commands.
+/// Checks that the directory is private: another user with write access could redirect this user's commands.
 pub(crate) fn checked(directory: PathBuf) -> io::Result<PathBuf> {
     let found = directory.symlink_metadata().map_err(|error| within(&directory, &error))?;
     if !found.is_dir() || !is_own(&found) || found.mode() & 0o022 != 0 {

@@ -165,7 +165,7 @@ pub(crate) fn is_backup_of(image: &Path, file: &Path) -> bool {
     name_of(image, file).is_some_and(|name| is_backup(&name))
 }
 
-/// The image of which `file` is named as a backup's snapshot.
+/// If `file` is named like a backup's snapshot, the image that it was taken of.
 pub(crate) fn backed_up_image(file: &Path) -> Option<PathBuf> {
     let parts: Vec<_> = file.file_name()?.to_str()?.split('.').collect();
     let own: Vec<_> = parts.iter().copied().filter(|part| !is_backup(part)).collect();

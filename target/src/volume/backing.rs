@@ -83,7 +83,8 @@ pub(super) fn refuse_changed(
     Ok(())
 }
 
-/// An overlay that was just created or committed fits any backing file.
+/// Whether an overlay holds no data, as after its creation or a commit. It is then valid with any backing
+/// file.
 fn is_empty(file: Arc<dyn BlockFile>) -> bool {
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     DiskFormat::from(Format::Qcow2)

@@ -235,7 +235,7 @@ impl Current<'_> {
         let image = real_name(self.path);
         let base = self.ancestor(|file| !snapshots::is_backup_of(&image, file))?;
         match snapshots::backed_up_image(&base).filter(|owner| !owner.exists()) {
-            // This may be that image under a new name, or a clone of the snapshot.
+            // This image may be the missing `owner` under a new name, or a clone of the snapshot.
             Some(owner) => Err(VolumeError::Reported(format!(
                 "{} is based on {}, which a backup has taken of the missing {}; nothing was changed. If it was renamed, rename it back",
                 self.path.display(),

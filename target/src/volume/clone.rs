@@ -30,7 +30,8 @@ use crate::store::snapshots;
 /// How often a long copy is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What an image file may have beyond twice its disk's size: a VHDX's log and a block of the largest size.
+/// How far an image file may exceed twice its disk's size: room for a VHDX log and one block of the largest
+/// size.
 const METADATA_LEN: u64 = 512 << 20;
 
 static CANCELLED: AtomicBool = AtomicBool::new(false);
@@ -180,7 +181,7 @@ impl Source {
             Format::Vhd => options.size == self.disk.geometry().size,
             Format::Raw | Format::Qcow2 => false,
         };
-        // A parent is recognised by its name and content alone.
+        // A child cannot be told its parent's format, so the format must be detectable from name and content.
         let is_same = self.containers.is_empty()
             && self.format == DiskFormat::Builtin(format)
             && decide(&*self.file, self.file.path(), None).is_ok_and(|found| found == format);

@@ -180,7 +180,8 @@ impl Dependents {
         if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
     }
 
-    /// The qcow2, VMDK and VDI images that have `image` as their backing file, in its directory or a noted one.
+    /// The qcow2, VMDK and VDI images that have `image` as their backing file, in its own directory or one
+    /// recorded in its extended attributes.
     fn overlays(&mut self, image: &Path, any_name: bool) -> io::Result<Vec<PathBuf>> {
         let image = image.canonicalize()?;
         let mut own = Vec::new();
@@ -260,7 +261,8 @@ impl Dependents {
     }
 }
 
-/// Refuses a VMDK extent whose descriptor has been a LUN, and the reverse. Its fences would not apply.
+/// Refuses a VMDK extent whose descriptor has been served as a LUN, and the reverse. The other LUN's fences
+/// would not apply to the same data.
 fn protect_vmdk_state(image: &Path) -> Result<(), DependentsError> {
     let image = real_name(image);
     if QemuFormat::of_extension(&image) != Some(QemuFormat::Vmdk) {

@@ -49,7 +49,7 @@ struct Predecessor {
     record: PathBuf,
 }
 
-/// The other states that had the designator of `lun`, unless `own` was the last.
+/// The other state directories that have had the NAA designator of `lun`. Empty if `own` had it last.
 fn by_designator(lun: &LunSettings, own: &Path) -> Vec<Predecessor> {
     let Some(marker) = marker(&lun.identity).filter(|marker| !own.join(marker).exists()) else {
         return Vec::new();
@@ -62,7 +62,8 @@ fn by_designator(lun: &LunSettings, own: &Path) -> Vec<Predecessor> {
     [&marker, &former(&marker)].into_iter().flat_map(marked).collect()
 }
 
-/// The states with which `tgtd` has served any bytes of `lun`. Nothing else leads from a device to them.
+/// The state directories with which `tgtd` has served any bytes of `lun`. For a device, they can be found
+/// only through `tgtd`'s index.
 #[cfg(feature = "cli")]
 fn under_tgtd(lun: &LunSettings) -> io::Result<Vec<Predecessor>> {
     use super::tgtd_index::{Disk, Index, root};

@@ -442,7 +442,7 @@ pub(crate) fn check(
     .map(Some)
 }
 
-/// As [`validate_new`], for an empty image, which may be a mistake.
+/// As [`validate_new`], and warns if creating an empty image looks like a mistake.
 fn how_to_create(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
     validate_new(lun).inspect(|(_, options)| self::mistakes::warn(lun, options.size))
 }

@@ -187,7 +187,7 @@ impl PreparedLun {
             Some(format) => images::served(format, &file)
                 .map_err(PrepareError::from)
                 .and_then(|served| Ok(self.folder.keep_image(&served)?)),
-            // Initiators cannot change the signature of such an image.
+            // A format that only QEMU reads needs no record, since initiators cannot change its signature.
             None => self.folder.forget_image().map_err(PrepareError::from),
         };
         if let Err(error) = kept {
@@ -254,7 +254,7 @@ impl PreparedLun {
                 path.display(),
                 moved.display()
             );
-            // The next start would serve that other file.
+            // If another file has taken the path, the next start would serve it instead.
             if path.exists() {
                 return Err(CloseError::Gone);
             }

@@ -317,7 +317,7 @@ pub(crate) fn set_read_only(
     named(&image, &file)?;
     let spec =
         LunSpec { read_only, logical_block: Some(lun.disk.geometry().logical_block), ..image.spec.clone() };
-    // They hold the lock that the new open needs.
+    // Drop these references, which hold the file lock that reopening needs.
     drop((image, file));
     may_reopen(lun, parents, &spec)?;
     // Flush now, so that `reopen` pauses I/O for less time. It flushes again and reports any error.

@@ -166,7 +166,7 @@ fn create(file: &Path, url: &str, names: &[PathBuf]) -> io::Result<()> {
         drop(std::fs::remove_file(name));
         std::os::unix::fs::symlink(file.file_name().unwrap_or_default(), name)?;
     }
-    // The state is lost with any of these names.
+    // Sync the file and the directories above it: losing any of these entries would lose the state.
     let real = file.canonicalize()?;
     let mut created = real.ancestors().take(5).filter_map(|path| std::fs::File::open(path).ok());
     created.try_for_each(|open| open.sync_all())

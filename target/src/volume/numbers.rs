@@ -32,7 +32,7 @@ struct Mapping {
 /// What the initiators of a target see of some LUNs.
 #[derive(Debug)]
 pub(crate) struct View {
-    /// All entries, also those that see none of the LUNs.
+    /// The names of all access entries, including those that see none of the LUNs.
     named: BTreeSet<String>,
     mappings: BTreeSet<Mapping>,
 }
@@ -75,7 +75,8 @@ impl View {
         let mut pairs = Vec::new();
         for new in &self.mappings {
             let (own, Some(seen)) = (new.initiator.as_ref(), by_number.get(&new.number)) else { continue };
-            // Initiators come from other entries if this one is new, or if those are gone.
+            // An initiator may have matched a different access entry before, if this entry is new or the old
+            // entry was removed.
             let is_new = own.is_some() && seen.iter().all(|(old, _)| *old != own);
             let moves = |old: Option<&String>| is_new || old.is_some_and(|old| !self.named.contains(old));
             let earlier = seen.iter().filter(|(old, _)| *old == own || moves(*old) && may_overlap(*old, own));
@@ -108,7 +109,7 @@ impl View {
 
     /// Removes from `known` what this view replaces, except for the `current` bindings.
     fn retire(&self, known: &mut Vec<Binding>, current: &HashSet<Binding>) {
-        // What unnamed initiators have seen stays when one of them gets a name.
+        // Keep the bindings for "all other initiators" when one of those initiators gets its own entry.
         let pairs = self.successors(known).into_iter();
         let replaced =
             pairs.filter(|(index, new)| new.initiator.is_none() || known[*index].initiator.is_some());

@@ -116,7 +116,8 @@ impl Opening {
                         history.as_mut().ok().and_then(|it| it.remove(&number)).unwrap_or_default();
                     let refusal = match (is_rbd(&lun.path), &target.name) {
                         (true, _) => history.as_ref().err().map(ToString::to_string),
-                        // Only RBD images are recorded, so a file is always another disk.
+                        // The history has only RBD images, so a file always differs from the disk that had
+                        // its number.
                         (false, name) => predecessors
                             .first()
                             .zip(name.as_ref())
@@ -330,7 +331,8 @@ fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<Fai
     }
 }
 
-/// A LUN with its open disk and its state, older copies of which may still be valid.
+/// A LUN whose disk and state are open, but whose start is not committed yet. Older copies of its state may
+/// still be valid.
 struct OpenedLun<'a> {
     spec: LunSpec,
     path: PathBuf,

@@ -59,7 +59,8 @@ pub(crate) struct Logins {
 }
 
 impl Logins {
-    /// Gateways compare the texts, so each must stay the same for the rules that it could already express.
+    /// Describes `access` as text. Gateways compare these texts, so the text for existing rules must never
+    /// change.
     pub(crate) fn new(access: &AccessRules) -> Self {
         let list = |mut names: Vec<String>| {
             names.sort_unstable();
@@ -160,8 +161,8 @@ pub(crate) async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
     }
 }
 
-/// Opens the LUNs of a server that starts, each with a tag. New images and states are created only once the
-/// other LUNs have been admitted or are optional; otherwise they are left out. Blocks.
+/// Opens the RBD LUNs at startup, each with the caller's tag. LUNs that need a new image or new state are
+/// created last, and are left out if another LUN that is not optional was refused. Blocks.
 pub(crate) fn open_all<T: Send>(
     luns: Vec<(T, &LunSettings, Export)>,
     ceph: &CephSpec,
@@ -230,7 +231,8 @@ fn join(
     };
     let (naa, serial) = (lun.naa(), lun.serial());
     let folder = match LunFolder::without_image(directory.clone(), &spec.path, naa) {
-        // Joining has excluded another user of this image, so the directory is that of a renamed one.
+        // The join has ruled out another user of this image, so the locked directory belongs to an image that
+        // had this name before a rename.
         Err(StoreError::InUse { .. }) => {
             LunFolder::without_image(format!("{}+{naa}", directory.display()).into(), &spec.path, naa)
         }

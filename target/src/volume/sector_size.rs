@@ -47,7 +47,8 @@ pub(crate) fn resolve(
     Ok(LunSpec { logical_block: Some(size), ..lun.clone() })
 }
 
-/// How to create and open `lun`. A new clone of a raw image takes the sector size recorded for that.
+/// How to create and open `lun`. A new clone of a raw image takes the sector size recorded for its golden
+/// image.
 pub(crate) fn of_new(lun: &LunSettings, state: &StateLocation) -> LunSpec {
     let golden = lun.from.as_ref().filter(|_| lun.block_size.is_none() && !lun.path.exists());
     // The golden image's state may be unreadable, or not belong to this server.

@@ -35,7 +35,7 @@ pub(crate) struct Seen {
     images: BTreeMap<(u64, u64), String>,
     /// Images that do not exist yet, by canonical path.
     new_images: BTreeMap<PathBuf, String>,
-    /// By their description, which includes the value.
+    /// Keyed by each identifier's description, which includes its value.
     identifiers: BTreeMap<String, String>,
     pub(super) dependents: Dependents,
 }

@@ -286,7 +286,7 @@ impl StatePaths<'_> {
         };
         match leave() {
             Ok(()) => Ok(true),
-            // A stale copy that matches the old pointer would still be accepted.
+            // Fail, since a stale copy that matches the old pointer would still be accepted.
             Err(error) if before != 0 && !error.is_full() => {
                 Err(StoreError::Unnumbered { folder: beside, source: Box::new(error) })
             }

@@ -630,7 +630,7 @@ fn image_with_same_name_does_not_get_moved_state() {
 }
 
 #[test]
-fn copy_remedy_preserves_original_identity() {
+fn setting_copied_state_aside_keeps_original_identity() {
     let dir = tempfile::tempdir().unwrap();
     let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
     for folder in [&srv, &mnt] {
@@ -650,7 +650,7 @@ fn copy_remedy_preserves_original_identity() {
 }
 
 #[test]
-fn reader_does_not_link_old_state() {
+fn read_only_open_does_not_give_new_file_old_state() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));

@@ -73,7 +73,7 @@ fn stale_version_is_rejected() {
 }
 
 #[test]
-fn other_luns_record_is_damaged() {
+fn record_of_another_lun_counts_as_damaged() {
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
     RecordFile::new(HostFiles, path.clone(), naa()).swap(SwapTicket(0), &Record::default()).unwrap();

@@ -149,7 +149,7 @@ fn target(target: &TargetSpec, secret: &mut write::NameSecret<'_>) -> InlineTabl
     table(keys)
 }
 
-/// The target's rules without the LUNs that it lacks, which a file must not name.
+/// The target's access rules without references to missing LUNs, which would make the file invalid.
 fn access(TargetSpec { access, luns, .. }: &TargetSpec) -> AccessRules {
     let mut rules = access.clone();
     for grant in rules.entries.values_mut().map(|entry| &mut entry.grant) {
@@ -187,8 +187,8 @@ pub(super) fn listen_on(document: &mut DocumentMut, address: SocketAddr) {
     tables(document.as_table_mut(), "target").for_each(|target| drop(target.remove("portal_groups")));
 }
 
-/// Removes the configured identifiers, and renames the targets with the help of the random `tag`. A node that
-/// reconnects goes by the target's name and the LUN number alone.
+/// Removes the configured identifiers, and gives the targets new names that contain the random `tag`. The
+/// names must change because a reconnecting node identifies a disk only by target name and LUN number.
 pub(super) fn make_copy(document: &mut DocumentMut, tag: &str) {
     let text = |table: &Table, key| table.get(key).and_then(Item::as_str).map(str::to_owned);
     let old: Vec<_> = tables(document.as_table_mut(), "target").map(|own| text(own, "name")).collect();

@@ -95,7 +95,8 @@ struct Source<'a> {
 struct Base {
     number: u64,
     image: OpenImage,
-    /// The source's files that are newer than it. `None`: the contents must be compared.
+    /// The files of the source's chain that are newer than this base. If `None`, the contents must be
+    /// compared.
     layers: Option<Vec<Arc<dyn Disk>>>,
 }
 
@@ -134,7 +135,8 @@ impl<'a> Source<'a> {
             return Err(BackupError::SourceChanged(path.clone()));
         }
         if lun.temporary {
-            // The open file stays readable, and a kill leaves nothing. Otherwise the server removes it.
+            // Unlink the temporary copy now, so that a kill leaves nothing behind; the open file stays
+            // readable. If this fails, the server removes it.
             drop(std::fs::remove_file(path));
         }
         Ok(Self { lun, image, parents, stamps: Stamps::of(files) })

@@ -73,7 +73,7 @@ impl Directory {
         }
         let path = named.canonicalize().map_err(at(named))?;
         let names = names_in(&path)?;
-        // A directory that has lost the file of its series can still be restored from.
+        // A manifest is enough, so that a directory that has lost its series file can still be restored from.
         if !names.iter().any(|name| name == SERIES || manifest_number(name).is_some()) {
             let is_ours =
                 |name: &String| name.starts_with(SERIES) || [WRITE_LOCK, READ_LOCK].contains(&&**name);
@@ -252,7 +252,7 @@ fn lock(directory: &Path, purpose: Purpose) -> Result<Vec<File>, BackupError> {
     }
 }
 
-/// The names in a directory, without the one that an empty ext4 file system has.
+/// The names in a directory, except `lost+found`, which even an empty ext4 file system has.
 pub(super) fn names_in(directory: &Path) -> Result<Vec<String>, BackupError> {
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
     let names: io::Result<Vec<_>> = directory.read_dir().and_then(|entries| entries.map(name).collect());

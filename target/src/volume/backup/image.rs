@@ -83,7 +83,7 @@ pub(super) fn checksum(path: &Path, observer: Observer<'_>) -> Result<Checksum, 
 /// What to copy into a new image.
 #[derive(Clone, Copy)]
 pub(super) enum Scope<'a> {
-    /// All that differs from what the new image reads already.
+    /// Every range in which the source differs from the new image's current content.
     Differences,
     /// The ranges that one of these files of the source's chain holds.
     HeldBy(&'a [Arc<dyn Disk>]),

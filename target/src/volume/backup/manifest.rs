@@ -36,7 +36,7 @@ pub(crate) struct SavedLun {
     /// The backup that has the parent of its image.
     pub(crate) base: Option<u64>,
     pub(super) file: Checksum,
-    /// The image without a parent that `prune` is putting in the place of `file`.
+    /// The checksum of the flattened image with which `prune` is replacing `file`.
     pub(super) replacement: Option<Checksum>,
 }
 
@@ -46,7 +46,8 @@ pub(super) struct Checksum {
     pub(super) length: u64,
     /// The [digest](crate::image::tools::digest) of the file's bytes, which skips holes.
     pub(super) digest: String,
-    /// The modification time in nanoseconds since 1970. While it stays, `create` does not check the digest.
+    /// The modification time in nanoseconds since 1970. While it is unchanged, `create` does not check the
+    /// digest.
     pub(super) modified: u64,
 }
 
@@ -69,7 +70,8 @@ impl Manifest {
     }
 }
 
-/// Whether `text` can be part of a file name, and cannot be taken for a snapshot's.
+/// Whether `text` is safe in a file name. Dots are excluded, so that the file cannot be mistaken for a
+/// snapshot.
 fn is_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(is_name_character)
 }

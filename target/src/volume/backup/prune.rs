@@ -57,7 +57,8 @@ pub(crate) fn prune(
     let loses_base = |lun: &SavedLun| lun.base.is_some_and(|base| removed.contains(&base));
     let kept: Vec<_> =
         directory.intact().filter(|backup| !removed.contains(&backup.number)).cloned().collect();
-    // Old backups go only if those that replace them are intact, and a copy must not give damage a new checksum.
+    // Verify the kept backups first. Old backups may be removed only if the newer ones are intact, and
+    // flattening a damaged image would give it a valid checksum.
     let is_by_age = matches!(choice, Choice::Keep(_)) && !removed.is_empty();
     let (mut checker, mut needed) = (Checker::new(observer), BTreeSet::new());
     for backup in kept.iter().filter(|backup| is_by_age || backup.luns.iter().any(loses_base)) {
@@ -75,7 +76,8 @@ pub(crate) fn prune(
             needed.extend(backup.luns.iter().filter_map(|lun| lun.base));
         }
     }
-    // First free the space that costs nothing. Children go before their parents.
+    // Free space first by removing the backups that no kept backup needs. Children are removed before their
+    // parents.
     let (later, first): (Vec<u64>, Vec<u64>) =
         removed.iter().rev().partition(|number| needed.contains(number));
     first.into_iter().try_for_each(|number| directory.remove(number))?;
@@ -92,7 +94,7 @@ pub(crate) fn prune(
 /// Checks that nothing but the directory's own backups needs the images of those that are `removed`.
 fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), BackupError> {
     let Some(oldest) = removed.first() else { return Ok(()) };
-    // Such a backup may be based on any earlier one.
+    // A kept backup with an unreadable manifest may be based on any earlier backup.
     for (number, manifest) in
         directory.backups.range(oldest..).filter(|(number, _)| !removed.contains(number))
     {
@@ -104,7 +106,7 @@ fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), Ba
     let (images, mut dependents) = (directory.images()?, Dependents::default());
     let own: Vec<_> = images.iter().map(|(_, path)| path.clone()).collect();
     for (_, path) in images.iter().filter(|(number, _)| removed.contains(number)) {
-        // A damaged image is of no use to anything.
+        // Skip a damaged image, since no child could use it.
         let Ok(id) = host_children::identity_at(path, Format::Vhdx) else { continue };
         let children = dependents.protect_children(path, Format::Vhdx, id, &own);
         children
@@ -131,7 +133,7 @@ fn detach(
         directory.update(manifest)
     };
     let file = match &directory.chain(number, lun)?[..] {
-        // An interrupted run has got this far.
+        // An interrupted `prune` has already flattened the image.
         [only] => only.checksum.clone(),
         [] => return Ok(()),
         [children @ .., root] => {

@@ -101,7 +101,8 @@ pub(crate) fn restore(
     let images: Vec<_> = backup.luns.iter().map(|lun| to.join(format!("{}.vhdx", lun.disk.name))).collect();
     let write = || {
         Checker::new(observer).backup(directory, number).map_err(unusable)?;
-        // Each later backup may come from a restore, which has skipped as many.
+        // Skip `EPOCH_GAP` again for each later backup, which may be of a restore that skipped as many
+        // epochs.
         let backups = directory.next_number()?.saturating_sub(number);
         let gap = EPOCH_GAP.saturating_mul(backups.min(u32::MAX.into()))
             + HostEnvironment.unix_time().saturating_sub(backup.created);

@@ -89,7 +89,8 @@ pub(super) fn check_base(
         return Ok(());
     }
     check(directory, link, observer)?;
-    // The file was only copied. With its old time, the next run need not read it again.
+    // The content is intact, as after a copy. Restore the old time, so that the next run need not read the
+    // file again.
     let time = UNIX_EPOCH + Duration::from_nanos(link.checksum.modified);
     drop(File::open(&link.path).and_then(|file| file.set_modified(time)));
     Ok(())

@@ -38,7 +38,7 @@ pub(crate) fn warn(lun: &LunSpec, bytes: u64) {
     let is_similar = |other: &Path| {
         let is_name =
             |part: Option<&std::ffi::OsStr>| part.is_some_and(|part| part.eq_ignore_ascii_case(name));
-        // Windows Explorer hides extensions.
+        // Match file stems too, because Windows Explorer hides extensions. Skip Lunkeep's own files.
         let is_own = other.extension().is_some_and(|end| end.to_string_lossy().starts_with("lunkeep"));
         (is_name(other.file_name()) || is_name(other.file_stem())) && !is_own && other.is_file()
     };

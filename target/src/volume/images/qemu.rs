@@ -9,7 +9,7 @@ use crate::backend::qemu::Chain;
 use crate::image::{Access, DiskFormat, OpenErrorKind, QemuFormat, advice};
 use crate::settings::spec::LunSpec;
 
-/// The files are checked and locked for `checked`, and QEMU gets `access`.
+/// Checks and locks the files for the access mode `checked`, and has QEMU open them with `access`.
 pub(super) fn open(
     lun: &LunSpec,
     format: QemuFormat,

@@ -68,7 +68,7 @@ pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> 
     Ok(Plan { name: name.into(), snapshot, child: children.pop().map(|(file, _)| file) })
 }
 
-/// Refuses the merges whose snapshot another of the `served` LUNs reads through a later snapshot.
+/// Refuses to merge into a snapshot that another of the `served` LUNs reads through a later snapshot.
 pub(crate) fn check_readers(
     plans: &[(&PreparedLun, &Plan)],
     served: &[(String, Arc<PreparedLun>)],

@@ -44,7 +44,7 @@ pub(crate) struct Transaction {
 
 #[derive(Default)]
 struct State {
-    /// Cumulative over both barriers.
+    /// The total number of arrivals at both barriers, `wait_for_all` and `commit`.
     arrivals: usize,
     outcome: Option<Outcome>,
 }
@@ -67,7 +67,7 @@ impl Transaction {
         volumes.iter().map(prepare).collect()
     }
 
-    /// The role of one of the members that are not volumes.
+    /// Creates the voter for a LUN that pauses with the transaction but keeps its files.
     pub(crate) fn voter(self: &Arc<Self>) -> Voter {
         Voter { transaction: self.clone() }
     }

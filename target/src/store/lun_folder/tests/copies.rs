@@ -202,7 +202,7 @@ fn new_and_moved_images_start_together() {
 }
 
 #[test]
-fn failed_start_does_not_link_old_state() {
+fn failed_start_does_not_give_new_file_old_state() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
     let path = image(dir.path(), "disk.raw");
