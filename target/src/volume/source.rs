@@ -52,9 +52,9 @@ pub(crate) struct Source {
     /// The image's own file. If it was unpacked, it has no name, and its path is that of the outermost container.
     pub(crate) file: Arc<HostFile>,
     pub(crate) lineage: Lineage,
-    /// From the outermost inwards.
+    /// The containers that were unpacked, outermost first.
     pub(crate) containers: Vec<Container>,
-    /// To check after a copy.
+    /// The files' lengths and modification times, to detect that the source changed during a copy.
     pub(crate) stamps: Stamps,
 }
 
@@ -73,7 +73,8 @@ impl Source {
         }
     }
 
-    /// Watches the space that a copy takes in `folder`, if the source's length says nothing about that.
+    /// Returns the free-space check for a copy into `folder`. The check is active only if the source may be
+    /// compressed, because its length then does not bound the size of the copy.
     pub(crate) fn space(&self, folder: &Path) -> Space {
         let may_expand = !self.containers.is_empty()
             || !matches!(self.format, DiskFormat::Builtin(Format::Raw | Format::Vhd | Format::Vhdx));
@@ -87,7 +88,7 @@ pub(crate) struct Request<'a> {
     pub(crate) path: &'a Path,
     /// The format of the image, inside any containers. `None`: detected from name and content.
     pub(crate) format: Option<DiskFormat>,
-    /// What the user writes before a format, for errors.
+    /// The option that sets the format, as error messages print it before the format's name.
     pub(crate) format_option: &'static str,
     /// The logical block size of a raw image.
     pub(crate) raw_block: u32,
@@ -96,7 +97,7 @@ pub(crate) struct Request<'a> {
     pub(crate) scratch: &'a Path,
     /// The greatest length of an unpacked file.
     pub(crate) unpacked_max: u64,
-    /// The option that raises it, for errors.
+    /// The option that raises `unpacked_max`, for error messages.
     pub(crate) size_option: &'static str,
 }
 
@@ -154,7 +155,7 @@ impl Request<'_> {
                 return Err(at(path)(UnpackError::TooDeep));
             }
             if container == Container::Ova {
-                // An appliance has no business with the files around it.
+                // The disk in an OVA must not refer to files outside the archive.
                 lineage = Lineage::none();
             }
             let stamps = Stamps::of([&current.file]);

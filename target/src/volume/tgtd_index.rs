@@ -21,15 +21,15 @@ use crate::store::registered::mark_of;
 use crate::store::runtime::within;
 use crate::store::{LunFolder, LunIdentity, Naa};
 
-/// Another request may remove a name's directory while a link is being made in it.
+/// Creating a link is retried, because another request may remove the link's directory meanwhile.
 const LINK_ATTEMPTS_MAX: u32 = 3;
 
-/// A name by which initiators know a disk, or a part of a file or device.
+/// What the index is keyed by: a name by which initiators know a disk, or a byte range of a file or device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
-    /// Of its directory in the index.
+    /// The name of the index directory that holds its entries.
     pub(crate) key: String,
-    /// For messages.
+    /// The name as shown in messages.
     pub(crate) text: String,
     pub(crate) bytes: Range<u64>,
 }
@@ -50,9 +50,9 @@ impl Name {
 pub(crate) struct Holder {
     pub(crate) link: PathBuf,
     pub(crate) naa: Naa,
-    /// Where its state was then.
+    /// The LUN's state directory at the time it was served.
     pub(crate) folder: PathBuf,
-    /// Where that is now, unless it was moved or deleted.
+    /// The state's current directory and the identity in it. `None` if the state was moved away or deleted.
     pub(crate) state: Option<(PathBuf, LunIdentity)>,
     pub(crate) mark: PathBuf,
 }
@@ -60,7 +60,7 @@ pub(crate) struct Holder {
 impl Holder {
     pub(crate) fn has_registrations(&self) -> bool {
         match &self.state {
-            // They may have changed through `serve`, or on another host.
+            // Read the state itself: the registrations may have changed through `serve` or on another host.
             Some((folder, _)) => LunFolder::registered_in(folder).is_some(),
             None => self.mark.exists(),
         }
@@ -86,7 +86,7 @@ impl Index<'_> {
         self.folder().join(format!("{stem}-{:x}-{:x}", self.name.bytes.start, self.name.bytes.end))
     }
 
-    /// Those that had any of the name's bytes.
+    /// The LUNs that were served under this name with an overlapping byte range.
     pub(crate) fn holders(&self) -> io::Result<Vec<Holder>> {
         let entries = match self.folder().read_dir() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -108,19 +108,19 @@ impl Index<'_> {
         Some(Holder { link, naa, folder, state, mark: mark_of(self.root, naa) })
     }
 
-    /// Whether `disk`, with the state `naa`, had the name last.
+    /// Whether `disk`, with the designator `naa`, was the last disk served under this name.
     pub(crate) fn was_last(&self, disk: &str, naa: Naa) -> bool {
         self.link("last").read_link().is_ok_and(|last| last == last_of(disk, naa))
     }
 
-    /// Records that `disk` has the name, with the state `naa` in `folder`.
+    /// Records that `disk` is served under this name, with the designator `naa` and its state in `folder`.
     pub(crate) fn record(&self, disk: &str, naa: Naa, folder: &Path) -> io::Result<()> {
         self.prune();
         set_link(self.root, &self.link(&naa.to_string()), folder)?;
         set_link(self.root, &self.link("last"), &last_of(disk, naa))
     }
 
-    /// Removes the entries that protect nothing.
+    /// Removes the entries of LUNs that are not served and have no registrations.
     pub(crate) fn prune(&self) {
         let Ok(mut holders) = self.holders() else { return };
         holders.retain(|it| it.has_registrations() || it.is_served() || fs::remove_file(&it.link).is_err());
@@ -153,7 +153,7 @@ pub(crate) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
     placed.and_then(|()| File::open(folder)?.sync_all()).map_err(|error| within(link, &error))
 }
 
-/// Where the state `naa` in `folder` is set aside.
+/// The path to which the state directory `folder`, with the designator `naa`, is moved when it is set aside.
 pub(crate) fn aside_of(folder: &Path, naa: Naa) -> PathBuf {
     folder.with_file_name(format!("old-{naa}.lunkeep"))
 }
@@ -170,7 +170,7 @@ pub(crate) fn root() -> Option<PathBuf> {
     })
 }
 
-/// How the index knows a file or device.
+/// The identity of a file or device in the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
     /// Identifies the file or device.
@@ -198,7 +198,8 @@ impl Disk {
     }
 }
 
-/// The key of a device without an identity: by `path`, or by an earlier name that leads to the same `node`.
+/// The key of a device that the kernel does not identify. It is derived from `path`, unless only another path
+/// to the device number `node` is recorded, whose key is then reused.
 fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
     let (names, own) = (root.join("names"), format!("name-{}", hash(path.as_os_str().as_encoded_bytes())));
     if names.join(&own).is_symlink() {

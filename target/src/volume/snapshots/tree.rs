@@ -9,14 +9,14 @@ use crate::limits::MAX_CHAIN_DEPTH;
 use crate::store::snapshots::{file_of, is_backup, name_of};
 
 pub(crate) struct Tree {
-    /// Each snapshot, with the one that it is based on.
+    /// Maps each snapshot's name to the name of its parent snapshot.
     parents: BTreeMap<String, Option<String>>,
     /// The snapshots that the image is based on, or that branch off its chain; `None` during a merge.
     ancestors: Option<BTreeSet<String>>,
 }
 
 impl Tree {
-    /// Reads the snapshots' files.
+    /// Builds the tree from the parent links in the snapshots' files.
     pub(crate) fn of(Volume { image, format, chain, depth, catalog }: &Volume) -> Self {
         let parent_of = |name: &str| {
             let link = host_children::link_at(&file_of(image, name), *format).ok()??;
@@ -30,7 +30,8 @@ impl Tree {
                 })
                 .find_map(|file| name_of(image, &file))
         };
-        // A reset leaves the snapshots of backups as a branch of the golden image.
+        // After a reset, the snapshots that backups took are outside the image's chain. They count as its
+        // history because they are still children of its golden image.
         let is_branch = |name: &&String| {
             let is_parent =
                 |file: &_| host_children::is_child(&file_of(image, name), file, *format).unwrap_or(false);
@@ -52,7 +53,8 @@ impl Tree {
         self.parents.get(name)?.as_deref()
     }
 
-    /// Whether a snapshot shares no history with the image, which has then taken the name of another disk.
+    /// Whether the snapshot shares no history with the image. If so, it belongs to another disk that used to
+    /// have the image's file name.
     pub(crate) fn is_foreign(&self, name: &str) -> bool {
         let mut line = std::iter::successors(Some(name), |name| self.parent(name)).take(MAX_CHAIN_DEPTH);
         self.parents.contains_key(name)

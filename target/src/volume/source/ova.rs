@@ -32,7 +32,8 @@ struct Member {
     data: Range<u64>,
 }
 
-/// Reads tar headers. The library keeps long names and extended headers in memory, whatever their length.
+/// Limits the bytes of tar headers that are read, because the tar library keeps long names and extended
+/// headers in memory, whatever their length.
 struct Headers<'a> {
     section: Section<'a>,
     allowed: u64,
@@ -85,7 +86,8 @@ impl Members {
         Ok(Self(members))
     }
 
-    /// The member that the descriptor or the manifest calls `name`. As for `tar`, the last one counts.
+    /// The member that the descriptor or the manifest calls `name`. If several have that name, the last one
+    /// wins, as with `tar`.
     fn find(&self, name: &str) -> Result<&Member, UnpackError> {
         let named = |name: &str| {
             self.0
@@ -209,7 +211,7 @@ impl Appliance {
                 )));
             }
             let member = members.find(name)?;
-            // A digest is the better evidence, where there is one.
+            // Check the declared size only if there is no manifest, whose digests are more reliable.
             let size = attribute(reference, "size")
                 .filter(|_| checksums.is_none())
                 .and_then(|size| size.parse().ok());
@@ -234,7 +236,7 @@ impl Appliance {
         if let Some(text) = checksums {
             for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
                 let expected = Expected::parse(line, &members)?;
-                // One for each algorithm is enough, and each costs a pass over the member.
+                // Each digest costs a pass over the member, so allow only as many as there are algorithms.
                 if manifest.iter().filter(|other| other.data == expected.data).count() == 3 {
                     return Err(invalid(format!(
                         "the OVA's manifest has too many digests of {:?}",

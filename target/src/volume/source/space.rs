@@ -8,18 +8,18 @@ use rustix::fs::statvfs;
 
 use crate::image::DiskError;
 
-/// The space that is left free: this much, or the given fraction of a small file system.
+/// Bytes to leave free. On a small file system the reserve is its size divided by `RESERVE_DIVISOR`.
 const RESERVE: u64 = 256 << 20;
 const RESERVE_DIVISOR: u64 = 32;
 
-/// Bytes that are written between two looks at the free space.
+/// Bytes that are written between two checks of the free space.
 const STEP: u64 = 1 << 20;
 
-/// The free space in a directory. The default allows everything.
+/// Refuses writes that would use up a file system's reserve. The default value allows every write.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     folder: Option<PathBuf>,
-    /// What may be written before the next look.
+    /// Bytes that may be written before the free space is checked again.
     allowed: u64,
 }
 
@@ -42,7 +42,7 @@ impl Space {
         Ok(())
     }
 
-    /// The space above the reserve, which must be at least `bytes`.
+    /// Returns the free space above the reserve. Fails if it is less than `bytes`.
     fn spare(&self, bytes: u64) -> io::Result<u64> {
         // Not every file system reports its size.
         let found = self.folder.as_ref().and_then(|folder| statvfs(folder).ok());

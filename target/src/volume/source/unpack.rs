@@ -35,7 +35,8 @@ impl Read for Section<'_> {
     }
 }
 
-/// Fills `buf`, unless `input` ends. Unlike `read_exact`, it cannot take a decompressor's error for the end.
+/// Fills `buf`, unless `input` ends. Unlike `read_exact`, it distinguishes the end of the input from a
+/// decompressor's error.
 fn fill(input: &mut dyn Read, buf: &mut [u8]) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buf.len() {
@@ -70,7 +71,7 @@ pub(super) fn stream(
 }
 
 impl Request<'_> {
-    /// Finds the errors that do not need all of `outer` to be read.
+    /// Checks for the errors that can be found without unpacking all of `outer`.
     pub(super) fn preview(&self, container: Container, outer: &Named) -> Result<(), UnpackError> {
         if container == Container::Ova {
             return ova::Appliance::read(&outer.file, self.path).map(drop);
@@ -79,7 +80,8 @@ impl Request<'_> {
         let input = Section { file: &outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
         let mut head = [0; 512];
         fill(&mut decompress::reader(container, BufReader::new(input)), &mut head).map_err(failed)?;
-        // Cloud images are often named .img. Other names may be settled by a VHD's footer.
+        // Cloud images are often qcow2 files named .img, so check names that imply raw now. For other names
+        // the format may depend on a VHD footer, which has not been read yet.
         let name = Container::inner(&outer.name);
         if Format::of_extension(&name) == Some(Format::Raw) {
             let start = MemoryFile::with_len(1 << 20);
@@ -89,7 +91,7 @@ impl Request<'_> {
         Ok(())
     }
 
-    /// The file inside `outer`.
+    /// Unpacks and returns the file inside `outer`.
     pub(super) fn unpack(
         &self,
         container: Container,
