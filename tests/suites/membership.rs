@@ -92,7 +92,7 @@ fn reinstalled_nodes_rejoin_without_a_second_view() {
 }
 
 #[test]
-fn voting_without_recovery_splits_the_cluster() {
+fn reinstalled_node_that_votes_at_once_splits_the_cluster() {
     let sabotage = Sabotage { skips_recovery: true, ..NONE };
     let plan = Plan { timing: Timing::DEFAULT, faults: TIES, sabotage, ..TWO_NODES };
     let title = "membership: runs until the oracle misses a safeguard";

@@ -99,7 +99,7 @@ fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
     }
 }
 
-/// An orphan stays a zombie where nothing reaps it.
+/// Waits until the process is gone or a zombie, since an orphan may never be reaped.
 fn wait_for_exit(process: Pid) {
     let status = format!("/proc/{}/status", process.as_raw_nonzero());
     wait_until("QEMU has exited", || {

@@ -64,7 +64,7 @@ impl Cluster {
         if !foreign::available(&["nbdfuse", "e2fsck"]) {
             return None;
         }
-        // No other test can take the target's port while it is down.
+        // Use a private network, so that no other test can take the target's port while the target is down.
         let network = Network::enter()?;
         let mut host = TargetHost::new(PROGRAMS, "127.0.0.1:0", &["--log", "warn"])?;
         let options =
@@ -195,7 +195,7 @@ fn host_crash_only_pauses_io() {
 }
 
 #[test]
-fn predecessor_data_is_stable_once_read() {
+fn data_read_after_takeover_survives_host_crash() {
     let Some(mut cluster) = Cluster::new(&[]) else { return };
     let url = cluster.host.target().url(0);
     let node = |node: u16| Options::new(&url).state_dir(cluster.folder.file(&node.to_string())).node(node);

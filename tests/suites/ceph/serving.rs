@@ -226,7 +226,7 @@ fn added_lun_joins_gateway_group() {
     let Some(pool) = Pool::shared() else { return };
     let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));
     let first = a.serve(FILE_LUN);
-    // The next test has another image as LUN 1.
+    // Use LUN 2, because the next test serves another image as LUN 1.
     a.json(&["lun", "add", "--number", "2", &format!("{},size=4M", pool.image("d"))]);
     a.write(&url(&first, 2), 1);
     let tables = format!("{FILE_LUN}{}", rbd_lun(&pool, "d", "number = 2"));
@@ -279,7 +279,7 @@ fn lun_masks_must_match_in_group() {
     let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
     assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());
 
-    // Only the effect on the shared LUN counts.
+    // The masks may differ as long as they have the same effect on the shared LUN.
     first.stop();
     let first = a.serve(&tables("luns = [1]"));
     b.serve(&tables("")).stop();

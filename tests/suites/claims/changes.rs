@@ -154,7 +154,7 @@ impl World {
         this.machine.answer(id, Answer::Block(newest.unwrap_or_else(|| vec![0; BLOCK_LEN as usize])));
     }
 
-    /// Writes the first copy that differs.
+    /// Writes `new` to the first copy of the claim record that differs from it.
     fn write_copy(&mut self, node: usize, id: CommandId, new: &[u8]) {
         match self.nodes[node].copies.iter().find(|(_, old)| old != new).cloned() {
             Some((lba, expected)) => {

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use super::standby_rig::{PROGRAMS, Rig, exit_code, wait_for};
 
-/// Releases 0.1.0 and 0.1.1 gave a node's first claim this port.
+/// Selects the initiator port that releases 0.1.0 and 0.1.1 used for a node's first claim.
 const LEGACY: [&str; 2] = ["--slot", "0"];
 
 fn two_luns() -> Rig {

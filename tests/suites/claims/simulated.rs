@@ -22,7 +22,7 @@ fn path_failover_works_in_every_phase() {
 }
 
 #[test]
-fn path_failover_alone_loses_no_claim() {
+fn claim_survives_path_failover_without_other_faults() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(Plan { faults: false, ..plan }, with_paths(Paths::Safely), seed);
         let total = hold("path failover without other faults", name, [15, 3_000], run);
@@ -62,7 +62,8 @@ fn whole_disk_claims_survive_faults() {
     }
 }
 
-/// After a CLEAR, a node's record lands while it already tries again with a lower epoch.
+/// Regression seed: after a CLEAR, a node's delayed record write lands while the node is already making a new
+/// attempt with a lower epoch.
 #[test]
 fn delayed_record_write_raises_next_epoch() {
     assert_eq!(run_variant(EXCLUSIVE, with_layouts(1, None), 11_000_068).wrong, None);

@@ -158,7 +158,7 @@ fn owner_with_child(rig: &Rig, url: &str, more: &[&str]) -> (Daemon, i32) {
     (owner, child)
 }
 
-/// An orphan may stay a zombie.
+/// Waits until the process is gone or a zombie, since an orphan may never be reaped.
 fn wait_for_end_of(process: i32) {
     let runs =
         || std::fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "));

@@ -86,7 +86,7 @@ fn wait_until_dead(pids: &[Pid]) {
 }
 
 #[test]
-fn descendants_keep_the_disk_during_grace() {
+fn descendants_can_write_during_grace_period() {
     let script = r#"
         echo socket $NBD_SOCKET
         echo shell $$
@@ -116,7 +116,7 @@ fn descendants_keep_the_disk_during_grace() {
 }
 
 #[test]
-fn grace_or_second_signal_kills_the_tree() {
+fn grace_expiry_or_second_signal_kills_process_tree() {
     each(TOOLS.into_iter().flat_map(|tool| [(tool, 1), (tool, 600)]), |rig, (tool, grace)| {
         let mut holder = start(rig, &format!("{tool} --grace {grace}"), &format!("{STUBBORN} wait"));
         let (workers, shell) = (workers(&holder), pid(&holder, "shell"));
@@ -159,7 +159,7 @@ fn lock_is_held_while_descendants_run() {
 }
 
 #[test]
-fn tree_dies_with_holder() {
+fn process_tree_dies_with_holder() {
     each(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 600"), &format!("{STUBBORN} wait"));
         let workers = workers(&holder);
@@ -169,7 +169,7 @@ fn tree_dies_with_holder() {
 }
 
 #[test]
-fn tree_dies_with_supervisor() {
+fn process_tree_dies_with_supervisor() {
     each(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 600"), &format!("{STUBBORN} wait"));
         let workers = workers(&holder);
@@ -203,7 +203,7 @@ fn stopped_supervisor_is_resumed() {
 }
 
 #[test]
-fn tree_ends_while_holder_is_stopped() {
+fn process_tree_ends_while_holder_is_stopped() {
     each(
         [("claim --patience", 3), ("lock name --path-timeout", 3), ("claim --patience", 600)],
         |rig, (tool, limit)| {
@@ -246,7 +246,7 @@ fn isolated_lock_stops_its_command() {
     });
 }
 
-/// Starts a standby whose COMMAND reports whether that of `owner` still runs.
+/// Starts a standby whose COMMAND reports whether the COMMAND of `owner` still runs.
 fn start_successor(rig: &Rig, owner: &Daemon) -> Daemon {
     let worker = workers(owner)[0];
     let probe =
@@ -258,7 +258,7 @@ fn start_successor(rig: &Rig, owner: &Daemon) -> Daemon {
 }
 
 #[test]
-fn self_fence_precedes_the_successor() {
+fn self_fence_ends_command_before_successor_starts() {
     each([(" --self-fence=4", true), (" --self-fence=4", false), ("", true)], |rig, (flag, cut)| {
         let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
         let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
@@ -280,7 +280,7 @@ fn self_fence_precedes_the_successor() {
 }
 
 #[test]
-fn self_fence_covers_a_reset() {
+fn self_fence_precedes_the_successor_after_content_reset() {
     each([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
         PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
         PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);

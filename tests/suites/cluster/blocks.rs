@@ -81,7 +81,7 @@ fn block_during_cluster_shutdown_persists() {
 }
 
 #[test]
-fn exit_fails_if_group_block_lacks_quorum() {
+fn daemon_exits_with_1_if_stop_fails_without_quorum() {
     let mut site = busy(PROGRAMS.initiator);
     for name in ["b", "c"] {
         site.node(name).kill();
@@ -143,7 +143,7 @@ fn reboot_lifts_the_block() {
 }
 
 #[test]
-fn block_outlasts_the_state_directory_of_its_node() {
+fn group_stays_blocked_after_node_loses_its_state() {
     let mut site = busy(PROGRAMS.initiator);
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
@@ -185,7 +185,7 @@ fn unrunnable_monitor_does_not_count_as_stopped() {
 }
 
 #[test]
-fn start_that_cannot_run_blocks_nothing() {
+fn unrunnable_start_does_not_block_group() {
     let mut site = scripted("");
     site.boot("a");
     assert_eq!(site.wait_failed("a"), "r: it exited with code 127");
@@ -206,7 +206,7 @@ fn blocked_group_cannot_be_renamed() {
 }
 
 #[test]
-fn new_timeout_applies_to_stored_stop() {
+fn changed_stop_timeout_applies_to_leftover_resource() {
     let resource =
         r#"resource = [{ name = "r", start = "true", stop = "sleep 0.5", stop_timeout = "100ms" }]"#;
     let mut site = Site::new(&["a"], "", resource);

@@ -93,7 +93,7 @@ fn daemon_stops_resources_without_watchdog() {
 }
 
 #[test]
-fn restart_runs_stops_of_old_config() {
+fn restart_runs_stop_commands_of_old_config() {
     for (from, to) in [(">> ", "> /dev/null # "), ("name = \"data\"", "name = \"renamed\"")] {
         let (mut site, [guard, _]) = chain(&["a"], "");
         signal(guard, Signal::STOP);

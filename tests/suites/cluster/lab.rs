@@ -166,11 +166,11 @@ impl Lab {
     pub(crate) fn restore(&self) {
         let (image, backup) = (self.folder.name("disk0.raw"), self.folder.name("backup.raw"));
         std::fs::File::create(&backup).unwrap().set_len(64 << 20).unwrap();
-        // The last LUN of a target cannot be removed, so add a spare.
+        // Add a spare, so that the target still has a LUN while LUN 0 is replaced.
         PROGRAMS.ctl(&self.target, &["lun", "add", &self.folder.name("spare.raw,size=1M")]);
         PROGRAMS.ctl(&self.target, &["lun", "remove", "0"]);
         std::fs::rename(backup, &image).unwrap();
-        // The nodes know LUN 0 as the replaced file.
+        // `--force` is needed because the nodes know LUN 0 as the old file.
         PROGRAMS.ctl(&self.target, &["lun", "add", &image, "--number", "0", "--force"]);
     }
 

@@ -58,7 +58,7 @@ impl Fault {
                 failover(rig);
                 rig.connect(owner, true);
             }
-            // Failovers alone never reach the last node.
+            // Move the group to the last node, which failovers alone would never choose.
             Self::Move => move_group(rig, if owner == 2 { 0 } else { 2 }),
             Self::TargetRestart => rig.restart_target(),
             Self::HostCrash => rig.crash_host(owner),

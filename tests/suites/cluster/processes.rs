@@ -97,7 +97,8 @@ fn group_survives_hanging_event_log() {
     std::fs::remove_file(&log).unwrap();
     lab.wait_for("b can have it", b_is_able);
     lab.cluster("c", &["move", "data", "b"]).expect_success();
-    // A program counts as started before it has reported that itself.
+    // The daemon counts the resource as started before the script has recorded its start, so wait for the
+    // record.
     lab.wait_for("it runs on b", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
     let begun = lab.begun();
     hanging.hang();

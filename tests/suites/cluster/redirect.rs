@@ -196,7 +196,7 @@ fn restore_during_path_outage_restarts_group() {
     lab.next(1);
 }
 
-/// The target cannot detect the change, so only the flushed blocks show it.
+/// The target cannot detect the overwrite, so the node must notice that its flushed blocks have changed.
 #[test]
 fn flushed_data_loss_during_path_outage_restarts_group() {
     let lab = Lab::relayed("path_wait = \"2s\"");
@@ -245,7 +245,7 @@ fn return_to_path_survives_slow_flush() {
 }
 
 #[test]
-fn path_loss_during_return_keeps_helper() {
+fn io_stays_redirected_if_path_fails_again_during_return() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let Client { runtime, device } = Client::new(&lab.begun()[0].socket);
     lab.relay.cut();

@@ -98,7 +98,8 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
     // While `start` runs, its supervisor kills the process when the watchdog dies.
     lone.event(Kind::Online);
-    // Neither may react to the other's death. A stopped watchdog could get SIGCONT when its parent dies (exit(3)).
+    // Neither the daemon nor the watchdog may react to the other's death. Stop the daemon rather than the
+    // watchdog, which could get SIGCONT when its parent dies (exit(3)).
     node.signal(Signal::STOP);
     wait_for_stop_of(node.id());
     kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
@@ -116,7 +117,7 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     Some(left)
 }
 
-/// Threads go on for a moment after SIGSTOP was sent.
+/// Waits until the process has stopped. Its threads keep running for a moment after SIGSTOP is sent.
 fn wait_for_stop_of(process: u32) {
     let is_running = |thread: std::fs::DirEntry| {
         std::fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| !stat.contains(") T "))
@@ -174,7 +175,7 @@ fn killed_idle_subreaper_is_replaced() {
 fn stop_waits_for_descendants() {
     let lone = Lone::with("run = \"setsid sh worker $$; true\"\nstop_timeout = \"10m\"");
     let save = "until [ -e go ]; do sleep 0.02; done; test -S $NBD_SOCKET && touch saved; exit";
-    // A child that is forked just as SIGTERM arrives misses it, so none may last long.
+    // A child that is forked just as SIGTERM arrives misses the signal, so use only short sleeps.
     let idle = "for _ in $(seq 2000); do sleep 0.05; done";
     lone.folder.write("worker", format!("trap '{save}' TERM; echo $1 $$ >> trace; {idle}"));
     let (mut node, [wrapper, worker]) = lone.boot(&[], 1);

@@ -140,7 +140,7 @@ fn failed_stops_block_groups() {
 }
 
 #[test]
-fn groups_recover_and_follow_claims() {
+fn groups_recover_and_run_only_with_their_claim() {
     let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| live(seed, Without::Nothing));
     assert!(total["redirected"] > 0, "no group was redirected");
 }

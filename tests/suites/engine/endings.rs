@@ -178,7 +178,7 @@ fn stalled_lun_does_not_exhaust_threads() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut waiting: Vec<_> = (1..=6).map(|isid| bench.login(isid)).collect();
-    // A write that waits for an overlapping one would hold a queue slot without a thread.
+    // Use distinct blocks: a write that waits for an overlapping one would hold a queue slot but no thread.
     for (peer, first) in waiting.iter_mut().zip((0..).step_by(100)) {
         for lba in first..first + 100 {
             begin_write(peer, 0, lba);

@@ -67,7 +67,7 @@ fn aborts_and_resets_wait_for_the_old_write() {
 }
 
 #[test]
-fn only_a_fence_of_its_nexus_waits_for_the_old_write() {
+fn preempt_waits_for_old_write_but_register_does_not() {
     let (bench, _new) = logged_in_again();
     let mut other = bench.login(2);
     register(&mut other, 2);
@@ -108,7 +108,7 @@ fn hung_lun_leaves_window_for_other_luns() {
 }
 
 #[test]
-fn session_with_one_lun_is_never_refused() {
+fn session_using_only_the_hung_lun_waits_without_errors() {
     let bench = Bench::new();
     let mut peer = Peer::login(bench.portal, TARGET, 1);
     assert!(peer.is_ready(0));

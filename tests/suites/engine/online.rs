@@ -165,7 +165,7 @@ fn removed_lun_vanishes_with_unit_attention() {
 }
 
 #[test]
-fn stale_writes_miss_replacement_disk() {
+fn stale_writes_do_not_reach_replacement_disk() {
     let bench = Bench::new();
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peer = bench.login(1);
@@ -293,7 +293,7 @@ fn insert_requires_eject_and_notifies() {
 }
 
 #[test]
-fn old_commands_miss_replaced_content() {
+fn pending_write_does_not_reach_replacement_medium() {
     let (bench, medium) = Bench::open_with_medium(false);
     let mut peer = bench.login(1);
     assert!(peer.is_ready(2));

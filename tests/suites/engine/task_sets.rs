@@ -234,7 +234,7 @@ fn abort_without_tas_raises_attention() {
     assert_eq!(other.command_in(0, &[0; 6], 0).status, GOOD);
 }
 
-/// Otherwise a node could delay its own fence, or a reset, by queueing writes.
+/// If aborted writes still ran, a node could delay its own fence, or a reset, by queueing writes.
 #[test]
 fn aborted_queued_writes_never_start() {
     let bench = Bench::new();
@@ -290,7 +290,7 @@ fn abort_stops_blocked_unmap() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// Otherwise the session's command window would shrink each time, down to zero.
+/// If aborts that outlast the drain timeout leaked their slots, the command window would shrink to zero.
 #[test]
 fn late_abort_releases_window_slot() {
     let bench = Bench::with(|config| {

@@ -231,7 +231,7 @@ fn own_changes_raise_no_alarm() {
     fs::remove_file(&media[round % 2]).unwrap();
     std::thread::sleep(TWO_ROUNDS);
     lab.ctl(&["lun", "insert", "2", media[(round + 1) % 2].to_str().unwrap()]).expect_success();
-    // A busy machine may stall a request.
+    // Allow "stalled" events, which a busy machine can cause.
     let events = lab.events();
     assert!(events.iter().all(|event| event.contains("stalled") || event == "LUN is ok"), "{events:?}");
     lab.stop();

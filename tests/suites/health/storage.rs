@@ -16,7 +16,7 @@ fn direct_io_images_are_monitored() {
         (0..3).for_each(|lun| assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None)));
     }
     std::thread::sleep(TWO_ROUNDS);
-    // A busy machine may stall a request.
+    // Allow "stalled" events, which a busy machine can cause.
     let events = lab.events();
     assert!(events.iter().all(|event| event.contains("stalled") || event == "LUN is ok"), "{events:?}");
     for (lun, name) in (0..).zip(&names) {

@@ -20,7 +20,7 @@ fn shell() -> Option<Shell> {
 }
 
 #[test]
-fn every_compression_is_read_around_every_format() {
+fn every_format_is_read_with_every_compression() {
     let Some(shell) = shell() else { return };
     shell.ok("cp want.raw a.img; qemu-img convert -f raw -O qcow2 want.raw a.qcow2
               lunkeep-target image convert --block-size 1M want.raw a.vhdx
@@ -73,7 +73,7 @@ fn clones_of_compressed_images_are_independent_copies() {
 }
 
 #[test]
-fn name_inside_must_agree_with_content() {
+fn inner_file_extension_must_match_content() {
     let Some(shell) = shell() else { return };
     shell.ok("qemu-img convert -f raw -O qcow2 want.raw cloud.img; xz -k cloud.img
               gzip < want.raw > plain.qcow2.gz; gzip < want.raw > plain.gz; cp plain.gz guest.img; cp plain.gz other.raw.xz
@@ -100,7 +100,7 @@ fn name_inside_must_agree_with_content() {
 }
 
 #[test]
-fn compressed_overlay_has_the_usual_parents() {
+fn compressed_overlay_follows_backing_file_rules() {
     let Some(shell) = shell() else { return };
     shell.ok("mkdir d; qemu-img create -q -f qcow2 -b want.raw -F raw a.qcow2; gzip a.qcow2
               qemu-img create -q -f qcow2 -b ../want.raw -F raw d/b.qcow2; gzip d/b.qcow2");
@@ -123,7 +123,7 @@ fn truncated_or_damaged_stream_is_refused() {
         // The second member ends early.
         shell.ok(&format!("(cat {whole}; head -c 3 {whole}) > {name}"));
         shell.cannot_copy(&name, "truncated or damaged");
-        // In the data, and in the checksum or the footer.
+        // Flip a bit in the data, and then one in the checksum or the footer.
         for from_end in [2000, 2] {
             shell.cut(&whole, &name, |len| len);
             shell.edit(&name, |bytes| *bytes.iter_mut().nth_back(from_end).unwrap() ^= 1);
@@ -171,7 +171,7 @@ fn unpacked_size_is_bounded() {
 fn unpacking_leaves_room_on_a_full_file_system() {
     let (Some(shell), folder) = (shell(), Folder::new()) else { return };
     let Some(mount) = Mount::tmpfs(&folder, "32M") else { return };
-    // The first does not fit once, and the second not twice.
+    // 40 MiB cannot be unpacked. 20 MiB can, but then leave no room for the converted image.
     for (size, place) in [("40M", "cannot unpack it in"), ("20M", "cannot write the image")] {
         shell.ok(&format!("yes | head -c {size} | gzip -1 > a.raw.gz"));
         let to = mount.name("a.raw");

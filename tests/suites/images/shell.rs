@@ -31,7 +31,7 @@ impl Shell {
         for (at, len) in [(512, 70_000), (1 << 20, 4096), (u64::from(SIZE) - 100_000, 100_000)] {
             let mut data = vec![0; len];
             random.fill(&mut data);
-            // Clusters that do not shrink are stored uncompressed.
+            // Make the data compressible, because QEMU stores clusters that do not shrink uncompressed.
             data.iter_mut().for_each(|byte| *byte = *byte & 0x0f | 0x80);
             file.write_all_at(&data, at).unwrap();
         }

@@ -59,7 +59,7 @@ fn copies_match_qemu() {
 }
 
 #[test]
-fn guest_header_does_not_select_a_driver() {
+fn header_written_by_guest_does_not_select_format() {
     let Some(shell) = shell() else { return };
     for name in ["sparse.vmdk", "dynamic.vdi", "zstd.qcow2"] {
         shell.ok(&format!("cp {name} guest.img; zstd -qf guest.img"));
@@ -130,7 +130,7 @@ fn qemu_opens_only_allowed_files() {
 }
 
 #[test]
-fn missing_qemu_is_named() {
+fn error_names_missing_qemu_package() {
     let Some(shell) = shell() else { return };
     for name in ["stream.vmdk", "dynamic.vdi", "zstd.qcow2"] {
         let mut convert = std::process::Command::new(programs!().target);
@@ -213,7 +213,7 @@ fn physical_sector_size_is_kept_or_set() {
     assert!(contradictory.expect_failure().contains("at least the logical"));
 }
 
-/// Partition tables count in the sectors that initiators saw, which these formats do not record.
+/// Partition tables depend on the sector size that initiators saw, which qcow2 and VMDK do not record.
 #[test]
 fn copy_has_the_sector_size_that_was_served() {
     let Some(shell) = shell() else { return };

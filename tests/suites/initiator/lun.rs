@@ -183,7 +183,7 @@ fn identity_mismatch_fails_open() {
 
 /// tgt lists a locally assigned NAA first, which is the same on all servers.
 #[test]
-fn local_naa_does_not_join_different_disks() {
+fn multipath_rejects_disks_that_share_only_a_local_naa() {
     let folder = Folder::new();
     let serve = |name: &str, last: char| {
         let (path, naa) = (folder.name(name), format!("6{}{last}", "0".repeat(30)));

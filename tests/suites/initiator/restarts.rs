@@ -139,7 +139,7 @@ fn sidecar(image: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flush_fails_only_after_unproven_restart() {
+async fn flush_after_restart_fails_only_if_cache_may_be_lost() {
     for (format, mode) in FORMATS.into_iter().flat_map(|format| [0, 1, 2].map(|mode| (format, mode))) {
         let Some(mut lab) = Lab::new(format) else { return };
         let (url, socket, state) = (lab.url(), lab.folder.name("nbd.sock"), lab.folder.name("program"));
@@ -323,8 +323,8 @@ async fn unknown_file_system_reports_cache_loss() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writeback_error_reports_cache_loss() {
-    // Eviction drops the file's error and its write hint. Dropping the host's caches would disturb other
-    // tests.
+    // Evicting an inode drops its writeback error and its write hint. Imitate that by clearing the hint,
+    // because dropping the host's caches would disturb other tests.
     const FORGET_HINT: &str = "import fcntl, sys; fcntl.fcntl(open(sys.argv[1]), 1036, bytes(8))";
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum Told {

@@ -116,7 +116,7 @@ fn ovmf_boots_grub_and_writes() {
     let code =
         format!("if=pflash,format=raw,readonly=on,file={}", firmware.join("OVMF_CODE_4M.fd").display());
     let target = serve(&lab, &disk);
-    // Without the option ROM, which is iPXE.
+    // Disable the card's option ROM, which is iPXE, so that OVMF uses its own initiator.
     let card = format!("virtio-net-pci,netdev=net,mac={MAC},romfile=");
     let outcome =
         boot(&lab, &["-drive", &code, "-drive", &variables, "-netdev", "user,id=net", "-device", &card]);

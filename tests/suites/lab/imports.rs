@@ -13,7 +13,7 @@ use super::restarts::progress;
 
 const SECRET: &str = "secret-of-alice";
 
-/// All that the guest knows of its disks.
+/// A script that prints everything that the guest knows about its disks.
 const DESCRIBE: &str = r#"
     udevadm trigger --action=change --subsystem-match=block
     udevadm settle --timeout=50

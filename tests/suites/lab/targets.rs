@@ -128,8 +128,8 @@ fn lio_standby_replaces_only_dead_owner() {
     guest.run("! dmesg | grep -E 'BUG|WARNING'");
 }
 
-/// Runs the reservation conformance suite against LIO. Failed cases are LIO's; this checks that the suite
-/// completes.
+/// Runs the reservation conformance suite against LIO, to check that the suite completes. Cases that LIO
+/// fails do not fail the test.
 fn judge(lab: &Lab, url: &str) {
     let mut command = lab.initiator_command();
     command.args(["conformance", "reservations", url, "--destructive", "--json"]);

@@ -87,7 +87,7 @@ fn lose_unnoticed(image: &str) {
     punch(image);
     let mut record = [0; 42];
     if getxattr(image, CACHE_RECORD, &mut record[..]).is_ok() {
-        // The expiry time.
+        // Move the cache record's expiry time far into the future.
         record[34..].copy_from_slice(&(1_u64 << 50).to_be_bytes());
         setxattr(image, CACHE_RECORD, &record, XattrFlags::REPLACE).unwrap();
     }
@@ -308,10 +308,10 @@ async fn lost_writes_end_idle_export() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reopen_keeps_the_buffer() {
+async fn writes_are_replayed_after_lun_reopen() {
     let host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
-    // The target's monitor would notice a change of the first block.
+    // Avoid the first block, where the target's monitor would notice the loss.
     write(&claim, 4096, 1).await;
     punch(&host.folder.name("disk.raw"));
     PROGRAMS.ctl(host.target.as_ref().unwrap(), &["lun", "reopen", "0", "--force"]);
@@ -320,7 +320,7 @@ async fn reopen_keeps_the_buffer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sharer_learns_that_data_it_read_is_lost() {
+async fn shared_claim_flush_fails_if_data_it_read_is_lost() {
     let mut host = Host::new();
     let mut sharers = Vec::new();
     for node in 1..4 {
@@ -345,7 +345,7 @@ fn waiting_claim_outlasts_an_unready_lun() {
 }
 
 #[test]
-fn claim_ends_with_its_lun() {
+fn claim_ends_when_its_lun_is_removed() {
     for replaced in [false, true] {
         let host = Host::new();
         let mut command = Command::new(PROGRAMS.initiator);
@@ -354,7 +354,7 @@ fn claim_ends_with_its_lun() {
         claim.wait_for_output(|lines| lines.first().map(drop));
         let ctl = |words: &[&str]| PROGRAMS.ctl(host.target.as_ref().unwrap(), words);
         let other = |name| format!("{},size={SIZE}", host.folder.name(name));
-        // The last LUN of a target cannot be removed, so add a second one.
+        // Add a second LUN, so that the target still has one after the removal.
         ctl(&["lun", "add", &other("second.raw")]);
         ctl(&["lun", "remove", "0"]);
         if replaced {

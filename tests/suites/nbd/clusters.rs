@@ -6,7 +6,7 @@ use super::*;
 
 const WRITE: u8 = 0x8a;
 const WRITE_SAME: u8 = 0x93;
-/// In blocks of 512 bytes.
+/// The qcow2 cluster size, in blocks of 512 bytes.
 const CLUSTER: u64 = 128;
 
 /// Leaves a cluster allocated, but marked as reading zeros.

@@ -90,7 +90,7 @@ fn fence_survives_restart_with_equivalent_url() {
 }
 
 #[test]
-fn state_moves_with_the_socket() {
+fn fence_survives_moving_socket_and_state_directory() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }
@@ -100,7 +100,7 @@ fn state_moves_with_the_socket() {
     reserve_out(&mut lab.peer, REGISTER, 0, 1);
     reserve_out(&mut lab.peer, RESERVE, 1, 0);
     lab.stop();
-    // Later releases must find it under this name.
+    // Later releases must find the state under this directory name.
     let url = "nbd+unix:///?socket=nbd.sock";
     let name = &lunkeep_tests::content::sha256(&before.write("url", url))[..32];
     assert!(before.file(&format!("state/nbd/{name}.lunkeep/identity.json")).exists());
@@ -160,7 +160,7 @@ fn lost_server_fails_the_lun_until_reopened() {
     server.kill();
     lab.await_health(0, "failed", "the NBD server has closed the connection");
     assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("cannot connect"));
-    // This one has none of the data.
+    // The new server has none of the data, so the LUN must not reconnect by itself.
     let _server = nbdkit(&folder, "memory 8M");
     assert_eq!(lab.read(0), Err(READ_ERROR));
     lab.reopen(0, &[]);
@@ -196,7 +196,7 @@ fn optional_export_waits_for_its_server() {
     lab.ctl(&["reload"]).expect_success();
     let _server = nbdkit(&folder, "--filter=limit memory 8M limit=1");
     lab.reopen(0, &[]);
-    // Each connects while the server may still count the last connection.
+    // The server allows one connection, and may still count the previous one when a reopen connects.
     for _ in 0..10 {
         lab.reopen(0, &["--force"]);
         assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));

@@ -68,7 +68,7 @@ fn late_write_lands_before_the_fence() {
     }
 }
 
-/// The control: a wrapper opens the image again, which takes the inherited lock from QEMU.
+/// Control: a wrapper script reopens the image's descriptor, so that QEMU does not inherit the file lock.
 #[test]
 fn late_write_breaks_the_fence_without_the_lock() {
     if !has_qemu() || !foreign::available(&["strace"]) {
@@ -211,7 +211,8 @@ fn full_disk_keeps_flushed_writes() {
     lab.stop();
 }
 
-/// QEMU would acknowledge a second write to the block, and never store its map entry.
+/// After a failed allocation, QEMU would acknowledge a second write to the block but never store its map
+/// entry.
 #[test]
 fn failed_vdi_allocation_needs_reopen() {
     let folder = Folder::new();
@@ -253,7 +254,7 @@ fn full_disk_stops_vmdk_but_not_qcow2() {
 }
 
 #[test]
-fn lost_writes_outlast_a_removal() {
+fn lost_writes_are_reported_after_lun_is_readded() {
     if !has_qemu() {
         return;
     }
@@ -267,7 +268,7 @@ fn lost_writes_outlast_a_removal() {
     assert_eq!(lab.health(0)["reads_refused"], true);
     lab.ctl(&["lun", "remove", "0"]).expect_failure();
     lab.ctl(&["lun", "add", &image[0]]).expect_success();
-    // The second removal finds a clean disk.
+    // The second removal succeeds, because no writes were lost since the LUN was added again.
     lab.ctl(&["lun", "remove", "0"]).expect_success();
     lab.ctl(&["lun", "add", &image[0]]).expect_success();
     clear_attentions(&mut lab.peer, 0);

@@ -108,7 +108,7 @@ fn round(layout: &Layout, victim: Victim, random: &mut Random) -> usize {
             found == block(lba) || (write >= flushed[writer] && found == [0; 4096]),
             "{victim:?}: LBA {lba}"
         );
-        // A new allocation must not take the place of an old one.
+        // Write another block, to check that a new allocation does not overwrite an old one.
         if write == WRITES - 1 {
             found = vec![0xee; 4096];
             assert_eq!(sense(&successor.write_blocks(0, lba, &found, 512)), None);

@@ -124,7 +124,7 @@ fn failed_flush_is_not_forgotten() {
         server.reply(&cookie, 5);
     };
     assert_eq!(during(|| lab.flush(0), script), WRITE_ERROR);
-    // Neither reaches the server, which would now accept them.
+    // Later flushes and writes fail without reaching the server, which would now accept them.
     assert!(lab.flush(0).is_some() && lab.write(0, 1).is_some());
     lab.stop_with_failure();
 }

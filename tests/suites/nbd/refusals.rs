@@ -80,7 +80,7 @@ fn descriptor_reaches_only_its_own_extents() {
     ] {
         assert_refused(&descriptor(&extents), reason);
     }
-    // A sparse file of capacity 0 stands for the extents of its embedded descriptor.
+    // For a sparse file of capacity 0, QEMU would open the extents that its embedded descriptor names.
     let sparse = create(&folder, "b.vmdk", "1M");
     patch(&sparse, 12, &[0; 8]);
     assert_refused(&sparse, "not a sparse extent");
@@ -205,7 +205,7 @@ fn maintenance_commands_give_the_reason() {
 }
 
 #[test]
-fn link_with_another_backing_file_is_refused() {
+fn symlink_with_ambiguous_backing_file_is_refused() {
     if !has_qemu() {
         return;
     }
@@ -223,7 +223,7 @@ fn link_with_another_backing_file_is_refused() {
     };
     serves_sample(format!("{link},ro"));
     serves_sample(top.clone());
-    // QEMU reads this one.
+    // QEMU uses the backing file beside the symbolic link, not the one beside the link's target.
     folder.write("base.raw", vec![1; 8 * MIB]);
     assert_eq!(content_of(&folder, "top.qcow2")[0], 1);
     for disk in [format!("{link},ro"), format!("{link},ro,driver=qemu"), format!("{top},ro"), top] {
@@ -235,7 +235,7 @@ fn link_with_another_backing_file_is_refused() {
 }
 
 #[test]
-fn compressed_file_with_a_format_names_the_cause() {
+fn error_names_compression_despite_explicit_format() {
     if !has_qemu() || !foreign::available(&["gzip"]) {
         return;
     }
@@ -295,7 +295,7 @@ fn changed_backing_file_is_refused() {
         assert_refused(disk, &format!("delete {record}"));
     }
     assert!(refusal(&["--check", "--disk", &image]).contains("backing file"));
-    // As tar restores it.
+    // Restore the original base as tar would, with its modification time truncated to whole seconds.
     base(1, 0);
     write();
     base(1, 9000);
@@ -304,7 +304,7 @@ fn changed_backing_file_is_refused() {
     qemu(&folder, "qemu-img commit a.qcow2").expect_success();
     write();
 
-    // An external snapshot: the empty overlay is not the layer that depends on the base.
+    // After an external snapshot the top overlay is empty, but the layer below it still depends on the base.
     fs::rename(&image, folder.file("snapshot.qcow2")).unwrap();
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b snapshot.qcow2 a.qcow2").expect_success();
     base(3, 0);

@@ -19,7 +19,7 @@ const CHUNK: usize = (1 << 20) / BLOCK;
 const CHUNKS: usize = 4;
 const COPY_ABORTED: (u8, u8, u8) = (0x0a, 0x0d, 0x01);
 
-/// The list of a copy of this many chunks.
+/// The EXTENDED COPY parameter list that copies `chunks` chunks from LUN `from` to LUN `to`.
 fn copy_list(from: u8, to: u8, chunks: usize) -> Vec<u8> {
     let cscd = |lun: u8| {
         let designator = Designator::Naa(Naa::from_random([lun; 8]).to_bytes().to_vec());
@@ -134,7 +134,7 @@ fn spc2_reserve_drains_and_stops_copy() {
 }
 
 #[test]
-fn fence_ignores_stalled_source() {
+fn fence_does_not_wait_for_stalled_source_read() {
     for action in [4, 5] {
         let bench = Bench::new();
         bench.disks[0].open();

@@ -170,7 +170,7 @@ fn sender_disconnect_cancels_fence() {
 }
 
 #[test]
-fn victim_logout_or_abort_still_drains() {
+fn fence_drains_despite_victim_logout_or_abort() {
     for logs_out in [false, true] {
         let bench = Bench::new();
         let (mut one, mut two, _) = waiting(&bench, PREEMPT);

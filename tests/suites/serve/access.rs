@@ -71,7 +71,8 @@ impl Lab {
             .is_ok()
     }
 
-    /// Nothing is temporary, and neither a reload nor a restart without flags changes the rules.
+    /// Asserts that no change is unsaved, and that neither a reload nor a restart without flags changes the
+    /// rules.
     fn assert_saved(self) -> Self {
         let shown = |lab: &Self| {
             ["access show", "access show --discovery", &format!("target login {IQN}")]
@@ -96,7 +97,7 @@ fn write(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
 }
 
 #[test]
-fn name_or_address_admits() {
+fn login_is_allowed_by_name_or_by_address() {
     let lab = Lab::new("others = 'deny'", &[]);
     assert_eq!(lab.login(A, 2).err(), FORBIDDEN);
     lab.ctl(&format!("access allow {A}"));
@@ -126,7 +127,7 @@ fn name_or_address_admits() {
 }
 
 #[test]
-fn read_only_initiator_changes_nothing() {
+fn read_only_initiator_cannot_modify_lun() {
     let keys = format!(
         "others = 'read-only'\ninitiator = [{{ name = '{A}', luns = {{ 0 = 1, 1 = 0 }}, read_only = [1] }}]"
     );
@@ -336,7 +337,7 @@ fn login_keys_apply_from_next_login() {
 }
 
 #[test]
-fn saved_denial_outlasts_the_last_entry() {
+fn saved_others_deny_survives_removal_of_last_entry() {
     let entry = format!("initiator = [{{ name = '{A}' }}]");
     let lab = Lab::new(&entry, &[]);
     lab.ctl("--save access others deny");
@@ -347,7 +348,7 @@ fn saved_denial_outlasts_the_last_entry() {
 }
 
 #[test]
-fn entry_is_not_widened_by_omission() {
+fn allow_that_omits_a_restriction_needs_force() {
     let lab = Lab::new("", &[]);
     lab.ctl(&format!("access allow {A} --lun 1 --read-only"));
     assert!(lab.refused(&format!("access allow {A} --lun 1")).contains("write protection"));

@@ -59,7 +59,7 @@ impl Lab {
 }
 
 #[test]
-fn read_token_changes_nothing() {
+fn read_token_cannot_make_changes() {
     let lab = Lab::new();
     let reader = Door::Web(lab.web, Some(READ_TOKEN));
     for path in ["/metrics", "/v1/status", "/v1/sessions", "/v1/reservations", "/v1/events", "/v1/snapshots"]
@@ -224,7 +224,7 @@ fn every_route_matches_openapi() {
             methods.as_object().unwrap().keys().map(move |method| (path.clone(), method.clone()))
         })
         .collect();
-    // These succeed only during a merge, or on a gateway, which the suite `ceph` has.
+    // These requests succeed only during a merge or on a gateway. The suite `ceph` tests gateways.
     for (method, path, body, status) in [
         ("POST", "/v1/snapshots/cancel", Some(r#"{"name": "one"}"#), 409),
         ("POST", "/v1/gateways/move", Some(r#"{"lun": "0", "gateway": "a"}"#), 409),

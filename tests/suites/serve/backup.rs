@@ -255,13 +255,13 @@ fn ordered_writes_restore_consistently(folder: &Folder, disks: [&str; 3], rounds
 }
 
 #[test]
-fn snapshots_are_of_one_instant() {
+fn snapshot_backup_is_consistent_across_luns() {
     let rounds = if report::full() { 50 } else { 2 };
     ordered_writes_restore_consistently(&Folder::new(), ["a.vhdx", "b.vhd", "c.vhdx"], rounds);
 }
 
 #[test]
-fn reflinks_are_of_the_same_instant() {
+fn reflink_and_snapshot_backup_is_consistent_across_luns() {
     let folder = Folder::new();
     let Some(host) = xfs(&folder) else { return };
     let rounds = if report::full() { 50 } else { 2 };
@@ -269,7 +269,7 @@ fn reflinks_are_of_the_same_instant() {
     assert_eq!(names(host.path().as_ref()), ["a.raw", "a.raw.lunkeep", "c.raw", "c.raw.lunkeep"]);
 }
 
-/// Without a snapshot among them, no other LUN holds up the writer.
+/// All LUNs are raw, so no snapshot pauses the writer and hides a missing pause for the reflinks.
 #[test]
 fn reflink_only_backup_pauses_all_luns() {
     let folder = Folder::new();

@@ -234,7 +234,7 @@ fn replaced_image_is_not_modified() {
 }
 
 #[test]
-fn deleted_image_fails_exit() {
+fn server_exits_with_1_if_image_was_deleted() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     let mut command = Command::new(PROGRAMS.target);

@@ -122,7 +122,7 @@ fn copy_of_parent_can_be_changed() {
 }
 
 #[test]
-fn missing_child_must_be_forgotten() {
+fn missing_child_protects_parent_until_image_forget() {
     let folder = family("vhdx");
     let resize = "image resize --size 16M golden.vhdx";
     shell(&folder, "mkdir away; mv one.vhdx away");
@@ -217,7 +217,7 @@ fn raw_file_keeps_its_block_size() {
 }
 
 #[test]
-fn deleted_reservations_are_lost_not_empty() {
+fn deleted_reservation_file_makes_writes_fail() {
     let folder = Folder::new();
     let disk = format!("{},size=1M", folder.name("a.raw"));
     Target::serve(PROGRAMS, ["--disk", &disk]).stop();

@@ -218,7 +218,7 @@ fn lun_reset_ends_dropped_command() {
 }
 
 #[test]
-fn disconnect_and_freeze_are_silent() {
+fn disconnect_and_freeze_do_not_notify_initiator() {
     let folder = Folder::new();
     let target = lab(&folder);
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));

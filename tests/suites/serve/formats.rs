@@ -9,7 +9,7 @@ const VHDX: &[u8] = b"vhdxfile";
 const QCOW2: &[u8] = b"QFI\xfb\0\0\0\x03";
 const VHD: &[u8] = b"conectix";
 
-/// The last block of a disk of 32 MiB. The block of a VHDX with it ends the file.
+/// The last LBA of a 32 MiB disk. In a VHDX, the image block that holds it is at the end of the file.
 const LAST: u32 = 65535;
 
 /// For each image: its name, its creation options, and the LBA and signature that an initiator writes.
@@ -86,7 +86,7 @@ fn written_signature_does_not_change_format() {
 }
 
 #[test]
-fn replaced_file_is_detected_again() {
+fn format_is_detected_again_after_file_is_replaced() {
     let folder = Folder::new();
     let (raw, plain, other) = (folder.name("a.img"), folder.name("b"), folder.name("other.vhd"));
     serve([format!("{raw},size=4M"), format!("{plain},size=4M")]).stop();

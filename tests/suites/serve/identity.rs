@@ -111,7 +111,7 @@ fn duplicate_identifiers_are_refused() {
 }
 
 #[test]
-fn identity_stays_with_its_disk() {
+fn identity_survives_revert_and_is_not_cloned() {
     let folder = Folder::new();
     let config = configure(&folder, &[lun("a.vhdx", &format!("naa = '{NAA}'\nvendor = 'IET'"))]);
     let target = Target::configured(PROGRAMS, &config, &[]);
@@ -194,7 +194,7 @@ fn naa_is_recorded_for_added_luns_and_targets() {
 }
 
 #[test]
-fn converted_image_needs_the_reservations_of_its_naa() {
+fn converted_image_with_same_naa_cannot_bypass_fence() {
     for (has_state, has_blank_between) in [(false, false), (true, false), (false, true), (true, true)] {
         let folder = Folder::new();
         let state = ["--state", &folder.name("state")];

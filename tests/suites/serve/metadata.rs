@@ -23,7 +23,7 @@ const CLEAR: u8 = 3;
 const PREEMPT_AND_ABORT: u8 = 5;
 const REGISTER_AND_IGNORE: u8 = 6;
 
-/// Kinds of keys; with `WHOLE` that of a whole-disk claim.
+/// The kinds of claim keys. A whole-disk claim adds the flag `WHOLE`.
 const EXCLUSIVE: u64 = 1;
 const PARKED: u64 = 2;
 const SHARED: u64 = 3;

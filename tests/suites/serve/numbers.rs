@@ -89,7 +89,7 @@ fn added_lun_is_updated_in_place() {
 }
 
 #[test]
-fn start_reports_a_new_number() {
+fn start_logs_changed_lun_number() {
     let folder = Folder::new();
     for (disks, is_reported) in [(&["a", "b"][..], false), (&["b"], true), (&["b"], false)] {
         let target = Target::configured(PROGRAMS, &configure(&folder, disks, ""), &[]);
@@ -102,7 +102,7 @@ fn start_reports_a_new_number() {
 }
 
 #[test]
-fn other_file_at_a_known_path_is_another_disk() {
+fn replaced_file_counts_as_another_disk() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
     ctl(&target, &["lun", "remove", "0"]);
@@ -203,7 +203,7 @@ fn version_1_known_disks_are_read() {
 }
 
 #[test]
-fn other_block_size_is_another_disk() {
+fn changed_block_size_counts_as_another_disk() {
     let folder = Folder::new();
     let (target, peer) = start(&folder, "");
     ctl(&target, &["lun", "remove", "0"]);
@@ -284,7 +284,7 @@ fn swap_is_refused_when_other_portals_change() {
 }
 
 #[test]
-fn older_record_replaces_a_damaged_one() {
+fn swap_is_refused_if_one_record_copy_is_damaged() {
     for damaged in ["run", "state"] {
         let (folder, portal) = (Folder::new(), fixed_portal());
         let (target, peer, status) = write_at_start(&folder, &[&portal], "a.raw");

@@ -20,14 +20,14 @@ enum Pressure {
     Limit,
     /// The other LUNs hang with full queues.
     Hung,
-    /// The same, with fewer tasks than there are LUNs.
+    /// As `Hung`, but RLIMIT_NPROC allows fewer threads than there are LUNs.
     HungWithFewTasks,
     /// The other LUNs are busy, and few descriptors are left.
     FewDescriptors,
 }
 
 fn serve(folder: &Folder, host: &Mount, pressure: Pressure) -> Target {
-    // The task limit counts all processes of a user, so use one that has no others.
+    // RLIMIT_NPROC counts all processes of a user, so run as a user that has no other processes.
     let user = 40_000 + std::process::id() % 20_000;
     let program = folder.file("lunkeep-target");
     fs::hard_link(PROGRAMS.target, &program)

@@ -318,7 +318,7 @@ fn initiator_cannot_extend_logout_time() {
 }
 
 #[test]
-fn any_removed_user_ends_session() {
+fn removing_chap_user_of_any_connection_ends_session() {
     let limits = "[limits]\nmax_connections = 2\n";
     let lab = Lab::guarded(&guarded(&[ALICE, BOB]), limits);
     let portal = lab.target.portal();
@@ -334,7 +334,7 @@ fn any_removed_user_ends_session() {
 }
 
 #[test]
-fn login_in_progress_is_refused() {
+fn enabling_chap_fails_login_in_progress() {
     let lab = Lab::guarded(ONE, "");
     let mut slow = Peer::connect(lab.target.portal());
     let identity = [("InitiatorName", INITIATOR), ("TargetName", CHANGED), ("SessionType", "Normal")];
@@ -432,7 +432,7 @@ fn replacement_image_reuses_serial() {
 }
 
 #[test]
-fn serial_is_freed_by_last_export() {
+fn serial_is_reusable_once_no_target_exports_its_lun() {
     let own = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
     let twin = |lun: &str| format!("[[target]]\nname = \"iqn.2026-11.org.example:twin\"\n{lun}\n");
     let shared = twin(&format!("lun = [{{ same_as = \"{CHANGED}/0\" }}]"));

@@ -78,7 +78,7 @@ impl Lab {
         self.ctl("status")["temporary"].clone()
     }
 
-    /// Nothing is temporary, and neither a reload nor a restart changes what is served.
+    /// Asserts that no change is unsaved, and that neither a reload nor a restart changes what is served.
     fn assert_saved(self) -> Self {
         let before = self.ctl("status");
         assert_eq!(before["temporary"], json!([]));
@@ -166,7 +166,7 @@ fn unsaved_changes_are_reported() {
 }
 
 #[test]
-fn unstartable_save_is_refused() {
+fn save_is_refused_if_server_could_not_restart() {
     let lab = Lab::new();
     lab.ctl("lun remove 0");
     lab.refused("lun add @a.vhdx --number 2 --save", "twice");

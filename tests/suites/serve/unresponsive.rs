@@ -62,7 +62,7 @@ fn healthy_luns_can_be_changed() {
 }
 
 #[test]
-fn checks_that_need_hung_storage_refuse() {
+fn commands_that_need_hung_storage_are_refused() {
     let folder = Folder::new();
     let target = serve(&folder);
     ctl(&target, &["snapshot", "create", "both"]);

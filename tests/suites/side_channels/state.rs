@@ -44,7 +44,7 @@ fn fencing_works_without_free_descriptors() {
 }
 
 #[test]
-fn hung_record_never_takes_effect() {
+fn timed_out_reservation_write_never_takes_effect() {
     let folder = Folder::new();
     let target = serve(&folder, &folder.file("state"), 3, "");
     let (mut holder, mut other) = two_nodes(&target);

@@ -23,13 +23,14 @@ use crate::inject::{Effect, Fault, Features, Tracer};
 
 const EMPTY: &Pieces = &[];
 const BASE: &Pieces = &[(0, 1), (MIB, 2)];
-/// A child of `base`, except in the format raw. One of its blocks holds only zeros, for `compact`.
+/// The content of `disk`, which is a child of `base` unless it is raw. One of its blocks holds only zeros,
+/// for `compact`.
 const DISK: &Pieces = &[(0, 1), (MIB, 2), (MIB + MIB / 2, 0), (PIECE, 3), (2 * MIB, 4)];
 const OTHER: &Pieces = &[(MIB, 0), (0, 5), (2 * MIB + PIECE, 6)];
 /// Written to the LUN after an online command.
 const LATER: (usize, u8) = (2 * PIECE, 7);
 
-/// In the error of a transaction whose outcome could not be recorded.
+/// Part of the error message of a transaction whose outcome could not be recorded.
 const IN_DOUBT: &str = "a restart completes or undoes";
 
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];

@@ -220,8 +220,8 @@ fn recovery_needs_coordinator_and_keeps_writes() {
     assert_eq!(lab.login(1).read_blocks(1, 5 * 2048, 1, 512).data, [9; 512]);
 }
 
-/// `s1` is deleted but not merged. Still pending: that deletion on LUN 0, the committed creation of `s3` on
-/// LUN 1, an aborted revert on LUN 2.
+/// In the fixture, `s1` is deleted but not merged. Still pending are that deletion on LUN 0, the committed
+/// creation of `s3` on LUN 1, and an aborted revert on LUN 2.
 #[test]
 fn version_1_catalog_is_read() {
     let folder = Folder::new();

@@ -54,7 +54,7 @@ fn lun_number_reuse_needs_force() {
 }
 
 #[test]
-fn replaced_medium_is_added_again() {
+fn advice_for_replaced_medium_works() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
@@ -67,7 +67,7 @@ fn replaced_medium_is_added_again() {
 }
 
 #[test]
-fn moved_state_directory_is_moved_back() {
+fn advice_for_moved_state_directory_works() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");

@@ -64,7 +64,7 @@ fn tgt_admin_applies_updates_and_deletes() {
 
     admin("--delete iqn.third");
     assert!(!admin("--show").contains("iqn.third"));
-    // As tgt's systemd unit stops.
+    // These are the commands with which tgt's systemd unit stops the daemon.
     rig.ok("--op update --mode sys --name State -v offline");
     admin("--offline ALL");
     admin("--update ALL -c /dev/null -f");

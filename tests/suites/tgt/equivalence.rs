@@ -133,7 +133,7 @@ const CALLS: &str = "\
 -m target -o show
 -m system -o delete";
 
-/// What tgt lists for iSER, and its own limit on Data-In segments.
+/// Keys that only tgt lists: those for iSER, and its own limit on Data-In segments.
 const ONLY_IN_TGT: [&str; 5] = [
     "RDMAExtensions=",
     "TargetRecvDataSegmentLength=",

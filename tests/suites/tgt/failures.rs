@@ -10,7 +10,7 @@ use super::front_end::node;
 use super::rig::Rig;
 
 #[test]
-fn refused_setting_widens_no_access() {
+fn refused_setting_does_not_widen_access() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
@@ -27,7 +27,7 @@ fn refused_setting_widens_no_access() {
     rig.ok("-m account -o bind -t 2 -u other");
     rig.ok("-m target -o bind -t 2 -I ALL");
 
-    // Target 1 was opened first.
+    // Target 1 already admits everyone, so the refused account must close it to new logins.
     rig.refused("-m account -o bind -t 1 -u in", "must differ");
     assert!(rig.login("iqn.2026-11.org.example:b").is_err());
     rig.ok("-m account -o bind -t 1 -u other");
@@ -36,7 +36,7 @@ fn refused_setting_widens_no_access() {
 }
 
 #[test]
-fn revoked_session_gets_no_reused_number() {
+fn revoked_session_cannot_access_reused_lun_number() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.disk("new");
@@ -66,7 +66,7 @@ fn luns_leave_descriptors_for_logins() {
 }
 
 #[test]
-fn hung_write_fails_offline_but_not_unbind() {
+fn hung_write_prevents_going_offline_but_not_unbind() {
     let rig = Rig::ours();
     let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("device")) else { return };
     std::fs::write(mount.name("disk"), [0; 8192]).unwrap();

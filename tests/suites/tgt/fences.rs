@@ -64,7 +64,7 @@ fn copy_is_refused_after_a_blank_disk_had_the_lun() {
         let blank_file = rig.disk(blank);
         rig.ok(&add(blank));
         assert!(!is_fenced(&rig));
-        // The new disk keeps its place once it holds data.
+        // The blank disk can be added again as the same LUN even after it has been filled with data.
         fill(&blank_file);
         rig.ok(DELETE);
         rig.ok(&add(blank));
@@ -79,7 +79,7 @@ fn copy_is_refused_after_a_blank_disk_had_the_lun() {
 }
 
 #[test]
-fn deleted_lab_is_forgotten_unless_it_had_registrations() {
+fn deleted_disk_is_forgotten_unless_it_had_registrations() {
     let mut rig = lab();
     let again = |rig: &mut Rig| {
         restart(rig);
@@ -117,7 +117,7 @@ fn note_says_how_to_discard_reservations() {
     let (_, advice) = note.split_once("To discard them").unwrap();
     let paths = Vec::from_iter(advice.split([' ', ',', '\n']).filter(|word| word.starts_with('/')));
     fs::remove_dir_all(paths[0]).unwrap();
-    // Its state may only have been moved away.
+    // Deleting the state directory is not enough, because `tgtd` cannot tell that from a move.
     rig.refused(&add("lab/disk"), paths[1]);
     fs::remove_file(paths[1]).unwrap();
     rig.ok(&add("lab/disk"));
@@ -152,7 +152,7 @@ fn returning_initiator_does_not_use_a_replaced_file() {
         assert_eq!(fs::read(rig.folder.file("lab/disk")).unwrap()[0], 0);
         assert_eq!(peer.command_in(1, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
         assert_eq!(peer.write_blocks(1, 0, &[7; 512], 512).status, 0);
-        // As iscsi-test-cu does.
+        // Log out after the scan and continue in a new session, as iscsi-test-cu does.
         peer.logout();
         let (sense, peer) = returns();
         assert_eq!(sense, None, "the next session need not scan");

@@ -196,14 +196,15 @@ fn moved_or_copied_file_does_not_lift_fence() {
     fs::rename(rig.folder.file("disk"), rig.folder.file("new.d/moved")).unwrap();
     fs::copy(rig.folder.file("new.d/moved"), rig.folder.file("new.d/copy")).unwrap();
 
-    // The file is known under any number, and a copy by the number or the identifier that it takes.
+    // The moved file is recognized under any LUN number. A copy is recognized when it takes the original's
+    // LUN number or `scsi_id`.
     let moved = advice(&rig, "-m lu -o new -t 1 -l 2 -b new.d/moved");
     let copied = advice(&rig, "-m lu -o new -t 1 -l 1 -b new.d/copy");
     rig.ok("-m lu -o new -t 1 -l 3 -b new.d/copy");
     advice(&rig, "-m lu -o update -t 1 -l 3 --params scsi_id=ABC");
     rig.ok("-m lu -o delete -t 1 -l 3");
 
-    // Declaring the copy another disk leaves the fence of the first.
+    // Declaring the copy to be another disk leaves the original's fence in force.
     fs::remove_dir_all(&copied[2]).unwrap();
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/copy");
     assert!(!is_fenced(&rig));
@@ -219,7 +220,7 @@ fn moved_or_copied_file_does_not_lift_fence() {
 }
 
 #[test]
-fn update_keeps_commands_and_state() {
+fn lun_update_keeps_pending_commands_and_reservation() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
@@ -269,7 +270,7 @@ fn update_keeps_commands_and_state() {
 }
 
 #[test]
-fn ordinary_user_keeps_fence_in_foreign_directory() {
+fn fence_persists_if_image_directory_is_not_writable() {
     if !geteuid().is_root() {
         return skip("", "needs root, to change the user");
     }

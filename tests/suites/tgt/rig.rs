@@ -23,7 +23,7 @@ pub(super) struct Rig {
 }
 
 impl Rig {
-    /// With links to `lunkeep-target` in `bin`, and no daemon yet.
+    /// Creates a rig with links to `lunkeep-target` in `bin`. It starts no daemon.
     pub(super) fn new() -> Self {
         Self::linked_to(|_| programs!().target.into())
     }

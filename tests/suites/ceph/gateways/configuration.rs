@@ -242,7 +242,8 @@ fn unusable_image_does_not_delay_revocation() {
         )
     };
     assert_eq!([&a, &b].map(health), [r#""ok" "ok" 200"#, r#""degraded" "failed" 503"#]);
-    // The gateway that is behind can revoke too, and keeps the LUN that it lacks in the configuration.
+    // Gateway b has failed to apply the configuration, but can still revoke access. Doing so must not drop
+    // the LUN that b cannot open from the shared configuration.
     assert!(site.ctl("b", &["access", "revoke", ONE]).expect_failure().contains("is stored"));
     assert!(site.login(&a, ONE, None).is_none() && site.login(&b, ONE, None).is_none());
     assert_eq!(lun_count(&a), 2);
@@ -250,7 +251,8 @@ fn unusable_image_does_not_delay_revocation() {
     assert_eq!(health(&b), health(&a));
 }
 
-/// `LUNKEEP_RELEASED/0.1.1` may have that release. Otherwise a gateway without `group` stands for it.
+/// The old gateways run release 0.1.1 if `LUNKEEP_RELEASED/0.1.1` exists, and otherwise the current program
+/// without the `group` setting.
 #[test]
 fn gateways_join_group_one_at_a_time() {
     if !full() {
@@ -302,9 +304,9 @@ fn stored_fixture_loads() {
     assert_eq!([ONE, TWO].map(login), [true, false]);
 }
 
-/// Gateway b has no session, and the change is made while a is down.
+/// A change that gives a LUN number to another image is refused on every gateway, even without a session.
 #[test]
-fn numbers_keep_their_images_across_the_group() {
+fn no_gateway_gives_a_lun_number_to_another_image() {
     let Some(site) = Site::new() else { return };
     let lun = |number: u16, image| {
         format!("{{ number = {number}, path = '{}', size = '4M' }},", site.pool.image(image))
@@ -327,7 +329,7 @@ fn numbers_keep_their_images_across_the_group() {
     delete();
     site.ctl("a", &["--save", "lun", "remove", "0"]).expect_success();
 
-    // A gateway that has never served the LUN knows of it too.
+    // A gateway that has never served LUN 0 also refuses to reuse its number.
     let b = site.start("b", "");
     let new = format!("{},size=4M", site.pool.image("z"));
     assert!(
@@ -345,8 +347,9 @@ fn numbers_keep_their_images_across_the_group() {
     site.apply("a", &site.ctl("a", &["group", "show"]).expect_success()).expect_success();
 }
 
+/// Gateway `b` starts with another image as LUN 0 while gateway `a` is down, and no session exists.
 #[test]
-fn numbers_keep_their_images_across_restarts() {
+fn lun_numbers_keep_their_images_across_restarts() {
     let Some(site) = Site::new() else { return };
     let config = |image: &str, options: &str| {
         let lun = format!("{{ path = '{}', size = '4M'{options} }}", site.pool.image(image));
@@ -370,7 +373,7 @@ fn numbers_keep_their_images_across_restarts() {
 }
 
 #[test]
-fn stored_numbers_are_read() {
+fn stored_lun_numbers_are_read() {
     let Some(site) = Site::new() else { return };
     let fixture = foreign::root().join("fixtures/gateway-numbers-1.json");
     let object = format!("lunkeep.numbers.{}", iqn_of(&site.pool));
@@ -423,7 +426,7 @@ fn renamed_image_stays_served() {
     site.ctl("a", &["lun", "snapshot", "0", "--name", "gold"]).expect_success();
     site.pool.rbd(&["rename", &site.pool.spec("d0"), &site.pool.spec("new")]);
 
-    // Neither a start nor a clone may treat the old name as the image.
+    // Starting a gateway and cloning the LUN must both fail while the configuration has the old name.
     let said = run(&mut site.command(PROGRAMS.target, "b", &site.group()), PATIENCE).expect_failure();
     assert!(said.contains("is no longer named"), "{said}");
     assert_eq!(site.pool.rbd(&["ls", site.pool.name()]).trim(), "new");
@@ -436,7 +439,7 @@ fn renamed_image_stays_served() {
     site.ctl("a", &clone).expect_success();
     assert_eq!(site.pool.export("new")[..512], [1; 512]);
 
-    // The old name is free, also when another gateway uses it.
+    // The old name can be used for a new image, even through another gateway.
     let _b = site.start("b", "");
     site.ctl("b", &["lun", "add", &format!("{},size=4M", site.pool.image("d0"))]).expect_success();
     assert_eq!(lun_count(&a), 3);
@@ -549,8 +552,9 @@ fn client_of(site: &Site, gateway: &str) -> String {
     state(site)["gateways"][gateway]["instance"]["address"].as_str().unwrap().to_owned()
 }
 
-/// Makes a change through gateway a while the owner b is paused, with a write waiting in b's socket. With `delay`,
-/// an entry that is about to expire keeps a from making a lasting one.
+/// Makes a change through gateway `a` while the owner `b` is paused, with a write waiting in the owner's
+/// socket. With `delay`, a short-lived blocklist entry keeps `a` from adding a long-lived one until it
+/// expires.
 fn paused_owner_is_shut_out(change: &[&str], delay: bool) {
     let Some(site) = Site::new() else { return };
     let limits = "[limits]\nping_interval = 300";
@@ -651,9 +655,9 @@ fn revocation_blocklists_a_paused_owner() {
     paused_owner_is_shut_out(&["access", "revoke", TWO, "--end-sessions"], true);
 }
 
-/// The users of a and b share only the pool of LUN 1.
+/// The only pool that the Ceph users of both gateways can access is that of LUN 1.
 #[test]
-fn gateways_with_one_lun_in_common_share_their_numbers() {
+fn gateways_with_one_common_lun_share_lun_numbers() {
     if !full() {
         return skip("", "needs three pools: tests/run --full");
     }
@@ -734,7 +738,7 @@ fn stored_known_disks_are_read() {
     site.pool
         .run("rados", &["-p", site.pool.name(), "put", &object, fixture.to_str().unwrap()])
         .expect_success();
-    // The LUN comes after the start.
+    // Add the LUN only after the gateway has started.
     let a = Target::start(site.command(PROGRAMS.target, "a", ""));
     let disk = format!("{},size=4M", site.pool.image("d0"));
     site.ctl("a", &["target", "add", &iqn_of(&site.pool), "--disk", &disk]).expect_success();

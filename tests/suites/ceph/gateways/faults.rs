@@ -133,8 +133,8 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
     took
 }
 
-/// Questions a replaced owner that resumes without contact to Ceph, and so still considers itself the owner.
-/// There is no claim, whose reservation would reject the commands that write.
+/// Sends commands to a replaced owner that resumes without contact to Ceph, and so still considers itself the
+/// owner. The LUN is not claimed, because a claim's reservation would reject the commands that write.
 fn question_former_owner(group: &mut Group, round: usize) {
     let active = group.pin();
     // The successor has to open the image by its identifier.
@@ -155,7 +155,7 @@ fn question_former_owner(group: &mut Group, round: usize) {
     let asked = questions.ask(former);
     group.gateway(active).daemon().signal(Signal::CONT);
     assert_eq!(asked.check(group), 0);
-    // The control: the owner fails only the comparison with zeros.
+    // Control: on the current owner, every command succeeds except the comparison with zeros.
     assert_eq!(questions.ask(session(group, next)).check(group), 6);
     Fault::CutFromCeph.repair(group, active);
 }

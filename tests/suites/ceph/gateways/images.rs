@@ -20,7 +20,7 @@ fn ready_session(target: &Target) -> Peer {
 }
 
 #[test]
-fn renamed_image_still_moves() {
+fn lun_moves_between_gateways_after_image_rename() {
     if !full() {
         return skip("", "the failover test also renames its image: tests/run --full");
     }
@@ -95,7 +95,7 @@ fn read_only_lun(pool: &Pool, folder: &Folder) -> Target {
 }
 
 #[test]
-fn read_only_image_is_in_use() {
+fn read_only_lun_blocks_rbd_rm_and_detects_trash() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let target = read_only_lun(&pool, &folder);
@@ -109,14 +109,15 @@ fn read_only_image_is_in_use() {
 }
 
 #[test]
-fn unlocked_image_in_trash_takes_no_write() {
+fn trashed_image_without_exclusive_lock_rejects_writes() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     pool.rbd(&["create", "--size", "1M", "--image-feature", "layering", &pool.spec(IMAGE)]);
     let target = serve(&pool, &folder, &pool.image(IMAGE));
     let mut peer = ready_session(&target);
     assert_eq!(peer.write16(0, 0, &[1; 512], 512).status, 0);
-    // The first step of `rbd rm` and `rbd migration`, which a paused gateway's expired watch does not prevent.
+    // `rbd rm` and `rbd migration` begin by moving the image to the trash. A paused gateway cannot prevent
+    // them, because its watch expires.
     pool.rbd(&["trash", "mv", &pool.spec(IMAGE)]);
     assert_ne!(peer.write16(0, 0, &[2; 512], 512).status, 0);
 }

@@ -61,7 +61,8 @@ impl Load {
         Self { writers: (0..WRITERS).map(writer).collect(), progress }
     }
 
-    /// Waits until about every block was written twice more. Returns the longest write since the last call.
+    /// Waits until each block has been written about twice more. Returns the highest write latency since the
+    /// last call.
     #[track_caller]
     pub(super) fn advances(&self) -> Duration {
         let goal = self.progress.writes.load(SeqCst) + 2 * BLOCKS as u64;

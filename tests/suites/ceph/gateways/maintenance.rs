@@ -55,7 +55,7 @@ fn read(peer: &mut Peer, lba: u64) -> Option<u8> {
 }
 
 #[test]
-fn standby_reverts() {
+fn snapshot_revert_works_through_standby() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 2);
     let owner = group.pin();
@@ -97,7 +97,8 @@ fn interrupted_revert_is_not_served() {
             .contains("has not ended")
     );
 
-    // The record beside the state outlasts its loss.
+    // The unfinished revert is also recorded in the claims object, so it survives the loss of the state
+    // object.
     let claims = group.object().replace(".lun.", ".claims.");
     group.rados(&["setxattr", &claims, "reverting", "before"]).expect_success();
     group.rados(&["rm", &group.object()]).expect_success();
@@ -133,7 +134,7 @@ fn repeated_revert_skips_finished_luns() {
             (status["targets"][0]["luns"][1]["gateway"]["owner"] == "a").then_some(())
         });
         assert_eq!(group.ctl(0, &["snapshot", "revert", "before", "--partial"])["luns"], luns);
-        // The next command goes by the state that the gateway has read.
+        // The next revert uses the gateway's copy of the shared state, so wait until that copy is current.
         wait_for("the LUN is healthy", || {
             (group.ctl(0, &["status"])["targets"][0]["luns"][1]["health"]["state"] == "ok").then_some(())
         });
@@ -152,7 +153,7 @@ fn revert_and_deletion_exclude_each_other() {
     let ctl =
         |action| PROGRAMS.target(["ctl", "--state", &group.folder.name("a"), "snapshot", action, "before"]);
 
-    // The records of another gateway that has just begun.
+    // Forge the attributes that another gateway writes when it begins a revert or a deletion.
     record("reverting", "before");
     assert!(ctl("delete").expect_failure().contains("has not ended"));
     record("reverting", "");
@@ -168,7 +169,7 @@ fn revert_and_deletion_exclude_each_other() {
 }
 
 #[test]
-fn only_owner_changes_image_without_lock() {
+fn image_without_exclusive_lock_is_changed_only_by_owner() {
     let Some(pool) = Pool::shared() else { return };
     pool.rbd(&["create", "--size", "4M", "--image-feature", "layering", &pool.spec(IMAGE)]);
     let group = Group::on(pool, 2);
@@ -208,7 +209,7 @@ fn snapshot_is_protected_until_revert_ends() {
 }
 
 #[test]
-fn only_own_protection_is_removed() {
+fn snapshot_is_unprotected_only_if_a_gateway_protected_it() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 1);
     group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
@@ -217,7 +218,7 @@ fn only_own_protection_is_removed() {
     let delete = ["ctl", "--state", &group.folder.name("a"), "snapshot", "delete", "before"];
     assert!(PROGRAMS.target(delete).expect_failure().contains("is protected"));
 
-    // The record of a gateway that was killed just after its revert.
+    // Forge the attribute that a gateway leaves if it is killed just after its revert.
     let id = &group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)])[0]["id"];
     let claims = group.object().replace(".lun.", ".claims.");
     group.rados(&["setxattr", &claims, &format!("protected.{id}"), "1"]).expect_success();

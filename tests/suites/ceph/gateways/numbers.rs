@@ -71,7 +71,7 @@ fn number_seen_on_another_gateway_is_not_reused() {
     let object = group.object();
     let heartbeats = || group.rados(&["getxattr", &object, "gateway.b"]).expect_success();
     wait_for("b reports the initiator", || (!heartbeats().contains(r#""initiators":[]"#)).then_some(()));
-    // The move shows that gateway a has read the heartbeats since.
+    // Once the move has completed, gateway a must have read that heartbeat.
     group.ctl(0, &["gateway", "move", "0", "b"]);
     for gateway in [0, 1] {
         group.ctl(gateway, &["lun", "remove", "0"]);
@@ -80,9 +80,9 @@ fn number_seen_on_another_gateway_is_not_reused() {
     assert_eq!(added["lun"], format!("{}/1", group.iqn));
 }
 
-/// The pool that hangs could hold the disk that a redirected initiator knows under the number.
+/// The hung pool could hold another disk that a redirected initiator knows under the new LUN number.
 #[test]
-fn new_number_needs_all_pools_with_single_path() {
+fn single_path_refuses_new_lun_number_while_a_pool_hangs() {
     if !full() {
         return skip("", "waits for a pool without OSDs: tests/run --full");
     }

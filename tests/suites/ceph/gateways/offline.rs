@@ -31,7 +31,7 @@ fn wait_until_lost(group: &Group) {
 }
 
 #[test]
-fn restore_keeps_identity_and_unfences_nobody() {
+fn restore_keeps_identity_and_does_not_lift_fences() {
     if !full() {
         return skip("", "waits for the gateway to rejoin: tests/run --full");
     }
@@ -39,7 +39,7 @@ fn restore_keeps_identity_and_unfences_nobody() {
     let mut group = Group::on(pool, 1);
     let (image, file) = (group.pool.image(IMAGE), group.folder.name("exported"));
     let serial = lun(&group)["serial"].clone();
-    // The file has no reservation, and so would admit everyone.
+    // The exported file has no reservation, so restoring it unchanged would let every initiator write.
     state(&group, &["export", &image, &file]).expect_success();
     let restore = |group: &Group, more: &[&str]| state(group, &[&["restore", &image, &file], more].concat());
     assert!(restore(&group, &[]).expect_failure().contains("its state is intact"));
@@ -153,7 +153,7 @@ fn prune_removes_only_state_of_deleted_images() {
 }
 
 #[test]
-fn gateway_does_not_rejoin_another_identity() {
+fn gateway_does_not_rejoin_if_lun_identity_changed() {
     if !full() {
         return skip("", "waits for the gateway to rejoin: tests/run --full");
     }

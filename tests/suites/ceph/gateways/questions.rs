@@ -64,14 +64,14 @@ pub(super) struct Questions {
     round: usize,
 }
 
-/// Questions that were sent on one connection, by task tag.
+/// Commands that were sent on one connection, by task tag.
 pub(super) struct Asked<'a> {
     questions: &'a Questions,
     peer: Peer,
     open: BTreeMap<u32, Question>,
 }
 
-/// A session without unit attentions, which would answer the first questions.
+/// Logs in and clears the unit attentions, which would otherwise fail the first commands.
 pub(super) fn session(group: &Group, gateway: usize) -> Peer {
     let mut peer = Peer::login(group.portal(gateway).parse().unwrap(), &group.iqn, 9);
     peer.is_ready(0);
@@ -92,7 +92,7 @@ pub(super) fn receive(peer: &mut Peer) -> Option<Frame> {
 }
 
 impl Questions {
-    /// Has `write` store the data.
+    /// Calls `write` to store the data that each command will access.
     pub(super) fn prepare(round: usize, mut write: impl FnMut(u64, Vec<u8>)) -> Self {
         let questions = Self { round };
         for question in QUESTIONS {
@@ -109,7 +109,7 @@ impl Questions {
         vec![u8::try_from(self.round % 255).unwrap() + 1; LEN]
     }
 
-    /// Sends all questions without waiting for answers.
+    /// Sends all commands without waiting for responses.
     pub(super) fn ask(&self, mut peer: Peer) -> Asked<'_> {
         let mut open = BTreeMap::new();
         for question in QUESTIONS {

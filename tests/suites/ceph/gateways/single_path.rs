@@ -26,7 +26,7 @@ fn qemu_io(group: &Group) -> std::process::Command {
 }
 
 #[test]
-fn qemu_follows_its_lun() {
+fn qemu_follows_its_lun_to_another_gateway() {
     let Some(pool) = Pool::shared().filter(|_| foreign::available(&["qemu-io"])) else { return };
     let mut group = group_with(pool, &[format!("--single-path={QEMU}*")], if full() { 3 } else { 2 });
     group.ctl(0, &["gateway", "drain", "a"]);
@@ -82,7 +82,7 @@ fn qemu_under_load_sees_no_error() {
 }
 
 #[test]
-fn qemu_fails_on_standby_unless_named() {
+fn qemu_fails_on_standby_without_single_path_option() {
     if !full() {
         return skip("", "a control: tests/run --full");
     }
@@ -93,7 +93,7 @@ fn qemu_fails_on_standby_unless_named() {
 }
 
 #[test]
-fn split_luns_are_reported() {
+fn luns_owned_by_different_gateways_are_reported() {
     if !full() {
         return skip("", "waits for the end of BUSY: tests/run --full");
     }

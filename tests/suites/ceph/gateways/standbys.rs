@@ -36,7 +36,7 @@ fn evicted_gateway_reports_no_old_keys() {
 }
 
 #[test]
-fn failed_change_is_not_reported_before_the_owner_has_it() {
+fn registration_is_hidden_until_owner_enforces_it() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     // These standbys cannot blocklist the owner.
@@ -101,7 +101,7 @@ fn unknown_fields_are_kept() {
 }
 
 #[test]
-fn standby_proves_its_permissions() {
+fn standby_without_ceph_permissions_is_not_ready() {
     if !full() {
         return skip("", "starts three gateways with Ceph users of their own: tests/run --full");
     }

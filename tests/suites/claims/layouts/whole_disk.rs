@@ -216,7 +216,7 @@ async fn key_without_flags_still_fences() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn early_write_cannot_overwrite_record() {
+async fn write_queued_before_claim_cannot_overwrite_record() {
     let bench = Bench::new();
     let early = Claimed::open(ClaimedConfig { early: true, ..bench.config(1, 0, EXCLUSIVE) }).await.unwrap();
     assert_eq!(early.geometry().size, SIZE);

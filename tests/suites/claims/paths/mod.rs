@@ -252,7 +252,7 @@ fn restart_fences_old_portal_group() {
 }
 
 #[test]
-fn failover_to_other_cache_is_safe() {
+fn failover_to_other_cache_replays_or_reports_lost_writes() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let other_cache = |pdu: &mut Lie| {

@@ -59,7 +59,7 @@ fn attempt(index: u8) -> Vec<u8> {
         (757, &[1]),
         (759, USER.as_bytes()),
         (886, SECRET.as_bytes()),
-        // Actived
+        // The field `Actived` (edk2's spelling)
         (1048, &[enabled]),
     ];
     let mut bytes = vec![0; 1049];

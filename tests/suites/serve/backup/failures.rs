@@ -135,7 +135,7 @@ fn backup_outlasts_changes_to_its_server() {
 }
 
 #[test]
-fn server_is_killed_at_any_time() {
+fn killing_server_during_backup_loses_no_data() {
     let (folder, mut random) = (Folder::new(), Random::new(random::seed("server_is_killed")));
     let disks = ["a.vhdx,size=4M", "b.vhd,size=4M"];
     let (mut target, mut models) = (serve(&folder, &disks), [Model::new(0, 4), Model::new(1, 4)]);
@@ -251,7 +251,8 @@ fn damaged_backup_is_not_used_as_base() {
     backup(&folder, "prune dir --remove 3");
     backup(&folder, "prune dir --keep 1");
 
-    // These leave a trace, so `create` finds them by itself.
+    // Unlike a flipped bit, these changes show in the files' metadata, so `create` detects them without
+    // `verify`.
     for (line, number) in [
         ("printf x | dd of=dir/4-a.vhdx bs=1 seek=4194304 conv=notrunc", 5),
         ("rm dir/5-a.vhdx dir/lunkeep-backups.json", 6),

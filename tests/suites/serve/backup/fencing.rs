@@ -183,7 +183,7 @@ fn settings_in_force_are_restored() {
 }
 
 #[test]
-fn identity_is_served_from_one_disk() {
+fn original_and_restore_cannot_be_served_together() {
     let folder = Folder::new();
     let command = |line: &str| {
         let mut command = Command::new(PROGRAMS.target);

@@ -64,7 +64,7 @@ fn clone_is_reset_to_its_golden_image() {
     golden.assert_in(&folder, "dir/2-a.vhdx");
 }
 
-/// A VHD keeps its identity when it is written.
+/// Writing to a VHD does not change its identifier, so the identifier cannot reveal the modification.
 #[test]
 fn modified_snapshot_forces_full_backup() {
     let folder = Folder::new();
@@ -260,7 +260,7 @@ fn backed_up_clone_can_be_detached() {
 }
 
 #[test]
-fn backup_image_is_not_changed() {
+fn commands_refuse_to_modify_a_backup_image() {
     let folder = Folder::new();
     create(&folder, &serve(&folder, &["a.vhdx,size=4M"]), "dir");
     for line in ["serve --check --disk dir/1-a.vhdx", "image resize --size 8M dir/1-a.vhdx"] {
