@@ -19,19 +19,19 @@ pub const USER: &str = "lunkeep";
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// A running cluster. One that the test started ends with its last clone, or when the test is killed.
+/// A running cluster. If the test started it, it stops when the last clone is dropped or the test is killed.
 #[derive(Clone)]
 pub struct Cluster {
     dir: PathBuf,
     cleanup: Option<Arc<Cleanup>>,
 }
 
-/// A shell that runs `tests/ceph down` at the end of its input.
+/// A shell that runs `tests/ceph down` when its stdin is closed.
 struct Cleanup(Child);
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        // Closes the input first.
+        // `wait` first closes the shell's stdin, which starts the cleanup.
         drop(self.0.wait());
     }
 }

@@ -92,7 +92,8 @@ impl Liar {
         let requests = move |pdu: &mut Lie| {
             let Some(cdb) = pdu.cdb.filter(|_| pdu.opcode() == 1) else { return };
             seen.lock().expect("no twist panics").push(cdb[0]);
-            // READ(16), WRITE(16) and COMPARE AND WRITE have FUA at the same place; no command has FFh.
+            // READ(16), WRITE(16) and COMPARE AND WRITE have the FUA bit at the same place. The invalid
+            // operation code FFh makes the target reject the command.
             if matches!(cdb[0], 0x88..=0x8a) && cdb[1] & 0x08 != 0 {
                 pdu.header[32] = 0xff;
             }

@@ -50,7 +50,7 @@ impl Side {
     }
 }
 
-/// A network namespace, kept by a process that ends with its input.
+/// A network namespace, kept alive by a process that exits when its stdin is closed.
 struct Namespace {
     holder: Daemon,
     _input: ChildStdin,
@@ -162,7 +162,7 @@ impl Host {
         side.address(10 + self.number)
     }
 
-    /// A command that runs `program` on this host, under the process id of the child itself.
+    /// A command that runs `program` on this host. The spawned child's process id is that of `program`.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         self.namespace.command(program)
     }

@@ -21,8 +21,8 @@ pub struct Tgt {
     portal: SocketAddr,
 }
 
-/// Keeps glibc from returning the memory of large commands to the kernel. That depends on earlier allocations
-/// and can slow tgt by half or more, which would distort comparisons.
+/// Keeps glibc from returning the memory of large commands to the kernel. Whether glibc does so depends on
+/// earlier allocations, and it can slow tgt by half or more, which would distort comparisons.
 const KEEPS_MEMORY: [(&str, &str); 2] =
     [("MALLOC_MMAP_THRESHOLD_", "33554432"), ("MALLOC_TRIM_THRESHOLD_", "268435456")];
 

@@ -107,8 +107,8 @@ impl Recording {
         strace
     }
 
-    /// The current position in the trace, for [`Cut::moments`]. It follows every call that preceded a
-    /// response already received.
+    /// The current position in the trace, for [`Cut::moments`]. If the test has received a response, all
+    /// system calls that the program made before sending it lie before this position.
     #[must_use]
     pub fn now(&self) -> usize {
         std::fs::metadata(&self.trace).map_or(0, |m| usize::try_from(m.len()).unwrap_or(usize::MAX))

@@ -138,7 +138,7 @@ impl Build {
 }
 
 impl Subject {
-    /// Fails if the subject is `cache=none` and the target does not start with that, as on a file system
+    /// Fails if the subject uses `cache=none` and the target cannot start in that mode, as on a file system
     /// without O_DIRECT.
     pub(crate) fn check(&self, settings: &Settings, images: &mut Images, load: &Load) -> Result<(), String> {
         let Kind::Judged(build @ Build { disk_options: Some(_), .. }) = &self.kind else { return Ok(()) };

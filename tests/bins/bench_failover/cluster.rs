@@ -111,7 +111,7 @@ impl Cluster {
     /// group had just moved spontaneously.
     pub(crate) fn fail(&mut self, fault: Fault) -> Option<Steps> {
         let (owner, epoch) = self.settle();
-        // A node that has just lost a claim briefly leaves the next one to other nodes.
+        // Wait out the pause during which a node that has just lost a claim does not claim again.
         sleep(CLAIM_PAUSE + Duration::from_micros(self.random.below(HEARTBEAT)));
         let begun = now();
         match fault {

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_successes_are_counted_once() {
+    fn ledger_counts_successes_once_and_ignores_errors() {
         let folder = tempfile::tempdir().unwrap();
         let answers = Answers::new(folder.path());
         let answer = |number, error| Answer { at: u64::MAX - 1, number, error };

@@ -13,7 +13,7 @@ use crate::protocol::{
 };
 use crate::world::{NAMES, World};
 
-/// Each has one block of the image.
+/// Number of OSDs. Each stores one block of the image.
 pub(crate) const OSDS: usize = 3;
 const STATE_OSD: usize = 0;
 pub(crate) const HEADER_OSD: usize = 1;
@@ -38,10 +38,10 @@ pub(crate) type State = protocol::State<Record>;
 #[derive(Default)]
 pub(crate) struct Osd {
     epoch: Cell<u64>,
-    /// How long it takes to get a new map without a client's help.
+    /// How long the OSD takes to get a new OSD map if no client's request brings it.
     pub(crate) lag: Cell<u64>,
     pub(crate) stalled_until: Cell<u64>,
-    /// How much longer than that a client may take to resume.
+    /// The maximum time after `stalled_until` that a client's request takes to resume.
     pub(crate) skew: Cell<u64>,
     /// Every content that its block has had: the version of a write, or 0 after an UNMAP.
     pub(crate) history: RefCell<Vec<u64>>,
@@ -106,7 +106,7 @@ pub(crate) fn failure(message: &str, is_blocklisted: bool) -> GatewayError {
     GatewayError::Ceph { message: message.into(), cause }
 }
 
-/// A RADOS client, and the instance that has joined with it.
+/// A RADOS client, and the gateway instance that has joined the group through it.
 pub(crate) struct Client {
     pub(crate) world: Rc<World>,
     machine: usize,

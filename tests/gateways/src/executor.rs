@@ -20,7 +20,7 @@ pub(crate) struct Process {
 struct Task {
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
     process: Option<Rc<Process>>,
-    /// Identifies its valid entry in the queue.
+    /// Identifies the task's current entry in the queue. Entries with another ticket are stale.
     ticket: u64,
     /// The task waits for a request that has already left its process, so it continues even if the process is
     /// paused or killed.
@@ -78,7 +78,8 @@ impl Executor {
         self.suspend(time, false).await;
     }
 
-    /// Passes time in the network or in Ceph.
+    /// Waits for `time` spent in the network or in Ceph. The wait ends even if the process is paused or
+    /// killed.
     pub(crate) async fn travel(&self, time: u64) {
         self.suspend(time, true).await;
     }

@@ -10,7 +10,8 @@ use crate::initiators::{fence_writers, read_reservations, use_disk};
 use crate::protocol::{self, Host as _};
 use crate::world::{NAMES, World};
 
-/// A gateway that failed to open the image tests it again after up to 60 s, and fences are up to 12 s apart.
+/// Time allowed for recovery. A gateway that failed to open the image retries after up to 60 s, and fences
+/// are up to 12 s apart.
 const RECOVERY_MAX: u64 = 180 * SECOND;
 const FOREVER: u64 = 100_000 * SECOND;
 
@@ -168,7 +169,8 @@ pub(crate) async fn scenario(world: Rc<World>) {
         world.executor.spawn(None, use_disk(world.clone(), block, machines));
     }
     world.executor.spawn(None, read_reservations(world.clone(), machines));
-    // A fence evicts a gateway whose writes wait for a stalled OSD, so it comes after Ceph's own faults.
+    // A fence evicts a gateway whose writes wait for a stalled OSD. So in runs where only Ceph has faults,
+    // fencing starts after they have ended.
     let fence = || world.executor.spawn(None, fence_writers(world.clone(), machines));
     let end = if world.one_in(8) {
         disturb_ceph(&world).await;

@@ -55,7 +55,7 @@ pub(crate) struct Server {
     former_clients: RefCell<Vec<Rc<Client>>>,
     pub(crate) image: RefCell<Option<Rc<Image>>>,
     pub(crate) unit: Unit,
-    /// The running test of a takeover.
+    /// The running check of whether this gateway could take over the LUN.
     check: RefCell<Option<Pending>>,
     /// Whether the gateway has opened the image, to test it or to serve it.
     has_opened: Cell<bool>,
@@ -330,7 +330,7 @@ impl Host for Rc<Server> {
         }
     }
 
-    /// Held requests fail in the end, so here they fail at once.
+    /// The server holds requests during a move, but fails them in the end. The model fails them at once.
     fn hold(&self, _: &Rc<Client>) {
         self.world.count("planned moves");
     }

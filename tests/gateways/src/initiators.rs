@@ -14,7 +14,7 @@ use crate::gateway::{Access, Image, Server};
 use crate::protocol::{self, Activity, GatewayError, Host as _, Member as _, Result};
 use crate::world::World;
 
-/// After this an initiator tries another path.
+/// The time after which an initiator tries another path.
 const TIMEOUT: u64 = 3 * SECOND;
 
 #[derive(Clone, Copy)]
@@ -48,9 +48,9 @@ async fn send<F: Future<Output = bool> + 'static>(
     answer.1.get()
 }
 
-/// Writes one block, and reads all.
+/// Runs an initiator that writes only `own_block` and reads every block.
 pub(crate) async fn use_disk(world: Rc<World>, own_block: usize, machines: usize) {
-    // A rarely used OSD gets no new map from the next owner.
+    // Include long intervals, so that some OSDs do not get the new OSD map through the next owner's I/O.
     let (mut path, interval) = (0, [300 * MS, 600 * MS, 4 * SECOND][world.index(3)]);
     for version in 1.. {
         world.executor.sleep(world.below(interval)).await;
@@ -143,9 +143,11 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
         let read = |server: Rc<Server>| async move {
             let Some(link) = available(&server) else { return false };
             let (world, record) = (&server.world, server.unit.record.get());
-            // The real unit reports a record only after its own drain.
+            // The real logical unit reports a record only after it has drained the writes that the record
+            // fences.
             server.drain(record).await;
-            // The status shows it without a confirmation once the others are known to enforce it.
+            // The gateway's status shows the record without confirming membership, once the other gateways
+            // are known to enforce that record.
             if world.has(Safeguard::Confirmation) && !link.is_lost() {
                 world
                     .fenced_below
@@ -158,7 +160,7 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
                     }
                     confirmed => confirmed.is_ok(),
                 };
-            // An initiator relies on a change that it sees, as on one that it has made.
+            // An initiator relies on a change that it has read just as on a change that it has made.
             if is_good && world.has(Safeguard::Confirmation) {
                 world.fenced_below.set(world.fenced_below.get().max(record));
             }

@@ -46,11 +46,11 @@ pub enum Safeguard {
     LostInstance,
     /// Answers from the reservation record wait for a confirmation of the membership.
     Confirmation,
-    /// They also wait until the other gateways enforce that record.
+    /// Answers from the reservation record wait until the other gateways enforce that record.
     Enforcement,
     /// A gateway that rejoins is unavailable until it has the current record.
     CatchUp,
-    /// A standby is eligible only after a test.
+    /// A standby is eligible only after it has checked that it could take over.
     StandbyCheck,
     /// A gateway whose heartbeats are stuck asks the monitors whether it is fenced.
     AskMonitors,

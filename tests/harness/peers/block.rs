@@ -79,7 +79,8 @@ pub(super) async fn durable(peer: &Peer) -> Verdict {
     Ok(())
 }
 
-/// Writes 1 MiB and submits `io`, which must spare the first and last 4 KiB. Returns the data in between.
+/// Writes 1 MiB and submits `io`, which must not change the first and last 4 KiB. Returns the data in
+/// between.
 async fn emptied(lun: &Lun, io: Io) -> Bytes {
     lun.submit(write(0, vec![0xee; 1 << 20].into())).await.expect("a write");
     lun.submit(io).await.expect("it is done");

@@ -11,7 +11,7 @@ use stateright::{Model, Property};
 pub const VOLUME_INTACT: &str = "the volume is intact";
 /// Each claim of a current node has a higher epoch than the one before.
 pub const EPOCHS_INCREASE: &str = "epochs increase";
-/// While last-MiB keys hold a LUN, a claim keeps that layout unless it migrates.
+/// While the LUN is reserved with keys of the last-MiB layout, a claim keeps that layout unless it migrates.
 pub const SIZE_KEPT: &str = "an existing LUN keeps its size";
 
 const RELEASED: usize = 0;
@@ -25,7 +25,8 @@ const EPOCH_MAX: u8 = 4;
 pub struct Layouts {
     /// A claim rereads the capacity instead of using the one from its login.
     pub rereads_capacity: bool,
-    /// A record without matching keys is ignored while a volume may cover it.
+    /// A record in the last MiB is ignored if no reservation key confirms it and the user's volume may cover
+    /// it.
     pub distrusts_leftovers: bool,
     /// The target keeps the epoch outside the data.
     pub metadata_area: bool,

@@ -83,7 +83,7 @@ struct Entry {
     value: u8,
     /// Whether the data has not been written again since the last loss.
     stale: bool,
-    /// The flush in flight was sent after its acknowledgement.
+    /// Whether the flush in flight was sent after this write was acknowledged.
     covered: bool,
 }
 
