@@ -9,6 +9,7 @@ mod tgt {
     mod fences;
     mod front_end;
     mod rig;
+    mod switching;
 }
 
 use lunkeep_tests::content::sparse_disk;

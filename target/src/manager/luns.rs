@@ -296,11 +296,7 @@ impl Manager {
         lun: &PreparedLun,
     ) -> Result<(), Refusal> {
         lun.keep_number(target, number);
-        // `tgtd` has its own index.
-        if self.fallback_state.is_none() {
-            designator::record(lun, &lun.properties().identity)?;
-        }
-        Ok(())
+        Ok(designator::record(lun, &lun.properties().identity, self.fallback_state.is_some())?)
     }
 
     /// The server's setup for `lun`. Under `tgtd`, initiators know a LUN by its target and LUN numbers, not

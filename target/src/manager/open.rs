@@ -14,6 +14,7 @@ use crate::settings::ceph;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
+use crate::volume::designator;
 use crate::volume::lun::PreparedLun;
 use crate::volume::lun::gateway_of;
 use crate::volume::prepare::OpenLun;
@@ -121,6 +122,7 @@ impl Manager {
         let opening = tokio::task::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
             let state = state.or_fallback(&spec.path, fallback.as_deref());
+            designator::refuse_fenced(&spec, &state, fallback.is_some())?;
             Ok(OpenLun::open_image(&spec, &state, &parents, &place, &served)?)
         });
         opening.await.map_err(|error| Refusal::failed(error.to_string()))?

@@ -70,10 +70,11 @@ impl Manager {
     pub(super) async fn update(&self, named: &Named, new: &LunSettings) -> Result<(), Refusal> {
         let (old, properties) = (named.lun.properties(), named.lun.properties_by(new));
         self.refuse_taken(named, &properties)?;
-        // `tgtd` has its own index.
-        if properties.identity.naa != old.identity.naa && self.fallback_state.is_none() {
-            designator::refuse_fenced(new, &self.state)?;
-            designator::record(&named.lun, &properties.identity)?;
+        if properties.identity.naa != old.identity.naa {
+            let state = self.state.clone().or_fallback(&new.path, self.fallback_state.as_deref());
+            let is_tgtd = self.fallback_state.is_some();
+            designator::refuse_fenced(new, &state, is_tgtd)?;
+            designator::record(&named.lun, &properties.identity, is_tgtd)?;
         }
         let read_only = new.read_only;
         if read_only != named.lun.image().spec.read_only {

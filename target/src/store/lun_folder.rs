@@ -16,7 +16,7 @@ use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
 use super::files::followed::FollowedFiles;
 use super::files::{Files, HostFiles, can_make_files_in};
-use super::identity::{LunIdentity, LunNumbers, Naa, SectorSize, ServedImage, TargetName};
+use super::identity::{LunIdentity, LunNumbers, Moved, Naa, SectorSize, ServedImage, TargetName};
 use super::identity_lock::IdentityLock;
 use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
@@ -30,6 +30,8 @@ mod moves;
 mod place;
 #[cfg(feature = "cli")]
 pub(crate) mod saved;
+#[cfg(feature = "cli")]
+pub(crate) mod transfer;
 mod verdict;
 
 const IDENTITY: &str = "identity.json";
@@ -334,6 +336,11 @@ impl LunFolder {
     /// Follows any pointers from `folder`, and returns the directory that holds the state, with its identity.
     pub(crate) fn state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
         follow(&HostFiles, folder).ok()?.and_then(|lookup| Some((lookup.folder, lookup.identity?)))
+    }
+
+    /// The directory that the pointer in `folder` names, if there is one.
+    pub(crate) fn pointer_in(folder: &Path) -> Option<PathBuf> {
+        record::load::<Moved>(&HostFiles, &folder.join(MOVED)).ok()?.map(|moved| moved.to.into())
     }
 
     /// Locks the existing state directory `folder`. `None` if a server holds its lock.

@@ -93,7 +93,7 @@ pub(super) fn check_lun(
     }
     state.check(&lun.path)?;
     refuse_to_replace(settings, state)?;
-    designator::refuse_fenced(settings, state)?;
+    designator::refuse_fenced(settings, state, false)?;
     golden.iter().for_each(|golden| parents.allow_golden(&golden.path));
     if !lun.path.exists() {
         let locked = match golden {

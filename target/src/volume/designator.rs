@@ -2,8 +2,10 @@
 //!
 //! Initiators take an image with the same chosen NAA designator for the same disk, as it is after a conversion or
 //! a rename. The state directory of the last LUN with a designator therefore has the marker `naa-HEX`. Those of
-//! earlier LUNs have `naa-HEX.former`.
+//! earlier LUNs have `naa-HEX.former`. `tgtd` writes `naa-HEX.tgtd` for `serve` to find, and ignores it: its own
+//! index decides there, since tgt's default designators repeat between targets.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,23 +19,34 @@ use crate::image::Access;
 use crate::image::advice::shell;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, is_remote, real_name};
+use crate::store::files::can_make_files_in;
 use crate::store::{LunFolder, StateLocation};
 
 fn marker(identity: &ChosenIdentity) -> Option<String> {
     identity.naa.as_ref().map(|naa| format!("naa-{naa}"))
 }
 
-fn former(marker: &str) -> String {
-    format!("{marker}.former")
+const FORMER: &str = ".former";
+const TGTD: &str = ".tgtd";
+
+/// The state directories beside `own`, and those of the images beside `image`.
+fn neighbours(own: &Path, image: &Path) -> BTreeSet<PathBuf> {
+    let states_in = |folder: &Path| {
+        let entries = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        entries.filter(|path| path.extension().is_some_and(|extension| extension == "lunkeep"))
+    };
+    let adjacent = states_in(folder_of(image)).map(|folder| LunFolder::pointer_in(&folder).unwrap_or(folder));
+    states_in(folder_of(own)).chain(adjacent).filter(|folder| folder != own).collect()
 }
 
-/// The unused state directories beside `own` that have `marker`.
-fn marked_beside(own: &Path, marker: &str) -> impl Iterator<Item = PathBuf> {
-    let folders = folder_of(own).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    folders.filter(move |folder| {
-        let is_state = folder.extension().is_some_and(|extension| extension == "lunkeep");
-        is_state && folder != own && folder.join(marker).exists() && !LunFolder::is_in_use(folder)
-    })
+/// The command that gives `image` the state in the directory `from`.
+pub(crate) fn move_command(from: &Path, image: &Path, state: &StateLocation) -> String {
+    let quoted = |path: &Path| shell(&path.to_string_lossy());
+    let flag = match state {
+        StateLocation::BesideImage => String::new(),
+        StateLocation::Folder(folder) => format!(" --state {}", quoted(&real_name(folder))),
+    };
+    format!("lunkeep-target image state move {} {}{flag}", quoted(from), quoted(image))
 }
 
 fn failed(image: &Path, reason: String) -> PrepareError {
@@ -50,16 +63,17 @@ struct Predecessor {
 }
 
 /// The other state directories that have had the NAA designator of `lun`. Empty if `own` had it last.
-fn by_designator(lun: &LunSettings, own: &Path) -> Vec<Predecessor> {
+fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> Vec<Predecessor> {
     let Some(marker) = marker(&lun.identity).filter(|marker| !own.join(marker).exists()) else {
         return Vec::new();
     };
-    let reason = "its `naa` belonged to another image";
-    let marked = |marker: &String| {
-        let found = marked_beside(own, marker);
-        Vec::from_iter(found.map(|folder| Predecessor { record: folder.join(marker), folder, reason }))
+    let suffixes = if is_tgtd { &["", FORMER][..] } else { &["", FORMER, TGTD] };
+    let marked = |folder: PathBuf| {
+        let mut records = suffixes.iter().map(|suffix| folder.join(format!("{marker}{suffix}")));
+        let record = records.find(|record| record.exists())?;
+        Some(Predecessor { record, folder, reason: "its `naa` belonged to another image" })
     };
-    [&marker, &former(&marker)].into_iter().flat_map(marked).collect()
+    neighbours(own, image).into_iter().filter_map(marked).collect()
 }
 
 /// The state directories with which `tgtd` has served any bytes of `lun`. For a device, they can be found
@@ -81,7 +95,11 @@ fn under_tgtd(_: &LunSettings) -> io::Result<Vec<Predecessor>> {
 }
 
 /// Refuses a LUN that takes the place of one with registrations, unless it is a new, empty disk.
-pub(crate) fn refuse_fenced(lun: &LunSettings, state: &StateLocation) -> Result<(), PrepareError> {
+pub(crate) fn refuse_fenced(
+    lun: &LunSettings,
+    state: &StateLocation,
+    is_tgtd: bool,
+) -> Result<(), PrepareError> {
     if !lun.path.exists() && lun.from.is_none() {
         return Ok(());
     }
@@ -91,7 +109,7 @@ pub(crate) fn refuse_fenced(lun: &LunSettings, state: &StateLocation) -> Result<
     let image = given.unwrap_or_else(|| real_name(&lun.path));
     let own = state.folder_of(&image);
     let mut predecessors = under_tgtd(lun).map_err(|error| failed(&lun.path, error.to_string()))?;
-    predecessors.extend(by_designator(lun, &own));
+    predecessors.extend(by_designator(lun, &own, &image, is_tgtd));
     predecessors.retain(|it| LunFolder::registered_in(&it.folder).is_some());
     for Predecessor { folder, reason, record } in predecessors {
         let kept = LunFolder::peek(state, &lun.path, Access::ReadOnly).ok().flatten();
@@ -99,18 +117,17 @@ pub(crate) fn refuse_fenced(lun: &LunSettings, state: &StateLocation) -> Result<
         if identity.as_ref().zip(kept).is_some_and(|(other, own)| other.naa == own.naa) {
             continue;
         }
-        let beside = |image: &Path| StateLocation::BesideImage.folder_of(image);
-        let pointer = identity.map(|other| beside(other.image.as_ref()));
-        let pointer = pointer.filter(|pointer| pointer.exists() && !is_device);
-        let (from, to) = pointer.map_or_else(|| (folder, own.clone()), |from| (from, beside(&image)));
-        let first = if to.exists() { format!("delete {} and ", to.display()) } else { String::new() };
-        let [from, parent, quoted] = [&*from, folder_of(&to), &to].map(|path| shell(&path.to_string_lossy()));
-        let make = if folder_of(&to).exists() { String::new() } else { format!("mkdir -p {parent} && ") };
+        let first = match (lun.path.exists(), LunFolder::is_in_use(&folder)) {
+            (false, _) => "create it without `naa`, stop the server and ",
+            (true, true) => "stop serving the other image and ",
+            (true, false) => "",
+        };
+        let command = move_command(&folder, &image, state);
         return Err(failed(
             &lun.path,
             format!(
                 "{reason}, whose persistent reservations it lacks. If this is the same disk, {first}run \
-                 `{make}mv -T {from} {quoted}`; if it is another disk, or to do without them, delete {}",
+                 `{command}`; if it is another disk, or to do without them, delete {}",
                 record.display()
             ),
         ));
@@ -119,20 +136,28 @@ pub(crate) fn refuse_fenced(lun: &LunSettings, state: &StateLocation) -> Result<
 }
 
 /// Marks `lun` as the last with the designator of `identity`.
-pub(crate) fn record(lun: &PreparedLun, identity: &ChosenIdentity) -> Result<(), PrepareError> {
+pub(crate) fn record(
+    lun: &PreparedLun,
+    identity: &ChosenIdentity,
+    is_tgtd: bool,
+) -> Result<(), PrepareError> {
     let own = lun.folder.path();
     let Some(marker) = marker(identity).filter(|marker| !is_remote(&lun.path) && !own.join(marker).exists())
     else {
         return Ok(());
     };
     let sync = |folder: &Path| File::open(folder)?.sync_all();
-    let former = former(&marker);
-    marked_beside(own, &marker)
+    let [former, of_tgtd] = [FORMER, TGTD].map(|suffix| format!("{marker}{suffix}"));
+    let (new, outdated) = if is_tgtd { (&of_tgtd, vec![]) } else { (&marker, vec![&former, &of_tgtd]) };
+    neighbours(own, &lun.path)
+        .into_iter()
+        // Another user's state is left alone.
+        .filter(|folder| folder.join(&marker).exists() && can_make_files_in(folder).is_ok())
         .try_for_each(|folder| {
             fs::rename(folder.join(&marker), folder.join(&former)).and_then(|()| sync(&folder))
         })
-        .and_then(|()| File::create(own.join(&former)))
-        .and_then(|_| fs::rename(own.join(&former), own.join(&marker)))
+        .and_then(|()| File::create(own.join(new)))
+        .map(|_| outdated.iter().for_each(|name| drop(fs::remove_file(own.join(name)))))
         .and_then(|()| sync(own))
         .map_err(|error| failed(&lun.path, format!("cannot record its `naa` in {}: {error}", own.display())))
 }

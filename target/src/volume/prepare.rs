@@ -53,7 +53,7 @@ impl Prepared {
             #[cfg(feature = "cli")]
             record_numbers(spec, &targets)?;
             let mut luns = targets.iter().flat_map(|target| target.luns.values());
-            luns.try_for_each(|lun| designator::record(lun, &lun.properties().identity))?;
+            luns.try_for_each(|lun| designator::record(lun, &lun.properties().identity, false))?;
             Ok((targets, port_numbers))
         });
         match opened {
@@ -160,7 +160,8 @@ impl Opening {
                     let error = ImageError::from(HostFileError::Io { path: lun.path.clone(), source });
                     failed.push((at, number, tolerate(target, number, error.into())?));
                 } else {
-                    match self.lun(lun, &spec.state, &place) {
+                    let admitted = designator::refuse_fenced(lun, &spec.state, false);
+                    match admitted.and_then(|()| self.lun(lun, &spec.state, &place)) {
                         Ok(lun) => opened.push((at, number, lun)),
                         Err(error) => {
                             self.disks
@@ -242,7 +243,6 @@ impl Opening {
         recover(&spec.path, &self.parents)?;
         state.check(&spec.path)?;
         refuse_to_replace(settings, state)?;
-        designator::refuse_fenced(settings, state)?;
         golden.iter().for_each(|golden| self.parents.allow_golden(&golden.path));
         self.made = Made::make(spec, settings, state, &self.parents)?;
         let created = self.made.is_some();

@@ -16,6 +16,7 @@ use sha2::{Digest as _, Sha256};
 use crate::backend::file::extent::{self, Extent};
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
+use crate::store::lun_folder::transfer::retired_name;
 use crate::store::record::hex;
 use crate::store::registered::mark_of;
 use crate::store::runtime::within;
@@ -104,7 +105,7 @@ impl Index<'_> {
         let folder =
             link.read_link().ok().filter(|_| start < self.name.bytes.end && self.name.bytes.start < end)?;
         let state_in = |folder: &Path| LunFolder::state_in(folder).filter(|(_, found)| found.naa == naa);
-        let state = state_in(&folder).or_else(|| state_in(&aside_of(&folder, naa)));
+        let state = state_in(&folder).or_else(|| state_in(&retired_name(&folder, naa)));
         Some(Holder { link, naa, folder, state, mark: mark_of(self.root, naa) })
     }
 
@@ -151,11 +152,6 @@ pub(crate) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
     let placed = (1..LINK_ATTEMPTS_MAX).fold(place(), |placed, _| placed.or_else(|_| place()));
     let placed = placed.inspect_err(|_| drop(fs::remove_file(&new)));
     placed.and_then(|()| File::open(folder)?.sync_all()).map_err(|error| within(link, &error))
-}
-
-/// The path to which the state directory `folder`, with the designator `naa`, is moved when it is set aside.
-pub(crate) fn aside_of(folder: &Path, naa: Naa) -> PathBuf {
-    folder.with_file_name(format!("old-{naa}.lunkeep"))
 }
 
 /// The path of this user's `tgtd` state directory, which need not exist.

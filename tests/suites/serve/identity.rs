@@ -218,8 +218,8 @@ fn converted_image_with_same_naa_cannot_bypass_fence() {
         let config = config("a.vhdx");
         let error = refused(&[&["serve", config.to_str().unwrap()], flags].concat(), 1);
         assert!(error.contains(&format!(".lunkeep/naa-{NAA}")), "{error}");
-        let advice = error.split('`').find(|part| part.starts_with("mv ")).unwrap();
-        assert!(std::process::Command::new("sh").args(["-c", advice]).status().unwrap().success());
+        let advice = error.split('`').find_map(|part| part.strip_prefix("lunkeep-target ")).unwrap();
+        PROGRAMS.target(advice.split(' ')).expect_success();
         let target = Target::serve(PROGRAMS, [&[config.to_str().unwrap()], flags].concat());
         let mut other = Peer::login(target.portal(), IQN, 2);
         other.is_ready(0);

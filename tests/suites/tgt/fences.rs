@@ -2,9 +2,7 @@
 
 use std::fs;
 
-use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::skip;
-use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::Peer;
 
 use super::front_end::{Loop, advice, fill, is_fenced, node, reserve};
@@ -47,8 +45,7 @@ fn copy_is_refused_after_its_directory_was_renamed() {
         fs::copy(rig.folder.file("old/disk"), rig.folder.file(copy)).unwrap();
         rig.refused(&add(copy), "persistent reservations");
     }
-    let paths = advice(&rig, &add("old/copy"));
-    fs::rename(rig.folder.file("old/disk.lunkeep"), &paths[0]).unwrap();
+    rig.follow(&advice(&rig, &add("old/copy")).command.replace("THAT-DIRECTORY", "old/disk.lunkeep"));
     fs::remove_file(rig.folder.file("lab/disk")).unwrap();
     rig.ok(&add("old/copy"));
     assert!(is_fenced(&rig));
@@ -70,9 +67,7 @@ fn copy_is_refused_after_a_blank_disk_had_the_lun() {
         rig.ok(&add(blank));
         rig.ok(DELETE);
         rename(&rig, "copy", blank);
-        let paths = advice(&rig, &add(blank));
-        fs::remove_dir_all(&paths[1]).unwrap();
-        fs::rename(&paths[0], &paths[1]).unwrap();
+        rig.follow(&advice(&rig, &add(blank)).command);
         rig.ok(&add(blank));
         assert!(is_fenced(&rig));
     }
@@ -102,7 +97,7 @@ fn deleted_disk_is_forgotten_unless_it_had_registrations() {
 
     reserve(&rig);
     again(&mut rig);
-    fs::remove_dir_all(&advice(&rig, &add("lab/disk"))[1]).unwrap();
+    fs::remove_dir_all(advice(&rig, &add("lab/disk")).record).unwrap();
     rig.ok(&add("lab/disk"));
     assert!(!is_fenced(&rig));
 }
@@ -233,33 +228,4 @@ fn loop_device_locks_its_file() {
     rig.ok(DELETE);
     fs::remove_file(file).unwrap();
     rig.refused(&add(&device.0), "was deleted");
-}
-
-#[test]
-fn imported_device_needs_the_reservations_from_tgtd() {
-    for is_deleted in [false, true] {
-        let mut rig = Rig::ours();
-        let Some(device) = Loop::with(&rig.disk("disk"), "-o 4096") else {
-            return skip("", "cannot attach loop devices");
-        };
-        let link = rig.folder.name("volume");
-        std::os::unix::fs::symlink(&device.0, &link).unwrap();
-        rig.serve(&link);
-        reserve(&rig);
-        if is_deleted {
-            rig.ok(DELETE);
-        }
-        rig.kill();
-        rig.folder.write("targets.conf", format!("<target {TARGET}>\nbacking-store {link}\n</target>\n"));
-        let program = || rig.command(lunkeep_tests::programs!().target);
-        let import = ["import", "targets.conf", "-o", "lab.toml", "--listen", "127.0.0.1:0"];
-        run(program().args(import), PATIENCE).expect_success();
-        let error = run(program().args(["serve", "--check", "lab.toml"]), PATIENCE).expect_failure();
-        let advice = error.split('`').find(|part| part.contains("mv -T")).expect(&error);
-        run(rig.command("sh").args(["-c", advice]), PATIENCE).expect_success();
-        let state = [("LUNKEEP_TGTD_STATE", &*rig.folder.name("state"))];
-        let target = Target::configured(lunkeep_tests::programs!(), &rig.folder.file("lab.toml"), &state);
-        rig.portal = target.portal();
-        assert!(is_fenced(&rig));
-    }
 }

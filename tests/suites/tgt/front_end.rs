@@ -77,7 +77,7 @@ fn fence_ends_only_with_a_new_blank_file() {
 pub(super) struct Loop(pub(super) String);
 
 impl Loop {
-    fn attach(file: &Path) -> Option<Self> {
+    pub(super) fn attach(file: &Path) -> Option<Self> {
         Self::with(file, "")
     }
 
@@ -100,12 +100,21 @@ pub(super) fn fill(path: &Path) {
     File::options().write(true).open(path).unwrap().write_all_at(b"x", 5 << 20).unwrap();
 }
 
-/// Expects a refusal because of the reservations in other state, and returns the paths in its advice.
-pub(super) fn advice(rig: &Rig, line: &str) -> Vec<String> {
+/// The two remedies that a refusal offers.
+pub(super) struct Advice {
+    /// Keeps the reservations.
+    pub(super) command: String,
+    /// What to delete to do without them.
+    pub(super) record: String,
+}
+
+/// Runs a `tgtadm` command that must be refused because of reservations.
+pub(super) fn advice(rig: &Rig, line: &str) -> Advice {
     let outcome = rig.adm(line);
     assert!(outcome.code() == Some(22) && outcome.stderr.contains("persistent reservations"), "{outcome}");
-    let (_, advice) = outcome.stderr.split_once("rename ").unwrap();
-    advice.split([' ', ';', '\n']).filter(|word| word.starts_with('/')).map(String::from).collect()
+    let command = outcome.stderr.split('`').find(|part| part.contains("state move")).unwrap().into();
+    let record = outcome.stderr.split_whitespace().last().unwrap().into();
+    Advice { command, record }
 }
 
 #[test]
@@ -133,8 +142,7 @@ fn block_device_keeps_fence_under_any_name() {
 
     rig.ok("-m lu -o delete -t 1 -l 1");
     let add = format!("-m lu -o new -t 1 -l 1 -b {}", copy.0);
-    let paths = advice(&rig, &add);
-    fs::rename(&paths[0], &paths[1]).unwrap();
+    rig.follow(&advice(&rig, &add).command);
     rig.ok(&add);
     assert!(is_fenced(&rig));
     rig.start();
@@ -154,15 +162,14 @@ fn loop_device_and_its_file_share_a_fence() {
         let add = |number: u16| format!("-m lu -o new -t 1 -l {number} -b {other}");
         assert!(rig.adm(&add(2)).expect_failure().contains("cannot both be LUNs"));
         rig.ok("-m lu -o delete -t 1 -l 1");
-        let paths = advice(&rig, &add(2));
-        fs::rename(&paths[0], &paths[1]).unwrap();
+        rig.follow(&advice(&rig, &add(2)).command);
         rig.ok(&add(1));
         assert!(is_fenced(&rig));
     }
 }
 
 #[test]
-fn suggested_command_deletes_conflicting_state() {
+fn suggested_command_replaces_conflicting_state() {
     let rig = Rig::ours();
     for name in ["disk", "other"] {
         fill(&rig.disk(name));
@@ -174,10 +181,7 @@ fn suggested_command_deletes_conflicting_state() {
     rig.ok("-m lu -o delete -t 1 -l 1");
     fs::rename(rig.folder.file("disk"), rig.folder.file("other")).unwrap();
     let add = "-m lu -o new -t 1 -l 1 -b other";
-    let paths = advice(&rig, add);
-    assert!(rig.adm(add).stderr.contains(&format!("delete {} and then rename", paths[1])));
-    fs::remove_dir_all(&paths[1]).unwrap();
-    fs::rename(&paths[0], &paths[1]).unwrap();
+    rig.follow(&advice(&rig, add).command);
     rig.ok(add);
     assert!(is_fenced(&rig));
 }
@@ -205,7 +209,7 @@ fn moved_or_copied_file_does_not_lift_fence() {
     rig.ok("-m lu -o delete -t 1 -l 3");
 
     // Declaring the copy to be another disk leaves the original's fence in force.
-    fs::remove_dir_all(&copied[2]).unwrap();
+    fs::remove_dir_all(&copied.record).unwrap();
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/copy");
     assert!(!is_fenced(&rig));
     rig.ok("-m lu -o delete -t 1 -l 1");
@@ -214,7 +218,7 @@ fn moved_or_copied_file_does_not_lift_fence() {
         2,
         "the first file and its scsi_id"
     );
-    fs::rename(&moved[0], &moved[1]).unwrap();
+    rig.follow(&moved.command);
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/moved");
     assert!(is_fenced(&rig));
 }

@@ -57,6 +57,12 @@ impl Rig {
         self.start_with(self.command("tgtd"));
     }
 
+    /// Runs a `lunkeep-target` command line, such as one that an error has advised.
+    pub(super) fn follow(&self, line: &str) {
+        let script = line.replacen("lunkeep-target", "\"$0\"", 1);
+        run(self.command("sh").args(["-c", &script, programs!().target]), PATIENCE).expect_success();
+    }
+
     pub(super) fn kill(&mut self) {
         self.daemon = None;
     }

@@ -1,4 +1,4 @@
-//! `image state`: the identity and reservations that gateways keep for an RBD image.
+//! `image state`: the identity and reservations of an image.
 
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -8,14 +8,18 @@ use lunkeep_common::name::IscsiName;
 use serde_json::json;
 
 use super::OutputArgs;
+use crate::backend::file::HostFile;
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::gateway::offline::{self, Leftover};
+use crate::image::Access;
+use crate::store::StateLocation;
+use crate::store::lun_folder::transfer::transfer;
 
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
 const FILE_LEN_MAX: u64 = 64 << 20;
 
-/// Export, restore or remove the identity and reservations of RBD images
+/// Move the identity and reservations of a file or device; export, restore or remove those of RBD images
 #[derive(Debug, Args)]
 pub(super) struct StateArgs {
     #[command(subcommand)]
@@ -32,6 +36,18 @@ struct Common {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Give a file or block device the identity and reservations of another, as after a conversion or a rename
+    Move {
+        /// The other's state directory, such as OLD.lunkeep
+        from: PathBuf,
+        /// The file or device, by the name under which it will be served. Its present state is kept as old-*
+        image: PathBuf,
+        /// The server's state directory, if it has one
+        #[arg(long, value_name = "DIR")]
+        state: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Write the state of an image to a new file. The image may be in use
     Export {
         /// rbd:POOL/[NAMESPACE/]IMAGE
@@ -105,6 +121,24 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
         common.output.say(&json!({ "file": image.to_string() }), format_args!("{image}: {text}"))
     };
     match command {
+        Command::Move { from, image, state, output } => {
+            let location = state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
+            // The lock keeps out a server that writes the image with state in another place.
+            let _file = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
+            let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
+            let kept = transfer(from, (image, &location), random).map_err(|e| e.to_string())?;
+            let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
+            let rest = if kept.is_empty() {
+                String::new()
+            } else {
+                format!("; its earlier state is in {}", kept.join(" and "))
+            };
+            let file = image.to_string_lossy();
+            output.say(
+                &json!({ "file": file, "kept": kept }),
+                lunkeep_common::text::escape(format!("{file}: state moved{rest}")),
+            )
+        }
         Command::Export { image, file, common } => {
             let bytes = offline::export(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
             write_new(file, &bytes).map_err(|e| format!("{}: {e}", file.display()))?;

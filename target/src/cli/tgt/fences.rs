@@ -16,10 +16,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::replaced;
-use crate::store::files::HostFiles;
-use crate::store::lun_folder::make_folder;
+use crate::backend::file::HostFile;
+use crate::image::{Access, DiskFormat, Format};
+use crate::store::claims::ImageId;
 use crate::store::registered::{is_outdated, mark_of};
 use crate::store::{LunFolder, Naa, StateLocation};
+use crate::volume::designator::move_command;
 use crate::volume::tgtd_index::{Disk, Holder, Index, Name, set_link};
 
 /// Maximum number of bytes read from a block device to check whether it is blank.
@@ -178,7 +180,7 @@ impl Store {
             let mark = mark.filter(|mark| mark.exists()).map(|mark| format!(" and {}", mark.display()));
             return Err(io::Error::other(format!(
                 "it has persistent reservations under another name. To keep them, {}; to discard them, delete {}{}",
-                self.advise_rename(Some(&other))?,
+                self.advise_move(Some(&other)),
                 other.display(),
                 mark.unwrap_or_default()
             )));
@@ -212,24 +214,41 @@ impl Store {
             "{} has persistent reservations {origin}. If this is the same disk, {}; if it is another disk, or to do \
              without them, delete {}",
             name.text,
-            self.advise_rename(state)?,
+            self.advise_move(state),
             record.display()
         )))
     }
 
     /// Tells the user how to move the state directory `other` to this store. `None` means that its location
     /// is unknown.
-    fn advise_rename(&self, other: Option<&Path>) -> io::Result<String> {
-        // Remove links left by a killed daemon, or the server would mistake the renamed state for a copy.
-        let state = StateLocation::Folder(self.root.clone());
-        self.unlink_devices(|link| Some(&*state.folder_of(link)) == other)?;
-        // Ignore errors: the user's rename then fails with its own message.
-        drop(self.folder.parent().map(|parent| make_folder(&HostFiles, parent)));
-        let from = other.map_or_else(|| "that directory".into(), |other| other.to_string_lossy());
-        let to = self.folder.display();
-        // If the destination exists, `mv` would move the state into it, where the server does not look.
-        let first = if self.folder.exists() { format!("delete {to} and then ") } else { String::new() };
-        Ok(format!("{first}rename {from} to {to}"))
+    fn advise_move(&self, other: Option<&Path>) -> String {
+        let command =
+            move_command(other.unwrap_or(Path::new("THAT-DIRECTORY")), &self.opened_as, &self.location);
+        format!("run `{command}`")
+    }
+
+    /// Refuses a file that `serve` has used as an image of another format. Initiators would overwrite its headers.
+    pub(super) fn refuse_image(&self) -> io::Result<()> {
+        let (state, path, access) = (&self.location, &self.opened_as, Access::ReadOnly);
+        let id = ImageId::of(&path.metadata()?);
+        let identity = LunFolder::peek(state, path, access).ok().flatten();
+        let served = LunFolder::peek_image(state, path, access).ok().flatten().map(|image| image.format);
+        if identity.is_none_or(|it| (it.inode, it.born) != (id.inode, id.born)) || served == Some(Format::Raw)
+        {
+            return Ok(());
+        }
+        // The formats that only QEMU reads are not recorded.
+        let format = served.map(DiskFormat::from).or_else(|| DiskFormat::of_extension(path));
+        let is_in_file = |format: &DiskFormat| {
+            HostFile::open(path, access).is_ok_and(|file| format.may_be_in(&file).unwrap_or(true))
+        };
+        match format.filter(|format| *format != Format::Raw).filter(is_in_file) {
+            Some(format) => Err(io::Error::other(format!(
+                "it was served as a {} image, but tgtd serves only raw files; convert it with `lunkeep-target image convert`",
+                format.name()
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Records in the index that this store is served as `name`.

@@ -148,7 +148,10 @@ impl Unit {
         let name = (!self.settings.read_only).then(|| Name::of_lun(target, self.number));
         let (number, path) = (Some(self.number), Some(self.store.opened_as.clone()));
         let lun = NewLun { number, path, same_as: None, options: (&self.options()?).into() };
-        self.store.link_device().map_err(|error| self.failed(error))?;
+        self.store
+            .link_device()
+            .and_then(|()| self.store.refuse_image())
+            .map_err(|error| self.failed(error))?;
         let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
         let note = note.map_err(|error| self.failed(error))?.flatten();
         api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })?;

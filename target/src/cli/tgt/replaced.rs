@@ -14,8 +14,8 @@ use rustix::io::Errno;
 use crate::image::Access;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
+use crate::store::lun_folder::transfer::retired_name;
 use crate::store::{LunFolder, StateLocation};
-use crate::volume::tgtd_index::aside_of;
 
 /// Sets the state of an earlier file aside if the canonical `path` is a new disk, and returns whether it did. State
 /// that cannot be read is left for the server to refuse.
@@ -28,7 +28,7 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
     let folder = state.folder_of(path);
     // The earlier file may still be served, although it was deleted.
     let Some(_lock) = LunFolder::lock_unused(&folder) else { return Ok(false) };
-    fs::rename(&folder, aside_of(&folder, identity.naa)).map(|()| true)
+    fs::rename(&folder, retired_name(&folder, identity.naa)).map(|()| true)
 }
 
 /// Searches the directory of `path` for a state directory, under any name, with registrations for that file.

@@ -160,7 +160,7 @@ impl StatePaths<'_> {
     }
 
     /// `identity`, updated to refer to this image file.
-    fn bind_to_image(&self, identity: LunIdentity) -> Result<LunIdentity, StoreError> {
+    pub(super) fn bind_to_image(&self, identity: LunIdentity) -> Result<LunIdentity, StoreError> {
         Ok(LunIdentity { image: self.text()?.into(), inode: self.inode, born: self.born, ..identity })
     }
 
@@ -325,7 +325,7 @@ fn next_start(last: u64, random: [u8; 8]) -> u64 {
     last.saturating_add((u64::from_be_bytes(random) >> 32) + 1)
 }
 
-fn write(files: &impl Files, folder: &Path, identity: &LunIdentity) -> Result<(), StoreError> {
+pub(super) fn write(files: &impl Files, folder: &Path, identity: &LunIdentity) -> Result<(), StoreError> {
     let path = folder.join(IDENTITY);
     if record::load(files, &path)?.as_ref() == Some(identity) {
         return Ok(());
@@ -338,7 +338,7 @@ fn pointer_to(folder: &Path, identity: &LunIdentity) -> Moved {
 }
 
 /// Writes a pointer to `state` into `folder`, which overrides any state in `folder`.
-fn save_pointer(files: &impl Files, folder: &Path, state: &Found) -> Result<(), StoreError> {
+pub(super) fn save_pointer(files: &impl Files, folder: &Path, state: &Found) -> Result<(), StoreError> {
     record::save(files, &folder.join(MOVED), &pointer_to(&state.folder, &state.identity))
 }
 
@@ -359,7 +359,7 @@ fn unmark_reader(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
 }
 
 /// Durably removes the pointer from `folder`, so that its own state applies.
-fn remove_pointer_durably(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
+pub(super) fn remove_pointer_durably(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     remove_pointer(files, folder)?;
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }

@@ -265,13 +265,13 @@ impl<'a> StatePaths<'a> {
     }
 
     /// Whether `found` was recorded for this same inode.
-    fn is_file_of(&self, found: &LunIdentity) -> bool {
+    pub(super) fn is_file_of(&self, found: &LunIdentity) -> bool {
         found.inode == self.inode && found.born.zip(self.born).is_none_or(|(then, now)| then == now)
     }
 }
 
 impl Lookup {
-    fn found(&self) -> Option<Found> {
+    pub(super) fn found(&self) -> Option<Found> {
         let identity = self.identity.clone()?;
         Some(Found { folder: self.folder.clone(), identity })
     }

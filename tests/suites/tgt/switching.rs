@@ -1,0 +1,158 @@
+//! Fenced disks that move between `tgtd`, imported configurations and other names.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::programs;
+use lunkeep_tests::report::skip;
+use lunkeep_tests::target::Target;
+
+use super::front_end::{Loop, advice, fill, is_fenced, reserve};
+use super::rig::{Rig, TARGET};
+
+/// tgt's designator for LUN 1 of target 1, and for LUN 1 of target 2.
+const NAAS: [&str; 2] = ["60000000000000000e00000000010001", "60000000000000000e00000000020001"];
+const STATES: [&str; 2] = ["", "state = 'lab.state'"];
+
+/// Writes `lab.toml` with one LUN.
+fn configure(rig: &Rig, state: &str, path: &str, naa: &str) {
+    let format = if path.ends_with(".vhdx") { "" } else { ", format = 'raw'" };
+    let lun = format!("lun = [{{ number = 1, path = '{path}', naa = '{naa}'{format} }}]");
+    let portal = "[[portal]]\nlisten = '127.0.0.1:0'";
+    rig.folder.write("lab.toml", format!("{state}\n{portal}\n[[target]]\nname = '{TARGET}'\n{lun}"));
+}
+
+/// Serves `lab.toml` while `work` runs.
+fn serving<T>(rig: &mut Rig, work: impl FnOnce(&Rig) -> T) -> T {
+    let mut command = rig.command(programs!().target);
+    command.args(["serve", "--json", "lab.toml"]);
+    let target = Target::start(command);
+    rig.portal = target.portal();
+    let result = work(rig);
+    target.stop();
+    result
+}
+
+fn refusal(rig: &Rig, arguments: &[&str]) -> String {
+    run(rig.command(programs!().target).args(arguments), PATIENCE).expect_failure()
+}
+
+/// Checks that `lab.toml` is refused, and has the fence after the one command that the error advises.
+#[track_caller]
+fn needs_state_move(rig: &mut Rig) {
+    let error = refusal(rig, &["serve", "--check", "lab.toml"]);
+    rig.follow(error.split('`').find(|part| part.contains("state move")).expect(&error));
+    assert!(serving(rig, is_fenced));
+}
+
+fn start_tgtd(rig: &mut Rig) {
+    rig.start();
+    rig.ok(&format!("-m target -o new -t 1 -T {TARGET}"));
+    rig.ok("-m target -o bind -t 1 -I ALL");
+}
+
+#[test]
+fn imported_device_needs_the_reservations_from_tgtd() {
+    for is_deleted in [false, true] {
+        let mut rig = Rig::ours();
+        let Some(device) = Loop::attach(&rig.disk("disk")) else {
+            return skip("", "cannot attach loop devices");
+        };
+        let link = rig.folder.name("volume");
+        symlink(&device.0, &link).unwrap();
+        rig.serve(&link);
+        reserve(&rig);
+        if is_deleted {
+            rig.ok("-m lu -o delete -t 1 -l 1");
+        }
+        rig.kill();
+        rig.folder.write("targets.conf", format!("<target {TARGET}>\nbacking-store {link}\n</target>\n"));
+        rig.follow("lunkeep-target import targets.conf -o lab.toml --listen 127.0.0.1:0");
+        needs_state_move(&mut rig);
+    }
+}
+
+#[test]
+fn fence_follows_conversions_between_tgtd_and_serve() {
+    for state in STATES {
+        let mut rig = Rig::ours();
+        fill(&rig.disk("a.img"));
+        rig.serve("a.img");
+        reserve(&rig);
+        rig.kill();
+        rig.follow("lunkeep-target image convert a.img a.vhdx");
+        configure(&rig, state, "a.vhdx", NAAS[0]);
+        needs_state_move(&mut rig);
+
+        // Without its index, tgtd has only what `serve` has recorded.
+        fs::remove_dir_all(rig.folder.file("state")).unwrap();
+        start_tgtd(&mut rig);
+        rig.refused("-m lu -o new -t 1 -l 1 -b a.vhdx", "only raw files");
+        rig.follow("lunkeep-target image convert a.vhdx b.img");
+        let add = "-m lu -o new -t 1 -l 1 -b b.img";
+        rig.follow(&advice(&rig, add).command);
+        rig.ok(add);
+        assert!(is_fenced(&rig));
+    }
+}
+
+#[test]
+fn loop_device_under_tgtd_gets_the_state_of_its_file() {
+    for state in STATES {
+        let mut rig = Rig::new();
+        let disk = rig.disk("disk");
+        configure(&rig, state, "disk", NAAS[0]);
+        serving(&mut rig, reserve);
+        let Some(device) = Loop::attach(&disk) else { return skip("", "cannot attach loop devices") };
+        start_tgtd(&mut rig);
+        let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+        rig.follow(&advice(&rig, &add).command);
+        rig.ok(&add);
+        assert!(is_fenced(&rig));
+    }
+}
+
+#[test]
+fn disks_that_swap_names_keep_both_fences() {
+    for (state, are_devices) in [(STATES[0], false), (STATES[1], false), (STATES[1], true)] {
+        let (mut rig, mut devices) = (Rig::new(), Vec::new());
+        for (name, naa) in ["a", "b"].into_iter().zip(NAAS) {
+            if are_devices {
+                let Some(device) = Loop::attach(&rig.disk(naa)) else {
+                    return skip("", "cannot attach loop devices");
+                };
+                symlink(&device.0, rig.folder.file(name)).unwrap();
+                devices.push(device);
+            } else {
+                rig.disk(name);
+            }
+            configure(&rig, state, name, naa);
+            serving(&mut rig, reserve);
+        }
+        for (from, to) in [("a", "c"), ("b", "a"), ("c", "b")] {
+            fs::rename(rig.folder.file(from), rig.folder.file(to)).unwrap();
+        }
+        for (name, naa) in ["b", "a"].into_iter().zip(NAAS) {
+            configure(&rig, state, name, naa);
+            needs_state_move(&mut rig);
+        }
+    }
+}
+
+#[test]
+fn reload_refuses_a_copy_of_a_fenced_image() {
+    let mut rig = Rig::new();
+    fs::copy(rig.disk("a"), rig.folder.file("b")).unwrap();
+    configure(&rig, STATES[1], "a", NAAS[0]);
+    serving(&mut rig, |rig| {
+        reserve(rig);
+        configure(rig, STATES[1], "b", NAAS[0]);
+        let error = refusal(rig, &["ctl", "--state", "lab.state", "reload", "--force"]);
+        assert!(error.contains("stop serving the other image"), "{error}");
+        let error = refusal(rig, &["image", "state", "move", "a.lunkeep", "b"]);
+        assert!(error.contains("/lock"), "{error}");
+        assert!(is_fenced(rig));
+    });
+    needs_state_move(&mut rig);
+}
