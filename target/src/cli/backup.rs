@@ -280,12 +280,18 @@ fn list(dir: &Path, console: &Console) -> Result<(), Failure> {
 fn verify(dir: &Path, only: Option<u64>, console: &Console, observer: Observer<'_>) -> Result<(), Failure> {
     let verified = verify::verify(&Directory::open(dir, Purpose::Read)?, only, observer)?;
     let lines = verified.backups.iter().flat_map(|backup| {
-        let state = if backup.errors.is_empty() { "intact" } else { "DAMAGED" };
+        let state = match (backup.damaged, backup.errors.is_empty()) {
+            (true, _) => "DAMAGED",
+            (false, true) => "intact",
+            (false, false) => "NOT CHECKED",
+        };
         let errors = backup.errors.iter().map(|error| format!("  {error}"));
         std::iter::once(format!("Backup {}: {state}", backup.number)).chain(errors)
     });
     console.print(&verified, lines.chain(verified.errors.iter().cloned()))?;
-    if verified.intact { Ok(()) } else { Err(Failure::Refused(format!("{} is damaged", dir.display()))) }
+    let is_damaged = !verified.errors.is_empty() || verified.backups.iter().any(|backup| backup.damaged);
+    let problem = if is_damaged { "is damaged" } else { "could not be checked" };
+    if verified.intact { Ok(()) } else { Err(Failure::Refused(format!("{} {problem}", dir.display()))) }
 }
 
 fn prune(args: &PruneArgs, console: &Console, observer: Observer<'_>) -> Result<(), Failure> {

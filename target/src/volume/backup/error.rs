@@ -19,6 +19,9 @@ pub(crate) enum BackupError {
     Store(#[from] StoreError),
     #[error("{} is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
+    /// A file cannot be opened, which says nothing about its content.
+    #[error("the check could not be made: {0}")]
+    Unchecked(Box<Self>),
     #[error("{} is not a backup directory", .0.display())]
     NoDirectory(PathBuf),
     #[error("{} is not empty; name a new or empty directory", .0.display())]
@@ -40,7 +43,8 @@ pub(crate) enum BackupError {
     )]
     Unusable { number: u64, source: Box<Self> },
     #[error(
-        "backup {number} would stay but is not intact, so nothing was removed: {source}. Remove it first with `backup prune --remove {number}`"
+        "backup {number} would stay but is not intact, so nothing was removed: {source}. Unless you can repair that, \
+         make a new backup, and then remove this one with `backup prune --remove {number}`"
     )]
     KeptIsDamaged { number: u64, source: Box<Self> },
     #[error(

@@ -70,7 +70,10 @@ fn bytes_of(file: Arc<HostFile>, access: Access) -> Result<Arc<dyn Disk>, Backup
 }
 
 pub(super) fn checksum(path: &Path, observer: Observer<'_>) -> Result<Checksum, BackupError> {
-    let file = Arc::new(HostFile::open(path, Access::ReadOnly).map_err(named)?);
+    let file = Arc::new(HostFile::open(path, Access::ReadOnly).map_err(|error| match path.is_file() {
+        true => BackupError::Unchecked(named(error).into()),
+        false => named(error),
+    })?);
     let length = file.len().map_err(at(path))?;
     let step = format!("Checking {}", path.file_name().unwrap_or_default().display());
     match tools::digest(&*bytes_of(file, Access::ReadOnly)?, &mut |done| observer(&step, done, length)) {

@@ -63,7 +63,7 @@ pub(crate) fn prune(
     let (mut checker, mut needed) = (Checker::new(observer), BTreeSet::new());
     for backup in kept.iter().filter(|backup| is_by_age || backup.luns.iter().any(loses_base)) {
         checker.backup(directory, backup.number).map_err(|error| match error {
-            BackupError::Interrupted => error,
+            BackupError::Interrupted | BackupError::Unchecked(_) => error,
             error => BackupError::KeptIsDamaged { number: backup.number, source: Box::new(error) },
         })?;
         for lun in &backup.luns {

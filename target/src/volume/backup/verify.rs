@@ -25,6 +25,8 @@ pub(crate) struct Verified {
 #[derive(Serialize)]
 pub(crate) struct Verdict {
     pub(crate) number: u64,
+    /// False also if its files could not be opened.
+    pub(crate) damaged: bool,
     /// Why it cannot be restored.
     pub(crate) errors: Vec<String>,
 }
@@ -49,7 +51,7 @@ impl<'a> Checker<'a> {
         for link in directory.chain(number, lun)? {
             if !self.known.contains_key(&link.path) {
                 let damage = match check(directory, &link, self.observer) {
-                    Err(BackupError::Interrupted) => return Err(BackupError::Interrupted),
+                    Err(error @ (BackupError::Interrupted | BackupError::Unchecked(_))) => return Err(error),
                     checked => checked.err().map(|error| error.to_string()),
                 };
                 self.known.insert(link.path.clone(), damage);
@@ -59,7 +61,8 @@ impl<'a> Checker<'a> {
             }
         }
         // Opening checks that each parent is the one that its child was made from.
-        image::open_saved(&directory.image_path(number, &lun.disk.name)).map(drop)
+        let opened = image::open_saved(&directory.image_path(number, &lun.disk.name));
+        opened.map(drop).map_err(|error| BackupError::Unchecked(error.into()))
     }
 }
 
@@ -69,7 +72,7 @@ fn check(directory: &Directory, link: &Link<'_>, observer: Observer<'_>) -> Resu
             return Ok(());
         }
         Ok(_) => damaged(&link.path, "its checksum does not match the manifest"),
-        Err(BackupError::Interrupted) => return Err(BackupError::Interrupted),
+        Err(error @ (BackupError::Interrupted | BackupError::Unchecked(_))) => return Err(error),
         Err(error) => error,
     };
     // The directory may be read-only.
@@ -110,16 +113,21 @@ pub(crate) fn verify(
         directory.backups.iter().filter(|(own, _)| only.is_none_or(|only| only == **own))
     {
         let mut errors = Vec::from_iter(manifest.as_ref().err().cloned());
+        let mut damaged = manifest.is_err();
         for lun in manifest.iter().flat_map(|manifest| &manifest.luns) {
             match checker.lun(directory, number, lun) {
                 Err(BackupError::Interrupted) => return Err(BackupError::Interrupted),
-                checked => errors.extend(checked.err().map(|error| error.to_string())),
+                Err(error) => {
+                    damaged |= !matches!(error, BackupError::Unchecked(_));
+                    errors.push(error.to_string());
+                }
+                Ok(()) => {}
             }
         }
         if errors.is_empty() {
             drop(fs::remove_file(directory.damage_marker(number)));
         }
-        backups.push(Verdict { number, errors });
+        backups.push(Verdict { number, damaged, errors });
     }
     let series =
         directory.series().err().map(|error| format!("{error}; the next `backup create` replaces it"));

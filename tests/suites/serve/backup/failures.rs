@@ -233,6 +233,24 @@ fn verify_finds_a_flipped_byte() {
 }
 
 #[test]
+fn backup_that_cannot_be_opened_is_not_called_damaged() {
+    let folder = Folder::new();
+    let target = serve(&folder, &["a.vhdx,size=4M"]);
+    create(&folder, &target, "dir");
+    create(&folder, &target, "dir --full");
+    // A lock stands in for missing permissions, which would not stop root.
+    let image = fs::File::options().write(true).open(folder.file("dir/2-a.vhdx")).unwrap();
+    rustix::fs::fcntl_lock(&image, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap();
+    let error = run(&folder, "backup prune dir --keep 1").expect_failure();
+    assert!(error.contains("could not be made") && !error.contains("--remove"), "{error}");
+    let verified = run(&folder, "backup verify dir");
+    assert_fails(&verified, "could not be checked");
+    assert!(verified.stdout.starts_with("Backup 1: intact\nBackup 2: NOT CHECKED"), "{verified}");
+    drop(image);
+    assert_eq!(backup(&folder, "verify dir")["intact"], true);
+}
+
+#[test]
 fn damaged_backup_is_not_used_as_base() {
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
