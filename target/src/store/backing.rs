@@ -1,10 +1,20 @@
 //! The backing files on which a qcow2 image was written.
+//!
+//! The record is kept twice. An extended attribute follows the file through renames and copies. `backing.json`
+//! survives tools and file systems that drop attributes.
 
+use std::fs::File;
+
+use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::record::Record;
+use super::record::{self, Record};
 
-/// Stored in `backing.json`.
+const ATTRIBUTE: &str = "user.lunkeep.backing";
+/// XATTR_SIZE_MAX of Linux.
+const ATTRIBUTE_LEN_MAX: usize = 1 << 16;
+
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BackingFiles {
@@ -28,6 +38,30 @@ impl Record for BackingFiles {
 }
 
 impl BackingFiles {
+    /// The record in the extended attribute of `image`, if it has a valid one.
+    pub(crate) fn attached_to(image: &File) -> Option<Self> {
+        let mut bytes = vec![0; ATTRIBUTE_LEN_MAX];
+        let len = fgetxattr(image, ATTRIBUTE, &mut bytes[..]).ok()?;
+        record::decode(&bytes[..len]).ok()
+    }
+
+    /// Stores the record in an extended attribute of `image`, if its file system has those. An empty record
+    /// removes the attribute.
+    pub(crate) fn attach_to(&self, image: &File) -> std::io::Result<()> {
+        if Self::attached_to(image).unwrap_or_default() == *self {
+            return Ok(());
+        }
+        let changed = if self.files.is_empty() {
+            fremovexattr(image, ATTRIBUTE)
+        } else {
+            fsetxattr(image, ATTRIBUTE, &record::encode(self, 0)?, XattrFlags::empty())
+        };
+        match changed {
+            Err(Errno::NOTSUP) => Ok(()),
+            changed => changed.map_err(Into::into).and_then(|()| image.sync_all()),
+        }
+    }
+
     /// Whether `now` differs from the recorded backing file of the same name. An unknown name does not count
     /// as a change, since it comes from a rebase or an external snapshot.
     pub(crate) fn has_changed(&self, now: &BackingFile) -> bool {

@@ -382,7 +382,7 @@ impl LunFolder {
         image: &Path,
     ) -> Result<Option<(BackingFiles, PathBuf)>, StoreError> {
         // The state of a golden image may be unreadable to this user. Serving a LUN reports such errors itself.
-        let Ok(image) = image.canonicalize() else { return Ok(None) };
+        let image = image.canonicalize().unwrap_or_else(|_| image.into());
         let in_state = || {
             Some(StatePaths::find(location, &image).ok()?.look(&HostFiles, Access::ReadOnly).ok()??.folder)
         };

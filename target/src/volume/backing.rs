@@ -4,10 +4,13 @@
 
 use std::fs::Metadata;
 use std::io;
+use std::iter::repeat;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
+use crate::image::advice::shell;
 use crate::image::qemu::extent_names;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, QemuFormat};
 use crate::store::backing::{BackingFile, BackingFiles};
@@ -52,6 +55,28 @@ pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     Ok(BackingFiles { files })
 }
 
+/// The records of the backing files of `file`, each with the way to discard it.
+fn records_of(
+    file: &HostFile,
+    name: &Path,
+    state: &StateLocation,
+) -> io::Result<Vec<(BackingFiles, String)>> {
+    let forget =
+        format!("run `lunkeep-target image forget --backing {}`", shell(&file.path().to_string_lossy()));
+    let attached = file.descriptor().upgrade().and_then(|open| BackingFiles::attached_to(&open));
+    let stored = LunFolder::peek_backing(state, name).map_err(io::Error::other)?;
+    let stored = stored.map(|(files, record)| (files, format!("delete {}", record.display())));
+    Ok(attached.map(|files| (files, forget)).into_iter().chain(stored).collect())
+}
+
+/// Discards the records of the backing files of `image`, which is open as `file`.
+#[cfg(feature = "cli")]
+pub(crate) fn forget(image: &Path, file: &std::fs::File) -> io::Result<()> {
+    BackingFiles::default().attach_to(file)?;
+    let stored = LunFolder::peek_backing(&StateLocation::BesideImage, image).map_err(io::Error::other)?;
+    stored.map_or(Ok(()), |(_, record)| std::fs::remove_file(record))
+}
+
 /// Checks an open image, and each of its backing files that has been a writable LUN.
 pub(super) fn refuse_changed(
     (image, format, disk): (&Arc<HostFile>, DiskFormat, &dyn Disk),
@@ -61,21 +86,28 @@ pub(super) fn refuse_changed(
     if format.known() != Some(Format::Qcow2) {
         return Ok(());
     }
-    let chain = parents.files.chain(image, disk.chain_depth());
+    check_chain(&parents.files.chain(image, disk.chain_depth()), image.path(), state)
+}
+
+/// `chain` is a qcow2 image followed by its backing files. The image's state directory is found by `name`.
+pub(super) fn check_chain(
+    chain: &[Arc<HostFile>],
+    name: &Path,
+    state: &StateLocation,
+) -> Result<(), HostFileError> {
     for (at, file) in chain.iter().enumerate().take(chain.len().saturating_sub(1)) {
         let failed = |source| HostFileError::Io { path: file.path().into(), source };
-        let kept =
-            LunFolder::peek_backing(state, file.path()).map_err(|error| failed(io::Error::other(error)))?;
-        let Some((kept, record)) = kept else { continue };
-        for below in at + 1..chain.len() {
+        let records = records_of(file, if at == 0 { name } else { file.path() }, state).map_err(failed)?;
+        for ((kept, remedy), below) in
+            records.iter().flat_map(|record| repeat(record).zip(at + 1..chain.len()))
+        {
             let layer = describe_layer(&chain[below - 1], &chain[below]).map_err(failed)?;
             if let Some(BackingFile { name, .. }) = layer.iter().find(|now| kept.has_changed(now))
                 && !chain[at..below].iter().all(|above| is_empty(above.clone()))
             {
                 return Err(failed(io::Error::other(format!(
                     "its backing file {name:?} has another size or modification time than when the image was \
-                     written. Restore that file. If it holds the same disk, or you have rebased the image, delete {}",
-                    record.display()
+                     written. Restore that file. If it holds the same disk, or you have rebased the image, {remedy}"
                 ))));
             }
         }

@@ -177,11 +177,14 @@ impl PreparedLun {
         drop(before);
     }
 
-    /// Records the image's format, inode, length and backing files for the next start, unless it is an inserted
-    /// medium. Call after a resize or replacement. A failure is only logged: without the record, the format is
-    /// detected from the content.
+    /// Records the image's backing files and, unless it is an inserted medium, its format, inode and length for
+    /// the next start. Call after a resize or replacement. A failure is only logged: without the record, the
+    /// format is detected from the content.
     pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
+        if let Err(error) = self.keep_backing(&image) {
+            tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
+        }
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
         let kept = match image.format.known() {
             Some(format) => images::served(format, &file)
@@ -193,14 +196,20 @@ impl PreparedLun {
         if let Err(error) = kept {
             tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
         }
-        if image.format.known() == Some(Format::Qcow2) && !image.spec.read_only {
-            let chain =
-                [vec![file], self.disk.with_nbd(|it| it.backing().to_vec()).unwrap_or_default()].concat();
-            let keep = |files| self.folder.keep_backing(&self.path, &files).map_err(std::io::Error::other);
-            if let Err(error) = describe(&chain).and_then(keep) {
-                tracing::warn!(image = %self.path.display(), %error, "cannot record the backing files");
-            }
+    }
+
+    /// Records the backing files of a writable qcow2 `image`. An inserted medium has no state directory, and gets
+    /// only the attribute.
+    fn keep_backing(&self, image: &LunImage) -> std::io::Result<()> {
+        let is_overlay = image.format.known() == Some(Format::Qcow2) && !image.spec.read_only;
+        let Some(file) = image.file.as_ref().filter(|_| is_overlay) else { return Ok(()) };
+        let below = self.disk.with_nbd(|it| it.backing().to_vec()).unwrap_or_default();
+        let files = describe(&[vec![file.clone()], below].concat())?;
+        let attached = file.descriptor().upgrade().map_or(Ok(()), |open| files.attach_to(&open));
+        if image.spec.path == self.path {
+            self.folder.keep_backing(&self.path, &files).map_err(std::io::Error::other)?;
         }
+        attached
     }
 
     /// Records the LUN's number in `target`, and returns a note if it had another. A failure is only logged.

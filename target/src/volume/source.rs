@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub(crate) use self::space::Space;
-use super::backing::refuse_changed;
+use super::backing::check_chain;
 use super::error::{VolumeError, at};
 use crate::backend::file::stamps::Stamps;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
@@ -170,7 +170,14 @@ impl Request<'_> {
         if format == Format::Qcow2 {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
-        refuse_changed((&file, format, &*disk), &StateLocation::BesideImage, self.parents)?;
+        if format.known() == Some(Format::Qcow2) {
+            // The built-in reader opens the parents of an unpacked image in the name of its container.
+            let files = &self.parents.files;
+            let parent = files.of(file.key().map_err(at(path))?).or_else(|| files.of(outermost));
+            let below = parent.map(|parent| files.chain(&parent, disk.chain_depth().saturating_sub(1)));
+            let chain = [vec![file.clone()], below.unwrap_or_default()].concat();
+            check_chain(&chain, &current.name, &StateLocation::BesideImage)?;
+        }
         let stamps = Stamps::of(self.parents.files.dependencies(outermost).into_iter().chain([file.clone()]));
         Ok(Source { disk, format, file, lineage, containers, stamps })
     }

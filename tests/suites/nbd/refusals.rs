@@ -289,17 +289,27 @@ fn changed_backing_file_is_refused() {
     qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
     write();
     assert_eq!(fs::read_to_string(&record).unwrap(), include_str!("../../../fixtures/backing-1.json"));
+    let mut attribute = [0; 512];
+    let len = rustix::fs::getxattr(&image, "user.lunkeep.backing", &mut attribute[..]).unwrap();
+    assert_eq!(attribute[..len], fs::read(&record).unwrap());
 
     base(2, 500);
     for disk in [&image, &format!("{image},ro"), &folder.name(&format!("copy.vhdx,from={image}"))] {
-        assert_refused(disk, &format!("delete {record}"));
+        assert_refused(disk, &format!("`lunkeep-target image forget --backing {image}`"));
     }
+    // A renamed image has only the attribute, and a compressed one only the file.
+    fs::rename(&image, folder.file("renamed.qcow2")).unwrap();
+    assert_refused(&folder.name("renamed.qcow2"), "backing file");
+    qemu(&folder, "gzip -k renamed.qcow2").expect_success();
+    fs::rename(folder.file("renamed.qcow2.gz"), folder.file("a.qcow2.gz")).unwrap();
+    assert_refused(&folder.name(&format!("copy.vhdx,from={image}.gz")), &format!("delete {record}"));
+    fs::rename(folder.file("renamed.qcow2"), &image).unwrap();
     assert!(refusal(&["--check", "--disk", &image]).contains("backing file"));
     // Restore the original base as tar would, with its modification time truncated to whole seconds.
     base(1, 0);
     write();
     base(1, 9000);
-    fs::remove_file(&record).unwrap();
+    PROGRAMS.target(["image", "forget", "--backing", &image]).expect_success();
     write();
     qemu(&folder, "qemu-img commit a.qcow2").expect_success();
     write();
@@ -309,6 +319,25 @@ fn changed_backing_file_is_refused() {
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b snapshot.qcow2 a.qcow2").expect_success();
     base(3, 0);
     assert_refused(&image, "backing file \"base.raw\"");
+}
+
+#[test]
+fn inserted_overlay_records_its_backing_file() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("base.raw", vec![1; MIB]);
+    qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
+    let target = Target::serve(PROGRAMS, ["--disk", &folder.name("drive.raw,size=1M,removable")]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "insert", "0", &folder.name("a.qcow2")]);
+    let mut peer = login(&target, 1);
+    assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
+    peer.logout();
+    target.stop();
+    folder.write("base.raw", vec![2; 2 * MIB]);
+    assert_refused(&folder.name("a.qcow2"), "backing file");
 }
 
 #[test]

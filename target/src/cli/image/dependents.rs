@@ -52,13 +52,21 @@ pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
 pub(super) struct ForgetArgs {
     /// The parent image. It may be in use
     path: PathBuf,
+    /// Instead, forget the recorded size and time of a qcow2 image's backing files, and accept the present ones
+    #[arg(long)]
+    backing: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-pub(super) fn forget(ForgetArgs { path, output }: &ForgetArgs) -> Result<(), String> {
+pub(super) fn forget(ForgetArgs { path, backing, output }: &ForgetArgs) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let file = HostFile::unlocked(probe(path).map_err(|e| failed(&e))?, path);
+    let file = probe(path).map_err(|e| failed(&e))?;
+    if *backing {
+        crate::volume::backing::forget(path, &file).map_err(|e| failed(&e))?;
+        return output.say(&json!({ "file": path }), failed(&"its present backing files are accepted"));
+    }
+    let file = HostFile::unlocked(file, path);
     let format = decide(&file, path, None).map_err(|e| failed(&e))?;
     let id = host_children::identity_at(path, format).map_err(|e| failed(&e))?;
     let forgotten = dependents::forget_missing(path, format, id).map_err(|e| failed(&e))?;
