@@ -7,6 +7,7 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use super::history::Binding;
 use super::state::Lun;
 use crate::ceph::{ClientConfig, ImageName};
+use crate::store::rules_version::RulesVersion;
 
 /// The key of the shared setting that holds the group's name. It replaces all login settings and LUN masks.
 const GROUP: &str = "group";
@@ -33,6 +34,7 @@ pub(crate) struct LunConfig {
     pub(crate) gateway: Option<String>,
     /// The group whose configuration it follows.
     pub(crate) group: Option<String>,
+    pub(crate) rules: RulesVersion,
     pub(crate) target: IscsiName,
     pub(crate) number: u16,
     /// The disks that initiators may have seen under this LUN's numbers. The LUN is refused if any of them is

@@ -280,12 +280,14 @@ impl GroupStore {
     }
 }
 
-/// Refuses a gateway that has not reported its group's latest version. Configuration changes do not wait for
-/// an evicted gateway, which could otherwise rejoin with outdated access rules or LUNs.
+/// Refuses a gateway that does not enforce its group's latest version.
+///
+/// A change stores its version and then waits for the members of each LUN. A gateway becomes a member and then
+/// calls this before it serves the LUN. So either the change waits for the gateway, or the gateway is refused.
 pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> {
     let Some(name) = config.group.as_ref().and_then(|name| name.parse().ok()) else { return Ok(()) };
-    let (version, reports) = GroupStore { client: client.at(&name)?, name }.poll()?;
-    if reports.get(config.member()).map_or(0, |own| own.applied.max(own.tried)) < version {
+    let (version, _) = GroupStore { client: client.at(&name)?, name }.poll()?;
+    if config.rules.is_outdated(version) {
         return Err(refused(format!(
             "this gateway has not applied version {version} of the group's configuration yet"
         )));
@@ -294,6 +296,12 @@ pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> 
 }
 
 impl GatewayLun {
+    /// Whether only `gateways` can write to the LUN, according to the stored state. Blocks.
+    pub(crate) fn is_limited_to(&self, gateways: &BTreeSet<String>) -> Result<bool> {
+        let state = self.shared.link()?.read()?;
+        Ok(state.to_blocklist.is_empty() && state.instances().all(|(name, _)| gateways.contains(name)))
+    }
+
     /// Whether only gateways of this one's group can join the LUN. Does not block.
     pub(crate) fn is_restricted(&self) -> bool {
         self.shared.config.is_named_by(&self.shared.state())
@@ -310,7 +318,7 @@ impl GatewayLun {
         }
         let outsider = |name: &str| {
             refused(format!(
-                "gateway {name} does not follow the group's configuration; upgrade it and set `group` first"
+                "gateway {name} does not follow the group's configuration; unless it is still starting, upgrade it and set `group` first"
             ))
         };
         if let Some(name) = running(&link.object, &state, |name| !members.contains(name))? {

@@ -16,7 +16,7 @@ use super::reservations::Store;
 use super::shared::{FormerClient, Shared};
 use super::state::State;
 use super::sync::{bounded, lock, run_blocking, spawn, wait_until};
-use super::{driver, join, numbers, origin};
+use super::{driver, group, join, numbers, origin};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, ClientConfig, Image, ImageName};
 use crate::device::AccessState;
@@ -63,6 +63,7 @@ impl GatewayLun {
 
     fn start(config: LunConfig) -> Result<Self> {
         let client = Client::connect(&config.client, &config.image)?;
+        group::check_followed(&client, &config)?;
         let block_len = config.block_len.unwrap_or(512);
         let (image, created) = origin::open(&client, &config, block_len)?;
         let image_id = image.id();
@@ -92,6 +93,8 @@ impl GatewayLun {
             .inspect_err(|_| shared.local.left.store(true, Ordering::SeqCst))?;
         let lun = Self { shared, created };
         numbers::claim(&object, &lun.shared.config, &lun.shared.image_id)?;
+        // Check again, now that a change to the group would find this member.
+        group::check_followed(&object.client, &lun.shared.config)?;
         Ok(lun)
     }
 

@@ -148,14 +148,14 @@ fn evict_all(state: &mut State) {
     members.into_iter().for_each(|id| state.evict(id));
 }
 
-/// Evicts and blocklists `gateways` from outside the LUN's group, which may have no member left to do so. If
-/// no other member is running, all are evicted. `place` gives only the pool and namespace, since the image
-/// may have been renamed. Returns false if one of `gateways` still sends heartbeats.
+/// Evicts and blocklists all gateways but the `current` ones from outside the LUN's group, which may have no
+/// member left to do so. If no current member is running, all are evicted. `place` gives only the pool and
+/// namespace, since the image may have been renamed. Returns false if another gateway still sends heartbeats.
 pub(crate) fn shut_out(
     config: &ClientConfig,
     place: &ImageName,
     (target, number): (&IscsiName, u16),
-    gateways: &BTreeSet<String>,
+    current: &BTreeSet<String>,
 ) -> Result<bool> {
     let client = match Client::connect(config, place) {
         Err(error) if error.is_not_found() => return Ok(true),
@@ -163,10 +163,10 @@ pub(crate) fn shut_out(
     };
     for (object, _) in numbers::entries(&client, target, number)?.into_values() {
         let Some(mut state) = object.read()? else { continue };
-        let is_abandoned = running(&object, &state, |name| !gateways.contains(name))?.is_none();
-        let members = state.instances().filter(|(name, _)| is_abandoned || gateways.contains(*name));
+        let is_abandoned = running(&object, &state, |name| current.contains(name))?.is_none();
+        let members = state.instances().filter(|(name, _)| is_abandoned || !current.contains(*name));
         let members: Vec<u64> = members.map(|(_, instance)| instance.id).collect();
-        if running(&object, &state, |name| gateways.contains(name))?.is_some() {
+        if running(&object, &state, |name| !current.contains(name))?.is_some() {
             return Ok(false);
         }
         if !members.is_empty() {

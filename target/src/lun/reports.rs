@@ -137,7 +137,7 @@ async fn poll(reports: Weak<Reports>) {
 fn to_event(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
     let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
     let mut text = event.action.to_owned();
-    if !removed.is_empty() {
+    if !removed.is_empty() && outcome.is_ok() {
         text.push_str(&format!(", out are {}", removed.join(" ")));
     }
     if event.aborted > 0 {

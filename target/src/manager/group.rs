@@ -27,7 +27,7 @@ use crate::settings::group::{Stored, VERSION_LINE};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
-use crate::volume::lun::gateway_of;
+use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
 
 /// Part of the error for a change that is stored, but not in force on all gateways.
@@ -116,6 +116,7 @@ impl Manager {
                     *lock(&group.report) = match result {
                         Ok(applied) => Report { applied, tried: applied, ..Report::default() },
                         Err(Refusal { reason, .. }) => {
+                            let reason = reason.trim_end_matches("\nnothing was changed").replace('\n', " ");
                             if report.error.as_ref() != Some(&reason) {
                                 tracing::error!(version, %reason, "the group's configuration was not fully applied");
                             }
@@ -151,6 +152,10 @@ impl Manager {
         // A session whose mask changes is ended, and then has to scan its LUNs again.
         let restricted = active.without_additions(new.clone());
         self.reload_shared(&restricted, model::Reload { check: false, force: true }).await?;
+        // Without the new secrets, the old ones would still admit initiators.
+        if unreadable.is_none() {
+            new.ceph.rules.set(revision.version);
+        }
         self.refuse_abandoned_writes()?;
         unreadable.map_or(Ok(()), Err)?;
         self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await?;
@@ -286,31 +291,46 @@ impl Manager {
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Whether every gateway that could still write under an earlier version is blocklisted. All gateways except
-    /// those that are `down` have applied `version`. LUNs served here are fenced by their coordinators.
-    async fn are_shut_out(&self, down: BTreeSet<String>, version: u64) -> Result<bool, Refusal> {
+    /// Whether every gateway that could still write under a version before `version` is blocklisted. LUNs served
+    /// here are fenced by their coordinators.
+    async fn are_shut_out(&self, reports: &BTreeMap<String, Report>, version: u64) -> Result<bool, Refusal> {
+        let updated = reports.iter().filter(|(_, report)| report.applied >= version);
+        let updated: BTreeSet<_> = updated.map(|(name, _)| name.clone()).collect();
+        let are_all_updated = updated.len() == reports.len();
         let group = self.own_group()?;
         let mut lists = group.call(GroupStore::lun_lists).await?;
         lists.retain(|(own, _), _| *own <= version);
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
         let current = luns_of(&self.configuration.current());
-        let have_all_reported = down.is_empty() && !lists.values().any(|list| list.restored);
+        let have_all_reported = are_all_updated && !lists.values().any(|list| list.restored);
         let mut luns = if have_all_reported { &listed - &current } else { &listed | &current };
-        for (at, lun) in self.inventoried() {
-            if gateway_of(&lun).is_some_and(GatewayLun::is_fencing) {
-                return Ok(false);
+        let (served, members) = (self.inventoried(), updated.clone());
+        let is_limited = move |lun: &GatewayLun| match have_all_reported {
+            true => Ok(!lun.is_fencing()),
+            // The last known state may lack a gateway that has just joined.
+            false => lun.is_limited_to(&members),
+        };
+        let check = move |(at, lun): (LunAddress, Arc<PreparedLun>)| {
+            let place = (at.target.to_string(), at.number, lun.path.to_string_lossy().into());
+            (place, gateway_of(&lun).map_or(Ok(true), &is_limited))
+        };
+        for (place, is_limited) in blocking(move || Ok(parallel_map(served, check))).await? {
+            match is_limited {
+                Ok(false) => return Ok(false),
+                Ok(true) => drop(luns.remove(&place)),
+                // This gateway is not a member at present, so check the LUN from outside.
+                Err(_) => {}
             }
-            luns.remove(&(at.target.to_string(), at.number, lun.path.to_string_lossy().into()));
         }
         let client = self.configuration.active().ceph.client.clone();
         let shut_out = move |(target, number, place): LunPlace| {
             let (Ok(target), Ok(place)) = (IscsiName::foreign(&target), place.parse()) else {
                 return Ok(true);
             };
-            match offline::shut_out(&client, &place, (&target, number), &down) {
+            match offline::shut_out(&client, &place, (&target, number), &updated) {
                 // Ignore the error: every gateway has reported the LUN closed, and an unusable LUN must stay
                 // removable.
-                Err(error) if down.is_empty() && error.is_permanent() => Ok(true),
+                Err(error) if are_all_updated && error.is_permanent() => Ok(true),
                 result => result,
             }
         };
@@ -347,8 +367,7 @@ impl Manager {
             // A gateway without an open LUN is visible only through its reports, so allow time for those.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the answer.
-                let names = down.iter().map(|(name, _)| (*name).clone()).collect();
-                let is_done = self.are_shut_out(names, version).await;
+                let is_done = self.are_shut_out(&reports, version).await;
                 if !matches!(is_done, Ok(true)) {
                     if since.elapsed() > APPLY_TIMEOUT {
                         let cause =
@@ -373,14 +392,15 @@ impl Manager {
             });
             if !waiting.is_empty() && (stuck.count() == waiting.len() || since.elapsed() > APPLY_TIMEOUT) {
                 let line = |(name, report): &(&String, &Report)| {
-                    let error =
-                        report.error.as_deref().map(|error| error.trim_end_matches("\nnothing was changed"));
-                    lunkeep_common::text::escape(format!(
-                        "gateway {name}: {}",
-                        error.unwrap_or("no answer").replace('\n', " ")
-                    ))
+                    let error = report.error.as_deref().unwrap_or("no answer");
+                    lunkeep_common::text::escape(format!("gateway {name}: {error}"))
                 };
-                return Err(incomplete(waiting.iter().map(line).collect::<Vec<_>>().join("; ")));
+                let silent = down.iter().map(|(name, _)| {
+                    format!("gateway {name} is down or paused, and may still write under the old rules")
+                });
+                return Err(incomplete(
+                    waiting.iter().map(line).chain(silent).collect::<Vec<_>>().join("; "),
+                ));
             }
         }
     }

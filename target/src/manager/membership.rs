@@ -15,6 +15,7 @@ use crate::gateway::group::{GroupStore, LunPlace, Report, Revision};
 use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::store::rules_version::RulesVersion;
 use crate::volume::{numbers, rbd};
 
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -88,6 +89,16 @@ fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), String> {
     Ok(())
 }
 
+/// Writes the `report` of `gateway`, and returns the group's version. Blocks.
+fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<u64, GatewayError> {
+    let (version, reports) = store.poll()?;
+    let count = reports.get(gateway).map_or(0, |last| last.count.wrapping_add(1));
+    if version > 0 {
+        store.report(gateway, &Report { count, ..report })?;
+    }
+    Ok(version)
+}
+
 impl Group {
     /// Replaces the shared part of `spec` with its group's, if that has stored one. Changes nothing in Ceph. Blocks.
     pub(crate) fn join(spec: &mut ServeSpec) -> Result<Option<Self>, String> {
@@ -114,7 +125,7 @@ impl Group {
             spec.notes.extend(is_overridden.then(|| {
                 format!("the targets of group {name} are served, and not this server's own, which differ; see `ctl group show`")
             }));
-            lock(&group.report).applied = revision.version;
+            group.start_with(spec, revision.version);
         }
         Ok(Some(group))
     }
@@ -141,7 +152,13 @@ impl Group {
         new.parse()?;
         // Check the LUN numbers first. Otherwise running gateways would remove the old LUNs, and then refuse
         // the new ones.
-        spec.ceph = CephSpec { client, gateway: Some(String::new()), group: Some(name), has_changed: true };
+        spec.ceph = CephSpec {
+            client,
+            gateway: Some(String::new()),
+            group: Some(name),
+            has_changed: true,
+            ..CephSpec::default()
+        };
         spec.targets.iter().try_for_each(|target| check_numbers(&spec, target))?;
         let version = store.restore(current, new.text.clone(), new.encoded_secrets(), luns_of(&spec));
         version
@@ -149,15 +166,39 @@ impl Group {
             .ok_or_else(|| "another change to the group came first".into())
     }
 
-    /// Stores this server's settings as the group's first version, once its LUNs have been admitted.
-    pub(crate) async fn found(&self, spec: &ServeSpec) -> Result<(), String> {
+    fn start_with(&self, spec: &ServeSpec, version: u64) {
+        lock(&self.report).applied = version;
+        spec.ceph.rules.set(version);
+    }
+
+    /// The settings with which to start again, if the group has stored another version than that of `spec`.
+    pub(crate) async fn newer_settings(&self, spec: &ServeSpec) -> Result<Option<ServeSpec>, String> {
+        let reading = async {
+            if !spec.ceph.rules.is_outdated(self.call(GroupStore::poll).await?.0) {
+                return Ok(None);
+            }
+            let revision = self.call(GroupStore::read).await?;
+            // The LUNs of `spec` keep the old version until they are closed.
+            let mut new = settings_of(&stored_of(&revision)?, revision.version, spec.clone())?;
+            new.ceph.rules = RulesVersion::default();
+            self.start_with(&new, revision.version);
+            Ok(Some(new))
+        };
+        reading.await.map_err(|it: Refusal| format!("cannot read the group's configuration: {}", it.reason))
+    }
+
+    /// Writes a report, so that later changes wait for this gateway. In a new group, first stores this server's
+    /// settings as version 1. Call it once the LUNs have been admitted.
+    pub(crate) async fn enrol(&self, spec: &ServeSpec) -> Result<(), String> {
         if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
             let version =
                 stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;
-            lock(&self.report).applied = version.unwrap_or(0);
+            self.start_with(spec, version.unwrap_or(0));
         }
-        Ok(())
+        let (gateway, report) = (self.gateway.clone(), lock(&self.report).clone());
+        let sent = self.call(move |store| send_report(store, &gateway, report)).await;
+        sent.map(drop).map_err(|it| format!("cannot report to the group: {}", it.reason))
     }
 
     pub(super) async fn call<T: Send + 'static>(
@@ -181,11 +222,12 @@ impl Group {
 
     /// The settings for a reload of this server's own `file`. An edit of its shared part is refused, since
     /// its author would otherwise think it in force.
-    pub(super) fn overlay(&self, file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
+    pub(super) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
         let shared = Stored::of(&file)?;
         if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {
             return Err("the targets, [discovery] and single_path belong to the group; change them with `ctl group apply FILE`".into());
         }
+        file.ceph.rules = active.ceph.rules.clone();
         Ok(file.with_shared(active))
     }
 
@@ -195,13 +237,8 @@ impl Group {
             let group = self.clone();
             // No timeout, so that hung calls do not accumulate.
             let round = tokio::task::spawn_blocking(move || {
-                let (version, reports) = group.store.poll()?;
-                let count = reports.get(&group.gateway).map_or(0, |last| last.count.wrapping_add(1));
-                let report = Report { count, ..lock(&group.report).clone() };
-                if version > 0 {
-                    group.store.report(&group.gateway, &report)?;
-                }
-                Ok::<_, GatewayError>(version)
+                let report = lock(&group.report).clone();
+                send_report(&group.store, &group.gateway, report)
             });
             match round.await {
                 Ok(Ok(version)) => {

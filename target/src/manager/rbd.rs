@@ -20,7 +20,7 @@ use crate::settings::addresses;
 use crate::settings::ceph;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunSpec;
-use crate::volume::error::{PrepareError, VolumeError};
+use crate::volume::error::VolumeError;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Export, Logins};
@@ -50,9 +50,10 @@ impl Manager {
         served: &[(String, Arc<PreparedLun>)],
     ) -> Result<OpenLun, Refusal> {
         if let Some((first, _)) = served.iter().find(|(_, lun)| lun.image().spec.path == spec.path) {
-            return Err(
-                PrepareError::SameImage { path: spec.path, first: first.clone(), second: place }.into()
-            );
+            return Err(Refusal::conflict(format!(
+                "{} is given twice, as {first} and as {place}; an RBD image can back only one LUN",
+                spec.path.display()
+            )));
         }
         if let Some(golden) = &export.golden {
             self.refuse_old_name(golden).await?;

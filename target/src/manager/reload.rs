@@ -111,6 +111,11 @@ impl Manager {
         let mut reloaded = self.put_in_force(request, &old, new, plan).await;
         drop(under_way);
         if let (Ok(report), false) = (&mut reloaded, request.check) {
+            if group.is_none() && self.is_behind_group() == Some(true) {
+                report
+                    .notes
+                    .push("the group's configuration is not fully applied here; see `ctl group show`".into());
+            }
             let is_renamed = !renamed.is_empty();
             self.show_renames(renamed).await;
             // Update the LUN number history with the new image names, and recreate it if it was deleted.
@@ -251,12 +256,14 @@ impl Manager {
         self.keep_temporary(&mut plan, old);
         plan.io.iter().try_for_each(|change| self.check_io(change)).map_err(unchanged)?;
         let looking = {
-            let (manager, plan, new) = (self.clone(), plan.clone(), new.clone());
+            let (manager, mut plan, new) = (self.clone(), plan.clone(), new.clone());
             changes::make(async move {
                 let broken = manager.look_at_images(&plan, &new).await?;
                 if request.force {
                     return Ok(broken);
                 }
+                // A group's LUN that cannot be opened has no identity to compare yet. `open_failed` checks it later.
+                broken.keys().filter(|_| new.ceph.group.is_some()).for_each(|lun| drop(plan.leave_out(lun)));
                 let numbers = manager.refuse_renumbering(&plan, &new).await;
                 numbers.map(|()| broken).map_err(|refusal| Refusal::conflict(escape(refusal.reason)))
             })

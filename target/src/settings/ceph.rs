@@ -8,6 +8,7 @@ use crate::ceph::{ClientConfig, ImageName};
 use crate::image::{Allocation, Format};
 use crate::server::config::Settings;
 use crate::store::StoreError;
+use crate::store::rules_version::RulesVersion;
 
 /// A LUN moves when its owner has no sessions, so a gateway must notice dead connections within seconds.
 pub(super) const GATEWAY_PING: Duration = Duration::from_secs(2);
@@ -22,6 +23,7 @@ pub(crate) struct CephSpec {
     /// Whether the group's configuration has changed since its first version. Gateways outside the group can
     /// match only the first version.
     pub(crate) has_changed: bool,
+    pub(crate) rules: RulesVersion,
 }
 
 /// Parses the name of a group.

@@ -50,6 +50,7 @@ pub(crate) mod registered;
 pub(crate) mod replace;
 #[doc(hidden)]
 pub mod reservations;
+pub(crate) mod rules_version;
 pub(crate) mod runtime;
 pub(crate) mod snapshots;
 

@@ -217,6 +217,7 @@ fn join(
         identity: chosen.options().map(|(option, text)| (option.key, text)).collect(),
         gateway: ceph.gateway.clone(),
         group: ceph.group.as_ref().map(ToString::to_string),
+        rules: ceph.rules.clone(),
         target: export.target.map_or_else(unnamed, Ok)?,
         number: export.number,
         predecessors: export.predecessors,

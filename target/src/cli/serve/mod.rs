@@ -45,14 +45,16 @@ use crate::store::StateLocation;
 use crate::store::files::descriptors;
 use crate::volume::clone;
 use crate::volume::error::CloseError;
-use crate::volume::lun::Prepared;
-use crate::volume::lun::gateway_of;
+use crate::volume::lun::{FailedLuns, Prepared, gateway_of};
 
 /// How long the sessions that did not log out get to end.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long to wait for startup to stop after a signal has interrupted it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often a gateway opens its LUNs while its group's configuration keeps changing.
+const OPEN_ATTEMPTS_MAX: u32 = 20;
 
 /// Time allowed for flushing the images before initiators are asked to log out.
 const EARLY_FLUSH: Duration = Duration::from_secs(20);
@@ -123,7 +125,7 @@ pub(super) fn launch(args: Launch) -> Exit {
             return Exit::Failure;
         }
     };
-    let exit = runtime.block_on(serve(&Arc::new(spec), group, args));
+    let exit = runtime.block_on(serve(Arc::new(spec), group, args));
     // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
@@ -142,7 +144,60 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     Ok(spec)
 }
 
-async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exit {
+/// Opens the LUNs. If the group's configuration changes meanwhile, replaces `spec` and opens them again, since that
+/// change may not have waited for this gateway.
+async fn open(
+    spec: &mut Arc<ServeSpec>,
+    group: Option<&Group>,
+    signals: &mut Signals,
+) -> Result<(Prepared, FailedLuns), Exit> {
+    for _ in 0..OPEN_ATTEMPTS_MAX {
+        let own = Arc::clone(spec);
+        let mut opening = tokio::task::spawn_blocking(move || Prepared::open_all(&own));
+        let opened = tokio::select! {
+            opened = &mut opening => opened,
+            () = signals.next() => {
+                // Cancel any running copy of a golden image, and give it time to remove its partial file.
+                clone::set_cancelled(true);
+                drop(tokio::time::timeout(CANCEL_TIMEOUT, opening).await);
+                output::error("stopped by a signal before anything was served");
+                return Err(Exit::Failure);
+            }
+        };
+        let opened = opened.map_err(|error| error.to_string()).and_then(|it| it.map_err(|e| e.to_string()));
+        let newer = async {
+            let Some(group) = group else { return Ok(None) };
+            if opened.is_ok() {
+                group.enrol(spec).await?;
+            }
+            group.newer_settings(spec).await
+        };
+        match (newer.await, opened) {
+            (Ok(None), Ok(opened)) => return Ok(opened),
+            (Ok(Some(newer)), opened) => {
+                output::note("the group's configuration has changed; opening the LUNs again");
+                if let Ok((prepared, _)) = opened
+                    && close(Closing::Prepared(prepared), None, signals).await == Exit::Killed
+                {
+                    return Err(Exit::Killed);
+                }
+                *spec = Arc::new(newer);
+            }
+            (_, Err(error)) => {
+                output::error(resources::advise(error, spec));
+                return Err(Exit::Failure);
+            }
+            (Err(error), Ok((prepared, _))) => {
+                output::error(error);
+                return Err(close(Closing::Prepared(prepared), None, signals).await);
+            }
+        }
+    }
+    output::error("the group's configuration keeps changing; start this gateway again later");
+    Err(Exit::Failure)
+}
+
+async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exit {
     let mut signals = match Signals::new(args.config.is_none()) {
         Ok(signals) => signals,
         Err(error) => {
@@ -159,44 +214,20 @@ async fn serve(spec: &Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exi
         }
     };
     clone::set_cancelled(false);
-    let mut opening = {
-        let spec = Arc::clone(spec);
-        tokio::task::spawn_blocking(move || Prepared::open_all(&spec))
+    let (prepared, failed) = match open(&mut spec, group.as_ref(), &mut signals).await {
+        Ok(opened) => opened,
+        Err(exit) => return exit,
     };
-    let prepared = tokio::select! {
-        opened = &mut opening => opened,
-        () = signals.next() => {
-            // Cancel any running copy of a golden image, and give it time to remove its partial file.
-            clone::set_cancelled(true);
-            drop(tokio::time::timeout(CANCEL_TIMEOUT, opening).await);
-            output::error("stopped by a signal before anything was served");
-            return Exit::Failure;
-        }
-    };
-    let (prepared, failed) = match prepared
-        .map_err(|error| error.to_string())
-        .and_then(|opened| opened.map_err(|e| e.to_string()))
-    {
-        Ok(prepared) => prepared,
-        Err(error) => {
-            output::error(resources::advise(error, spec));
-            return Exit::Failure;
-        }
-    };
+    let spec = &spec;
     prepared.notes.iter().for_each(output::note);
     resources::low_limits(spec).iter().for_each(|advice| tracing::warn!("{advice}"));
-    let founded = match &group {
-        Some(group) => group.found(spec).await,
-        None => Ok(()),
+    let control = match bind_control(spec, &prepared) {
+        Ok(control) => control,
+        Err(error) => {
+            output::error(error);
+            return close(Closing::Prepared(prepared), None, &mut signals).await;
+        }
     };
-    let control =
-        match founded.and_then(|()| bind_control(spec, &prepared).map_err(|error| error.to_string())) {
-            Ok(control) => control,
-            Err(error) => {
-                output::error(error);
-                return close(Closing::Prepared(prepared), None, &mut signals).await;
-            }
-        };
     let web = match &spec.web {
         None => None,
         Some(web) => match WebListener::bind(web.listen).await {

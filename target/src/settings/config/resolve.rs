@@ -223,7 +223,7 @@ impl Resolver<'_> {
         let [conf, keyring] = [conf, keyring].map(|path| path.map(|path| self.folder.join(path.get_ref())));
         let client = ClientConfig { conf, id: id.map(At::into_inner), keyring };
         let group = file.group.as_ref().and_then(|name| self.keep(name.span(), group_name(name.get_ref())));
-        CephSpec { client, gateway: gateway.map(At::into_inner), group, has_changed: false }
+        CephSpec { client, gateway: gateway.map(At::into_inner), group, ..CephSpec::default() }
     }
 
     fn reservations(&mut self, table: &Reservations, settings: &mut Settings) {

@@ -1,5 +1,7 @@
 //! One configuration for a group of gateways.
 
+mod joining;
+
 use std::path::PathBuf;
 use std::process::Command;
 
