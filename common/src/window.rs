@@ -33,7 +33,8 @@ pub struct CommandWindow {
     max_cmd_sn: CmdSn,
     ahead: HashSet<CmdSn>,
     depth: u32,
-    /// Commands accepted in excess of the window, which consume the next freed slots.
+    /// The number of commands accepted without a slot (`take_beyond`). That many calls of `reopen` leave
+    /// MaxCmdSN unchanged.
     beyond: u32,
 }
 
@@ -112,8 +113,8 @@ impl CommandWindow {
         self.ahead.remove(&cmd_sn);
     }
 
-    /// Accounts for a command whose slot in the window was already freed. MaxCmdSN cannot decrease, so the
-    /// next completion leaves it unchanged to compensate.
+    /// Accounts for a resent command whose slot in the window was already freed. MaxCmdSN must not decrease
+    /// to take the slot back, so the next `reopen` does not advance it instead.
     pub fn take_beyond(&mut self) {
         self.beyond = self.beyond.saturating_add(1);
     }

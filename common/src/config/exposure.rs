@@ -13,7 +13,8 @@ pub struct Ids {
 /// `process` needs.
 #[must_use]
 pub fn note(name: &str, mode: u32, owner: Ids, process: Ids) -> Option<String> {
-    // An unprivileged service reads a root-owned file through its group, and needs no write access.
+    // An unprivileged service can read a root-owned file only through the group permissions. So allow its
+    // group to read the file, but not to write it.
     let serves_group = owner.user == 0 && process.user != 0;
     let (allowed, command) = if serves_group && owner.group == process.group {
         (0o740, format!("chmod 640 {name}"))

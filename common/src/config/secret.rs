@@ -13,7 +13,8 @@ pub fn typed(content: &[u8]) -> Option<Zeroizing<String>> {
     let line_end = text[end..].find(['\r', '\n']).map_or(text.len(), |at| end + at);
     text.truncate(line_end);
     let is_binary = text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
-    // Random bytes that start like a byte order mark are often valid UTF-16, but hardly ever decode to ASCII.
+    // A binary secret may happen to start with a byte order mark and be valid UTF-16. Treat it as text only
+    // if at least a quarter of the characters are ASCII, which is rare for random bytes.
     let is_chance = matches!(content, [0xff | 0xfe, ..])
         && text.chars().filter(char::is_ascii).count() * 4 < text.chars().count();
     (!is_binary && !is_chance).then_some(text)

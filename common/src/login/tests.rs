@@ -107,8 +107,8 @@ fn redirects_reach_the_initiator() {
 fn longest_aliases_round_trip() {
     let mut config = config(Offer::initiator());
     config.alias = Some("a".repeat(255));
-    // Our initiator sends no unknown keys, so it cannot provoke a long reply. Lengthen the response in
-    // transit instead, with a key that needs no reply.
+    // Our initiator sends no unknown keys, so it cannot provoke a long response. Instead, replace the
+    // TargetAlias of the first response with one of maximum length. That key needs no reply.
     let filler = |n: usize| format!("TargetAlias={}\0", "b".repeat(n));
     let mut first = true;
     let run = run_with(config, &Policy::open(), Offer::target(), |mut response| {

@@ -279,7 +279,7 @@ impl Framer {
         }
         let Some(layout) = self.layout() else { return Ok(None) };
         if !self.check_headers(&layout)? || self.buffer.len() < layout.end {
-            // A PDU with data has begun, so the connection is no longer quiet.
+            // If the headers are complete, a data segment is still arriving, so stop using small reads.
             self.quiet &= !self.headers_checked;
             return Ok(None);
         }

@@ -291,8 +291,8 @@ const FUA_NV: (usize, u8) = (1, 0x02);
 const SYNC_NV: (usize, u8) = (1, 0x04);
 /// PBDATA and LBDATA of SBC-2.
 const LBDATA_PBDATA: (usize, u8) = (1, 0x06);
-/// PMI of SBC-2 in READ CAPACITY. Its LOGICAL BLOCK ADDRESS is not ignored: SBC-2 rejects it without PMI, and
-/// the query that it makes with PMI is unsupported.
+/// The PMI bit of READ CAPACITY (SBC-2). A non-zero LOGICAL BLOCK ADDRESS is still rejected: without PMI it
+/// is invalid in SBC-2, and with PMI it requests a query that we do not support.
 const PMI_10: (usize, u8) = (8, 0x01);
 const PMI_16: (usize, u8) = (14, 0x01);
 

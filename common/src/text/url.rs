@@ -169,7 +169,8 @@ fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), &'s
     let (user, password) = match (text.split_once('%'), text.split_once(':')) {
         (Some((user, password)), _) => (user, Some(password)),
         (None, Some((user, password))) if !is_iqn => (user, Some(password)),
-        // The colon may start a password. Taking it all as the user would send that in clear text.
+        // The text is not a valid IQN, so it may be `user:password`. Using all of it as the user name would
+        // send the password in clear text.
         (None, Some(_)) if text.parse::<IscsiName>().is_err() => return Err(AMBIGUOUS),
         (None, _) => (text, None),
     };

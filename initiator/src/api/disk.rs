@@ -138,7 +138,8 @@ impl Disk {
 
     async fn request(&self, io: Io) -> Result<Bytes, Error> {
         self.submit(io).await.map_err(|error| match (&self.backend, &error.cause) {
-            // A conflict always ends the claim, but this request may see it before the claim does.
+            // RESERVATION CONFLICT always ends the claim. Report the claim as lost even if its task has not
+            // yet processed the conflict.
             (Backend::Claim(_), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
             _ => error.into(),
         })

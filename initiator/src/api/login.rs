@@ -35,9 +35,9 @@ pub(crate) const PATH_TIMEOUT: u64 = 60;
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The default path timeout of a claim. An owner cannot tell a restarting target from a broken path, and with
-/// a broken path a standby may already have taken over. With heartbeats, the owner therefore waits just long
-/// enough for a restart.
+/// How long a claim waits for an unreachable target by default. The owner cannot tell a restarting target
+/// from a broken path. If it sends heartbeats and only its path is broken, a standby may already have taken
+/// over, so it waits just long enough for a target restart.
 pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
@@ -209,7 +209,7 @@ impl Login {
         Ok((slot, self.for_url(url).config(identity)?))
     }
 
-    /// Takes a path slot for anything but a claim.
+    /// Takes a path slot, which determines the ISID, for a session that will not claim a LUN.
     pub(crate) fn take_slot(&self, index: u16) -> Result<(Slot, Identity), LoginError> {
         let state = self.state()?;
         let slot = match self.slot {
@@ -292,14 +292,14 @@ fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: 
     format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
 }
 
-/// Takes a path slot. If the slot's holder has no claim, waits for the slot, since a dropped claim keeps its
-/// slot until it has logged out.
+/// Takes a path slot, and waits for it if the current holder has no running claim. Such a holder may be a
+/// dropped claim, which keeps its slot until it has logged out.
 async fn wait_for_slot(state: &StateFolder, slot: u16) -> Result<Slot, StateError> {
     let deadline = Instant::now() + SLOT_WAIT;
     while state.is_slot_idle(slot) && Instant::now() < deadline {
         sleep(SLOT_PAUSE).await;
     }
-    // The holder releases its two file locks one after the other, so the first attempt may fall between them.
+    // Try twice: the previous holder of the slot may have released only the first of its two file locks.
     if let Ok(slot) = state.take_slot(Some(slot)) {
         return Ok(slot);
     }

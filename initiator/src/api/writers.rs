@@ -49,8 +49,8 @@ impl Writer {
         Box::pin(async move {
             let done = answer.await?;
             let mut table = lock(&writer.table);
-            // A loss was reported after this write was submitted. The write may have completed before the
-            // loss, while this future was not being polled.
+            // A flush has reported lost writes since this write was submitted. Count this write as lost too:
+            // it may have completed before the loss, while this future was not being polled.
             if table.losses != losses {
                 table.lost.insert(writer.number);
             }

@@ -176,7 +176,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
     let result = serve(arguments, &first, &more, socket, &place, &mut signals).await;
     drop(place);
-    // The result of serving takes precedence. A failed logout after a successful flush loses nothing.
+    // An error from `serve` takes precedence over one from `end`. A failed logout after a successful flush
+    // loses no data.
     let ended = end(more.into_iter().chain([first]), &mut signals).await;
     let code = result?;
     ended.map(|()| code)

@@ -80,7 +80,7 @@ impl SelfFence {
 impl Limits {
     fn lease(&self, grace: Duration) -> Lease {
         let now = now();
-        // Add `RENEWAL`, because a stall may begin up to that long after this renewal.
+        // Add `RENEWAL`, because this process may run until just before the next renewal and only then hang.
         let terminate_at = self.stall.map_or(Duration::MAX, |stall| now + stall + RENEWAL);
         let fence_at =
             self.self_fence.as_ref().map_or(Duration::MAX, |fence| now.saturating_add(fence.remaining()));

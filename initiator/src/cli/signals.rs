@@ -30,7 +30,7 @@ impl Signals {
         self.heard = true;
     }
 
-    /// Waits for a repeated signal. The first signal only requests an orderly exit, which is already under
+    /// Waits until a second signal has arrived. The first requests an orderly exit, which is already under
     /// way.
     pub(super) async fn second(&mut self) {
         if !self.heard {

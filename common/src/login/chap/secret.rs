@@ -31,8 +31,9 @@ impl ChapSecret {
         Self { bytes: Zeroizing::new(bytes.into()), verbatim: None }
     }
 
-    /// Also accepts `verbatim` from a peer: the raw secret file, including any byte order mark or blank
-    /// lines. A peer that reads a copy of the file without decoding it uses that form.
+    /// Adds a second form of the secret that a peer may use. `verbatim` is the raw secret file, including any
+    /// byte order mark or blank lines. A peer uses this form if it reads a copy of the file without decoding
+    /// it.
     #[must_use]
     pub fn or_verbatim(self, verbatim: &[u8]) -> Self {
         let verbatim = Some(Box::new(Self::new(verbatim))).filter(|other| !other.has(&self));

@@ -137,8 +137,8 @@ impl ChapTarget {
                 return Err(ChapError::SameSecret);
             }
             pairs.push(Key::ChapN, mutual.name.as_str());
-            // Use the same form of the secret (decoded or verbatim) as the initiator did. An initiator treats
-            // its copy of our secret file as it treats its own.
+            // An initiator reads both secret files in the same way, either decoded or verbatim. So respond
+            // with the form that it used for its own secret.
             let own = mutual.secret.in_form(form);
             pairs.push(Key::ChapR, hexadecimal(&algorithm.respond(identifier, own, &theirs)));
         }

@@ -56,8 +56,9 @@ pub enum InitiatorAuthentication {
 }
 
 impl InitiatorAuthentication {
-    /// The AuthMethod list to offer. Mutual CHAP excludes None. Otherwise None comes first, because LIO picks
-    /// the first method even if it needs no authentication, and then rejects the credentials.
+    /// The AuthMethod list to offer. With mutual CHAP, `None` is not offered. Otherwise `None` comes before
+    /// `CHAP`: LIO picks the first method even if it requires no authentication, and would then reject our
+    /// CHAP credentials.
     pub(super) fn methods(&self) -> &'static [&'static str] {
         match self {
             Self::None => &["None"],

@@ -265,8 +265,8 @@ impl TargetLogin {
             return Err(E::BadTransit { current, next });
         }
         if self.first.is_none() {
-            // Any initial StatSN is valid. Using the initiator's ExpStatSN keeps a repeated login from going
-            // backwards.
+            // Any initial StatSN is valid. Start at the initiator's ExpStatSN, so that StatSN does not go
+            // backwards when the initiator logs in again.
             self.stat_sn = header.exp_stat_sn;
             self.first = Some(header.clone());
         }

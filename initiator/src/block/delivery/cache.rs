@@ -20,7 +20,7 @@ pub(super) struct Cache {
     pub(super) id: Option<NonZeroU128>,
     /// The unit attention of a device restart, kept until the next probe shows whether the cache survived.
     pub(super) restart: Option<Asc>,
-    /// Restarts after which the cache was not proven intact.
+    /// The number of device restarts that may have lost the write cache.
     pub(super) unproven_restarts: u64,
 }
 

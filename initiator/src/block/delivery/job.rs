@@ -202,7 +202,7 @@ impl Job {
         self.flights.retain(|flight| !matches!(flight.place, PieceState::Waiting(_)));
         let is_swap = |flight: &Flight| matches!(flight.piece, Piece::CompareAndWrite { .. });
         self.found_done |= matches!(self.io, Io::CompareAndWrite { .. });
-        // A second COMPARE AND WRITE beside the one in flight would miscompare.
+        // Do not reissue a COMPARE AND WRITE that is still in flight, because the duplicate would miscompare.
         if !self.flights.iter().any(is_swap) {
             self.splitter.rewind();
         }
@@ -237,7 +237,8 @@ impl Job {
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
         let doubt =
             maybe_done || self.touched || self.is_in_flight() || self.flights.iter().any(|f| f.maybe_done);
-        // Never report this as retryable: a repeated flush would succeed and hide the loss.
+        // A cache loss must not be `NotDone`, which invites a retry. The retried flush would succeed and hide
+        // the loss.
         let lost = matches!(cause, Cause::CacheLost);
         let outcome =
             if lost || doubt && self.io.changes_data() { Outcome::Unknown } else { Outcome::NotDone };

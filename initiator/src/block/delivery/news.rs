@@ -24,8 +24,8 @@ impl Delivery {
     pub(super) fn attention(&mut self, asc: Asc, on: Option<CommandId>, now: Instant) {
         let restarts = is_restart(asc);
         let resets = [Asc::SCSI_BUS_RESET, Asc::BUS_DEVICE_RESET, Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR];
-        // A restart also leaves the identity unconfirmed, since a LUN that was removed and added again
-        // reports a restart.
+        // After these unit attentions, a different logical unit may be behind the LUN. The same holds after a
+        // restart, because a LUN that was removed and added again reports a restart.
         let replaces =
             [Asc::REPORTED_LUNS_CHANGED, Asc::INQUIRY_DATA_CHANGED, Asc::DEVICE_IDENTIFIER_CHANGED];
         let reshapes = [Asc::CAPACITY_DATA_CHANGED, Asc::MODE_PARAMETERS_CHANGED];
@@ -76,7 +76,8 @@ impl Delivery {
         }
     }
 
-    /// How many restarts may have lost the cache. Each is counted before its [`Event::UnitAttention`].
+    /// The number of device restarts that may have lost the write cache. It is incremented before the
+    /// restart's [`Event::UnitAttention`] is emitted.
     pub(crate) const fn unproven_restarts(&self) -> u64 {
         self.cache.unproven_restarts
     }

@@ -138,7 +138,7 @@ impl Reconnect {
         }
     }
 
-    /// Reports a failed login at a reachable portal, and keeps the minimum delay before the next attempt.
+    /// Reports a failed login at a reachable portal. The next attempt waits for at least `pause_min`.
     /// `thrown_out` means that the target accepted the login but closed the session before it could be used.
     pub fn handle_failure(&mut self, thrown_out: bool, now: Instant) {
         if let State::Down { since, next } = self.state {

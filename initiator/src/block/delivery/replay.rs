@@ -137,7 +137,8 @@ impl Delivery {
             && self.replay.is_exclusive
         {
             let block = data.slice(..data.len().min(self.shape.geometry.block_len as usize));
-            // This write advances the cache position by at least 1, at the latest when its request completes.
+            // Give a cached write the next cache position. The write itself advances the position by at least
+            // 1, at the latest when its request completes.
             let is_cached = self.shape.geometry.volatile_cache && !force_unit_access;
             self.replay.witnesses.written(
                 lba * block_len,
@@ -261,7 +262,8 @@ impl Delivery {
             // A read error does not show that the content was replaced, so stop checking this block.
             return self.replay.witnesses.forget(&(offset..offset + len));
         }
-        // Stop holding reads for the claim's first flush: a device that cannot flush must remain readable.
+        // Reads normally wait until the previous owner's writes are flushed. Stop waiting, because a device
+        // that cannot flush must remain readable.
         self.replay.inherited = false;
         if !self.replay.active {
             self.start_replay();
@@ -297,7 +299,7 @@ impl Delivery {
         match &job.io {
             _ if job.internal => false,
             _ if self.replay.witnesses.is_verifying() => true,
-            // After a failed replay its last writes may still be in flight.
+            // Also wait if the replay has failed and its last writes are still in flight.
             _ if (*active || jobs.first().is_some_and(is_write)) && keeps!(self, Hold) => true,
             Io::Read { .. } | Io::CompareAndWrite { .. } if *inherited => true,
             Io::Read { .. } | Io::Flush => false,

@@ -142,7 +142,7 @@ impl Task {
             }
             self.pump(now);
             if !self.touched.is_empty() {
-                // The session was just dropped, and the units have yet to report it.
+                // `pump` has dropped the session. Run it again, so that the units report the loss.
                 continue;
             }
             if self.units.is_empty() && self.pending_opens.is_empty() {
@@ -194,7 +194,7 @@ impl Task {
         let Some(unit) = self.units.get_mut(&id) else { return };
         unit.touch(&mut self.touched);
         match message {
-            // Hold these until a probe has ruled out a different device.
+            // Delay raw commands and task management until a probe confirms the logical unit's identity.
             Message::Raw(..) | Message::Manage(..) if unit.up && unit.core.is_unsure() => {
                 unit.waiting.push((now + self.config.engine.timing.command, message));
             }
@@ -313,7 +313,7 @@ impl Task {
             }
         }
         self.advance_probes();
-        // This includes units whose probe has just finished.
+        // Queue the units for sending after `advance_probes`, to include those whose probe has just finished.
         for id in &self.touched {
             if let Some(unit) = self.units.get_mut(id) {
                 unit.queue(&mut self.turns);
@@ -577,8 +577,8 @@ impl Task {
                 }
             }
             (Owner::Raw { after, operation, reply, .. }, unit) => {
-                // Sense data is reported only once, and the queued requests need it as much as this command's
-                // sender.
+                // The device reports a unit attention or deferred error only once, so pass it to the retry
+                // queue as well as to the sender of this command.
                 if let Some(unit) = unit {
                     if let Some(sense) = news(&result) {
                         unit.core.handle_news(sense, Some(after), now);

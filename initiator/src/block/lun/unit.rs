@@ -217,7 +217,8 @@ impl Unit {
         self.mark_probed();
     }
 
-    /// Cancels any new probe triggered by sense data that the finished probe has already covered.
+    /// Cancels the request for another probe. Sense data received during the finished probe may have
+    /// triggered that request, but the probe's result already reflects the change.
     fn mark_probed(&mut self) {
         let shape = self.core.shape().clone();
         self.core.handle_shape(shape);

@@ -31,7 +31,7 @@ pub(super) enum Owner {
     },
     Raw {
         id: u64,
-        /// The retry queue's last command before this one.
+        /// The last command that the retry queue had issued when this raw command was sent.
         after: CommandId,
         operation: &'static str,
         reply: oneshot::Sender<Result<Completion, Error>>,
@@ -103,7 +103,7 @@ pub(super) type UnitSense = (UnitId, Sense);
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
     pub(super) group: Option<PortalGroupTag>,
-    /// The relative target port of `group`, if other groups may be used.
+    /// The relative target port of `group`. Set only if the session may move to other portal groups.
     pub(super) roams_from: Option<u16>,
     pub(super) units: Vec<Wanted>,
     /// Receives the units' sense data immediately. A device reports it only once, so it must survive a login
@@ -259,9 +259,10 @@ pub(super) async fn log_in(
     let at = info.portal.clone();
     let group = info.portal_group;
     let port = match expected {
-        // The task already holds the port.
+        // This is a reconnection, so the initiator port is already marked as in use.
         Some(_) => None,
-        // Check this first: if the port is in use, this login has just evicted a session that will reconnect.
+        // Check before probing. If this process already uses the initiator port, this login has evicted the
+        // other session, which will reconnect and evict this one.
         None => {
             let port = PortInUse::take(&config.engine.identity, &config.target, group);
             Some(port.ok_or(OpenError::PortInUse { group })?)

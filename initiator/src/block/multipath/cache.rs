@@ -17,8 +17,8 @@ struct PathState {
     last: u64,
     /// Another path reported a restart, so this session may have ended unnoticed.
     suspect: bool,
-    /// The value of `Cache::restarts` up to which this path is accounted for. Whether a later restart ended
-    /// the path's last session is still unknown.
+    /// The value of `Cache::restarts` up to which the effect of restarts on this path is known. A later
+    /// restart may or may not have ended the path's last session.
     resolved: u64,
     /// The path has failed permanently.
     dead: bool,

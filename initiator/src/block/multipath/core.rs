@@ -204,8 +204,8 @@ impl Core {
         self.enqueue(id, io, Some(now + self.limit));
     }
 
-    /// Submits an internal flush that verifies the sessions of suspect paths. No caller waits for it, so it
-    /// has no deadline and never gives up on a path.
+    /// Submits an internal flush to find out whether a restart reported on one path has ended the sessions of
+    /// the others. No caller waits for the flush, so it waits for a path indefinitely.
     pub(super) fn verify_sessions(&mut self, id: RequestId) {
         self.enqueue(id, Io::Flush, None);
     }

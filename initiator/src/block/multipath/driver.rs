@@ -305,8 +305,8 @@ impl Driver {
             }
             wakeup.notify_one();
         });
-        // Events from before the subscription were missed. If the session is already gone, the path's first
-        // completion reports that.
+        // A `PathLost` event sent before we subscribed would be missed. In that case the result of the first
+        // request on the path reports the lost session.
         let up = lun.session().is_some();
         if lun.geometry().volatile_cache {
             self.core.handle_volatile_cache();
@@ -418,7 +418,8 @@ impl Driver {
             // The other paths may still lead to the original LUN.
             Event::Replaced { reason } => return self.set_reason(path, Some(reason.clone())),
             Event::UnitAttention { asc } if is_restart(*asc) => {
-                // If this path proved that the cache survived, it survived for all paths.
+                // The count is unchanged if this path found that the cache survived the restart. Then no path
+                // has lost writes, and the restart can be ignored.
                 let restarts = own.lun.as_ref().map_or(0, Lun::unproven_restarts);
                 if std::mem::replace(&mut own.restarts, restarts) != restarts {
                     self.core.handle_restart(path);

@@ -69,7 +69,8 @@ struct Block {
 
 struct Submitted {
     io: Io,
-    /// Per block, the history length that acknowledged writes had reached at submission.
+    /// For each block, the length of its history up to the last write that was acknowledged before this
+    /// request was submitted.
     fresh: Vec<usize>,
     /// Writes that were acknowledged but unflushed at submission.
     unflushed: BTreeSet<u64>,

@@ -21,7 +21,7 @@ const SHORT_PAUSE: Duration = Duration::from_millis(10);
 const ATTEMPT: Duration = Duration::from_secs(1);
 /// The maximum number of successive owners that `--force` fences.
 const FORCED_MAX: u32 = 8;
-/// Attempts in a row that may end with a failed command under `--wait`.
+/// The maximum number of consecutive claim attempts that may fail with a command error under `--wait`.
 const FAILURES_MAX: u32 = 8;
 /// The maximum number of nodes listed in a message.
 const NAMED_MAX: usize = 8;

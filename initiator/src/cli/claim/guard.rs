@@ -99,7 +99,7 @@ pub(super) async fn run(
         () = signals.second() => if !lost { return Err(hurried()) },
     }
     if writes_lost.is_cancelled() {
-        // Lost writes may have been detected only by the final flush of the device.
+        // `result` does not report the lost writes if only the final flush of the device detected them.
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
         // Park, so that any node can claim the LUN and recover it.
@@ -253,7 +253,7 @@ impl Disk<'_> {
         if let (Ok(code), true) = (&code, job.has_command()) {
             self.reporter.ended(*code);
         }
-        // Without parking, the LUN would stay reserved for this node unless a standby has taken over.
+        // Park the claim, or the LUN stays reserved for this node until a standby takes it over.
         if parks && code.is_ok() {
             drop(timeout(ENDING, self.lun.park()).await);
         }

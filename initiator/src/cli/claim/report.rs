@@ -129,7 +129,7 @@ impl Reporter {
     }
 
     pub(super) fn lost(&self, reason: &str) {
-        // The final error message has the same text.
+        // Print no note, because the error message at exit gives the same reason.
         self.say(&json!({ "event": "lost", "reason": reason }), None);
     }
 

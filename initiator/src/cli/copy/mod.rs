@@ -353,7 +353,8 @@ impl Copy {
                 failure.while_doing(format_args!("bytes from offset {} may not have been copied", batch.from))
             })?;
             self.ends.destination.submit(Io::Flush).await?;
-            // Offloaded data is not tracked as this session's writes, so a flush would not report its loss.
+            // Check for a device restart here. The flush cannot report the loss of data written by EXTENDED
+            // COPY, because the session tracks only its own writes.
             if self.offload.is_some() && has_restarted(&mut events) {
                 restarts += 1;
                 if restarts > RESTARTS_MAX {

@@ -208,8 +208,8 @@ async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dy
 }
 
 async fn share_for_locks(lun: &Claimed) -> Result<(), Failure> {
-    // A single holder's reservation may block reads of the last MiB. Whether it has room for locks is then
-    // known only after claiming.
+    // Fail early if the LUN has no lock area, unless a single holder has reserved it. That reservation may
+    // block reads of the last MiB, so the size of the lock area is known only after claiming.
     if lun.locks().blocks() == 0 && !matches!(lun.look().await?.holder, Holder::One { .. }) {
         return Err(AcquireError::NoRoom.into());
     }

@@ -14,15 +14,15 @@ pub enum Evidence {
         /// The view's epoch.
         epoch: u64,
     },
-    /// The other half of the cluster has won a majority of the coordinators.
+    /// The cluster has split, and the half without the departed node has won a majority of the coordinators.
     Coordinators {
         /// The number of coordinators won.
         won: u16,
         /// The total number of coordinators.
         of: u16,
     },
-    /// The key's node has declared that it no longer uses the key, or the claiming node already holds the
-    /// group's first LUN.
+    /// The node that registered the key has declared that it no longer uses it. Or the LUN belongs to a
+    /// resource group whose first LUN the claiming node already holds.
     Cluster {
         /// The reason, for the log.
         reason: String,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClaimKey, KeyKind, NodeId};
 
-/// A compact fingerprint of a node's initiator ports, sent with its reports.
+/// A compact fingerprint of a node's initiator ports, which the node reports to the other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Origin {
     /// The ISID prefix, which is generated with the node's state directory.

@@ -63,8 +63,8 @@ fn deferred_error_fails_next_flush() {
     assert_reports_loss_once(&mut core, RequestId(3), now);
 }
 
-/// One write, then three rounds of a loss and a flush, with a successful flush before the last. Returns which
-/// flushes reported the loss.
+/// Writes once, then injects the sense data `loss` three times, with a flush after each. An extra flush
+/// succeeds before the third injection. Returns which of the three flushes reported lost writes.
 fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.without = without;

@@ -194,7 +194,8 @@ fn broken() -> Reason {
     Arc::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset))
 }
 
-/// A device that restarted after a cached write, while the returned flush was in flight.
+/// Completes a cached write, then restarts the device while a flush is in flight. Returns the retry queue,
+/// the time and the ID of the flush.
 fn restarted() -> (Delivery, Instant, RequestId) {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let (write, flush) = (RequestId(1), RequestId(2));

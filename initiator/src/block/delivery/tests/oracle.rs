@@ -144,7 +144,7 @@ impl Oracle {
             }
         }
         for (block, log) in device.log.iter().enumerate() {
-            // Check each span between cache losses separately, since they change blocks without a command.
+            // A cache loss reverts blocks without a command, so check the history between losses separately.
             for epoch in log.split(|entry| entry.reverted) {
                 let mut values: Vec<u64> = epoch.iter().map(|entry| entry.value).collect();
                 values.dedup();

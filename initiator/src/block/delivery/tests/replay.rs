@@ -228,7 +228,8 @@ fn requests_fail_after_lun_is_restored_from_backup() {
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
         let sense = Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
         assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense }));
-        // A revalidation that was already under way must not clear the failure.
+        // A check of the claim that began before the failure may still try to resume I/O. Requests must keep
+        // failing.
         claim.core.go_on(None);
         assert!(claim.run(write(2, 3)).is_empty());
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
@@ -294,7 +295,8 @@ fn writes_wait_while_replay_buffer_is_full() {
     let mut claim = Claim::new(4 * REPLAY_ENTRY_LEN);
     (0..9).for_each(|block| claim.submit(write(block, 1)));
     let sent: Vec<_> = std::iter::from_fn(|| claim.core.poll_command(claim.now)).collect();
-    // The flush is the claim's first, which covers the previous owner's writes.
+    // Only four writes fit in the buffer. The flush is the one that a new claim sends to make the previous
+    // owner's writes durable.
     let count = |wanted| sent.iter().filter(|(_, name, _)| *name == wanted).count();
     assert_eq!((count("write"), count("flush"), sent.len()), (4, 1, 5));
     for (command, ..) in sent {

@@ -374,7 +374,8 @@ impl World {
             }
             5 | 6 => Io::Read { offset, len: (count * BLOCK) as u64 },
             7 => Io::Flush,
-            // Zeroes carry no unique tag, so they use separate blocks.
+            // The checks identify each write by its unique data. Zeroes are not unique, so they go to
+            // separate blocks.
             8 => Io::WriteZeroes {
                 offset: 12 * BLOCK as u64,
                 len: 4 * BLOCK as u64,
@@ -485,7 +486,7 @@ impl World {
             self.device.tasks.clear();
         }
         if self.promises.is_some() && self.hits(3) {
-            // An earlier session took the unit attentions, and its response was lost.
+            // Simulate unit attentions that were reported to an earlier session in a lost response.
             self.device.attentions.clear();
         }
         if self.device.attentions.front() != Some(&Asc::POWER_ON) {

@@ -52,8 +52,9 @@ pub struct ClaimOptions {
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
-    /// The owner may take a standby's whole timeout to stop (`--self-fence`). If the LUN's content is
-    /// replaced, the claim therefore ends without parking, which would let a standby start at once.
+    /// Set with `--self-fence`, where the owner may need a standby's whole timeout to stop its command.
+    /// Parking would let a standby start at once, so the claim is not parked when it ends because the LUN's
+    /// content was replaced.
     pub(crate) self_fences: bool,
 }
 

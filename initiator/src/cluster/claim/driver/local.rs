@@ -38,8 +38,8 @@ impl LocalNode {
 }
 
 impl Claimed {
-    /// A handle without the `ClaimGuard`, so that the claim can count as abandoned while the handle
-    /// exists.
+    /// Returns a handle that does not hold the `ClaimGuard`, which marks the claim as running. Keeping this
+    /// handle does not prevent a later claim of this node from fencing this claim as abandoned.
     pub(crate) fn observer(&self) -> Self {
         Self { local: None, ..self.clone() }
     }
@@ -56,7 +56,7 @@ impl Claimed {
         }
         if self.shared && result.is_ok() {
             for key in self.abandoned_keys().await {
-                // A loss of the claim in the meantime is reported as an event.
+                // Ignore errors. If our own claim is lost in the meantime, an event reports it.
                 drop(self.fence(departure(key)).await);
             }
         }

@@ -174,7 +174,8 @@ impl Metadata {
                 Answer::Good => {}
                 other => return Ok(other),
             }
-            // Update the expected data, because a unit attention on a later copy repeats the whole command.
+            // If writing a later copy gets a unit attention, all copies are written again. COMPARE AND WRITE
+            // must then expect the new data in this copy.
             if let Some((_, copy)) = self.found().copies.get_mut(index) {
                 *copy = Bytes::copy_from_slice(new);
             }
@@ -191,8 +192,8 @@ impl Metadata {
             return Ok(Answer::Failed(format!("cannot encode COMPARE AND WRITE for block {lba}")));
         };
         let answer = wire::answer(&command, self.lun.execute("COMPARE AND WRITE", request).await?);
-        // Skip the flush for the metadata area, which has no cache. It could fail because of an earlier
-        // owner's writes to the image.
+        // The metadata area has no write cache, so it needs no flush. A needless flush could fail because of
+        // an earlier owner's writes to the image.
         let is_cached = lba.saturating_mul(self.lun.geometry().block_len.into()) < Layout::METADATA_OFFSET;
         if answer == Answer::Good && !force_unit_access && is_cached {
             self.lun.run(&SynchronizeCache).await?;

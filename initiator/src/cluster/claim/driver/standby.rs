@@ -20,11 +20,11 @@ use crate::iscsi::commands::PersistentReadReservation;
 const RETRY: Duration = Duration::from_millis(100);
 /// Polls need a timeout, because another node's reset can end a command without a response.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Attempts in a row that may end with a failed command.
+/// The maximum number of consecutive claim attempts that may fail with a command error.
 const FAILURES_MAX: u32 = 5;
 /// The random delay is at most a quarter of the timeout, and at most this long.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// How often in a row a standby defers to others while the LUN has no owner.
+/// How many times in a row a standby backs off for other nodes' claim attempts while the LUN has no owner.
 const BACKOFF_ROUNDS: u32 = 4;
 
 /// The progress of [`Claimed::stand_by_with`].

@@ -162,8 +162,8 @@ impl Task {
             tokio::select! {
                 biased;
                 (id, answer) = next(&mut self.running) => {
-                    // Handle unit attentions before the response that carried them. Otherwise a unit
-                    // attention that predates the claim could end it.
+                    // Handle a unit attention before the response that carried it. If handled later, a unit
+                    // attention from before the claim was granted could end the new claim.
                     while let Ok(notice) = notice.try_recv() {
                         self.handle_suspension(notice);
                     }
@@ -219,9 +219,9 @@ impl Task {
             SuspendCause::Session if self.running.is_some() => self.renewed = true,
             SuspendCause::Session => self.reconnected(),
             SuspendCause::Attention(asc) => self.machine.attention(asc),
-            // A conflict means that this node was fenced or that the LUN's content was replaced. In the
-            // second case the key must still be parked. I/O is already suspended, so let revalidation find
-            // out which.
+            // RESERVATION CONFLICT means that this node was fenced, or that the LUN's content was replaced,
+            // in which case our key remains and must be parked. I/O is already suspended, so revalidate the
+            // claim to find out which.
             SuspendCause::Conflict if self.machine.phase() == Phase::Verifying => {
                 self.machine.attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
             }

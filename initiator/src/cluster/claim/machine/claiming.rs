@@ -81,7 +81,7 @@ impl Machine {
             }
             (Step::Win, Answer::Conflict) => self.send(Step::Refused, Command::ReadFullStatus),
             (Step::Refused, Answer::Status(status)) => match self.view(&status) {
-                // One of this node's own commands, delayed on another path, has won the reservation.
+                // A delayed command of this node has reserved the LUN through another target port. Retry.
                 view if view.is_held_elsewhere() => self.another_round(),
                 view => self.withdraw(Failure::LostRace { now: view.holder_key() }),
             },
@@ -92,7 +92,7 @@ impl Machine {
             // A conflict means that the victim's key or ours is gone. The final check finds out which.
             (Step::Purge, Answer::Good | Answer::Conflict) => self.purge(),
             (Step::ReadRecord, Answer::Block(block)) => self.choose_epoch(block),
-            // Nodes may have joined with the other layout in the meantime.
+            // Read the keys again: nodes with a different disk layout may have joined while our key changed.
             (Step::ChangeEpoch, Answer::Good) if self.is_shared() => {
                 self.send(Step::Inherit, Command::ReadFullStatus)
             }
@@ -200,8 +200,9 @@ impl Machine {
         let stranger = self.blocking_foreign_key(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
-            // A direct takeover must fail if another node has used the LUN since the named claim. That has
-            // happened here, although a shared claim has no epoch to show it.
+            // With `Departure::directly`, the takeover must fail if another node has used the LUN since the
+            // departed owner. A shared reservation shows that one has, although shared claims have no epoch
+            // to compare.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }
@@ -238,8 +239,9 @@ impl Machine {
         self.attempt.proof.is_some_and(|victim| self.config.known(victim).is_none())
     }
 
-    /// A foreign registrant that blocks this attempt. One that the previous holder had already excluded has
-    /// no access, and blocks nothing.
+    /// The key of another cluster or other software that blocks this attempt, if any. Such keys do not block
+    /// a forced attempt. Nor do they block a takeover, since the previous holder's reservation already denied
+    /// them access.
     fn blocking_foreign_key(&self, view: &View) -> Option<Key> {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
@@ -272,7 +274,8 @@ impl Machine {
         }
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
-            // A foreign key has no epoch, and the LUN may have been used for something else.
+            // Read the claim record: a foreign key has no epoch, and its owner may have put other data on the
+            // LUN.
             None => self.send(Step::ReadEpoch, Command::ReadRecord),
         }
     }
@@ -286,7 +289,7 @@ impl Machine {
         if held.admits_reads() {
             self.send(Step::ReadEpoch, Command::ReadRecord);
         } else {
-            // The record is read after the takeover.
+            // This reservation type blocks reads, so the claim record is read after the takeover.
             self.register(0);
         }
     }
@@ -334,8 +337,9 @@ impl Machine {
     }
 
     fn probe(&mut self) {
-        // A Lunkeep target recognises release 0.1.0 by its probe key, and keeps it off a whole-disk LUN. If
-        // `layout` is set, this machine checks the LUN's layout itself, so it probes with a different key.
+        // A Lunkeep target recognises initiators of release 0.1.0 by the key that they preempt here (epoch
+        // `u32::MAX`), and keeps them off whole-disk LUNs. If `layout` is set, this machine checks the layout
+        // itself, so it uses a different key.
         let victim = self.key_of(KeyKind::Probe, u32::MAX - u32::from(self.layout.is_some()));
         self.preempt(Step::Probe, victim);
     }
@@ -418,8 +422,8 @@ impl Machine {
             let shares = self.config.known(*key).is_some_and(|known| known.kind == KeyKind::Shared);
             shares && KeyFlags::of(*key).whole_disk != self.flags.whole_disk
         };
-        // Ignore a last-MiB key that this node left at another port; it is removed below. Otherwise two nodes
-        // with leftover keys of different layouts would block each other forever.
+        // Ignore a key with the last-MiB layout that this node left at another target port; it is removed
+        // below. Otherwise two nodes with leftover keys of different layouts would block each other forever.
         let is_leftover =
             |key: &Key| self.flags.whole_disk && self.left_elsewhere(view).any(|own| own == *key);
         if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
@@ -466,9 +470,9 @@ impl Machine {
         self.attempt.block = block;
         self.adopt_site();
         let Some(own) = self.key else { return self.another_round() };
-        // The key alone does not identify our record. If other software held the LUN in between, a record
-        // with our key may be from an earlier claim. A record from an earlier round of this attempt may have
-        // a higher epoch than this round's key.
+        // The record is ours only if this attempt wrote it, with the current epoch. Comparing it with our key
+        // is not enough: an earlier claim may have used the same key before other software held the LUN. An
+        // earlier round of this attempt may also have recorded a higher epoch than the current one.
         let is_ours =
             |last: &ClaimRecord| Some(last.key) == self.attempt.recorded && last.epoch == self.epoch;
         let behind = last.filter(|last| last.epoch >= self.epoch && !is_ours(last));
@@ -542,8 +546,8 @@ impl Machine {
         let new = match view.holder {
             Holder::None => Key(0),
             Holder::One { key, .. } if exclusive && (key != own || !view.is_ours()) => Key(0),
-            // Unregister instead of parking: the LUN was unreserved before, so the reservation fences no
-            // former owner, and would lock out the LUN's other users.
+            // Unregister, which releases our reservation. The LUN was unreserved before this attempt, so
+            // there is no former owner to keep fenced, and a parked key would lock out the LUN's other users.
             Holder::One { .. } if exclusive && self.attempt.was_unreserved => Key(0),
             Holder::One { .. } | Holder::AllRegistrants { .. } => {
                 // The parked key keeps the layout of the key that it replaces.

@@ -29,7 +29,8 @@ pub(super) struct Path {
     pub(super) moving: bool,
     /// The target port has changed at least once.
     moved: bool,
-    /// Target ports whose registration is unverified, as the module documentation defines it.
+    /// Target ports where our key may have been registered after this node was fenced (see the module
+    /// documentation).
     unverified: Vec<u16>,
     steps: u32,
 }
@@ -113,13 +114,14 @@ impl Machine {
         let unverified = &mut self.path.unverified;
         let mut elsewhere = view.elsewhere().filter(|&(_, other)| other == key).map(|(at, _)| at).peekable();
         let is_elsewhere = elsewhere.peek().is_some();
-        // Registering cannot make a nexus the single holder, so a nexus that holds the reservation counts as
-        // verified.
+        // If this nexus is the single holder of the reservation, its registration is verified. A REGISTER
+        // that arrived after this node was fenced could not have made it the holder.
         let verified_here = here == Some(key)
             && (!unverified.contains(&port) || view.is_ours() && view.holder_key() == Some(key));
         let alive = verified_here || elsewhere.any(|at| !unverified.contains(&at));
         let step = match (alive, here == Some(key)) {
-            // The node that fenced us is registered, so unregistering cannot end a type 7 reservation.
+            // This node was fenced, so remove the new registration. That cannot end a type 7 reservation,
+            // because the node that fenced us is still registered.
             (false, true) => return Some(Command::ChangeKey { own: key, new: Key(0) }),
             (false, false) => None,
             (true, false) => {

@@ -43,9 +43,9 @@ pub enum RecordSite {
 pub enum Basis {
     /// The caller requested [`DiskLayout::LastMib`].
     Requested,
-    /// Last-MiB keys of this cluster have held the LUN until now.
+    /// This cluster has held the LUN until now, with keys that indicate the last-MiB layout.
     OwnKeys,
-    /// Other nodes of this cluster still share the LUN with last-MiB keys.
+    /// Other nodes of this cluster still share the LUN, with keys that indicate the last-MiB layout.
     Sharers,
     /// A key that looks like another cluster's last-MiB claim holds the LUN.
     OtherKeys,
@@ -167,8 +167,8 @@ impl DiskLayout {
 }
 
 impl RecordSite {
-    /// Whether the record is known to be in the last MiB. Until then a node registers a whole-disk key, which
-    /// is harmless if left behind.
+    /// Whether the claim record is known to be in the last MiB. While that is uncertain, a node registers its
+    /// key with the whole-disk flag, because such a key is harmless if left behind.
     pub(crate) const fn is_last_mib_for_sure(self) -> bool {
         matches!(self, Self::LastMib(Basis::Requested | Basis::OwnKeys | Basis::Sharers))
     }

@@ -181,7 +181,8 @@ pub struct Machine {
     /// The key that this node registered last.
     pub(super) key: Option<Key>,
     pub(super) epoch: u32,
-    /// `None` for programs written for release 0.1.0, whose shared claims do not touch the record.
+    /// The requested layout. `None` if `set_layout` was never called, as in programs written for release
+    /// 0.1.0. Shared claims then do not access the claim record.
     pub(super) layout: Option<DiskLayout>,
     pub(super) site: RecordSite,
     /// The flags of `key`.

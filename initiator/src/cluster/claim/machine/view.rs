@@ -64,7 +64,7 @@ pub struct View {
     pub holder: Holder,
     /// The keys that are registered, each once.
     pub keys: Vec<Key>,
-    /// The local port is the holder, or may be.
+    /// Whether the local initiator port holds the reservation, or cannot be ruled out as its holder.
     ours: bool,
     /// See [`View::namesake`].
     namesake: Option<Namesake>,
@@ -199,8 +199,8 @@ impl View {
         Self { namesake, offered, ..self }
     }
 
-    /// Whether any cluster may take the LUN, whatever its tag. This is so if a `claim` command with the
-    /// default tag and node number has parked the LUN, for example after formatting it.
+    /// Whether a cluster with any tag may claim the LUN. True if `lunkeep-initiator claim` has parked the LUN
+    /// with the default tag and node number, for example after formatting it.
     pub(super) const fn is_offered(&self) -> bool {
         self.offered
     }

@@ -183,13 +183,14 @@ impl BucketState {
             }
             let impatient = lease.queue.iter().position(|request| !request.patient);
             let (at, by) = match obstacle {
-                // A blocker may be dead. If so, its locks and their space will soon be freed.
+                // Do not reject yet: one of the blocking nodes may be dead, and its entries would then soon
+                // be removed.
                 Some(Obstacle::Others(by) | Obstacle::Full(by))
                     if by.iter().any(|key| !context.is_alive(*key)) =>
                 {
                     continue;
                 }
-                // Holders are never asked to free space, so waiting would not help.
+                // Fail even a blocking request: holders are never asked to free space in a full block.
                 Some(Obstacle::Full(_)) => (Some(0), None),
                 Some(Obstacle::Others(by)) => (impatient, Some(by.clone())),
                 // The conflict is with a local user.
@@ -227,8 +228,8 @@ impl BucketState {
     fn check_blockers(&mut self, context: &Context, events: &mut VecDeque<Event>) {
         let Some(bucket) = self.editor.bucket() else { return };
         let blockers = |entry: &Entry| self.blockers.contains(&entry.owner);
-        // Cap the interval that counts as silence. While this node was paused or disconnected, it may have
-        // missed the owner's response, or the owner may have been cut off too.
+        // Count at most two polling intervals towards an owner's timeout. In a longer gap this node was
+        // paused or disconnected, so it may have missed the response, or the owner may have been cut off too.
         let seen = context.now.saturating_sub(self.last_check).min(context.pace.look_max * 2);
         self.last_check = context.now;
         self.asked.retain(|_, (question, _)| blockers(question) && bucket.entries.contains(question));

@@ -35,7 +35,8 @@ pub(super) struct Lease {
     pub(super) upgrade: Option<RequestId>,
     /// The strongest conflicting mode that another lease or node is waiting for.
     pub(super) wanted: Option<Mode>,
-    /// The lock was just acquired for the queue, which gets one turn even if others are waiting.
+    /// The lock was just acquired on the LUN. Queued local requests get one turn with it even if other nodes
+    /// are waiting.
     pub(super) just_acquired: bool,
     /// The LUN has a waiter entry for this lease.
     pub(super) waits: bool,

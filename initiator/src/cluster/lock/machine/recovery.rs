@@ -131,7 +131,8 @@ impl Recovery {
 
     fn edit(&mut self, stage: Stage, block: u64) -> Progress {
         self.stage = stage;
-        // Reuse the scanned block only for freeing: a dead owner cannot have added entries since.
+        // To free locks, the copy of the block from the initial scan suffices, because a dead owner cannot
+        // have added entries since. The other stages read the block again.
         let known = self.found.iter().find(|(at, _, _)| *at == block && stage == Stage::Freeing);
         self.editor = match known.cloned() {
             Some((_, raw, bucket)) => Editor::with(block, self.area.block_len(), raw, bucket),

@@ -252,7 +252,8 @@ impl Machine {
             self.requests.remove(&id);
         }
         if matches!(event, Event::Failed { error: LockError::Full, .. }) {
-            // The owners that fill the block may die before the next attempt, so check them again then.
+            // Forget which owners are alive, so that the next request checks whether any of those that fill
+            // the block has died.
             self.context.alive.clear();
         }
         Some(event)
@@ -439,7 +440,7 @@ impl Machine {
         match progress {
             Some(Progress::Send(command)) => return self.send(Purpose::Recovery, command),
             Some(Progress::ShutOut) => return self.lose(),
-            // Every owner known to be dead at the scan now has no locks.
+            // The locks of all owners that were dead when recovery scanned the lock area are now freed.
             Some(Progress::Done) => self.context.gone.clear(),
             Some(Progress::Failed(reason)) => self.events.push_back(Event::NotRecovered { reason }),
             None => {}

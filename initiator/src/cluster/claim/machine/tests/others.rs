@@ -243,7 +243,7 @@ fn direct_takeover_rejects_later_shared_claim() {
 
 #[test]
 fn lookalike_foreign_key_is_not_a_claim() {
-    // Windows ends its keys with these four bytes.
+    // The reservation keys of Windows end with the bytes "MSFT".
     for kind in [KeyKind::Parked, KeyKind::Exclusive] {
         let theirs = key(1, kind, u32::from_be_bytes(*b"MSFT"));
         for mut machine in [machine(1), shared(1)] {
