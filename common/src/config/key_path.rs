@@ -107,7 +107,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn arbitrary_text_gives_plausible_keys(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
+        fn random_text_yields_a_key_only_after_a_delimiter(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
             for (at, _) in text.char_indices() {
                 assert!(KeyPath::at(&text, at).key.is_none() || text[..at].contains(['=', ']', '}']));
             }

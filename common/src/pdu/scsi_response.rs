@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn target_failure_is_never_good() {
+    fn target_failure_response_decodes_as_check_condition() {
         let failed = ScsiResponse { response: ServiceResponse::TargetFailure, ..response() };
         let wire = failed.encode();
         assert_eq!(&wire[2..4], [1, 0]);

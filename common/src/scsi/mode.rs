@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn short_descriptor_saturates() {
+    fn short_block_descriptor_caps_block_count_at_32_bits() {
         let descriptor = BlockDescriptor { blocks: 1 << 32, block_len: 512, long: false };
         assert_eq!(descriptor.encode(), [0xff, 0xff, 0xff, 0xff, 0, 0, 2, 0]);
     }

@@ -20,7 +20,7 @@ fn delivers_until_window_is_full() {
 }
 
 #[test]
-fn gap_holds_later_commands() {
+fn commands_after_a_cmd_sn_gap_wait_until_it_is_filled() {
     let mut window = CommandWindow::new(CmdSn(0), 8);
     assert_eq!(window.arrive(CmdSn(2), false), Arrival::Future);
     assert_eq!(window.arrive(CmdSn(1), false), Arrival::Future);
@@ -74,14 +74,14 @@ fn cmd_sn_half_the_range_away_is_out_of_window() {
 }
 
 #[test]
-fn reopen_never_exceeds_depth() {
+fn freeing_a_slot_does_not_grow_window_beyond_its_depth() {
     let mut window = CommandWindow::new(CmdSn(0), 2);
     window.reopen();
     assert_eq!(window.max_cmd_sn(), CmdSn(1));
 }
 
 #[test]
-fn command_beyond_window_consumes_next_freed_slot() {
+fn max_cmd_sn_skips_one_advance_after_an_excess_command() {
     let mut window = CommandWindow::new(CmdSn(0), 2);
     window.arrive(CmdSn(0), false);
     window.reopen();

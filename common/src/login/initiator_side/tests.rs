@@ -157,7 +157,7 @@ fn target_originated_keys_are_answered() {
 }
 
 #[test]
-fn new_keys_with_transit_fail() {
+fn key_offered_in_final_response_fails_login() {
     let error =
         failed(&mut operational(), &response(1, Op, Some(Full), &format!("{ANSWERS} TaskReporting=RFC3720")));
     assert_eq!(error, InitiatorLoginError::KeysWithTransit { key: "TaskReporting".into() });

@@ -98,7 +98,7 @@ fn reply_inconsistent_with_offer_is_rejected() {
 }
 
 #[test]
-fn accepts_only_compatible_defaults() {
+fn default_is_accepted_only_if_our_value_would_not_change_it() {
     assert!(Rule::And(true).accepts("Yes"));
     assert!(!Rule::And(false).accepts("Yes"));
     assert!(Rule::Or(false).accepts("Yes"));

@@ -306,7 +306,7 @@ fn long_response_is_split() {
 }
 
 #[test]
-fn text_during_continuation_fails() {
+fn keys_sent_before_split_response_is_complete_fail_login() {
     let (mut login, policy) = (login(), Policy::open());
     let unknown: String = (0..200).map(|i| format!("X-{}{i}=1 ", "k".repeat(58))).collect();
     send(&mut login, &policy, &request(Op, Some(Full), &format!("{} {unknown}", names())));
@@ -315,7 +315,7 @@ fn text_during_continuation_fails() {
 }
 
 #[test]
-fn pending_key_delays_transit() {
+fn stage_does_not_end_until_targets_key_is_answered() {
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut login = TargetLogin::new(offer.validate().unwrap(), random(1));
     let policy = Policy::open();

@@ -91,7 +91,7 @@ fn limits_can_grow_after_login() {
 }
 
 #[test]
-fn unchecked_length_allocates_nothing() {
+fn oversized_length_in_header_does_not_grow_the_buffer() {
     let mut framer = framer(Digests::NONE);
     framer.push(&header_with_lengths(0, (1 << 24) - 1));
     assert!(framer.room().get_ref().capacity() < 4 * READ_CHUNK);
@@ -115,7 +115,7 @@ fn large_pdu_takes_one_read() {
 }
 
 #[test]
-fn small_pdu_restores_large_reads() {
+fn read_size_shrinks_after_large_pdu_and_grows_after_small_pdu() {
     let mut framer = Framer::new(FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() });
     framer.push(&ping(&[7; 1 << 16], Digests::NONE));
     assert!(framer.next_pdu().unwrap().is_some());

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_scales_large_counts() {
+    fn transfer_count_above_32_bits_uses_a_larger_unit() {
         let count = |bytes| TransferCount { status: CopyStatus::Completed, segments: 0x0102, bytes };
         assert_eq!(count(0x0304).encode(), [0, 0, 0, 8, 1, 1, 2, 0, 0, 0, 3, 4]);
         assert_eq!(count(5 << 32).encode()[7..], [1, 1, 0x40, 0, 0]);

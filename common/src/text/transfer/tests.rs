@@ -45,7 +45,7 @@ fn send_targets_response_has_its_own_length_limit() {
 }
 
 #[test]
-fn completed_texts_count_towards_limit() {
+fn length_limit_applies_to_the_sum_of_all_received_texts() {
     let mut receiver = TextReceiver::default();
     let text = format!("K={}\0", "x".repeat(TEXT_LEN_MAX / 2 - 3));
     assert!(receiver.push(text.as_bytes(), false).is_ok());

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_change_is_detected() {
+    fn registration_change_while_adding_a_path_is_detected() {
         let (first, second, other) = (port("us", 0), port("us", 1), port("them", 0));
         let status = |generation, registrants: Vec<Registrant>| FullStatus { generation, registrants };
         let before = status(5, vec![registrant(&first, 7, 1), registrant(&other, 9, 1)]);

@@ -465,7 +465,7 @@ fn no_stale_writes_or_reads() {
 }
 
 #[test]
-fn late_path_reports_no_false_loss() {
+fn opening_a_path_late_does_not_report_lost_writes() {
     let (count, first) = broken(1500, None, Faults::Late);
     assert_eq!(count, 0, "{}", first.unwrap_or_default());
 }
@@ -477,7 +477,7 @@ fn flush_reports_writes_lost_in_a_restart() {
 }
 
 #[test]
-fn each_safeguard_is_needed() {
+fn simulation_fails_with_any_one_safeguard_disabled() {
     for safeguard in [Safeguard::Stay, Safeguard::Order, Safeguard::Pin] {
         let (count, _) = broken(1500, Some(safeguard), Faults::Nothing);
         assert!(count > 0, "without {safeguard:?} nothing breaks");

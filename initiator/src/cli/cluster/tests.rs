@@ -55,7 +55,7 @@ async fn ask_node(command: Command, answers: Vec<String>, ends: bool) -> Result<
 }
 
 #[tokio::test]
-async fn command_succeeds_only_when_in_effect() {
+async fn stop_succeeds_only_if_quorate_node_reports_group_down() {
     let table = [
         ("down", true, false, None),
         ("online", true, false, Some(Exit::Failure)),

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn copies_data_and_zeroes_holes() {
+    async fn data_is_copied_and_holes_are_zeroed_at_destination() {
         let (source, destination) = (MemoryDevice::new(512, 8192), MemoryDevice::new(4096, 2048));
         write(&source, 4096 + 512, vec![1; 1024]).await;
         write(&source, 1 << 20, (0..2 << 20).map(|at: u32| u8::try_from(at % 250).unwrap()).collect()).await;

@@ -117,7 +117,7 @@ fn changed_header_fields_end_login() {
 }
 
 #[test]
-fn names_are_fixed_after_admission() {
+fn changing_names_or_session_type_fails_login() {
     for late in
         ["InitiatorName=iqn.2026-11.org:other", "TargetName=iqn.2026-11.org:other", "SessionType=Discovery"]
     {

@@ -116,7 +116,7 @@ fn zeroes_flushed_after_write_same_fallback() {
 }
 
 #[test]
-fn write_sent_without_fua_is_flushed_even_if_fua_appears() {
+fn emulated_fua_still_flushes_if_device_gains_fua_mid_write() {
     let (mut core, now) = over(false);
     let write = Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: true };
     core.submit(RequestId(1), write, now);

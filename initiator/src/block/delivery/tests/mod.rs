@@ -225,7 +225,7 @@ fn assert_reports_loss_once(core: &mut Delivery, flush: RequestId, now: Instant)
 }
 
 #[test]
-fn in_flight_flush_reports_loss() {
+fn flush_in_flight_during_restart_reports_lost_writes() {
     let (mut core, now, flush) = restarted();
     assert_reports_loss_once(&mut core, flush, now);
 }

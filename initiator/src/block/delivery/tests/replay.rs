@@ -97,7 +97,7 @@ fn target_crashes_lose_no_acknowledged_writes() {
 }
 
 #[test]
-fn each_safeguard_is_needed() {
+fn simulation_fails_with_any_one_safeguard_disabled() {
     for (safeguard, faults, violation) in [
         (Safeguard::Sessions, CRASHES, "flushed write lost"),
         (Safeguard::Supersede, CRASHES, "flushed write lost"),
@@ -243,7 +243,7 @@ fn requests_fail_after_lun_is_restored_from_backup() {
 }
 
 #[test]
-fn restore_check_skips_failed_writes_and_bad_blocks() {
+fn io_errors_are_not_mistaken_for_a_restore_from_backup() {
     let mut claim = Claim::dirty();
     claim.run(write(1, 1));
     claim.run(Io::Flush);
@@ -256,7 +256,7 @@ fn restore_check_skips_failed_writes_and_bad_blocks() {
 }
 
 #[test]
-fn first_read_waits_for_a_flush() {
+fn new_claim_flushes_before_its_first_read() {
     for (limit, fails) in [(0, false), (1 << 20, false), (1 << 20, true)] {
         let mut claim = Claim::new(limit);
         claim.submit(Io::Read { offset: 0, len: 8 });

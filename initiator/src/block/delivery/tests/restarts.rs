@@ -41,7 +41,7 @@ fn reconnect(core: &mut Delivery, attention: Option<Asc>, id: u128, now: Instant
 }
 
 #[test]
-fn unchanged_cache_id_retries_flush() {
+fn flush_is_retried_after_restart_with_unchanged_cache_id() {
     let (mut core, now) = flushing();
     for _ in 0..2 {
         reconnect(&mut core, Some(Asc::POWER_ON), 7, now);
@@ -71,7 +71,7 @@ fn medium_or_cache_change_fails_flush() {
 }
 
 #[test]
-fn flush_waits_for_probe() {
+fn flush_result_after_restart_waits_for_cache_id_probe() {
     let (mut core, now) = flushing();
     core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_end(core.last_command(), Ended::Completed(medium::status(Status::Good)), now);

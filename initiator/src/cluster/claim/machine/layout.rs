@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_record_alone_does_not_allow_last_mib_layout() {
+    fn leftover_claim_record_does_not_prove_last_mib_is_free() {
         let leftover = LastMib { has_metadata: true, metadata_area: true, ..LastMib::default() };
         assert!(leftover.usable(Basis::None).is_err());
         assert_eq!(leftover.usable(Basis::OwnKeys), Ok(()));

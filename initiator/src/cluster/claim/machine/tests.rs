@@ -353,7 +353,7 @@ fn claim_loss_or_suspension_revokes_permits() {
 }
 
 #[test]
-fn unrelated_attention_is_ignored() {
+fn capacity_change_does_not_suspend_the_claim() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.attention(Asc::CAPACITY_DATA_CHANGED);
@@ -443,7 +443,7 @@ fn parking_survives_lost_response() {
 }
 
 #[test]
-fn handover_falls_back_to_parking() {
+fn handover_parks_lun_if_register_and_move_is_unsupported() {
     for cannot_move in [false, true] {
         let mut bench = Bench::new();
         let mut owner = bench.owner(1);
@@ -511,7 +511,7 @@ fn repeated_session_loss_fails_attempt() {
 }
 
 #[test]
-fn attention_retries_are_bounded() {
+fn endless_unit_attentions_fail_the_claim_attempt() {
     let mut bench = Bench::new();
     bench.unit.instead = vec![Answer::Attention(Asc::POWER_ON); 5];
     assert_eq!(bench.owner(1).phase(), Phase::Owned);
@@ -647,7 +647,7 @@ fn direct_takeover_fails_if_a_later_owner_parked_the_lun() {
 }
 
 #[test]
-fn wrong_phase_is_rejected() {
+fn operations_invalid_for_the_claims_state_are_rejected() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     assert_eq!(owner.acquire(), Err(Phase::Owned));
@@ -687,7 +687,7 @@ fn parked_exclusive_lun_becomes_shared() {
 }
 
 #[test]
-fn restart_can_change_mode() {
+fn restarted_exclusive_owner_can_claim_in_shared_mode() {
     let mut bench = Bench::new();
     drop(bench.owner(1));
     let mut shared = of_mode(1, Mode::Shared { incarnation: 5 });

@@ -158,7 +158,7 @@ mod tests {
     const READ: Next = Next::Send(Command::Read { block: 7, blocks: 1 });
 
     #[test]
-    fn cached_block_needs_one_command() {
+    fn cached_block_is_updated_without_another_read() {
         let mut editor = Editor::new(7, 512);
         assert_eq!(editor.step(wanted), READ);
         editor.answer(&Answer::Data(vec![0; 512])).unwrap();

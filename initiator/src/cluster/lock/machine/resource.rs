@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn long_name_displays_valid_suffix() {
+    fn long_name_is_shortened_at_a_character_boundary() {
         for pad in 0..4 {
             let name = format!("{}{}", "a".repeat(pad), "ü".repeat(60));
             let shown = Resource::new(&name).unwrap().to_string();

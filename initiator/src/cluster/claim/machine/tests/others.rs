@@ -118,7 +118,7 @@ fn racing_clusters_cannot_share() {
 }
 
 #[test]
-fn failed_claim_leaves_lun_reserved_only_if_it_was_before() {
+fn failed_claim_does_not_change_whether_lun_is_reserved() {
     let parked = key(2, KeyKind::Parked, 1);
     for mut bench in [Bench::new(), Bench::used(&[(2, parked)], Some(holder(2, KIND)))] {
         let (was_reserved, mut machine) =
@@ -169,7 +169,7 @@ fn shared_takeover_fences_all_foreign_keys() {
 }
 
 #[test]
-fn takeover_of_exclusive_access_all_registrants() {
+fn foreign_type_8_reservation_blocks_acquire_but_not_takeover() {
     let held = Some((None, ReservationType::ExclusiveAccessAllRegistrants));
     for mut machine in [machine(1), shared(1)] {
         let mut bench = Bench::used(&[(8, Key(0xa1)), (9, Key(0xa2))], held);
@@ -183,7 +183,7 @@ fn takeover_of_exclusive_access_all_registrants() {
 }
 
 #[test]
-fn shared_takeover_removes_excluded_registrants() {
+fn shared_takeover_from_exclusive_owner_removes_foreign_keys() {
     let mut bench = Bench::new();
     let dead = bench.owner(1).key().unwrap();
     bench.unit.registered.insert(9, Key(0xabc));
@@ -227,7 +227,7 @@ fn foreign_key_that_looks_parked_blocks_unreserved_lun() {
 }
 
 #[test]
-fn direct_takeover_rejects_later_shared_claim() {
+fn direct_takeover_fails_if_lun_was_shared_in_the_meantime() {
     let mut bench = Bench::new();
     let over = bench.owner(1).key().unwrap();
     let mut since = shared(2);
@@ -311,7 +311,7 @@ fn peers(seed: u8) -> Peers {
 }
 
 #[test]
-fn cloned_cluster_cannot_claim() {
+fn cloned_cluster_cannot_claim_the_original_clusters_lun() {
     let units = [
         (KeyKind::Exclusive, Some(1), KIND),
         (KeyKind::Parked, Some(1), KIND),
@@ -345,7 +345,7 @@ fn cluster_claims_lun_parked_by_claim_command() {
 }
 
 #[test]
-fn other_tag_is_claimable_only_if_parked_with_defaults() {
+fn cluster_takes_foreign_lun_only_if_parked_with_default_ids() {
     use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
