@@ -115,7 +115,7 @@ pub const RELOGIN_LIMIT_MIN: Duration = Duration::from_secs(1);
 pub(crate) const ACTIVE_PORT_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const ACTIVE_PORT_POLL: Duration = Duration::from_millis(200);
 
-/// Consecutive unit attentions after which a claim's command is retried.
+/// Consecutive unit attentions that a claim's command may receive before it fails.
 pub const CLAIM_ATTENTIONS_MAX: u32 = 32;
 
 /// Sessions that one claim attempt may lose. Each loss repeats a command; waiting for an unreachable target
@@ -170,7 +170,8 @@ pub const CLAIM_EVENTS_KEPT: usize = 256;
 /// Nodes per cluster. A heartbeat lists all of them and must fit in one Ethernet frame.
 pub const NODES_MAX: usize = 64;
 
-/// Earlier installations of each node whose claims the cluster still recognises. Every report lists them.
+/// Former initiator identities that are remembered for each reinstalled node, so that the cluster still
+/// recognises claims made with them. Every node's report lists them.
 #[cfg(feature = "node")]
 pub(crate) const FORMER_ORIGINS_MAX: usize = 4;
 
@@ -291,7 +292,7 @@ pub const OPEN_PAUSE: Duration = Duration::from_millis(500);
 pub const CLAIM_LIMIT: Duration = Duration::from_secs(30);
 
 /// Timeout for flushing and parking a LUN. After the timeout the LUN stays reserved, and the next owner asks
-/// this node to disown the claim.
+/// this node to confirm that it no longer uses the claim.
 pub const PARK_LIMIT: Duration = Duration::from_secs(10);
 
 /// Timeout for a proxy node to accept a connection, identify itself or answer a read. Longer than healthy
@@ -304,7 +305,8 @@ pub const HELP_PAUSE: Duration = Duration::from_millis(500);
 /// Consecutive successful probes of the direct path before a node returns to it.
 pub const PATH_LOOKS: u32 = 2;
 
-/// Attempts to continue another node's claim, whose holder may be releasing it concurrently.
+/// Attempts to take over another node's claim for redirected I/O. The holder may be releasing the claim
+/// concurrently.
 pub const CONTINUE_TRIES: u32 = 3;
 
 /// Owners that may use one node as a proxy at a time.

@@ -23,7 +23,7 @@ use super::{coded, matrix, script};
 use crate::iscsi::commands::Transfer;
 use crate::iscsi::engine::Identity;
 
-/// Timeout of a case without a restart, as a multiple of the command timeout.
+/// Timeout of a case that does not restart the target, as a multiple of the command timeout.
 const CASE_LIMITS: u32 = 6;
 /// How long a restarted target may take to accept logins.
 const RESTART_LIMIT: Duration = Duration::from_secs(60);

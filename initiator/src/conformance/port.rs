@@ -15,7 +15,7 @@ use super::lab::{Portal, Settings};
 use crate::iscsi::commands::{Completion, Request, Transfer};
 use crate::iscsi::engine::{Config, Error, Identity, Initiator, LostCause, Session};
 
-/// Maximum number of unit attentions after which a command is retried.
+/// Maximum number of times that a command is retried because of unit attentions.
 const ATTENTIONS_MAX: usize = 16;
 
 /// The result of a command.

@@ -1,8 +1,9 @@
 //! Stops an export permanently once its device has lost acknowledged writes.
 //!
-//! A device reports a loss to one flush. That is not enough for a file system: the error may go to an
-//! application's `fdatasync`, and the file system then discards a journal that it still needs. If every later
-//! request fails too, the disk is left as after a power failure, from which file systems recover.
+//! A device reports lost writes by failing a single flush. That is not enough for a file system: the error
+//! may go to an application's `fdatasync`, and the file system then discards a journal that it still needs.
+//! If every later request fails too, the disk is left as after a power failure, from which file systems
+//! recover.
 //!
 //! A read must not return stale data before that flush. A device sends the event that precedes a loss before
 //! any later completion, so after such an event every completion is held until a flush has succeeded.
@@ -71,7 +72,7 @@ impl State {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             match events.try_recv() {
-                // The content was replaced. No flush reports that.
+                // The LUN's content was replaced. A flush would not report that, so stop the export now.
                 Ok(Event::WriteLost { sense }) if sense.asc == Asc::MEDIUM_MAY_HAVE_CHANGED => {
                     self.lost.cancel()
                 }
@@ -181,8 +182,8 @@ impl FailStop {
     async fn complete<T>(&self, request: &'static str, result: Result<T, IoError>) -> Result<T, IoError> {
         match &result {
             Ok(_) => self.verify(request).await?,
-            // This is an EIO from another node's export. Such a device sends no loss events, so check for a
-            // loss.
+            // This is an EIO from another node's NBD export. NBD carries no events that warn of lost writes,
+            // so flush to check for a loss.
             Err(IoError { cause: Cause::Device { sense: None, .. }, .. }) => {
                 self.state.warnings.fetch_add(1, SeqCst);
                 self.verify(request).await?;

@@ -1,8 +1,8 @@
 //! The daemon's part in stopping what a killed group has left running.
 //!
-//! A guard stops its own resources as it exits. Records that are still there afterwards, or at start-up, go
-//! to a new guard that does nothing else. So `stop` runs in one way, whether the claim, the quorum, the
-//! daemon or the guard was lost.
+//! A guard stops its own resources as it exits. If stop records remain afterwards, or exist at start-up, the
+//! daemon starts a new guard only to stop those resources. So `stop` always runs through the same code,
+//! whether the claim, the quorum, the daemon or the guard was lost.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -60,7 +60,8 @@ pub(super) struct Cleanup {
     pub(super) guards: Guards,
     pub(super) listener: Listener,
     /// Records for the configured resources, used to probe resources that have no record on disk. If the
-    /// group has no record at all, those with `boot` set count as started.
+    /// group has no record on disk at all, each resource whose entry here has `boot` set is assumed to have
+    /// been started.
     pub(super) configured: Vec<Record>,
     /// Use `configured` only if the directory has disappeared under a running group.
     pub(super) only_if_lost: bool,
@@ -174,8 +175,8 @@ fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     }
 }
 
-/// Stops what was started for groups that this node may no longer run. Returns each group with the results
-/// for its resources.
+/// Stops the leftover resources of groups that the configuration no longer allows on this node. Returns each
+/// group with the results for its resources.
 pub(super) async fn former_groups(
     folder: &Path,
     is_current: impl Fn(&str) -> bool,

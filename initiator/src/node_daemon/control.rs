@@ -81,8 +81,8 @@ pub(crate) struct PendingCommand {
 }
 
 impl PendingCommand {
-    /// Accepts the command, and returns the channel that confirms its storage. Returns `None` if the client
-    /// has disconnected or timed out, because it may have sent another command since.
+    /// Accepts the command, and returns the channel on which to report whether it was stored. Returns `None`
+    /// if the client has disconnected or timed out, because the client may have sent another command since.
     pub(crate) fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
         let (done, kept) = oneshot::channel();
         (!is_disconnected(&self.client) && self.reply.send(Ok(kept)).is_ok()).then_some(done)

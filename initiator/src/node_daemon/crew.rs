@@ -113,8 +113,8 @@ impl Crew {
         }
     }
 
-    /// Stops the resources that have a record or that a probe finds running. [`News::Killed`] follows with
-    /// the next generation ([`Crew::life`]). `environment` is for the probes.
+    /// Stops the resources that have a stop record or that a probe finds running. [`News::Killed`] follows
+    /// with the next generation ([`Crew::life`]). `environment` is for the probes.
     pub(super) fn clean(&mut self, environment: &[(String, String)], request: CleanupRequest) {
         let ended = self.end_with(self.cleanup(environment, request));
         self.report_killed(ended);
@@ -125,7 +125,7 @@ impl Crew {
         self.cleaned.1.try_recv().ok()
     }
 
-    /// Whether the present guard has started a resource with a `stop`.
+    /// Whether the current guard has started a resource that has a `stop` command.
     pub(super) const fn has_records(&self) -> bool {
         self.has_records
     }
@@ -372,8 +372,9 @@ impl ResourceTask {
         tell(News::Stopped(place, stopped));
     }
 
-    /// Whether a failed `stop` can be ignored: `start` has failed too, and it could not be executed, failed
-    /// permanently, or has no `monitor` that could show leftovers.
+    /// Whether a failed `stop` can be ignored. This requires that `start` has failed too, and one of the
+    /// following: `start` could not be executed, the failure is permanent, or the resource has no `monitor`
+    /// to detect leftovers.
     fn has_left_nothing(&self) -> bool {
         let unverifiable = self.start_not_run
             || self.spec.monitor.is_none()

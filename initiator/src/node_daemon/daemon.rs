@@ -329,7 +329,8 @@ impl Daemon {
             self.decide();
             if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
                 let waited = now().saturating_sub(*idle_since.get_or_insert_with(now));
-                // Limit the wait, because nodes of earlier releases never confirm a block.
+                // Wait for the other members to learn which groups this node blocks after failed stops. The
+                // wait is limited, because nodes of earlier releases never confirm that.
                 if (self.are_blocks_known() || waited >= REPORT_WAIT) && !self.may_miss_block(waited) {
                     return self.report_blocks_at_exit();
                 }
@@ -337,8 +338,9 @@ impl Daemon {
         }
     }
 
-    /// Whether another node is still stopping a group in order to leave too. If its stop fails, this node
-    /// must store the block, or it would start the group after a restart of the cluster.
+    /// Whether another node that is shutting down is still stopping a group. A failed stop there blocks the
+    /// group. This node must stay up to store that fact, or it would start the group after a restart of the
+    /// cluster.
     fn may_miss_block(&self, waited: Moment) -> bool {
         let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
         let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
@@ -351,7 +353,8 @@ impl Daemon {
         })
     }
 
-    /// Fails if this node blocks a group and lacks quorum, so that no majority stores the block.
+    /// Fails if a failed stop on this node blocks a group while the node lacks quorum, because no majority of
+    /// the nodes can then store the block.
     fn report_blocks_at_exit(&self) -> Result<(), EndError> {
         let mut groups = self.cluster.groups.iter().map(|group| &group.name);
         match groups.find(|group| self.view.is_none() && self.wishes.block(group, self.me) == Block::Active) {
@@ -363,7 +366,8 @@ impl Daemon {
         }
     }
 
-    /// Whether all members have this node's blocks, and know which of them are cleared.
+    /// Whether all members know which groups this node blocks after a failed stop, and which it no longer
+    /// blocks.
     fn are_blocks_known(&self) -> bool {
         let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
         let mut reports = others.filter_map(|node| self.reports.get(node)?.1.as_ref());
@@ -557,7 +561,8 @@ impl Daemon {
         let now = now();
         let is_clean = self.is_clean(now);
         self.watchdog.iter_mut().for_each(|watchdog| watchdog.keep_alive(now, is_clean));
-        // If this task hangs, the guards kill the groups after the same time, and other nodes must take over.
+        // If this task hangs for `self_fence`, the guards kill the groups. Heartbeats must stop at the same
+        // time, so that other nodes take over.
         self.member.vouch(now + self.cluster.self_fence);
         let mut situation = self.situation(now);
         let mut overtaken = Vec::new();
@@ -748,7 +753,7 @@ async fn listen(place: &StorageContext, slots: &[Slot]) -> Result<JoinSet<()>, E
     Ok(listening)
 }
 
-/// The coordinators, and the path slots that their sessions have.
+/// Builds the coordinators' login settings, and takes a path slot for each session, starting at `first`.
 fn coordinators(place: &StorageContext, first: u16) -> Result<(Vec<PathSlot>, Vec<CoordinatorUnit>), String> {
     let units = (first..).zip(&place.cluster.coordinators).map(|(number, spec)| {
         let (slot, config) = storage::login_config(place, number, spec)?;

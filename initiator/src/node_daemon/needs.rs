@@ -35,7 +35,8 @@ pub(crate) fn check(
     Socket::fits(&control_socket(folder))?;
     driver::look(&membership_memory(folder), node)?;
     StateFolder::find(&initiator_folder(folder))?;
-    // Under a new name, the group would start beside the resource that could not be stopped.
+    // A blocked group that is missing from the configuration may have been renamed. It would then start while
+    // the resource that could not be stopped is still active.
     if let Some((group, blocker)) = wishes::read(folder)?.orphaned_block(cluster) {
         return Err(EndError::Wrong(format!(
             "group {group} is blocked on {} by a failed stop, but is not in the configuration; restore the group, \

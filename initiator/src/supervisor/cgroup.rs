@@ -25,7 +25,7 @@ const MEMO: &str = "cgroups";
 /// Creates the cgroups of one daemon's watchdog processes.
 #[derive(Clone, Debug)]
 pub struct Cgroups {
-    /// The path up to the part of the name that differs.
+    /// The path prefix that all of this daemon's cgroups share.
     prefix: String,
     next: Arc<AtomicU32>,
 }

@@ -1,5 +1,5 @@
-//! Handles a supervisor's death in its owner. The owner inherits the supervisor's descendants, and must
-//! distinguish them from its other children.
+//! Lets the process that started a supervisor (its owner) clean up when the supervisor dies. The owner
+//! inherits the supervisor's descendants, and must distinguish them from its other children.
 //!
 //! Being a subreaper is a property of the process, so the list of known children is global too.
 

@@ -87,8 +87,8 @@ impl Disk for MergingDisk {
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.change(offset, len, || {
-            // The child may skip a range that is deallocated in the parent, so that state must be durable
-            // first.
+            // The child may skip zeroing a range that is deallocated in the parent. Flush the parent first,
+            // so that the deallocation is durable.
             if self.part == Part::Own {
                 self.parent.flush()?;
             }

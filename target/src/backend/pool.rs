@@ -184,7 +184,7 @@ impl Wake for Workers {
             return self.work.notify_one();
         }
         if state.threads >= state.threads_max().max(1) || !state.scheduler.is_ready(usize::MAX) {
-            // The running threads take the jobs when they are done.
+            // Start no new thread. The running threads take the queued jobs after their current ones.
             state.waking = false;
             return;
         }

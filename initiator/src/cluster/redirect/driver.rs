@@ -38,7 +38,7 @@ struct Shared {
 
 struct State {
     owner: Owner,
-    /// Its size follows the current path's device, and never shrinks.
+    /// The size in this geometry tracks that of the current route's device, but never shrinks.
     geometry: Geometry,
     /// The device behind the current route.
     device: Option<Arc<dyn BlockDevice>>,
@@ -173,14 +173,15 @@ impl Shared {
         self.act(&mut state);
     }
 
-    /// Reports a new path, after which the next flush may find that writes were lost.
+    /// Emits `PathUp`, which warns subscribers that the next flush may report lost writes.
     fn announce_path(&self) {
         drop(self.events.send(Event::PathUp { path: "redirection".into() }));
     }
 
     /// Performs the state machine's pending actions.
     fn act(self: &Arc<Self>, state: &mut State) {
-        // An event must precede the completions that followed it on the device.
+        // Forward the device's events before completing any request, so that callers never see a completion
+        // ahead of an event that preceded it.
         while let Some(events) = &mut state.device_events {
             match events.try_recv() {
                 Ok(event) => drop(self.events.send(event)),

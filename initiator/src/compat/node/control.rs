@@ -1,4 +1,4 @@
-//! The released requests of the control socket, and its server.
+//! The control socket's request types and server as earlier releases exported them.
 
 use std::sync::Arc;
 
@@ -70,7 +70,8 @@ pub struct Asked {
 }
 
 impl Asked {
-    /// Accepts the command unless its client has gone, and returns the channel that confirms its storage.
+    /// Accepts the command unless its client has disconnected. Returns the channel on which to report whether
+    /// the command was stored.
     #[must_use]
     pub fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
         self.pending.accept()

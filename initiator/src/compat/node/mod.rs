@@ -1,5 +1,5 @@
-//! The released paths of the node daemon. Unchanged items are re-exported; the others are frozen copies with
-//! conversions to the working types. Nothing outside `compat` uses this module.
+//! The node daemon's module paths from earlier releases. Unchanged items are re-exported; the others are
+//! frozen copies with conversions to the working types. Nothing outside `compat` uses this module.
 
 pub mod config;
 pub mod control;
@@ -75,7 +75,8 @@ pub mod status {
 }
 
 impl Crew {
-    /// Creates a runner without stop records. `group` tags its events.
+    /// Creates a resource runner that keeps no on-disk records of how to stop its resources. Its events are
+    /// tagged with `group`.
     #[must_use]
     pub fn new(
         group: usize,
@@ -319,7 +320,8 @@ pub mod storage {
     }
 
     impl Storage {
-        /// Begins to log in, with the state directory's slots from `slot` on. `group` tags the events.
+        /// Starts logging in to the LUNs, using the state directory's path slots from `slot` on. Events are
+        /// tagged with `group`.
         #[must_use]
         pub fn start(
             place: StoragePlace,

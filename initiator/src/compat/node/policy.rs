@@ -1,4 +1,5 @@
-//! The released events, and the policy's functions that take the released configuration types.
+//! The event types of earlier releases, and the policy functions that take those releases' configuration
+//! types.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ pub use crate::node_daemon::policy::{
 };
 use crate::node_daemon::policy::{Block, Cleaned, Consequence, EventKind, GroupEvent, choose, group};
 
-/// Defines [`Kind`] with the released events.
+/// Defines [`Kind`] with the event kinds of earlier releases.
 macro_rules! kinds {
     ($($released:ident),* $(,)?) => {
         /// The kind of an event; docs/cluster.md lists them.
@@ -60,7 +61,7 @@ pub struct Notice {
     pub detail: String,
 }
 
-/// Decides where `group` belongs. `share` is what `me` would report of it now.
+/// Decides which node should run `group`. `share` is the group's current state on node `me`.
 #[must_use]
 pub fn place(group: &GroupSpec, situation: &Situation, me: NodeId, share: &Share) -> Placement {
     choose(&group.settings(), situation, me, share)
@@ -184,7 +185,8 @@ impl Group {
         fn publish_block(wishes: &mut Wishes) -> bool;
     }
 
-    /// Returns a clean-up to begin, as the set of resources whose `stop` is not retried again.
+    /// Returns `Some` if a clean-up should begin. The set names the resources whose `stop` is not retried if
+    /// it fails once more.
     pub fn poll_cleanup(&mut self) -> Option<BTreeSet<String>> {
         self.machine.poll_cleanup().map(|request| request.abandon)
     }
@@ -200,9 +202,10 @@ impl Group {
     }
 }
 
-/// For the cluster simulation, which plays the operator.
+/// Lets the cluster simulation issue an operator's commands.
 impl Wishes {
-    /// Lifts the node's block of the group with a command to node `by`, and returns whether there was one.
+    /// Applies an operator's `unblock`, sent to node `by`: a failed stop on `node` no longer keeps other
+    /// nodes from starting the group. Returns whether `node` was blocking the group.
     pub fn unblock(&mut self, group: &str, node: NodeId, by: NodeId) -> bool {
         self.block(group, node) == Block::Active && self.set_block(group, node, Block::Waived, by)
     }

@@ -1,4 +1,4 @@
-//! The released configuration types, which hold the keys of release 0.1.0.
+//! The configuration types of release 0.1.0, kept for API compatibility.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ pub struct ClusterSpec {
     pub heartbeat: Duration,
     /// Heartbeats that may be missed.
     pub misses: u32,
-    /// Without a lease resources are killed after this time.
+    /// Time without a lease after which resources are killed.
     pub self_fence: Duration,
     /// How long a newly started node waits for preferred nodes.
     pub join_wait: Duration,

@@ -75,7 +75,7 @@ const fn row(
     clause: &'static str,
 ) -> Row {
     let [we, ea, registrant, we_unregistered, ea_unregistered] = *columns.as_bytes() else {
-        // The table is const-evaluated, so this is a compile error.
+        // The table is const-evaluated, so this panic fails the build.
         #[expect(clippy::panic, reason = "a wrong table does not compile")]
         {
             panic!("five columns")

@@ -13,8 +13,8 @@ pub(crate) async fn close_and_drain<T>(asked: &mut mpsc::Receiver<T>) {
     while asked.recv().await.is_some() {}
 }
 
-/// Yields to the ready tasks. A caller that has just received a result usually submits again immediately, and
-/// going to sleep before that would cost the task a second pass.
+/// Yields to the ready tasks. A caller that has just received a result usually submits its next request
+/// immediately. Letting it run first saves this task from going to sleep only to be woken again.
 pub(crate) async fn yield_to_ready() {
     let mut passed = false;
     poll_fn(|context| {

@@ -104,8 +104,8 @@ struct Locks {
     _port: File,
 }
 
-/// Held by the handles of a claim. Dropping it marks the port as idle at once, although the session keeps the
-/// port until it has logged out.
+/// Marks an initiator port as in use by a claim, whose handles hold this guard. Dropping the guard marks the
+/// port as idle at once, although the session keeps the port until it has logged out.
 #[derive(Debug)]
 pub(crate) struct ClaimGuard {
     pub(crate) state: StateFolder,

@@ -60,7 +60,7 @@ pub(super) fn split(stream: TcpStream) -> (Receiver, Sender) {
 }
 
 impl Receiver {
-    /// Switches digests and limits for every PDU that was not taken yet.
+    /// Applies the negotiated digests and limits to all PDUs that `take` has not returned yet.
     pub(super) fn enter_full_feature(&mut self, digests: Digests, limits: FrameLimits) {
         self.framer.set_digests(digests);
         self.framer.set_limits(limits);

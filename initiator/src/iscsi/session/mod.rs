@@ -237,9 +237,9 @@ impl FullFeature {
         }
     }
 
-    /// Leaves it to the caller to log out when the target requests that on all connections, so that it can
-    /// send final commands; see [`FullFeature::is_logout_wanted`]. By default the session immediately stops
-    /// accepting commands and logs out.
+    /// Disables the automatic logout when the target requests a logout on all connections. The caller can
+    /// then send final commands before it logs out; see [`FullFeature::is_logout_wanted`]. By default the
+    /// session immediately stops accepting commands and logs out.
     pub const fn leave_last_word(&mut self) {
         self.last_word = true;
     }

@@ -24,7 +24,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(25);
 /// Bytes added to a full window for each probe that is answered promptly, so that a stalled command does not
 /// block the others. With [`PROBE_INTERVAL`] this is 20 Mbit/s.
 const PROBE_GROWTH: u64 = 64 << 10;
-/// After this time without load the link may have changed, and the window starts again (RFC 5681 §4.1).
+/// After this time without load the link may have changed, and the window returns to its initial size (RFC
+/// 5681 §4.1).
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -105,8 +106,8 @@ impl Pacer {
         let delay = self.delay(now).unwrap_or_default();
         (self.probe, self.next_probe) = (None, now + PROBE_INTERVAL);
         if delay > DELAY_MAX {
-            // Shrink only by the share of the latency that is excess queueing. The rest keeps the storage
-            // busy.
+            // Shrink the window only by the fraction of the command latency that is queueing delay above
+            // `DELAY_MAX`. The rest of the window is needed to keep the storage busy.
             let latency = self.latency.max(delay);
             let kept = latency.saturating_sub(delay.saturating_sub(DELAY_MAX));
             let fitting = u128::from(self.window.min(self.in_flight)) * kept.as_nanos() / latency.as_nanos();
@@ -153,8 +154,8 @@ impl FullFeature {
     pub(super) fn probe_if_due(&mut self, now: Instant) {
         if self.probe_time().is_some_and(|at| at <= now) {
             let tag = self.ping(self.main_cid(), now);
-            // Unlike a keepalive ping, this probe follows no silent period. Add that period, so that the
-            // target has as much time to respond as without pacing.
+            // A keepalive ping is sent only after `timing.silence` of idle time, but this probe is not.
+            // Extend its deadline by that time, so that pacing does not make the target time out sooner.
             if let Some(exchange) = self.exchanges.get_mut(&tag) {
                 exchange.deadline += self.timing.silence;
             }

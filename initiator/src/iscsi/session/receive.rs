@@ -173,7 +173,8 @@ impl FullFeature {
             return late("Data-In", itt);
         }
         match header.response() {
-            // Treat it like a separate response, since earlier data may be missing.
+            // Handle the status in a Data-In like a separate SCSI Response, since earlier data may be
+            // missing.
             Some(response) => self.response(cid, &response, &Bytes::new()),
             None if recovers => self.after_data_in(cid, itt),
             None => Ok(()),

@@ -143,8 +143,8 @@ impl FullFeature {
             task.forget_bursts();
             task.data_in.forget_early();
         }
-        // A ping concerned only this connection, and a task that was being reassigned to it is reassigned
-        // again.
+        // Drop the lost connection's ping and TASK REASSIGN requests. The ping tested only that connection,
+        // and the tasks will be reassigned to another one.
         self.exchanges.retain(|_, exchange| {
             exchange.cid != cid || !matches!(exchange.kind, Kind::Ping | Kind::Reassign { .. })
         });

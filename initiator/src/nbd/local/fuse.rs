@@ -33,7 +33,7 @@ impl Nbdfuse {
     fn start(file: &Path, server: &Path) -> io::Result<Self> {
         let socket = percent_encode(server.as_os_str().as_bytes(), NON_ALPHANUMERIC);
         let mut command = program("nbdfuse");
-        // One connection, because each would report the same lost write cache.
+        // Use a single connection: with several, each would report the same loss of the write cache.
         command
             .args(["--connections", "1"])
             .arg(file)

@@ -9,8 +9,8 @@
 //! to that group, followed by [`abort`] or [`stop`], fails every pending and later request, even if the
 //! server is frozen. For the same reason that process never waits for the device.
 //!
-//! The kernel device stays allocated until then, so a link that a killed process left never leads to another
-//! disk. Each [`run`] gets a new device with an empty page cache.
+//! The kernel device stays allocated until `abort` or `stop`, so a link that a killed process left never
+//! leads to another disk. Each [`run`] gets a new device with an empty page cache.
 
 mod fuse;
 mod kernel;
@@ -157,8 +157,8 @@ pub(crate) async fn status(path: &Path, server: Option<&Path>) -> io::Result<()>
     }
 }
 
-/// Flushes and detaches the device, or removes what a killed process has left of it. A device of another
-/// server than `server` is left alone. The inner result is that of the flush.
+/// Flushes and detaches the device, or cleans up after its process was killed. Does nothing if the device is
+/// connected to a server other than `server`. The inner result is that of the flush.
 pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::Result<()>> {
     let Some(link) = Link::open(path)? else { return Ok(Ok(())) };
     let mut flushed = Ok(());

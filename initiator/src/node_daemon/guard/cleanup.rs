@@ -71,7 +71,8 @@ async fn stop_in_order(mut records: BTreeMap<PathBuf, Record>) -> io::Result<()>
         let waiting = || records.iter().filter(|(path, _)| !begun.contains(*path));
         let is_free = |record: &Record| !records.values().any(|user| user.after.contains(&record.resource));
         let free = waiting().find(|(_, record)| is_free(record));
-        // Records of two configurations can form a cycle.
+        // Records written under different configurations can form a dependency cycle. If no stop is running
+        // and none can begin, break the cycle by stopping any resource.
         if let Some((path, record)) = free.or_else(|| waiting().find(|_| running.is_empty())) {
             running.spawn(settle(path.clone(), record.clone()));
             begun.insert(path.clone());
@@ -110,8 +111,8 @@ async fn stop_one(record: &Record) -> Option<Result<(), String>> {
 async fn is_stopped(record: &Record) -> bool {
     let Some(probe) = &record.probe else { return false };
     match execute(record, Operation::Probe, probe).await {
-        // The monitor gave no verdict. That is normal only where the resource was never started, because its
-        // programs may be on the group's storage.
+        // The monitor could not run. Count that as stopped only if the resource was not started in this boot:
+        // its programs may be on the group's storage, and so unavailable on this node.
         Ok(Exit::NotStarted(_)) => !record.is_current(),
         Ok(Exit::Code(NOT_EXECUTABLE..=LAST_SIGNAL)) if record.is_current() => false,
         Ok(Exit::Code(code)) => record.agent.means_stopped(code),

@@ -50,10 +50,11 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     become_subreaper()?;
     let mut records = Records::default();
     let result = runtime.block_on(guard(&mut records));
-    // Tells the daemon not to interrupt what follows. Unlike a message, this cannot block.
+    // Half-close the socket to tell the daemon that the guard is exiting and must not be interrupted. Unlike
+    // sending a message, this cannot block.
     let _ = shutdown(io::stdin(), Shutdown::Write);
-    // Closes the pipes, which frees descriptors for the scan of processes. A supervisor that is still
-    // starting gets no program.
+    // Shutting the runtime down closes the pipes, which frees descriptors for scanning /proc. It also keeps a
+    // supervisor that is still starting from being sent a program to run.
     runtime.shutdown_background();
     if let Some(cgroup) = &cgroup {
         // If this fails the guard is killed too, and the daemon cleans up.
@@ -63,8 +64,8 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // Children may have moved to other cgroups. Kill them before waiting for this cgroup, which a hung LUN
     // can keep populated.
     if !kill_children_within(KILL_WAIT) {
-        // A `start` that is blocked in the kernel may still take effect, so its resource is stopped only once
-        // the command is dead. Failed stops are retried at that point.
+        // A `start` command that is blocked in the kernel may still take effect. Stop only the other
+        // resources now. Once the command is dead, its resource is stopped too, and failed stops are retried.
         let mut started = records.all.clone();
         started.retain(|path, _| !records.starting.values().any(|starting| starting == path));
         cleanup::stop(&started);

@@ -12,8 +12,8 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
 pub struct Absent {
     /// The absent nodes that are known not to run the group.
     without: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The nodes whose last report claims the group with this epoch, although another node has had a later
-    /// one.
+    /// The nodes whose last report says that they hold the group, although another node has claimed it since,
+    /// each with the epoch that it reported.
     superseded: BTreeMap<String, BTreeMap<NodeId, u32>>,
 }
 

@@ -28,13 +28,13 @@ pub struct Situation {
 pub struct Placement {
     /// The node that should run it.
     pub owner: Option<NodeId>,
-    /// The node that would get it if it ran nowhere.
+    /// The node that would be chosen if the group were not running anywhere.
     pub best: Option<NodeId>,
     /// The node that holds it now.
     pub holder: Option<NodeId>,
 }
 
-/// Where `group` belongs. `share` is what `me` would report of it now.
+/// Decides which node should run `group`. `share` is the group's current state on node `me`.
 ///
 /// | Condition | Owner |
 /// |---|---|

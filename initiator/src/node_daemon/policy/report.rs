@@ -76,7 +76,7 @@ pub struct Share {
     /// Epoch of the claim, while it is held.
     #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u32>,
-    /// The claim that keeps the node from claiming.
+    /// The existing claim on a LUN that prevents the node from claiming the group.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub wants: Option<Held>,
     /// A claim that this node no longer uses, published in response to another node's `wants`.
@@ -93,7 +93,8 @@ pub struct Share {
     pub trouble: Option<String>,
 }
 
-/// The `trouble` of a holder whose claim is suspended. Other nodes compare it, so it must not change.
+/// The `trouble` text that a node reports while its claim is suspended. Other nodes match this exact text, so
+/// it must not change.
 pub(super) const PAUSED: &str = "I/O is paused until the target responds";
 
 impl Share {

@@ -132,7 +132,7 @@ fn shared_group_stays_on_its_current_nodes() {
     }
 }
 
-/// The first group on node 1, which reaches its LUNs and has seen two others.
+/// Creates the first group's state machine on node 1, with a path to its LUNs and all three nodes as members.
 fn planned(cluster: &ClusterSettings, now: Moment) -> Group {
     let mut group = Group::new(cluster, Arc::new(cluster.groups[0].clone()), node(1));
     group.path(Ok(()));
@@ -180,7 +180,7 @@ fn latest_command_wins_in_any_merge_order() {
     assert!(a.merge(&b) && !b.merge(&a));
     assert_eq!(a, both);
     assert_eq!((a.place("g"), a.pardons("g"), a.drained(node(3))), (Place::On(2), 1, true));
-    // This command is later, so it wins although its node would lose a tie.
+    // Node 1's command is the later one, so it wins although ties go to the higher node number.
     a.set_place("g", Place::Nowhere, node(1));
     assert!(b.merge(&a));
     assert_eq!(b.place("g"), Place::Nowhere);
@@ -272,7 +272,7 @@ fn largest_report_fits() {
         report.wishes.set_origin(node(number), Origin::of(&InitiatorPort { name, isid }));
     }
     let bytes = report.bytes();
-    // Allow for command versions and pardon counters that have grown by a digit.
+    // Leave room for each command version and each count of cleared failures to grow by nine digits.
     let orders = 2 * (crate::limits::GROUPS_MAX + crate::limits::NODES_MAX);
     let longest = bytes.len() + 9 * orders;
     assert!(longest <= crate::limits::PEER_STATE_LEN_MAX, "{longest} bytes");

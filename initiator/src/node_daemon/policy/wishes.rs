@@ -210,8 +210,8 @@ impl Wishes {
         entries.filter(|(_, entry)| entry.value == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
     }
 
-    /// Returns whether the entry has changed. The version rises by only one, so that an operator's waiver
-    /// cannot override a later block.
+    /// Sets whether `node` blocks the group, and returns whether the entry has changed. The version rises by
+    /// only one, so that an operator's `unblock` cannot override a later block.
     pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
         self.write_block(group, node, block, by, None)
     }

@@ -2,7 +2,8 @@
 //!
 //! Both sides first send a greeting: [`MAGIC`], [`NOISE_MARK`] and 8 random bytes. If both greetings have the
 //! mark, a Noise handshake follows. Otherwise the peer is of release 0.1.0 or 0.1.1, which send 16 random
-//! bytes instead. Such an owner is served with the [`legacy`] frames, and such a helper is not used.
+//! bytes instead. If the old peer is the owner, it is served with the [`legacy`] frames. If it is the helper,
+//! it is not used.
 //!
 //! Both protocols derive their keys from both greetings, so an attacker who removes a mark makes the first
 //! frame fail authentication (compare RFC 8446 §4.1.3). That frame is a request without LUN data.

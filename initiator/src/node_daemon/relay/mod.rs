@@ -39,7 +39,7 @@ pub struct Plea {
     pub group: String,
     /// The LUN's index in the group.
     pub lun: usize,
-    /// The key of the claim to continue.
+    /// The key of the claim to take over.
     pub over: u64,
 }
 

@@ -17,7 +17,8 @@ use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::url::Url;
 use crate::node_daemon::agent::Agent;
 
-/// The defaults of release 0.1.0. They stand for omitted keys, whatever the present defaults are.
+/// The defaults of release 0.1.0. The checksum uses them for omitted keys, even if the current defaults
+/// differ.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -208,7 +209,7 @@ fn command(words: &[String]) -> String {
     format!("[{}]", join(words, |word| quoted(word)))
 }
 
-/// A Rust string literal. The pinned checksums cover its escapes.
+/// Formats `text` as a Rust string literal. The tests' fixed checksums detect any change in the escaping.
 fn quoted(text: &str) -> String {
     let escape = |c: char| if c == '\'' { c.to_string() } else { c.escape_debug().to_string() };
     format!("\"{}\"", text.chars().map(escape).collect::<String>())

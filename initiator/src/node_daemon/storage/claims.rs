@@ -19,7 +19,8 @@ impl Task {
         for number in 0..self.units.len() {
             let own = match first {
                 None => over.clone(),
-                // The winner of the first LUN may take the others without further proof.
+                // The node that has claimed the first LUN may take the others without proof that their holder
+                // has left.
                 Some(_) => None,
             };
             match self.claim_one(number, own, first.is_some()).await {

@@ -25,7 +25,7 @@ use crate::node_daemon::relay::{Asked, Plea, Reply, say};
 pub(super) struct ProxyClaim {
     /// The owner.
     to: NodeId,
-    /// `over` is the key of the owner's previous claim, and `key` that of this node's claim, which succeeds
+    /// `over` is the key of the owner's previous claim, and `key` that of this node's claim, which replaces
     /// it.
     over: Key,
     key: Key,
@@ -67,7 +67,7 @@ impl Task {
                 Ok(()) => serve_connection(stream, &export, &ends).await.is_ok(),
                 Err(_) => false,
             };
-            // Without a clean disconnect the owner may reconnect, so keep the LUN until that is ruled out.
+            // Give the LUN up only after a clean disconnect. After any other, the owner may still reconnect.
             if over {
                 drop(unit_events.send((number, UnitEvent::Returned(loan))));
             }

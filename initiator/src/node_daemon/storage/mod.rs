@@ -163,7 +163,7 @@ enum UnitEvent {
     Device(DeviceEvent),
     /// The redirection state machine requests an action.
     Wanted(Action),
-    /// A helper's response to the request to succeed the claim with this key.
+    /// A helper's response to the request to take over the claim with this key.
     Answered(Key, Result<(Continued, Arc<dyn BlockDevice>), Refusal>),
     Reclaimed(Key, Result<u32, Refusal>),
     /// Time to check whether the direct path is back. The helper, if any, is responsive.

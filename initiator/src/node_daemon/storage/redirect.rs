@@ -225,7 +225,7 @@ fn is_back(claimed: &Claimed) -> bool {
 
 /// Reclaims a LUN from its helper, and flushes the writes that were acknowledged through it.
 ///
-/// There is no timeout: an attempt cannot be cancelled, and once it has won, no helper can succeed the
+/// There is no timeout: an attempt cannot be cancelled, and once it has won, no helper can take over the
 /// previous claim.
 async fn reclaim(
     claimed: Claimed,

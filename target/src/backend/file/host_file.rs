@@ -134,8 +134,9 @@ pub struct HostFile {
     has_companion: AtomicBool,
     /// The sidecar's path, if it is not named after this file.
     adopted: Mutex<Option<PathBuf>>,
-    /// Whether asynchronous I/O is safe. A request can outlive a killed process. Only the file lock, which
-    /// the kernel holds until the request ends, stops the next process from completing a fence before then.
+    /// Whether asynchronous I/O is safe. A request can outlive a killed process, and the next process must
+    /// not complete a fence while that request is in flight. Only the file lock ensures this, because the
+    /// kernel holds it until the request ends.
     has_extents: bool,
     direct: Direct,
     /// NFS reports a failed writeback to the next write, and then not to the next sync (`nfs_file_write` in
@@ -460,7 +461,7 @@ impl BlockFile for HostFile {
 
     fn drop_companion(&self) {
         if self.has_companion.load(Ordering::Relaxed) {
-            // A failure is harmless, because the sidecar is stale by now.
+            // Failing to remove the sidecar is harmless, because it is stale by now.
             let _ = self.companion_path().and_then(fs::remove_file);
             *self.adopted() = None;
             self.note_sidecar(None);

@@ -42,8 +42,8 @@ type Bytes = (FlockType, off_t, off_t);
 /// A writer locks all bytes, so that every lock that QEMU tries fails.
 const WRITER: &[Bytes] = &[(FlockType::WriteLock, 0, 0)];
 
-/// A reader takes the same locks as a read-only QEMU. They are taken first, so that a downgrade from writer
-/// never leaves the file unlocked.
+/// A reader takes the same locks as a read-only QEMU. They are taken before the other ranges are unlocked, so
+/// that a downgrade from writer never leaves the file unlocked.
 const READER: &[Bytes] = &[
     (FlockType::ReadLock, DENIED + WRITE, 1),
     (FlockType::ReadLock, DENIED + RESIZE, 1),
@@ -134,8 +134,8 @@ impl Drop for BackingLock {
 /// Releases the locks. Closing the file is not enough while a child process that is being spawned still holds
 /// a copy of the descriptor.
 pub(super) fn release(file: &File) {
-    // Errors are ignored, since the file is about to be closed. On SMB this would also remove the locks of
-    // other processes that share the handle; the `flock` removes only ours.
+    // Errors are ignored, since the file is about to be closed. Skip the byte-range unlock on SMB, where it
+    // would also remove the locks of other processes that share the handle. The `flock` removes only ours.
     if !is_smb(fstatfs(file)) {
         let _ = lock(file, (FlockType::Unlocked, 0, 0));
     }

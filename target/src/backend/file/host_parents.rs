@@ -257,7 +257,7 @@ impl HostParents {
         Ok((file, Self { named_folder: named.with_file_name(""), ..parents }))
     }
 
-    /// Records that the file of `parent` is the parent of this one.
+    /// Records that the image that `parent` belongs to is the parent of the image that `self` belongs to.
     pub(crate) fn link(&self, parent: &Self) {
         self.folders.files.link(self.child, parent.child);
     }

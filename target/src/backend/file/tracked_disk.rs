@@ -1,7 +1,8 @@
 //! A [`Disk`] that reports the cache identifier of its [`HostFile`].
 //!
-//! The file renews its record by itself. This wrapper covers what the file cannot see: writes through
-//! extents, changes that only reach the sidecar, and whether the disk was closed.
+//! `HostFile` renews its cache record for the writes that pass through it. This wrapper handles what
+//! `HostFile` cannot see: writes to mapped extents, changes that only reach the sidecar, and whether the disk
+//! was closed.
 
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
@@ -49,7 +50,8 @@ impl Disk for TrackedDisk {
         self.file.reset_cache_id();
     }
 
-    /// A renewal blocks, so the write that needs one goes to [`Disk::write_at`].
+    /// Refuses to map a write while the cache record is due for renewal. Renewing can block, so that write
+    /// must go through [`Disk::write_at`].
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
         if access == Access::ReadWrite && self.file.is_cache_record_due() {
             return None;

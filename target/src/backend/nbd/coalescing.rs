@@ -1,7 +1,8 @@
 //! Lets replies accumulate while the server has a long queue, like the interrupt coalescing of a network card.
 //!
-//! A server sends each reply by itself, and passing one on wakes three threads. A pause in which a fraction of the
-//! queue completes shares that cost, and leaves the server enough work.
+//! A server sends each reply separately, and delivering a reply wakes three threads. Pausing until a fraction
+//! of the queue has completed spreads that cost over several replies, while the rest of the queue keeps the
+//! server busy.
 
 use std::time::{Duration, Instant};
 

@@ -27,7 +27,7 @@ use crate::backend::request::Completer;
 use crate::image::DiskError;
 use crate::image::qemu::AllocatedClusters;
 
-/// Holds the replies to a queue of short reads. Longer data bypasses it.
+/// Large enough for the replies to a queue of short reads. The data of longer reads bypasses this buffer.
 const RECEIVE_BUFFER_LEN: usize = 64 << 10;
 /// `UIO_MAXIOV`.
 const SLICES_MAX: usize = 1024;
@@ -55,7 +55,8 @@ struct State {
     is_exclusive: bool,
     /// Whether a request has [freed clusters](Job::frees_clusters) since the last barrier.
     has_freed: bool,
-    /// Counts the changes that have completed without FUA, and how many of them were flushed.
+    /// `changes` counts the modifying requests that have completed without FUA, and `flushed` how many of
+    /// them a flush has covered.
     changes: u64,
     flushed: u64,
     /// The last of those changes that the server may hold only in its memory.

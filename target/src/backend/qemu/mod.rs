@@ -123,7 +123,7 @@ impl Chain {
     }
 }
 
-/// A running `qemu-nbd`. Its supervisor holds the files.
+/// A running `qemu-nbd`. The thread that supervises it keeps the image's files open.
 struct Qemu {
     process: Arc<Process>,
     format: QemuFormat,
@@ -169,8 +169,9 @@ impl Server for Qemu {
         "qemu"
     }
 
-    /// QEMU's VDI driver writes the header and the block map outside its lock. After a kill among concurrent
-    /// allocations the map could name blocks that the header does not count.
+    /// Limits a writable VDI image to one request at a time. QEMU's VDI driver writes the header and the
+    /// block map outside its lock, so a kill during concurrent allocations could leave blocks in the map that
+    /// the header does not count.
     fn queue_depth(&self) -> usize {
         if self.format == QemuFormat::Vdi && self.written.is_some() { 1 } else { usize::MAX }
     }

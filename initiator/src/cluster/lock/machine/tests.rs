@@ -18,7 +18,7 @@ struct Cluster {
     keys: Vec<Key>,
     nodes: Vec<Machine>,
     events: Vec<Vec<Event>>,
-    /// Commands executed, excluding doorbell traffic.
+    /// Commands executed, excluding those on the doorbell blocks, which lock owners poll for notifications.
     commands: u32,
     now: Duration,
     /// Recoveries run: the recovering node, the victim and the number of locks.
@@ -566,7 +566,8 @@ fn full_block_fails_shared_request() {
 
 #[test]
 fn entries_of_dead_holders_are_freed_from_a_full_block() {
-    // Node 59 was refused for lack of space while the holders were alive; node 60 was not.
+    // Node 59 has already had a request refused because the block was full. Node 60 makes its first request
+    // only after the holders have died.
     for (node, patient) in [(59, true), (60, true), (60, false)] {
         let mut cluster = Cluster::new(61, false);
         for other in 0..60 {

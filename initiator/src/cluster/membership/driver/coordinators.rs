@@ -112,7 +112,8 @@ impl Coordinators {
 }
 
 impl Coordinator {
-    /// Runs a command. Both reads and writes decide a race, so each returns only data that is durable.
+    /// Runs a command. The results of both reads and writes decide a tie-break, so a result is returned only
+    /// once the block is durable.
     async fn run(&self, command: &Command) -> Result<Answer, Error> {
         let link = self.link().await?;
         let answer = self.run_one(&link, command).await?;

@@ -103,7 +103,8 @@ impl Task {
         let (verdict_tx, mut verdicts) = mpsc::unbounded_channel();
         let (coordinators, mut snapshots) = (self.coordinators.clone(), self.snapshot.subscribe());
         tokio::spawn(async move {
-            // A clone's login would close its original's session.
+            // Log in only after the check for duplicate nodes. If this machine is a clone, its login would
+            // close the original node's session.
             if snapshots.wait_for(|snapshot| snapshot.unique == Some(Ok(()))).await.is_ok() {
                 coordinators.keep_sessions().await;
             }
@@ -221,7 +222,8 @@ impl Task {
         }
     }
 
-    /// Updates the snapshot. Watchers are woken only for events and changes that they may wait for.
+    /// Updates the snapshot. Watchers are woken only by events, and by the state changes that a caller can
+    /// wait for.
     fn publish(&self, news: bool, peers: bool) {
         self.snapshot.send_if_modified(|snapshot| {
             let until = self.machine.view_until().unwrap_or(Duration::ZERO);

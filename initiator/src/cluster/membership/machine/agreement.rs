@@ -166,7 +166,8 @@ impl Machine {
         }
         let view = self.latest_members();
         let desired = self.desired_members(&view);
-        // Never trade a member for a newcomer. Without any members to keep, prefer more votes.
+        // A ballot must keep at least as many votes of current members as our own proposal would, so that a
+        // newcomer never displaces a member. If ours would keep none, compare the total votes instead.
         let kept = self.common_votes(&desired, &view);
         let least = if kept > 0 { 0 } else { self.votes(&desired) };
         named.retain(|ballot| {
@@ -185,8 +186,9 @@ impl Machine {
         self.try_install();
     }
 
-    /// Whether this node may move to a ballot of `members`, because no excluded node still relies on its
-    /// support or that of its previous incarnation. Otherwise withdraws the support and schedules a retry.
+    /// Whether this node may switch to a ballot of `members`. It may not while an excluded node still relies
+    /// on the support of this incarnation or the previous one. In that case this function withdraws the
+    /// support and schedules a retry.
     fn may_leave_ballot(&mut self, members: &Members) -> bool {
         // Only unlinked peers can still rely on this node's previous incarnation. A linked peer knows that it
         // has ended.

@@ -148,8 +148,8 @@ pub enum Reply {
     Unreachable,
 }
 
-/// Submits a proposal to the coordinators. All nodes use the same order, so the half that is ahead stays
-/// ahead.
+/// Submits a proposal to the coordinators. All nodes visit them in the same order, so the half of a split
+/// cluster that reaches one coordinator first also reaches the next one first.
 #[derive(Debug)]
 pub struct Race {
     cluster: NonZeroU16,

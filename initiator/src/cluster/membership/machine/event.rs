@@ -35,7 +35,7 @@ pub enum Event {
     },
     /// A peer has published a new state, or restarted.
     State(PeerState),
-    /// Another machine is running as this node. This one takes no further part.
+    /// Another machine is running as this node. The local machine stops participating in the cluster.
     Usurped {
         /// The other machine's incarnation.
         known: Incarnation,

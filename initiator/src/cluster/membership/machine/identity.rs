@@ -131,12 +131,13 @@ impl Machine {
         (waited || self.checks.values().all(|check| check.has_passed())) && !self.suspects_duplicate()
     }
 
-    /// Whether the node does not yet know enough epochs to vote.
+    /// Whether the node must still learn the cluster's highest epoch before it may vote.
     pub(crate) const fn is_recovering(&self) -> bool {
         self.survey_at.is_some()
     }
 
-    /// Returns whether the node knows enough epochs to vote, and otherwise tries to learn them.
+    /// Returns whether the node has learned the cluster's highest epoch, and so may vote. If not, it checks
+    /// periodically whether the coordinators are unused.
     pub(super) fn recover_epochs(&mut self) -> bool {
         let Some(survey_at) = self.survey_at else { return true };
         let linked = self.peers.iter().filter(|(_, peer)| peer.linked);

@@ -40,7 +40,8 @@ pub struct Transmit {
 /// A set of nodes to submit to the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The view's epoch. Zero makes a read-only survey, which wins each coordinator that is unused.
+    /// The view's epoch. Zero makes the proposal a read-only query, in which each unused coordinator counts
+    /// as won.
     pub epoch: u64,
     /// The voting members.
     pub nodes: BTreeSet<NodeId>,
@@ -81,7 +82,8 @@ pub struct Machine {
     /// When this incarnation began.
     pub(super) started: Duration,
     pub(super) checks: BTreeMap<NodeId, Check>,
-    /// When to survey the coordinators, while the node does not know enough epochs to vote.
+    /// When to check whether the coordinators are unused. Set while the node must still learn the cluster's
+    /// highest epoch before it may vote.
     pub(super) survey_at: Option<Duration>,
     /// The last datagram was a probe that should be answered.
     reply_due: bool,
@@ -104,9 +106,10 @@ pub struct Machine {
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) ballot: Ballot,
     pub(super) accepted_at: Duration,
-    /// Until then, peers that have not heard this incarnation may rely on the previous one's support.
+    /// When the previous incarnation's lease expires. Until then, peers that have not heard from this
+    /// incarnation may still count the previous one's vote.
     pub(super) predecessor_lease: Duration,
-    /// The last stamp sent before the ballot was withdrawn.
+    /// The timestamp of the last datagram sent before this node withdrew its support for the ballot.
     pub(super) withdrawn: Option<Duration>,
     /// The last view, kept after its lease has expired.
     pub(super) last_view: Option<View>,
@@ -204,8 +207,8 @@ impl Machine {
         }
     }
 
-    /// Restarts the machine in place, with a higher incarnation than the one that a peer knows. If a peer
-    /// knows a later incarnation, the stored rounds must be stale too.
+    /// Restarts the machine in place, with an incarnation above `known`, which a peer has on record for this
+    /// node. The stored incarnation was out of date, so the stored rounds must be stale too.
     pub(super) fn reincarnate(&mut self, known: Incarnation) {
         let rounds = if self.config.can_tie() { 0 } else { self.to_store.rounds };
         let before = Durable { incarnation: known.0, rounds };
@@ -321,7 +324,7 @@ impl Machine {
         }
     }
 
-    /// Whether the stored state covers `round`.
+    /// Whether `round` is already reserved in the state file. If not, this requests the write.
     pub(super) fn may_use(&mut self, round: u64) -> bool {
         self.reserve_rounds(round);
         let may = self.stored.is_some_and(|stored| round <= stored.rounds);
@@ -630,7 +633,8 @@ pub const fn round(epoch: u64) -> u64 {
     epoch >> 12
 }
 
-/// The send time of the datagram whose stamp has the low half `echo`. `last` is the newest stamp.
+/// The send time of the datagram that a peer acknowledged. `echo` is the low 32 bits of that datagram's
+/// timestamp, and `last` is the newest timestamp sent.
 #[expect(clippy::cast_possible_truncation, reason = "stamps are compared by their low halves")]
 fn sent(last: u64, echo: u32) -> Option<Duration> {
     let age = (last as u32).wrapping_sub(echo);

@@ -22,19 +22,19 @@ pub enum Action {
     Ask {
         /// The helper.
         helper: NodeId,
-        /// The key of the claim to succeed.
+        /// The key of the claim to take over.
         over: Key,
     },
     /// Notify the helper that no more requests follow. No response is needed.
     Leave,
     /// Take the LUN directly from the holder of `over`. Report the result to [`Owner::claimed`].
     Claim {
-        /// The key of the claim to succeed.
+        /// The key of the claim to take over.
         over: Key,
     },
 }
 
-/// A claim that succeeds the previous one.
+/// A claim that has taken over directly from the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Continued {
     /// The new claim's key.
@@ -44,7 +44,7 @@ pub struct Continued {
     pub quiet: Duration,
 }
 
-/// Why an attempt to succeed a claim failed.
+/// Why an attempt to take over a claim failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// Another node holds or has held the LUN, and may have written to it.
@@ -56,8 +56,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Classifies a failed attempt to succeed `over` that found the LUN held by `holder`. A parked key of the
-    /// same claim does not count as a takeover.
+    /// Classifies a failed attempt to take over the claim `over`, which found the LUN held by `holder`. If
+    /// the holder has only parked that claim (same node and epoch), the failure is transient.
     #[must_use]
     pub fn of(over: Key, holder: Option<Key>, reason: String) -> Self {
         let same = |holder: Key| match (ClaimKey::of(over), ClaimKey::of(holder)) {
@@ -96,7 +96,8 @@ pub struct Owner {
     way: Way,
     /// This node's own claim was preempted.
     preempted: bool,
-    /// Helpers whose response to the request to succeed `claim` was lost, with their remaining retries.
+    /// Helpers that were asked to take over `claim` and whose response was lost, with their remaining
+    /// retries.
     unheard: BTreeMap<NodeId, u32>,
     queue: Queue,
     action: Option<Action>,
@@ -144,8 +145,8 @@ impl Owner {
         self.queue.poll_answer()
     }
 
-    /// Reports that the caller dropped a request that failed with `error`. If that was a cache loss, the next
-    /// flush reports it again.
+    /// Reports that `error` was never delivered, because the caller had dropped the request. If the error
+    /// reports a lost write cache, the next flush fails with it instead.
     pub const fn unheard(&mut self, error: &IoError) {
         self.queue.unheard(error);
     }

@@ -135,7 +135,8 @@ fn refused_redirect_keeps_claim_unless_preempted() {
 fn lost_helper_response_is_retried() {
     let taken = || Refusal::Taken("held by node 2".into());
     let ask = |number| Some(Action::Ask { helper: node(number), over: key(1, 5) });
-    // The takeover is discovered through the target, through another helper, or on return.
+    // The owner learns that another node holds the LUN in three ways: from the target, from another helper,
+    // or when it tries to reclaim the LUN.
     for found in [
         |owner: &mut Owner, _: Refusal| owner.preempted("taken"),
         |owner: &mut Owner, taken: Refusal| {
@@ -207,7 +208,7 @@ fn nonconsecutive_claim_loses_lun() {
         owner.asked(Ok(Continued { key: next, quiet: LONG }), at(1));
         assert_eq!(owner.way() == Way::Through(node(2)), follows, "{next}");
     }
-    // A parked key of the same claim is not a takeover.
+    // The holder has only parked its claim (same node and epoch), so no other node has taken the LUN.
     let parked = ClaimKey { kind: KeyKind::Parked, ..ClaimKey::of(key(2, 6)).unwrap() }.key();
     assert_eq!(Refusal::of(key(2, 6), Some(parked), String::new()), Refusal::Unreachable(String::new()));
 }

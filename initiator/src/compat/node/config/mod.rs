@@ -1,4 +1,4 @@
-//! The released loaders of the node's configuration.
+//! The loaders of the node's configuration that earlier releases exported, kept for API compatibility.
 //!
 //! These loaders accept the keys of release 0.1.1 and reject later ones. Keys for which [`ClusterSpec`] has
 //! no field, such as `params` and `user`, are checked but not returned.
@@ -78,7 +78,7 @@ fn find_later_keys(path: &str, table: &DeTable<'_>, problems: &mut Vec<Problem>)
     }
 }
 
-/// Validation of the released tables.
+/// Validates the configuration tables of release 0.1.0.
 pub mod resolve {
     use super::{ClusterSpec, Path, Problem, settings, tables};
 

@@ -23,7 +23,8 @@ impl Group {
             && placement.owner == Some(self.me)
             && placement.holder.is_none()
             && self.detour.lent.is_none()
-            // The last owner may still be running, even if a forwarder held its claim.
+            // The last owner may still be running the group, even if a helper node held the claim on its
+            // behalf.
             && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
             && !self.expects_better(now, situation);
         if !due {

@@ -58,7 +58,8 @@ impl Cleaned {
 pub(crate) struct CleanupRequest {
     /// Resources whose `stop` is not retried if it fails once more.
     pub(crate) abandon: BTreeSet<String>,
-    /// Without any stop record, assume that every resource that can block is active.
+    /// If there is no stop record at all, assume that every resource whose failed stop can block the group is
+    /// active.
     pub(crate) assume_started: bool,
 }
 
@@ -66,11 +67,12 @@ pub(crate) struct CleanupRequest {
 pub(super) struct Leftovers {
     /// Checksum of the ID of this boot.
     boot: u32,
-    /// Whether this daemon has raised the node's block, or has requested the clean-up that covers it.
+    /// Whether this daemon is responsible for the node's block of the group: it has set the block itself, or
+    /// has requested a clean-up for a block that an earlier daemon set.
     owns_block: bool,
     /// A clean-up is requested or running while the group is away.
     pub(super) cleaning: bool,
-    /// A `stop` has failed once, and the kill that follows is running it again.
+    /// A `stop` has failed once. The group is being killed, which runs that `stop` a second time.
     pub(super) retrying: bool,
     /// See [`Group::poll_cleanup`].
     request: Option<CleanupRequest>,
@@ -79,7 +81,7 @@ pub(super) struct Leftovers {
     pardoned: bool,
     /// The operator has lifted this node's block. The group still stays off this node.
     waived: bool,
-    /// Whether the stop has not been retried since the block was lifted.
+    /// The operator has lifted the block, and the failed stop has not been retried since.
     newly_waived: bool,
     /// The nodes that blocked the group at the last check, so that changes can be logged.
     blockers: BTreeSet<NodeId>,
@@ -133,8 +135,8 @@ impl Group {
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
         let waived = self.leftovers.waived;
-        // Selects the resources whose failing `stop` is given up. With plain commands and no `monitor`,
-        // nothing could ever show that the resource is gone, so an operator's `unblock` is enough.
+        // Selects the resources whose `stop` is not retried if it fails again. With plain commands and no
+        // `monitor`, nothing could ever show that the resource is gone, so an operator's `unblock` is enough.
         let gives_up = |name: &&String| match self.resource_named(name) {
             Some(resource) if resource.agent != Agent::Commands => false,
             Some(resource) => !can_block(resource) || (waived && resource.monitor.is_none()),
@@ -189,7 +191,8 @@ impl Group {
     pub(crate) fn publish_block(&self, wishes: &mut Wishes) -> bool {
         let leftovers = &self.leftovers;
         let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
-        // A restarted daemon knows nothing before its first clean-up has finished.
+        // Leave the entry unchanged during a clean-up: until its first one has finished, a restarted daemon
+        // does not know which resources are active.
         if leftovers.cleaning || (may_be_active && leftovers.waived) {
             return false;
         }
@@ -205,8 +208,8 @@ impl Group {
         !self.leftovers.owns_block && wishes.block_boot(&self.spec.name, self.me) == Some(self.leftovers.boot)
     }
 
-    /// Requests a clean-up if an earlier daemon raised this node's block, which must not be cleared without
-    /// one.
+    /// Requests a clean-up if an earlier daemon on this node blocked the group. Such a block may be cleared
+    /// only after a clean-up.
     fn plan_inherited_block(&mut self, wishes: &Wishes) {
         if self.leftovers.retrying || self.leftovers.has_blocking_failure() {
             self.leftovers.owns_block = true;

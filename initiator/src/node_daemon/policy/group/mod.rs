@@ -148,13 +148,14 @@ pub(crate) struct Group {
     detour: RedirectState,
     /// When the target last confirmed the claim.
     confirmed: Moment,
-    /// When this node last paused for so long that the claim may have been taken.
+    /// When the claim last became uncertain, because the daemon stalled or the group was killed unexpectedly.
+    /// No resource starts until the target has confirmed the claim again.
     doubted: Moment,
     /// The time of the last `plan`.
     planned: Moment,
     /// When the node last had quorum.
     quorate: Moment,
-    /// The claim that keeps this node from claiming.
+    /// The existing claim on a LUN that prevents this node from claiming the group.
     wants: Option<Held>,
     /// An unused claim of this node that keeps another node from claiming.
     disowns: Option<Held>,

@@ -25,10 +25,10 @@ const KEEPALIVE_MIN: Duration = TICK.saturating_mul(5);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QuorumTimes {
-    /// How long the watchdog waits for a silent daemon while such a resource runs: about as long as the other
-    /// nodes do.
+    /// How long the guard waits for a silent daemon while a `needs_quorum` resource runs. This is about as
+    /// long as the other nodes wait before they drop this node.
     keepalive: Duration,
-    /// How long a node must have been absent before such a resource starts elsewhere.
+    /// How long a node must have been absent before a `needs_quorum` resource starts elsewhere.
     delay: Duration,
 }
 
@@ -44,15 +44,16 @@ impl QuorumTimes {
 }
 
 impl Group {
-    /// The limit that these resources put on the watchdog's lease.
+    /// The latest time at which the guard's lease may expire. It is limited only while a `needs_quorum`
+    /// resource is active.
     pub(super) fn quorum_lease(&self) -> Moment {
         let runs =
             self.resources.gated.iter().any(|place| self.resources.state(*place) != ResourceState::Stopped);
         if runs { self.planned + self.quorum_times.keepalive } else { Moment::MAX }
     }
 
-    /// As [`Group::advance`], and starts or stops these resources. They start only here, where the situation
-    /// is current.
+    /// As [`Group::advance`], but also starts or stops the `needs_quorum` resources. Only this function
+    /// starts them, because it has up-to-date membership in `situation`.
     pub(super) fn advance_with_quorum(&mut self, now: Moment, situation: &Situation) {
         if !situation.quorate && now.saturating_sub(self.quorate) >= GRACE {
             for place in self.resources.gated.clone() {
@@ -70,7 +71,7 @@ impl Group {
         self.resources.gate = Gate::Keep;
     }
 
-    /// Whether no other node runs these resources or could start them.
+    /// Whether no other node runs the `needs_quorum` resources or could start them.
     fn is_alone(&self, now: Moment, situation: &Situation) -> bool {
         let is_stopped = |share: &Share, place: &usize| {
             share.resources.get(*place).is_none_or(|state| *state == ResourceState::Stopped)

@@ -226,7 +226,8 @@ impl HostFile {
         self.cache.changed_elsewhere.load(Ordering::Relaxed)
     }
 
-    /// Accepts the file's present content, after the claims on any earlier content have been ended.
+    /// Clears the mark that another process has changed the file. Call this only after ending the claims that
+    /// were made on the earlier content.
     pub(crate) fn acknowledge_changes(&self) {
         let _writing = lock(&self.cache.writing);
         self.cache.changed_elsewhere.store(false, Ordering::Relaxed);
@@ -265,8 +266,8 @@ impl HostFile {
         }
     }
 
-    /// Records that all writes are durable. The record expires before this returns, so that it covers no later
-    /// change.
+    /// Records that all writes are durable. Waits for the record to expire before returning, so that any
+    /// later change of the file invalidates it.
     pub(crate) fn close_cache_record(&self) {
         let _writing = lock(&self.cache.writing);
         if self.cache.renewed.load(Ordering::Acquire) == 0 {
@@ -307,7 +308,8 @@ impl HostFile {
         self.replace_cache_id(new_id());
     }
 
-    /// Takes over the identifier of `old`, whose flushed content this file continues.
+    /// Moves the cache identifier from `old` to this file, which replaces `old` and starts with its flushed
+    /// content.
     pub(crate) fn inherit_cache_id(&self, old: &Self) {
         if let Some(id) = old.cache_id() {
             old.revoke_cache_id();

@@ -78,7 +78,8 @@ fn enable(file: &File, cached: OFlags, block: usize) -> io::Result<usize> {
     let unsupported = |reason: String| io::Error::new(io::ErrorKind::Unsupported, reason);
     let no_direct_io = || unsupported("its file system does not support direct I/O".into());
     fcntl_setfl(file, cached | OFlags::DIRECT).map_err(|_| no_direct_io())?;
-    // From Linux 6.14, XFS reports its block size for a file that has shared blocks, but accepts sectors.
+    // From Linux 6.14, XFS reports its block size as the alignment of a file with shared blocks, but still
+    // accepts sector-aligned I/O. So probe if the reported alignment is too large.
     let reported = reported_alignment(file);
     let usable = reported.filter(|alignment| *alignment <= block).or_else(|| probed_alignment(file));
     let alignment = usable.or(reported).ok_or_else(no_direct_io)?;
