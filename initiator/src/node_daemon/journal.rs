@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn output_does_not_displace_events() {
+    fn flood_of_program_output_does_not_evict_other_events() {
         let folder = tempfile::tempdir().unwrap();
         let journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
         journal.record(EventKind::Online, Some("db"), None, "");

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_path_is_left_alone() {
+    fn symlink_as_socket_directory_is_rejected_and_not_emptied() {
         let folder = tempfile::tempdir().unwrap();
         let (state, elsewhere) = (folder.path().join("state"), folder.path().join("elsewhere"));
         [&state, &elsewhere].into_iter().for_each(|path| fs::create_dir(path).unwrap());

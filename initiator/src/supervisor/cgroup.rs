@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truncated_prefix_is_rejected() {
+    fn truncated_cgroup_name_prefix_is_rejected() {
         let prefix = "/sys/fs/cgroup/system.slice/lunkeep-node.service/lunkeep-0123abcd-";
         assert!(is_prefix(prefix));
         for len in 0..prefix.len() {

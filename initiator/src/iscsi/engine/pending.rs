@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn yield_lets_woken_caller_resubmit() {
+    async fn yield_to_ready_runs_a_woken_task_before_returning() {
         let (reply, answer) = oneshot::channel();
         let (asks, mut asked) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn late_request_sees_closed_channel() {
+    async fn request_sent_during_task_exit_fails_instead_of_hanging() {
         for lets_go in [true, false] {
             let (asks, mut asked) = mpsc::channel(1);
             let place = asks.reserve().await.unwrap();

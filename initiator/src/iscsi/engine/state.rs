@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_ports_depend_on_purpose_not_order() {
+    fn claims_get_the_same_isids_in_any_opening_order() {
         let directory = tempfile::tempdir().unwrap();
         let state = fixed(directory.path());
         let take = |purposes: [&[u8]; 3]| {
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_end_at_the_limit() {
+    fn taking_a_slot_beyond_the_limit_fails() {
         let folder = tempfile::tempdir().unwrap();
         let state = StateFolder::open(folder.path()).unwrap();
         let held: Vec<_> = (0..SLOTS_MAX).map(|_| state.take_slot(None).unwrap()).collect();

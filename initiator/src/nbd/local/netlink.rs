@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn family_lookup_by_name() {
+    fn family_lookup_finds_known_name_and_fails_for_unknown() {
         assert_eq!(Family::find("nlctrl").unwrap().0, CONTROLLER.0);
         assert_eq!(Family::find("lunkeep").err().map(|error| error.kind()), Some(io::ErrorKind::NotFound));
     }

@@ -204,7 +204,7 @@ fn command_from_later_view_overrides_isolated_node() {
 }
 
 #[test]
-fn unconfigured_entries_are_pruned() {
+fn commands_for_unconfigured_groups_and_nodes_are_pruned() {
     let (mut wishes, mut kept) = (Wishes::default(), Wishes::default());
     for (group, number) in [("g", 3), ("removed", 9)] {
         wishes.set_place(group, Place::Nowhere, node(1));
@@ -219,7 +219,7 @@ fn unconfigured_entries_are_pruned() {
 }
 
 #[test]
-fn ban_duration_doubles() {
+fn each_ban_of_a_failing_group_lasts_twice_as_long() {
     let cluster = cluster("restarts = 2\nretry_after = \"10s\"");
     let group = &cluster.groups[0];
     let mut failures = Failures::default();
@@ -246,7 +246,7 @@ fn ban_duration_doubles() {
 }
 
 #[test]
-fn largest_report_fits() {
+fn largest_report_fits_the_peer_state_size_limit() {
     let held = Some(Held { key: u64::MAX, disk: u32::MAX });
     let share = Share {
         phase: Phase::Starting,
@@ -406,7 +406,7 @@ fn restart_waits_for_a_hung_guard() {
 }
 
 #[test]
-fn only_absent_or_disowned_claims_are_preempted() {
+fn claim_is_preempted_only_if_its_node_left_or_gave_it_up() {
     let cluster = cluster("");
     let now = Duration::from_secs(5);
     let key = |number, cluster| {
@@ -448,7 +448,7 @@ fn only_absent_or_disowned_claims_are_preempted() {
 }
 
 #[test]
-fn lost_reservations_advice_names_the_tag() {
+fn lost_reservations_error_gives_cluster_tag_and_lun_url() {
     let (cluster, now) = (cluster(""), Duration::from_secs(5));
     let mut group = planned(&cluster, now);
     group.refused(now, &Refusal::Forgotten);
@@ -458,7 +458,7 @@ fn lost_reservations_advice_names_the_tag() {
 }
 
 #[test]
-fn only_claims_on_unused_disks_are_disowned() {
+fn node_gives_up_a_requested_claim_only_if_its_disk_is_unused() {
     let (cluster, now) = (cluster(""), Duration::from_secs(100));
     let kind = crate::cluster::keys::KeyKind::Exclusive;
     let key = crate::cluster::keys::ClaimKey { cluster: cluster.tag, node: node(2), kind, epoch: 1 }.key().0;
@@ -474,7 +474,7 @@ fn only_claims_on_unused_disks_are_disowned() {
 }
 
 #[test]
-fn status_shows_the_later_claim() {
+fn status_shows_the_higher_epoch_if_two_nodes_report_a_group() {
     let cluster = cluster("");
     let mut situation = situation("oo.");
     for (number, epoch) in [(1, 3), (2, 4)] {

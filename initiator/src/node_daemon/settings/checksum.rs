@@ -251,7 +251,7 @@ mod tests {
 
     /// The values are from the heartbeats of release 0.1.1.
     #[test]
-    fn checksums_match_the_release() {
+    fn checksums_equal_those_of_release_0_1_1() {
         assert_eq!(checksum(KEYS_0_1_0), 3_910_054_708);
         assert_eq!(checksum(KEYS_0_1_1), 3_185_620_788);
     }

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn only_hard_linked_backup_is_reclaimed() {
+    fn old_backup_is_removed_only_if_hard_linked_to_the_image() {
         let folder = tempfile::tempdir().unwrap();
         let [path, first, second] =
             ["a.raw", "a.raw.lunkeep-old", "a.raw.lunkeep-old-2"].map(|name| folder.path().join(name));

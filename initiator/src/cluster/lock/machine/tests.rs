@@ -410,7 +410,7 @@ fn full_or_foreign_block_fails_request() {
 }
 
 #[test]
-fn command_counts_per_operation() {
+fn lock_operations_send_the_expected_number_of_commands() {
     let mut cluster = Cluster::new(2, false);
     let mut id = RequestId(0);
     assert_eq!(

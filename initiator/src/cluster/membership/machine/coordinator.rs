@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_or_unreachable_coordinators_are_not_won() {
+    fn foreign_or_unreachable_coordinators_give_no_tie_break_vote() {
         let foreign = Record { cluster: NonZeroU16::MAX, epoch: 1, nodes: nodes(&[1]) }.encode(512);
         let mut blocks = vec![vec![7; 512], Vec::new(), foreign.clone()];
         assert_eq!(run(&mut blocks, proposal(5, &[1], false)).0.won, 0);

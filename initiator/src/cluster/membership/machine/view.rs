@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn view_proves_departure_of_non_members() {
+    fn non_members_and_old_incarnations_count_as_departed() {
         let members = [(node(1), Incarnation(5)), (node(2), Incarnation(7))].into();
         let view = View { epoch: 9, members, grounds: Grounds::Majority };
         let evidence = Some(Evidence::View { epoch: 9 });

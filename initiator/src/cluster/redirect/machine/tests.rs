@@ -85,7 +85,7 @@ fn undelivered_flush_error_is_repeated() {
 }
 
 #[test]
-fn new_route_retries_in_order() {
+fn unfinished_writes_are_resent_in_order_after_redirection() {
     let mut owner = Owner::new(node(1), key(1, 1));
     let [first, second, other] = [0, 0, 8].map(|offset| owner.submit(write(offset), at(1)));
     let before = sent(&mut owner);
@@ -132,7 +132,7 @@ fn refused_redirect_keeps_claim_unless_preempted() {
 }
 
 #[test]
-fn lost_helper_response_is_retried() {
+fn helper_is_asked_again_after_its_response_was_lost() {
     let taken = || Refusal::Taken("held by node 2".into());
     let ask = |number| Some(Action::Ask { helper: node(number), over: key(1, 5) });
     // The owner learns that another node holds the LUN in three ways: from the target, from another helper,
@@ -201,7 +201,7 @@ fn lost_helper_response_is_retried() {
 }
 
 #[test]
-fn nonconsecutive_claim_loses_lun() {
+fn redirect_fails_unless_helper_claims_with_the_next_epoch() {
     for (next, follows) in [(key(2, 6), true), (key(2, 7), false), (key(2, 5), false), (key(3, 6), false)] {
         let mut owner = Owner::new(node(1), key(1, 5));
         owner.redirect(node(2));

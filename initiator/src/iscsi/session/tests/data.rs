@@ -68,7 +68,7 @@ fn response_after_data_carries_residual() {
 }
 
 #[test]
-fn status_waits_for_damaged_data() {
+fn read_completes_only_after_damaged_data_in_is_resent() {
     let mut peer = Peer::with(SessionParameters { error_recovery_level: 1, ..parameters() });
     let ticket = peer.submit(Transfer::In(1500));
     let (itt, data) = (peer.command().header.itt, pattern(1500));
@@ -191,7 +191,7 @@ fn negotiation_limits_unsolicited_data() {
 }
 
 #[test]
-fn early_r2t_follows_unsolicited_data() {
+fn early_r2t_is_served_after_the_unsolicited_data() {
     let mut peer = Peer::with(SessionParameters { immediate_data: false, ..parameters() });
     peer.submit(Transfer::Out(pattern(2048)));
     let itt = peer.command().header.itt;

@@ -207,7 +207,7 @@ fn message(event: AsyncEvent) -> AsyncMessage {
 }
 
 #[test]
-fn requested_logout_is_followed() {
+fn session_logs_out_when_the_target_requests_it() {
     let mut peer = Peer::new();
     peer.send(message(AsyncEvent::LogoutRequested), Bytes::new()).unwrap();
     assert!(peer.session.is_ending());
@@ -232,7 +232,7 @@ fn requested_negotiation_sends_empty_text() {
 }
 
 #[test]
-fn other_async_events_are_only_reported() {
+fn scsi_and_vendor_async_events_are_reported_without_a_reply() {
     let mut peer = Peer::new();
     for event in [AsyncEvent::ScsiEvent, AsyncEvent::Vendor(255)] {
         peer.send(message(event), &b"sense"[..]).unwrap();
@@ -267,7 +267,7 @@ fn requests_acknowledge_stat_sn() {
 }
 
 #[test]
-fn login_response_ends_session() {
+fn login_response_in_full_feature_phase_ends_session() {
     let header = LoginResponse {
         transit: false,
         continues: false,
@@ -380,7 +380,7 @@ fn unanswered_ping_drops_only_its_connection() {
 }
 
 #[test]
-fn requests_resent_on_next_connection() {
+fn request_on_a_lost_connection_is_resent_on_the_next_one() {
     let mut peer = with_two_connections(2);
     peer.submit(Transfer::In(512));
     peer.command();

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn clearing_a_failure_does_not_clear_the_next() {
+    fn clearing_a_failed_stop_does_not_apply_to_a_later_failure() {
         let (mut group, now) = (group(), Moment::ZERO);
         let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
         group.cleaned(now, &failure);

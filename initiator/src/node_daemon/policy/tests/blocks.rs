@@ -57,7 +57,7 @@ fn with_report(group: &Group, wishes: Wishes) -> Situation {
 }
 
 #[test]
-fn block_begins_with_the_first_failure() {
+fn first_failed_stop_blocks_group_until_a_retry_succeeds() {
     let (mut group, mut wishes) = stopping(RESOURCE);
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
     finish_cleanup(&mut group, &[]);
@@ -65,7 +65,7 @@ fn block_begins_with_the_first_failure() {
 }
 
 #[test]
-fn block_outlasts_its_node_unless_the_resource_opts_out() {
+fn failed_stop_blocks_group_after_node_leaves_unless_set_to_move() {
     let moving = RESOURCE.replace(" }", r#", on_stop_failure = "move" }"#);
     for (resource, claims) in [(RESOURCE, false), (&moving, true)] {
         let (group, wishes) = failed(resource);
@@ -105,7 +105,7 @@ fn restarted_daemon_keeps_the_block_until_it_has_cleaned_up() {
 }
 
 #[test]
-fn inherited_block_needs_stop_or_reboot() {
+fn group_blocked_by_earlier_daemon_unblocks_on_stop_or_reboot() {
     let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
     raised.raise_block("g", node(1), crc32c::crc32c(b"first"));
     for (boot, expected) in [("first", Block::Active), ("second", Block::Cleared)] {

@@ -130,7 +130,7 @@ fn clone_is_refused_and_the_original_keeps_its_view() {
 
 /// A clone of release 0.1.1 does not probe, so it displaces the original.
 #[test]
-fn displaced_node_does_not_rejoin() {
+fn node_displaced_by_its_clone_does_not_rejoin() {
     let mut cluster = Cluster::running(3);
     cluster.boot(1, cluster.hosts[2].durable, "clone");
     cluster.hosts[3].machine.checks.values_mut().for_each(|check| *check = Check::Passed);
