@@ -64,7 +64,7 @@ struct State {
     promised: u64,
 }
 
-/// A waiter's [`Pool::threshold`], its ticket, its account and class, and its bytes.
+/// The sort key of a waiter: its [`Pool::threshold`], ticket, account, class and requested bytes.
 type Rank = (u64, Reverse<u64>, u64, Class, u64);
 
 /// Bytes by LUN or storage. Entries without bytes are not kept.
@@ -329,8 +329,8 @@ impl Account {
         taken.then(|| Lease { account: self.clone(), class, bytes, ticket: None })
     }
 
-    /// Memory for requested data, which may have to be waited for with [`Lease::poll_granted`]. Leases of one
-    /// class are granted in order.
+    /// Leases memory for read data or solicited write data. If none is available yet, wait for it with
+    /// [`Lease::poll_granted`]. Leases of one class are granted in order.
     pub(crate) fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
         let state = &mut *self.budget.lock();
         let usage = state.accounts.entry(self.id).or_default();
@@ -362,12 +362,12 @@ pub(crate) struct Lease {
     account: Arc<Account>,
     class: Class,
     bytes: u64,
-    /// Its ticket in the queue; `None` once it is known to be granted.
+    /// The lease's ticket in the wait queue; `None` once the lease is known to be granted.
     ticket: Option<u64>,
 }
 
 impl Lease {
-    /// Whether it is known to be granted, without looking at the budget.
+    /// Whether the lease is already known to be granted. Does not consult the budget.
     pub(crate) const fn is_granted(&self) -> bool {
         self.ticket.is_none()
     }

@@ -1,4 +1,4 @@
-//! The two ends of a submitted request.
+//! A handle for awaiting a submitted request, and its counterpart with which the backend completes it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl<T> Request<T> {
         (Completer(sender), Self(State::Pending(receiver), None))
     }
 
-    /// Keeps a reference to `counter` while it lives.
+    /// Makes the request hold a clone of `counter`, whose reference count thus tracks the live requests.
     pub(super) fn counted_in(mut self, counter: &Arc<()>) -> Self {
         self.1 = Some(counter.clone());
         self

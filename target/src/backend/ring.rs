@@ -36,7 +36,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// Pause after the kernel refused a submission, usually for lack of memory.
 const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The thread makes no deep calls.
+/// A small stack is enough, because the ring's thread has no deep call chains.
 const STACK_SIZE: usize = 256 << 10;
 
 /// Why this host offers no io_uring; `None` if it does.
@@ -48,10 +48,10 @@ pub(super) fn unavailable() -> Option<&'static io::Error> {
 /// The rings by device number.
 static RINGS: LazyLock<RwLock<FxHashMap<u64, Arc<Ring>>>> = LazyLock::new(RwLock::default);
 
-/// The last start of a ring failed.
+/// Whether the most recent attempt to start a ring failed.
 static FAILED: AtomicBool = AtomicBool::new(false);
 
-/// A read or write, as a ring sees it.
+/// A read or write that can be run on an io_uring.
 pub(super) trait RingJob: Send {
     fn len(&self) -> usize;
 

@@ -9,7 +9,7 @@ use rustc_hash::FxHashMap;
 
 use crate::limits::{GROUP_THREADS_MAX, GROUP_THREADS_SHARED, SHARED_THREADS, UNIT_THREADS};
 
-/// The most threads that a job must leave free.
+/// Number of threads that the least urgent jobs must leave free for more urgent jobs.
 pub(super) const SPARE_MAX: usize = 4;
 
 /// What a job works on.
@@ -146,7 +146,7 @@ mod tests {
         Group { class: Class::Data, storage }
     }
 
-    /// Queues `jobs` for each of `queues`, and returns how many start. None of them ends.
+    /// Simulates hung storage: adds `jobs` jobs that never end to each of `queues`. Returns how many start.
     fn hang(
         scheduler: &mut Scheduler<()>,
         threads: usize,

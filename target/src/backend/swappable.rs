@@ -45,7 +45,7 @@ pub struct SwappableDisk {
     has_extents: AtomicBool,
     /// Whether the current or last disk is an NBD export.
     is_nbd: AtomicBool,
-    /// Each request that was submitted to it directly holds a reference.
+    /// Counts the requests submitted directly to the NBD export: each holds a clone of this `Arc`.
     submitted: Arc<()>,
     /// The identifier of the current or last disk's storage; zero if it is unknown.
     storage: AtomicU64,
@@ -154,7 +154,8 @@ impl SwappableDisk {
         self.try_enter()?.disk.as_deref().and_then(NbdBackend::of).map(work)
     }
 
-    /// Submits a request to an NBD export without a thread in between. An exchange waits for it.
+    /// Submits a request directly to an NBD export, bypassing the thread pool. An exchange of the disk waits
+    /// for the request.
     pub(super) fn submit<T>(&self, submit: impl FnOnce(&NbdBackend) -> Request<T>) -> Option<Request<T>> {
         self.with_nbd(|backend| submit(backend).counted_in(&self.submitted))
     }
@@ -303,7 +304,7 @@ impl Disk for SwappableDisk {
     /// The geometry of the current or last disk. It changes only in an exchange.
     fn geometry(&self) -> Geometry {
         let state = self.lock();
-        // A backend changes its size without a swap.
+        // A disk that wraps a backend can be resized without a swap, so ask the backend for its geometry.
         let backend = state.disk.as_deref().and_then(super::blocking::backend_of);
         let geometry = backend.map_or(state.geometry, |it| it.geometry());
         let physical = self.physical_block.unwrap_or(geometry.physical_block);

@@ -53,8 +53,8 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
     ("rados_mon_op_timeout", "5"),
     // Ends the connection attempt that `connect` has abandoned. librados makes up to ten attempts.
     ("client_mount_timeout", "5"),
-    // The server bounds its requests. This throttle would hold shared state behind data that waits for one
-    // slow OSD.
+    // Disable librados's throttle, since the server limits its own requests. The throttle would make accesses
+    // to the gateways' shared state queue behind data requests that wait for one slow OSD.
     ("objecter_inflight_ops", "0"),
     ("objecter_inflight_op_bytes", "0"),
 ];
@@ -317,8 +317,8 @@ impl Client {
         Image::new(image, self.full_name(name), block_len, read_only)
     }
 
-    /// Opens the image that this client was connected for by its identifier, whatever its name is now. Takes
-    /// no lock. Even a read-only image is watched, so it follows changes and `rbd rm` refuses it.
+    /// Opens this client's image by `id`, which works even after a rename. Takes no lock. Even a read-only
+    /// image gets a watch, so that it sees header changes and `rbd rm` refuses to remove it.
     pub(crate) fn attach_image(&self, id: &str, block_len: u32, read_only: bool) -> Result<Image> {
         let name = &self.facts.place;
         let opened = ffi::OpenImage::new(self.io.clone(), Open::Id(id));

@@ -1,5 +1,5 @@
-//! Refuses a new RADOS client while file descriptors are short. librados aborts the process if it cannot get
-//! one as it starts.
+//! Refuses to start a RADOS client when few file descriptors are left, because librados aborts the process if
+//! it runs out of them during startup.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,7 +25,7 @@ impl Reservation {
             return Err(CephError::new(format!(
                 "too few file descriptors are left for a Ceph client; raise the limit of open files from {limit} to \
                  at least {} (LimitNOFILE, ulimit -n)",
-                // Advise twice as many, because opening a LUN starts further clients.
+                // Suggest twice the limit needed now, because opening a LUN starts further clients.
                 2 * needed
             )));
         }

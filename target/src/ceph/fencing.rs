@@ -4,7 +4,7 @@ use super::error::{CephError, Errno};
 use super::ffi::{Change, IoCtx};
 use super::{Client, Image, Result};
 
-/// Placement groups that are visited at once.
+/// Number of placement groups that are contacted concurrently.
 const VISITORS: usize = 8;
 
 /// The pool that holds the data of an image.
@@ -30,7 +30,8 @@ impl Client {
 
     fn visit_placement_groups(&self, pool: &IoCtx) -> Result<()> {
         let failed = |errno: Errno| errno.during("send the OSD map to the placement groups");
-        // The listing order reverses the bits of the hash, so each group has one or two of these equal parts.
+        // Split the object listing into equal parts and contact each part. The listing is ordered by
+        // bit-reversed hash, so each placement group covers one or two whole parts.
         let parts = self.placement_groups(pool).map_err(failed)?.next_power_of_two();
         let visit = |first| {
             (first..parts).step_by(VISITORS).try_for_each(|part| pool.visit(part * ((1 << 31) / parts)))

@@ -35,8 +35,8 @@ pub(crate) struct Image {
     /// The bytes of one set of objects that data is striped over.
     period: u64,
     uncached_stripe_unit: Option<NonZeroU64>,
-    /// The header update count when the options were last read, and when they were last found to direct all
-    /// reads to the primary OSDs.
+    /// Two values of the header update counter: from the last time that the options were read, and from the
+    /// last time that they directed all reads to the primary OSDs.
     options_read_at: AtomicU64,
     primary_reads_at: AtomicU64,
     /// For the calls that librbd has no asynchronous form of.
@@ -103,8 +103,8 @@ impl Image {
         self.id.clone()
     }
 
-    /// The length of the aligned ranges that lie in one object each. `None` if data can come from elsewhere
-    /// than the primary OSD of that object: from a parent, a replica or a cache.
+    /// The stripe unit: an aligned range of this length lies within one object. `None` if data can come from
+    /// a parent, a replica or a cache instead of that object's primary OSD.
     ///
     /// librbd applies a new replica policy while the image is open, so this is also `None` from any update of
     /// the header until [`Image::recheck_options`].
@@ -260,7 +260,8 @@ impl Image {
         Ok(found.into_iter().map(|(id, name, size)| Snapshot { id, name, size }).collect())
     }
 
-    /// Submits a request that changes the image. librbd does not know that an attached image is read-only.
+    /// Submits a request that changes the image. Read-only mode is enforced here, because `attach_image`
+    /// always opens the image writable in librbd.
     fn change(
         &self,
         submit: impl FnOnce(Box<dyn FnOnce(std::result::Result<usize, Errno>) + Send>),
@@ -365,7 +366,7 @@ impl Backend for Image {
     }
 
     fn flush(&self) -> Request<()> {
-        // librbd would take the exclusive lock.
+        // Do not flush a read-only image: librbd would take the exclusive lock to do so.
         if self.geometry.read_only {
             return Request::ready(Ok(()));
         }

@@ -16,7 +16,7 @@ use crate::backend::pool::Pool;
 use crate::backend::{Backend as _, BackendError, Request};
 use crate::image::DiskError;
 
-/// The probes of one open image. One is in flight at a time, and serves all requests that began before it.
+/// Sends the probes for one open image, one at a time. A probe confirms all requests that began before it.
 pub(crate) struct Probe {
     client: Client,
     image: Arc<Image>,

@@ -1,4 +1,4 @@
-//! `group`: the configuration of a group of gateways, while none of them can change it.
+//! `group`: repairs the shared configuration of a gateway group when no running gateway can change it.
 
 use std::path::PathBuf;
 

@@ -44,7 +44,7 @@ pub enum Command {
     Ctl(ctl::CtlArgs),
 }
 
-/// The whole command line: [`Cli`], and the flags that its public types have no fields for.
+/// The full clap definition: [`Cli`], plus the flags and subcommands that its public types do not cover.
 fn command() -> clap::Command {
     Cli::command()
         .mut_subcommand("serve", serve::IoArgs::add_to)

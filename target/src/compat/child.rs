@@ -1,4 +1,4 @@
-//! The released functions for differencing disks, whose errors are strings.
+//! Backward-compatible functions for differencing disks, which return errors as strings.
 #![expect(clippy::missing_errors_doc, missing_docs, reason = "hidden, and documented in `volume::child`")]
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The released functions that open images. They know only the formats of [`Format`].
+//! Backward-compatible functions that open images. They support only the formats in [`Format`].
 #![expect(clippy::missing_errors_doc, missing_docs, reason = "hidden, and documented in `volume::images`")]
 
 use std::path::Path;

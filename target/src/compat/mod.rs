@@ -1,4 +1,4 @@
-//! The paths of releases 0.1.0 and 0.1.1, which the crate root exports as `daemon`.
+//! The public module paths of releases 0.1.0 and 0.1.1, which the crate root exports as `daemon`.
 //!
 //! Unchanged items are re-exported. A type that had to grow has a frozen copy here, with a conversion. No other
 //! module may use this one.
@@ -46,7 +46,7 @@ pub mod facts {
             interfaces: &[IpAddr],
             doors: Doors<'_>,
         ) -> Self {
-            // The LUNs of `prepared` have only released formats.
+            // The LUNs of `prepared` use only formats that the backward-compatible API can represent.
             let format = |format: DiskFormat| format.known().unwrap_or(Format::Raw);
             Self::of(&prepared.current(), discovery, portals, interfaces, doors, format)
         }

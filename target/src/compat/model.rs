@@ -1,4 +1,4 @@
-//! The released requests and responses of the control API.
+//! Backward-compatible request and response types of the control API.
 
 use std::path::PathBuf;
 

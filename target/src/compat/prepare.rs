@@ -1,5 +1,5 @@
-//! Targets and LUNs with open disks, as they were released. A LUN and its conversion share the disk, the unit and
-//! the state directory.
+//! Backward-compatible types for targets and LUNs with open disks. A converted LUN shares the disk, the
+//! logical unit and the state directory with the original.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -136,7 +136,7 @@ impl Prepared {
 }
 
 impl PreparedLun {
-    /// `lun` has passed [`builtin`].
+    /// Converts to the backward-compatible type. `lun` must have passed the [`builtin`] check.
     fn frozen(lun: &current::PreparedLun) -> Self {
         let Properties { serial, removable, .. } = lun.properties();
         let current::LunImage { spec, format, file } = lun.image().clone();

@@ -1,4 +1,4 @@
-//! The released settings types, frozen, and their conversions.
+//! Backward-compatible settings types, and their conversions to and from the current types.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

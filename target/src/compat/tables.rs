@@ -1,4 +1,4 @@
-//! The released tables of the configuration file, frozen, and their conversion.
+//! Backward-compatible types for the tables of the configuration file, and their conversion.
 
 use serde::Deserialize;
 

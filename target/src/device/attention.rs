@@ -154,8 +154,8 @@ impl UnitAttentions {
         *reported
     }
 
-    /// Number of conditions reported to the nexus. A command that arrived at a lower count predates the
-    /// latest report.
+    /// Number of conditions reported to the nexus. If this number has grown since a command arrived, the
+    /// command predates the latest report.
     pub(super) fn reports(&self, slot: Slot) -> u64 {
         self.slots.get(slot.0).map_or(0, |pending| pending.reports)
     }

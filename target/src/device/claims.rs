@@ -1,5 +1,5 @@
 //! Support for whole-disk claims: the metadata area, the VPD page that announces it, and the checks that
-//! reject nodes of release 0.1.0 and claims whose content was replaced.
+//! reject cluster nodes running release 0.1.0, and claims made before the disk's content was replaced.
 //!
 //! READ(16) and COMPARE AND WRITE inside the area become ordinary [`MediaOp`]s with offsets from
 //! [`Layout::METADATA_OFFSET`], so reservations and fences treat them like data commands.
@@ -43,8 +43,8 @@ impl Claims {
         self.support(medium).is_some_and(|support| support.metadata_area)
     }
 
-    /// Rejects the commands with which release 0.1.0 starts a claim. It would write its record into the last
-    /// MiB, which holds user data.
+    /// Rejects the commands with which an initiator of release 0.1.0 starts a claim. That release would write
+    /// its claim record into the last MiB, which holds user data on a whole-disk LUN.
     pub(super) fn check(&self, out: &PrOut) -> Result<(), Sense> {
         let cluster = self.record.and_then(|record| ClaimKey::of(record.key)).map(|key| key.cluster);
         let is_old = |key| {
@@ -159,7 +159,7 @@ impl LogicalUnit {
             && record.registrations.values().any(|own| last_mib_key(own.key).is_some())
     }
 
-    /// The node of release 0.1.0 that was rejected since the last call.
+    /// Takes the last initiator port that was rejected for running release 0.1.0, so that it can be logged.
     pub(crate) const fn take_rejected_node(&mut self) -> Option<InitiatorPort> {
         self.claims.rejected.take()
     }

@@ -28,7 +28,7 @@ pub(super) struct PortGroups {
     logins: BTreeSet<IscsiName>,
 }
 
-/// Bounds `logins` while the coordinator is stuck.
+/// Maximum size of `logins`, which keeps growing if the gateway's coordinator stops polling it.
 const LOGINS_MAX: usize = 1024;
 
 impl PortGroups {

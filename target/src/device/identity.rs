@@ -52,7 +52,8 @@ impl fmt::Display for NaaDesignator {
     }
 }
 
-/// 1 to `MAX` printable ASCII characters. Fields are padded with spaces, so it has none at an end.
+/// 1 to `MAX` printable ASCII characters. Leading and trailing spaces are not allowed, because SCSI fields
+/// are padded with spaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ascii<const MAX: usize>(String);
 

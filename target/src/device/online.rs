@@ -117,7 +117,7 @@ impl LogicalUnit {
         Interrupted { refused, finishing }
     }
 
-    /// The completion for a command to a LUN that does not exist or was removed.
+    /// The response to a command for a LUN that does not exist or was removed.
     #[must_use]
     pub fn not_here() -> Completion {
         Completion::check_condition(Sense::illegal_request(Asc::LOGICAL_UNIT_NOT_SUPPORTED))

@@ -1,5 +1,5 @@
-//! Write protection for one nexus. It can change nothing that other initiators depend on: neither the medium, nor
-//! the reservations, nor the shared parameters.
+//! Write protection for one nexus. A write-protected nexus cannot change anything that other initiators
+//! depend on: the medium, the reservations or the shared parameters.
 
 use lunkeep_common::scsi::opcode_table::{MediumAccess, Operation, OperationInfo};
 use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey};

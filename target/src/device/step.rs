@@ -33,7 +33,7 @@ pub struct Command<'a> {
     /// Bytes that the initiator is ready to send.
     pub expected_out: u32,
     /// Whether the initiator could have seen the last reported unit attention when it sent this command. If
-    /// not, the command may be meant for a LUN that has since been replaced.
+    /// not, the command may be meant for a disk that has since been replaced under this LUN number.
     pub knows_unit: bool,
     /// The host's clock in milliseconds since the Unix epoch. Used only if
     /// [`needs_clock`](super::needs_clock) is true.

@@ -96,7 +96,8 @@ struct Predecessors {
     any: bool,
     /// A preceding ORDERED task blocks all nexuses.
     ordered: bool,
-    /// Nexuses with a preceding task that blocks only that nexus, and the subset in which it is ORDERED.
+    /// Nexuses with a preceding task that blocks only its own nexus. `stalled_ordered` is the subset for
+    /// which that task is ORDERED.
     stalled: HashSet<NexusId>,
     stalled_ordered: HashSet<NexusId>,
 }

@@ -71,21 +71,22 @@ impl Continuation {
 /// What a task waits for.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Nothing: the next step is being computed. No `LogicalUnit` method returns with a task in this phase.
+    /// Not waiting: the next step is being computed. No `LogicalUnit` method returns with a task in this
+    /// phase.
     Stepping,
-    /// Data from the initiator.
+    /// Waits for data from the initiator.
     DataOut(PendingDataOut),
-    /// Earlier reservation commands.
+    /// Waits for earlier reservation commands.
     Queued,
-    /// The I/O of the nexuses that its reservation change excludes.
+    /// Waits for the I/O of the nexuses that its reservation change excludes.
     Fence,
-    /// Other tasks ([`task_order`](super::task_order)).
+    /// Waits for other tasks ([`task_order`](super::task_order)).
     Dormant(DormantCommand),
-    /// An abort: the command was dropped by fault injection.
+    /// Dropped by fault injection; waits to be aborted.
     Lost,
-    /// The start or the end of an erasure. The erasure continues if the task is aborted.
+    /// Waits for the start or the end of an erasure. The erasure continues if the task is aborted.
     Erase,
-    /// Its I/O, or the write of its reservation record.
+    /// Waits for its I/O, or for the write of its reservation record.
     Medium {
         changes_medium: bool,
         /// The bytes that may change.
@@ -363,8 +364,8 @@ impl TaskSet {
                 }
                 Phase::Medium { changes_medium, aborted: already, .. } => {
                     if std::mem::replace(already, true) {
-                        // Any of the aborts may end the task, so a later one must not add a status that the
-                        // first withheld.
+                        // The task was already aborted, and either abort may be the one that ends it. If the
+                        // first abort sends no status, this abort must not send any either.
                         entry.status = entry.status.and(task.status);
                     } else {
                         task.status = entry.status;

@@ -32,7 +32,7 @@ use super::task_set::{Aborted, Continuation, DormantCommand, GATEWAY, Phase, Tas
 mod lost_writes;
 mod orphans;
 
-/// Commands that do not wait for the writes of an earlier session, so that a scan can finish.
+/// Commands that do not wait for an earlier session's writes, so that an initiator's LUN scan can finish.
 const NEVER_DELAYED: OpcodeSet =
     OpcodeSet::of(&[Operation::Inquiry, Operation::ReportLuns, Operation::RequestSense]);
 
@@ -66,7 +66,7 @@ pub(super) struct Attached {
     pub(super) leaving: bool,
     /// The nexus may not change the LUN; see `protection`.
     pub(super) is_read_only: bool,
-    /// The abort generation at its attach or its last task set abort; see `copy`.
+    /// The unit's abort generation when this nexus attached, or last had its task set aborted; see `copy`.
     pub(super) aborts: u64,
 }
 
@@ -278,7 +278,7 @@ impl LogicalUnit {
         self.order.awaits_initiator(task, awaits);
     }
 
-    /// Removes a task that ended without a step from the task order.
+    /// Removes a task from the task order. Needed for tasks that end without returning a final `Step`.
     pub(super) fn leave_order(&mut self, task: TaskId) {
         self.order.leave(task);
     }

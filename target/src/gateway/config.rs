@@ -9,7 +9,8 @@ use super::state::Lun;
 use crate::ceph::{ClientConfig, ImageName};
 use crate::store::rules_version::RulesVersion;
 
-/// The key of the shared setting that holds the group's name. It replaces all login settings and LUN masks.
+/// The key of the shared setting that holds the group's name. Gateways of a group compare this setting
+/// instead of their login settings and LUN masks.
 const GROUP: &str = "group";
 const NAME_LEN_MAX: usize = 63;
 
@@ -105,13 +106,13 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// The portal group tag and ALUA group of a gateway. Registrations name it, so the function must never
-/// change.
+/// The portal group tag and ALUA group of a gateway. Stored registrations contain the tag, so its derivation
+/// from the name must never change.
 pub(crate) fn portal_group(gateway: &str) -> PortalGroupTag {
     PortalGroupTag(number_of(gateway))
 }
 
-/// The relative identifier of a target's port on a gateway. The function must never change.
+/// The relative identifier of a target's port on a gateway. Its derivation from the names must never change.
 pub(crate) fn relative_port(gateway: &str, target: &IscsiName) -> u16 {
     number_of(&format!("{gateway}/{target}"))
 }

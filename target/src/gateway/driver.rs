@@ -69,7 +69,8 @@ impl Host for Arc<Shared> {
         numbers::check(&object.client, &self.config, Some(&object))?;
         group::check_followed(&object.client, &self.config)?;
         let (link, state) = join(object, &self.config, &self.portals(), Some(previous), self.data_pool)?;
-        // The first check only avoids a needless join. A change may have completed since.
+        // Check again, since the group's configuration may have changed during the join. The check above only
+        // avoids a needless join.
         group::check_followed(&link.object.client, &self.config)?;
         self.report(format!("gateway {} has joined again", link.name));
         Ok((link, state))

@@ -24,7 +24,8 @@ use crate::image::{BlockStatus, DiskError, Geometry};
 
 const STATES: [AccessState; 3] = [AccessState::Active, AccessState::Standby, AccessState::Unavailable];
 
-/// The ALUA access state. Once an instance is lost, it cannot make the ports standby or active again.
+/// The ALUA access state of this gateway's ports. A `Link` that has been marked as lost cannot make the ports
+/// standby or active again.
 #[derive(Debug, Default)]
 pub(super) struct Access {
     /// An index into [`STATES`].
@@ -52,7 +53,7 @@ impl Access {
         }
     }
 
-    /// Ends an instance and fails its requests.
+    /// Marks `link` as lost, which makes the ports unavailable and fails its requests in flight.
     pub(super) fn lose(&self, link: &Link) {
         let _changing = lock(&self.changing);
         if !link.lost.is_cancelled() {
@@ -189,7 +190,8 @@ impl Gate {
                 }
             };
             completer.complete(result);
-            // The coordinator must hold the last reference to the client, whose shutdown blocks.
+            // Drop our references to the RADOS client before the token. Shutting the client down blocks, so
+            // the coordinator, not this task, must drop the last reference.
             drop((probe, link));
             drop(token);
         });

@@ -1,13 +1,14 @@
 //! The configuration that a group of gateways shares, in Ceph. Every call may block for as long as Ceph does.
 //!
 //! The configuration's text is in the object `lunkeep.group.NAME`, which is replaced by compare-and-swap.
-//! Every client of the pool can read that, so the secrets are in the monitors' key store, for which `profile
-//! rbd` gives no access. Each version that changes them has a new key, written before the object that names
-//! it.
+//! Every client of the pool can read that object, so secrets are kept in the monitors' key store, to which
+//! `profile rbd` gives no access. A version that changes the secrets stores them under a new key, before the
+//! object is updated to refer to that key.
 //!
-//! The object `lunkeep.founded.NAME` shows that a missing configuration was lost. Otherwise the next gateway to
-//! start would store its own outdated file, and admit initiators that were revoked since. It also lists the LUNs
-//! of each version until no gateway can write to them under that version.
+//! The marker object `lunkeep.founded.NAME` distinguishes a lost configuration from a new group. Without it,
+//! the next gateway to start after a loss would store its own outdated file, and admit initiators that were
+//! revoked since. The marker also lists the LUNs of each version until no gateway can write to them under
+//! that version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,11 +33,12 @@ const LUNS_PREFIX: &str = "luns.";
 /// A LUN by its target, number and image.
 pub(crate) type LunPlace = (String, u16, String);
 
-/// The LUNs of one version, in the attribute `luns.VERSION.RANDOM`.
+/// The LUNs of one configuration version, stored in the marker object's attribute `luns.VERSION.RANDOM`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LunList {
     pub(crate) luns: BTreeSet<LunPlace>,
-    /// The version comes from `group restore`, so the reports of paused gateways may have been lost.
+    /// Whether `group restore` wrote this version. If so, the progress reports of paused gateways may have
+    /// been lost, so the remaining reports may not cover every gateway.
     pub(crate) restored: bool,
 }
 
@@ -66,7 +68,7 @@ pub(crate) struct Report {
     pub(crate) count: u64,
     /// The version that is fully in force.
     pub(crate) applied: u64,
-    /// The last version that it tried, and how often that has failed.
+    /// The last version that the gateway tried to apply. `failures` counts the failed attempts.
     pub(crate) tried: u64,
     pub(crate) failures: u32,
     pub(crate) error: Option<String>,
@@ -250,12 +252,12 @@ impl GroupStore {
     }
 
     fn list_luns(&self, version: u64, list: &LunList) -> Result<()> {
-        // Several gateways may try to store this version.
+        // Add a random suffix, because several gateways may try to store this version at once.
         let name = format!("{LUNS_PREFIX}{version}.{:08x}", getrandom::u32().map_err(refused)?);
         Ok(self.client.set_xattr(&self.marker(), &name, &serde_json::to_vec(list).map_err(refused)?)?)
     }
 
-    /// The lists that remain, by version and attribute.
+    /// Reads the LUN lists from the marker object, keyed by version and attribute name.
     pub(crate) fn lun_lists(&self) -> Result<BTreeMap<(u64, String), LunList>> {
         let list = |(name, json): (String, Vec<u8>)| {
             let version = name.strip_prefix(LUNS_PREFIX)?.split('.').next()?.parse().ok()?;
@@ -267,7 +269,7 @@ impl GroupStore {
         }
     }
 
-    /// Ignores errors: a list that stays is only checked again.
+    /// Removes a LUN list. Errors are ignored, because a leftover list only causes a repeated check.
     pub(crate) fn remove_lun_list(&self, attribute: &str) {
         drop(self.client.remove_xattr(&self.marker(), attribute));
     }

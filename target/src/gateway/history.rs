@@ -1,8 +1,9 @@
 //! Stores which disks the initiators of a target may have seen, through any gateway.
 //!
-//! The object `lunkeep.numbers.TARGET` is replaced by compare-and-swap. A gateway writes the one beside its
-//! group, or one in each namespace of the target's images, so that gateways with any LUN in common share a record
-//! whatever else their users may read. It reads those of all pools, since an earlier configuration may have used others.
+//! The history is kept in objects named `lunkeep.numbers.TARGET`, which are replaced by compare-and-swap. A
+//! gateway writes the object in its group's namespace, or else in each namespace with an image of the target.
+//! Gateways with any LUN in common thus share an object, even if their Ceph users have different permissions.
+//! A gateway reads the objects in all pools, since an earlier configuration may have used other pools.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,8 +36,8 @@ pub(crate) struct Binding {
     pub(crate) image: PathBuf,
     pub(crate) naa: Naa,
     pub(crate) block_len: u32,
-    /// The binding was recorded by a gateway that never redirects logins. A restart may give the number to
-    /// another disk, as in release 0.1.1.
+    /// Whether a restart may give the LUN number to another disk, as in release 0.1.1. Set if the binding was
+    /// recorded by a gateway that never redirects logins.
     pub(crate) until_restart: bool,
 }
 

@@ -98,8 +98,8 @@ impl Applicant<Lun> for LunConfig {
     }
 }
 
-/// Finds one of the `chosen` members that sends heartbeats. If all are dead, this takes the failure detection
-/// time.
+/// Returns a `chosen` member that still sends heartbeats. If all are dead, returns `None` only after the
+/// failure detection timeout.
 pub(super) fn running(
     object: &StateObject,
     state: &State,

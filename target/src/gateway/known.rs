@@ -1,7 +1,8 @@
 //! Shares between gateways which disk each initiator has last used under each LUN number.
 //!
-//! A start may give a number to another disk, and an address that moves may then bring an initiator that only
-//! another gateway has served. With this record it is treated like one that returns to the same server.
+//! A gateway may start with a different disk under a LUN number. If a floating IP address then moves to it,
+//! initiators arrive that only another gateway has served. This record lets the gateway check them as if they
+//! were reconnecting to the same server.
 //!
 //! Each namespace with an image of the target has a copy, `lunkeep.known.TARGET`. Copies are merged by time. Every
 //! call may block for as long as Ceph does.
@@ -82,7 +83,7 @@ pub(crate) struct KnownRecord {
     copies: BTreeMap<ImageName, (Option<u64>, Stored)>,
 }
 
-/// Access to the namespaces of some LUNs, through their own clients.
+/// A RADOS client for each namespace that holds one of a set of LUNs. The clients belong to those LUNs.
 pub(crate) struct Places(BTreeMap<ImageName, Client>);
 
 impl Places {

@@ -131,7 +131,7 @@ impl Rados for StateObject {
     }
 }
 
-/// One instance of a gateway, with its access to the state.
+/// A gateway's membership in a LUN's group (an "instance"), with its access to the shared state.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) object: StateObject,

@@ -93,7 +93,8 @@ impl GatewayLun {
             .inspect_err(|_| shared.local.left.store(true, Ordering::SeqCst))?;
         let lun = Self { shared, created };
         numbers::claim(&object, &lun.shared.config, &lun.shared.image_id)?;
-        // Check again, now that a change to the group would find this member.
+        // Check the group's configuration version again. Any later change waits for this gateway, which is
+        // now a member.
         group::check_followed(&object.client, &lun.shared.config)?;
         Ok(lun)
     }

@@ -1,8 +1,9 @@
 //! Resizes, snapshots and reverts from any gateway.
 //!
-//! librbd lets a snapshot be removed during a rollback to it, which then zeroes the remaining objects. So a
-//! revert protects its snapshot. A revert and the removal of that protection each record themselves and then look
-//! for the other, so at least one of them gives way.
+//! librbd lets a snapshot be removed during a rollback to it, and the rollback then zeroes the remaining
+//! objects. So a revert protects its snapshot. A new revert can race with the unprotecting that follows an
+//! earlier revert. Each of the two operations sets its own marker and then checks for the other's marker, so
+//! at least one backs off.
 
 use std::sync::atomic::Ordering;
 
@@ -38,8 +39,9 @@ impl GatewayLun {
         }
     }
 
-    /// As [`Self::maintain`], for a resize or a new snapshot. Without the feature `exclusive-lock` librbd does not
-    /// pass those to the owner, so nothing would order them.
+    /// As [`Self::maintain`], for a resize or a new snapshot. Fails on a standby if the image lacks the
+    /// feature `exclusive-lock`: librbd would not forward the operation to the owner, so nothing would
+    /// serialize it.
     pub(crate) fn modify<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
         let status = self.status();
         let Some(owner) = status.owner.filter(|_| status.access != AccessState::Active) else {

@@ -1,8 +1,9 @@
 //! Keeps gateways from serving different images under one LUN number.
 //!
-//! Each gateway lists its images in the attributes of `lunkeep.target.TARGET`, beside the image, and searches
-//! those objects in all pools and namespaces that it may read. It adds its entry once it sends heartbeats,
-//! and then searches again, so of two gateways that start together at least one is refused.
+//! Each gateway lists its images in the attributes of the object `lunkeep.target.TARGET` in the image's
+//! namespace. It searches for conflicting entries in all pools and namespaces that it may read. Once it sends
+//! heartbeats, it adds its own entry and searches again, so if two conflicting gateways start together, at
+//! least one is refused.
 
 use std::collections::BTreeMap;
 

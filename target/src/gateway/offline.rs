@@ -93,7 +93,8 @@ impl Objects {
         }
     }
 
-    /// Does not replace a metadata area that exists, whose epochs are at least as high.
+    /// Restores the claim metadata area if it is missing. An existing area is kept, because its claim epochs
+    /// are at least as high as those in `claims`.
     fn fill_claims(&self, claims: &[u8]) -> Result<()> {
         if !claims.is_empty() && self.claims()?.is_empty() {
             self.client().write(&self.claims_name(), 0, claims)?;
@@ -101,7 +102,8 @@ impl Objects {
         Ok(())
     }
 
-    /// The version attribute and the heartbeat counts, which outlast damage to the state.
+    /// Reads the version and the heartbeat counts. These are attributes of the state object, so they are
+    /// readable even if its data is damaged.
     fn attributes(&self) -> Result<(Option<u64>, BTreeMap<u64, u64>)> {
         match self.state.attributes() {
             Err(GatewayError::Damaged { .. }) => Ok(Default::default()),
@@ -148,9 +150,10 @@ fn evict_all(state: &mut State) {
     members.into_iter().for_each(|id| state.evict(id));
 }
 
-/// Evicts and blocklists all gateways but the `current` ones from outside the LUN's group, which may have no
-/// member left to do so. If no current member is running, all are evicted. `place` gives only the pool and
-/// namespace, since the image may have been renamed. Returns false if another gateway still sends heartbeats.
+/// Evicts and blocklists the LUN's gateways that are not in `current`, or all of them if none in `current` is
+/// running. Works without joining the LUN's group, which may have no member left to do the evicting. `place`
+/// gives only the pool and namespace, since the image may have been renamed. Returns false if a gateway that
+/// is not in `current` still sends heartbeats.
 pub(crate) fn shut_out(
     config: &ClientConfig,
     place: &ImageName,

@@ -1,9 +1,10 @@
-//! Notices that an image has replaced one that was served, whose identity and reservations would be lost.
+//! Detects that a served image was replaced by another image, which would lose the LUN's identity and
+//! reservations.
 //!
 //! A LUN's state is named after the image's identifier, which `rbd migration` changes. So the owner writes
 //! the location of the state into the image's metadata, which a migration carries over. Clones and copies
-//! inherit it too, and must get a new identity. Once the original is gone the two cases look the same,
-//! so the administrator has to decide.
+//! inherit the metadata too, but must get a new identity. Once the original image is gone, a migration cannot
+//! be told from a copy, so the administrator has to decide.
 
 use super::config::LunConfig;
 use super::error::{GatewayError, Result};

@@ -12,7 +12,7 @@ const OWNER: &str = "owner";
 /// The attribute that names the snapshot of a running revert. It is empty once the revert has ended.
 const REVERTING: &str = "reverting";
 
-/// The object of the LUN's claim metadata, which has these attributes.
+/// The name of the object that holds the LUN's claim metadata. The recovery records are its attributes.
 pub(super) fn claims_object(image_id: &str) -> String {
     format!("lunkeep.claims.{image_id}")
 }

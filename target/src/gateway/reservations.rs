@@ -43,7 +43,8 @@ pub(super) fn follow(shared: &Arc<Shared>, link: &Link, state: &State) -> Result
     Ok(())
 }
 
-/// A change that the unit is applying. Dropped without success, it is tried again.
+/// A reservation change that the unit is applying. If this is dropped with `applied` unset, the change is
+/// retried.
 struct Attempt {
     shared: Arc<Shared>,
     after: u64,
@@ -67,7 +68,8 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// After a failure the unit keeps its old rules, but the other gateways may have the new ones.
+    /// Handles a failed change. The unit keeps its old reservations, but the other gateways may have the new
+    /// record, so make the unit reload the stored record.
     fn failed(&self, sequence: u64, error: &GatewayError) -> LunStateError {
         self.shared.local.following().diverge(sequence.saturating_sub(1));
         self.shared.coordinator.wake();
@@ -96,8 +98,8 @@ impl LunStateStore for Store {
         Ok((record, SwapTicket(sequence)))
     }
 
-    /// Only a simulated power loss replaces a record without a command, and one gateway cannot lose power for
-    /// all.
+    /// Always fails. Only a simulated power loss replaces the record without a SCSI command, and a power loss
+    /// of one gateway must not change the reservations of all.
     fn compare_and_swap(&self, _: SwapTicket, _: &Record) -> std::result::Result<SwapTicket, LunStateError> {
         Err(LunStateError::NotOwner("the reservations of an RBD LUN change only by SCSI commands".into()))
     }

@@ -65,8 +65,8 @@ pub(super) struct Shared {
     pub(super) state: Mutex<Arc<State>>,
     pub(super) local: Local,
     pub(super) follower: Mutex<Option<Arc<dyn Follower>>>,
-    /// The count of resets that the unit has been given. Held while this gateway increments the count, so that
-    /// it does not take its own reset for another's.
+    /// The number of resets already passed to the logical unit. The lock is held while this gateway
+    /// increments the shared count, so that it does not mistake its own reset for another gateway's.
     pub(super) aborts_seen: Mutex<u64>,
     pub(super) unit: Mutex<Option<Arc<dyn GatewayUnit>>>,
     pub(super) portals: Mutex<Vec<String>>,
@@ -81,7 +81,7 @@ pub(super) struct Shared {
     pub(super) former_clients: Mutex<BTreeMap<String, FormerClient>>,
     /// For [`Ownership::confirmation`](crate::store::Ownership::confirmation).
     pub(super) threads: Pool,
-    /// Held by the confirmation that waits for the other gateways.
+    /// Ensures that only one `Ownership::confirmation` at a time waits for the other gateways.
     pub(super) waiting: Arc<tokio::sync::Mutex<()>>,
 }
 

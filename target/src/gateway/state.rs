@@ -96,7 +96,8 @@ impl State {
     /// The data for REPORT TARGET PORT GROUPS, which is the same on every gateway.
     pub(super) fn port_groups(&self) -> Vec<PortGroup> {
         let group = |(name, gateway): (&String, &Gateway)| {
-            // Linux waits a second or more after it sees a transition, so a planned move shows none.
+            // During a planned move, report the old owner as active instead of reporting the transitioning
+            // state, which makes Linux wait a second or more.
             let state = match self.active().or_else(|| self.moving_from()) {
                 _ if gateway.instance.is_none() => AccessState::Unavailable,
                 None => AccessState::Transitioning,

@@ -161,7 +161,8 @@ async fn answer_to(
         });
     };
     let is_change = route.method != Method::GET;
-    // A trace starts a capture in the session, and shows what initiators send.
+    // Tracing needs more than read rights although it is a GET: it starts a capture in the session, and
+    // reveals what initiators send.
     if matches!(rights, Rights::Public | Rights::Read) && (is_change || path == TRACE) {
         let reason = "this token is read-only".into();
         return Err(Refusal { status: StatusCode::FORBIDDEN, reason });

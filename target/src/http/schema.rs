@@ -19,7 +19,7 @@ pub enum Shape {
     Flag,
     /// An object.
     Object(&'static Schema),
-    /// A list of these.
+    /// A list whose elements have the given shape.
     List(&'static Shape),
 }
 

@@ -22,7 +22,7 @@ fn serve(disk: &str) -> String {
 }
 
 /// A file name for a VHDX copy of `path`. `.vhdx` is appended to the old extension, because an unrelated
-/// `NAME.vhdx` may exist and `from` would then serve that file.
+/// `NAME.vhdx` may exist, and `--disk` with `from` would then serve that file instead of making a copy.
 fn copy_of(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".vhdx");

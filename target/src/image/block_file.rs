@@ -65,7 +65,7 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
     }
 
-    /// The host storage below it. Must not block.
+    /// Identifies the host storage that holds this file. Must not block.
     #[doc(hidden)]
     fn storage(&self) -> super::Storage {
         super::Storage::default()

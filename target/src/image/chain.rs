@@ -413,7 +413,8 @@ pub fn check(
             report.found(Severity::Error, format!("{}: {}", member.label, finding.message));
         }
     }
-    // A VHD child can require a certain content of its parent, and only opening the child checks that.
+    // For VHD, open the child itself: it may have requirements on its parent's content, which opening only
+    // the parent would not check.
     let is_sound = report.errors == 0;
     let opened = || match format {
         Format::Vhd if is_sound => format.open_in(Arc::clone(file), Access::ReadOnly, env, lineage).err(),

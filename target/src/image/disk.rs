@@ -97,7 +97,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
     }
 
-    /// The host storage below it. Must not block.
+    /// Identifies the host storage that holds this disk. Must not block.
     #[doc(hidden)]
     fn storage(&self) -> super::Storage {
         super::Storage::default()

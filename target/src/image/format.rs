@@ -65,7 +65,7 @@ struct FormatOps {
     /// Recovery after a process kill; `None` if the format uses no sidecar.
     sidecar: Option<SidecarOps>,
     resize: ResizeFn,
-    /// `None` if an interrupted shrink leaves nothing behind in the disk.
+    /// Cleans up after an interrupted shrink; `None` if the format needs no such cleanup.
     undo_shrink: Option<UndoShrinkFn>,
     /// Moves blocks to shorten the file; `None` if the format has no blocks.
     compact: Option<CompactFn>,

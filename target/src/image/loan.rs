@@ -1,6 +1,6 @@
 //! Pin counts ([`Loans`]) for ranges that must not move in the file while I/O accesses them directly.
 //!
-//! [`Loan`] remains for callers of `Disk::lend`, and holds a copy.
+//! [`Loan`] exists only for callers of `Disk::lend`, and holds a copy of the data.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;

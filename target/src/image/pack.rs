@@ -1,8 +1,8 @@
 //! Moves blocks from the end of a file into earlier gaps, so that the file can be truncated.
 //!
 //! A block is copied and synced before its table entry is updated. Entries are written atomically, so after a
-//! crash each points to one of two identical copies. Blocks are moved in batches of two syncs each, and space
-//! vacated by a batch is not reused within it.
+//! crash each points to one of two identical copies. Blocks are moved in batches. A batch takes two syncs,
+//! and does not reuse the space that it vacates.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -119,8 +119,8 @@ impl DiskFormat {
             .or_else(|| QemuFormat::of_extension(path).map(Self::Qemu))
     }
 
-    /// As [`decide`], and chooses the driver for `access`. VMDK and VDI are detected only if both the name and
-    /// the content say so.
+    /// Detects the format like [`decide`], and also chooses the driver for `access`. VMDK and VDI are
+    /// detected only if both the file name and the content indicate them.
     pub(crate) fn decide(
         file: &dyn BlockFile,
         path: &Path,
@@ -166,7 +166,7 @@ impl DiskFormat {
             Self::Qemu(QemuFormat::Vmdk) => vmdk::layout(&**file, access),
             Self::Qemu(QemuFormat::Vdi) => vdi::layout(&**file, access),
             Self::Builtin(Format::Raw) | Self::Nbd => Ok(Layout::default()),
-            // QEMU reads a differencing VHD as if it had no parent.
+            // Refuse a differencing VHD, which QEMU would read as if it had no parent.
             Self::Builtin(format) if format.link(file)?.is_some() => {
                 Err(OpenError::unsupported(format, "parent", "QEMU cannot read a differencing disk"))
             }
@@ -239,7 +239,8 @@ pub(crate) struct Layout {
     pub(crate) allocated: AllocatedClusters,
     /// Whether it is a qcow2 image without data of its own, and without internal snapshots.
     pub(crate) is_empty: bool,
-    /// Where a VDI gets its next block. Anything beyond that is left from an interrupted write.
+    /// The file offset at which a VDI allocates its next block. Any data beyond this offset is left over from
+    /// an interrupted write.
     pub(crate) used_len: Option<u64>,
 }
 

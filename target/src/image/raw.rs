@@ -282,8 +282,9 @@ impl Disk for RawDisk {
         self.gate.flush(|| {
             self.health.writable()?;
             self.file.sync_data().map_err(|e| {
-                // The kernel may have dropped the pages that it could not write, so a second sync would
-                // succeed. Even ENOSPC is reported as a write error, because the data is lost.
+                // Poison the disk: the kernel may have dropped the pages that it could not write, so a second
+                // sync would falsely succeed. Even ENOSPC is reported as a write error, because the data is
+                // lost.
                 self.health.poison();
                 DiskError::Write(e)
             })

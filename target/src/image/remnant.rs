@@ -89,7 +89,7 @@ fn splitmix64(word: u64) -> u64 {
 pub struct Remnant {
     image: Arc<dyn BlockFile>,
     pages: u64,
-    /// Where the image has a page for the stamp.
+    /// The offset in the image of the page that holds the stamp (session and update number), if any.
     stamp_at: Option<u64>,
     open: Mutex<Option<OpenSidecar>>,
     failed: AtomicBool,

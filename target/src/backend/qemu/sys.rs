@@ -14,8 +14,9 @@ use std::sync::Arc;
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 
-/// Makes the child inherit `files` under their numbers, and get SIGHUP when the thread that spawns it ends.
-/// SIGTERM is blocked: a shutdown sends it to every process, and the child must outlast our last flush.
+/// Makes the child inherit `files` with the same descriptor numbers, and get SIGHUP when the thread that
+/// spawns it ends. SIGTERM is blocked in the child: a shutdown sends it to every process, and the child must
+/// keep running until our last flush.
 pub(super) fn bind_to_parent(command: &mut Command, files: Vec<Arc<File>>) {
     let parent = getpid();
     let prepare = move || {

@@ -27,8 +27,8 @@ impl Client {
         self.io.pools().map_err(|errno| errno.during("list the Ceph pools"))
     }
 
-    /// A client for each namespace of `pool` that is known: the default one, this client's own, and those
-    /// that its user may list.
+    /// Returns a client for each known namespace of `pool`: the default namespace, this client's namespace,
+    /// and any that the Ceph user may list.
     pub(crate) fn namespaces_of(&self, pool: &str) -> Result<Vec<Self>> {
         let own = &self.facts.place;
         let place = |namespace| ImageName { pool: pool.into(), namespace, image: own.image.clone() };

@@ -99,7 +99,7 @@ pub(in super::super) enum Change<'a> {
     Remove,
 }
 
-/// A namespace of a pool, with the RADOS instance that reaches it.
+/// An I/O context for one namespace of a pool, with the RADOS instance that it belongs to.
 pub(in super::super) struct IoCtx {
     pub(super) api: &'static Api,
     pub(super) raw: Raw,

@@ -143,8 +143,8 @@ impl Drop for Closer {
             // SAFETY: the image is open. The call waits for callbacks that are running.
             unsafe { (self.io.api.rbd_update_unwatch)(self.raw.0, watch) };
         }
-        // SAFETY: nothing is ever sent, so the handle is gone, and with it all requests. The image is freed
-        // even if closing fails.
+        // SAFETY: nothing is ever sent on `handle_dropped`, so `recv` returned because the handle was
+        // dropped, and no request remains. The image is freed even if closing fails.
         unsafe { (self.io.api.rbd_close)(self.raw.0) };
     }
 }

@@ -30,7 +30,7 @@ fn part(data: &mut [u8], offset: u64, len: u64) -> &mut [u8] {
     &mut data[usize::try_from(offset).unwrap()..usize::try_from(offset + len).unwrap()]
 }
 
-/// Each status from `offset` on, and where it ends.
+/// The runs of equal block status from `offset` on, each with its end offset.
 fn runs(image: &Image, mut offset: u64) -> Vec<(BlockStatus, u64)> {
     let (size, mut runs) = (image.geometry().size, Vec::new());
     while offset < size {

@@ -115,7 +115,7 @@ impl CloneArgs {
         if self.origin().is_none() || !is_rbd(path) {
             disk.validate().map_err(|(_, reason)| Failure::Usage(reason.into()))?;
         }
-        // The server would serve the existing file instead of cloning.
+        // Refuse an existing destination: the server would serve that file instead of cloning.
         if path.exists() {
             return Err(Failure::Refused(format!(
                 "{} exists already; serve it with `lun add`",
@@ -152,7 +152,7 @@ impl CloneArgs {
             }
             disk.physical_block = disk.physical_block.or(listed.and_then(|listed| listed.physical_block));
             disk.from = Some(match &self.snapshot {
-                // The server refuses to clone between files and RBD, so take no snapshot first.
+                // The server will refuse a clone between a file and RBD, so do not create a snapshot for it.
                 _ if is_rbd(&lun.path) != is_rbd(&disk.path) => lun.path,
                 Some(name) if is_rbd(&lun.path) => format!("{}@{name}", lun.path.display()).into(),
                 Some(name) => snapshot_file(context, &own, lun.number, name)?,

@@ -165,8 +165,8 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
         ));
     }
     let input = Input::open(args, Some(folder_of(&place)), stop)?;
-    // Lock the file to be replaced: it must not be in use, even as the source. A file that appears later is
-    // never overwritten.
+    // Lock the file to be replaced: it must not be in use, even as the source. If the destination does not
+    // exist now, a file created there during the conversion is never overwritten.
     let (existing, replaced) = if args.force && to.exists() {
         let old = Arc::new(HostFile::open(to, Access::ReadWrite).map_err(|e| e.to_string())?);
         let format = match decide(&*old, to, None) {

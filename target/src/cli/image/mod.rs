@@ -153,7 +153,7 @@ impl NewImageArgs {
     }
 
     /// Options for a copy of `source` with the same sector sizes, on which partition tables and file systems
-    /// depend. A raw image records neither, and only VHDX the physical one.
+    /// depend. A raw image records no sector size, and only VHDX records the physical sector size.
     fn options_of_copy(&self, format: Format, source: Geometry) -> CreateOptions {
         let sector = (format != Format::Raw).then_some(source.logical_block);
         let logical_sector = self.sector_size.or(sector);

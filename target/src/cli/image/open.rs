@@ -72,8 +72,8 @@ pub(super) struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// Opens an image of any format that can be read. `option` is the flag for its `format`. A container is
-    /// unpacked in the directory `scratch`, or else in that for large temporary files.
+    /// Opens an image of any readable format. `option` names the flag that sets `format`. A compressed file
+    /// or archive is unpacked in `scratch`, by default in `$TMPDIR` or `/var/tmp`.
     pub(super) fn read(
         &self,
         path: &Path,

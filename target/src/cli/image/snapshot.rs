@@ -145,7 +145,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
         )
     });
     if let Err(error) = merged {
-        // The image still needs its parent, which may have a new identity.
+        // Record the image as a child again, since the failed merge may have changed the parent's identity.
         drop(opened.format.identity(&lock).map(|now| dependents::record(&parent, now, &path)));
         return Err(image.failed(error));
     }

@@ -123,7 +123,7 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
     match command {
         Command::Move { from, image, state, output } => {
             let location = state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
-            // The lock keeps out a server that writes the image with state in another place.
+            // Lock the image itself, to exclude a server that writes it but uses another state directory.
             let _file = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
             let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
             let kept = transfer(from, (image, &location), random).map_err(|e| e.to_string())?;

@@ -116,7 +116,7 @@ fn windows(c: &Connection<'_>, portals: &[&str]) -> Vec<String> {
         ["Set-Service MSiSCSI -StartupType Automatic", "Start-Service MSiSCSI"].map(String::from).to_vec();
     let mut multipath = "";
     if portals.len() > 1 {
-        // Without MPIO each path is a disk of its own.
+        // Without MPIO, Windows shows each path as a separate disk.
         lines.push("Install-WindowsFeature Multipath-IO  # Windows Server only; if it asks, restart before you go on".into());
         lines.push("Enable-MSDSMAutomaticClaim -BusType iSCSI".into());
         multipath = " -IsMultipathEnabled $true";

@@ -18,8 +18,8 @@ use crate::store::{StateLocation, runtime};
 /// The interval between background saves. A change that a login waits for is saved at once.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The known-disks record of one server. It is stored once for each portal, so that any portal may be removed
-/// from the configuration.
+/// The known-disks record of one server. A copy is stored for each portal, so that the record is still found
+/// after any portal is removed from the configuration.
 pub(super) struct Record {
     /// The state directory and the runtime directory. Empty if no portal has a fixed port.
     folders: Vec<PathBuf>,

@@ -53,7 +53,7 @@ const GRACE: Duration = Duration::from_secs(5);
 /// How long to wait for startup to stop after a signal has interrupted it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often a gateway opens its LUNs while its group's configuration keeps changing.
+/// Maximum number of attempts to open a gateway's LUNs while its group's configuration keeps changing.
 const OPEN_ATTEMPTS_MAX: u32 = 20;
 
 /// Time allowed for flushing the images before initiators are asked to log out.
@@ -144,8 +144,8 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     Ok(spec)
 }
 
-/// Opens the LUNs. If the group's configuration changes meanwhile, replaces `spec` and opens them again, since that
-/// change may not have waited for this gateway.
+/// Opens the LUNs. If the gateway group's configuration changes meanwhile, replaces `spec` and opens them
+/// again, because the change may have completed without waiting for this gateway to apply it.
 async fn open(
     spec: &mut Arc<ServeSpec>,
     group: Option<&Group>,

@@ -43,7 +43,7 @@ pub(super) fn raise_open_files() {
     }
 }
 
-/// Starts the runtime. Its blocking threads never exit, so `ctl` works when no further one can be started.
+/// Starts the runtime. Its blocking threads never exit, so `ctl` works even at the process's thread limit.
 pub(super) fn runtime() -> io::Result<Runtime> {
     let workers = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).min(WORKERS_MAX);
     // Checked first, while a thread is left to print the error. tokio panics if it cannot start a worker.

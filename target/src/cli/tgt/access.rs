@@ -1,7 +1,8 @@
 //! Who may log in: tgt's access control lists and accounts.
 //!
-//! tgt admits an initiator whose address or name is bound, so each binding is an entry of its own. A change
-//! sends only the difference. Sessions go on, as in tgt.
+//! tgt admits an initiator if either its address or its name is bound, so each binding becomes a separate
+//! initiator entry in the control API. Only changed entries are sent to the server. As in tgt, a change does
+//! not end existing sessions.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

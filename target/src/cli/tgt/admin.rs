@@ -1,8 +1,8 @@
 //! Runs the requests of `tgtadm`.
 //!
-//! The server decides what exists, whatever is recorded here.
-//! Each target id has two queues, whose requests run one at a time. The records are never locked while storage
-//! is accessed, so a hung disk blocks only changes to the LUNs of its own target.
+//! The server is authoritative for which targets and LUNs exist; the records kept here are not. Each target
+//! id has two queues, whose requests run one at a time. The records are never locked while storage is
+//! accessed, so a hung disk blocks only changes to the LUNs of its own target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -142,7 +142,7 @@ impl Admin {
         QueueGuard(self, queue)
     }
 
-    /// The records without the targets that are no longer served, and the server's status.
+    /// Locks the records and drops the targets that are no longer served. Also returns the server's status.
     fn current(&self) -> Result<(MutexGuard<'_, Records>, health::Status)> {
         let mut records = self.records();
         if records.stopping {

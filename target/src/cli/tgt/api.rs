@@ -59,7 +59,7 @@ impl Api {
         self.get("/v1/status")
     }
 
-    /// In the order of their sessions.
+    /// Lists all connections, sorted by session.
     pub(super) fn connections(&self) -> Result<Vec<Connection>> {
         #[derive(Deserialize)]
         struct List {

@@ -1,9 +1,10 @@
-//! Keeps a fence in force when a backing store gets another name, or another takes its place.
+//! Keeps a fence in force when a backing store is renamed, or replaced by another store.
 //!
-//! tgt forgets reservations with the LUN, so a fenced node can write again after a restart. Here they stay in the
-//! backing store's state directory. The [index](crate::volume::tgtd_index) has each state under the names by which initiators
-//! knew it, and under the bytes that it covered. One rule applies to both: other state may follow state with
-//! registrations only if it is known to belong to another disk.
+//! tgt forgets reservations with the LUN, so a fenced node can write again after a restart. Lunkeep keeps
+//! them in the backing store's state directory. The [index](crate::volume::tgtd_index) lists each state
+//! directory under the names by which initiators knew the disk, and under the disk's byte range. If that
+//! directory has registrations, a store with different state may take over the name or the range only if it
+//! is known to be another disk.
 //!
 //! A device gets its state through symbolic links in tgtd's state directory:
 //!
@@ -68,7 +69,7 @@ impl Store {
         Index { root: &self.root, name }
     }
 
-    /// Removes the links to other devices that are `stale`.
+    /// Removes the links in `devices/` for which `stale` returns true, except this store's own link.
     fn unlink_devices(&self, stale: impl Fn(&Path) -> bool) -> io::Result<()> {
         let links = self.root.join("devices").read_dir().into_iter().flatten().flatten();
         let links = links.map(|entry| entry.path()).filter(|link| *link != self.opened_as);
@@ -140,9 +141,9 @@ impl Store {
         Ok(holders)
     }
 
-    /// Whether this store is certainly neither an earlier disk of `name` nor a copy of one. That holds if it
-    /// contains only zeros, or if it passed this test before and no other disk has had the name since. Its
-    /// own registrations prove nothing, since they may be outdated.
+    /// Whether this store is certainly neither a disk that was served as `name` before, nor a copy of such a
+    /// disk. This is the case if the store contains only zeros, or if it passed this test before and no other
+    /// disk has had the name since. Its own registrations prove nothing, since they may be outdated.
     fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
         let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
         Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.disk.key, naa))

@@ -1,7 +1,7 @@
-//! Decides whether a file keeps the reservations of the one that had its name.
+//! Decides whether a file inherits the reservations of an earlier file at the same path.
 //!
-//! It does, unless it is certainly a new disk: another file, holding nothing but zeros. A file with data may be a
-//! restored copy of the old disk.
+//! They are inherited unless the file is certainly a new disk, that is, a different file that contains only
+//! zeros. A file with data may be a restored copy of the old disk.
 
 use std::fs::{self, File};
 use std::io;

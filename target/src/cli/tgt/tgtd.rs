@@ -251,7 +251,7 @@ fn answer(stream: UnixStream, admin: &Admin) -> io::Result<()> {
     }
     let sent = wire::send(&stream, &reply);
     if stops && reply.exit == 0 {
-        // `tgtadm` waits for the end of the connection, and so returns when the process has ended.
+        // Leak the connection. `tgtadm` waits for it to close, and so returns only once `tgtd` has exited.
         std::mem::forget(stream);
         kill_process(getpid(), Signal::TERM)?;
     }

@@ -82,8 +82,8 @@ fn standard(context: &Context<'_>) -> StandardInquiry {
         multi_port: context.ports.len() > 1,
         third_party_copy: true,
         protection: false,
-        // With gateways, ALUA is implicit only. A single group accepts SET TARGET PORT GROUPS for its current
-        // state.
+        // With gateways, ALUA is implicit only. Without them it is also explicit: SET TARGET PORT GROUPS is
+        // accepted if it requests the current state of the only port group.
         target_port_groups: if context.groups.is_empty() { 0b11 } else { 0b01 },
         vendor: identity.vendor.clone(),
         product: identity.product.clone(),

@@ -197,7 +197,7 @@ pub(super) fn supported(config: &LogicalUnitConfig, groups: &PortGroups, info: &
     match info.operation {
         Operation::Unmap => config.medium.thin,
         Operation::PreventAllowMediumRemoval => config.removable,
-        // The gateways choose the owner.
+        // With gateways, ALUA is implicit only: the gateways choose the active port group.
         Operation::SetTargetPortGroups => groups.is_empty(),
         // An SPC-2 reservation belongs to a session, so it would be lost silently when the owner changes.
         Operation::Reserve6 | Operation::Reserve10 => groups.all.len() < 2,

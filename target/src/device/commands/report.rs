@@ -67,8 +67,8 @@ pub(super) fn operation_codes(context: &Context<'_>, query: &OpcodeQuery, alloca
     Ok(Next::Done(data_in(data, allocation_length)))
 }
 
-/// The command timeouts descriptor (RCTD). Only whole-medium commands have one; the duration of the others
-/// depends on the host's disk and is unknown.
+/// The command timeouts descriptor (RCTD). Timeouts are given only for commands that process the whole
+/// medium. The duration of other commands depends on the host's disk and is unknown.
 fn timeouts(config: &LogicalUnitConfig, info: &OperationInfo) -> CommandTimeouts {
     let passes = match info.operation {
         Operation::SanitizeOverwrite => ERASE_PASSES_MAX,

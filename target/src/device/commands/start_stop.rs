@@ -34,7 +34,7 @@ pub(super) fn start_stop(
             return Err(Sense::new(SenseKey::NotReady, Asc::MEDIUM_NOT_PRESENT));
         }
         (true, false) => MediumState::Ready,
-        // Windows stops every disk when it shuts down, while other nodes still use it.
+        // Keep a fixed disk ready: Windows stops every disk at shutdown, even if other nodes still use it.
         (false, false) if !config.removable => MediumState::Ready,
         (false, false) => MediumState::Stopped,
         (false, true) if !state.preventing.is_empty() => {

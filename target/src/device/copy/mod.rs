@@ -119,7 +119,7 @@ pub struct CopyTotals {
     pub bytes: u64,
 }
 
-/// COPY ABORTED with this code, in this segment (SPC-4 §5.16.7.4).
+/// Builds COPY ABORTED sense data for a failure in segment number `segment` (SPC-4 §5.16.7.4).
 #[must_use]
 pub const fn copy_aborted(asc: Asc, segment: u16) -> Completion {
     Completion::check_condition(Sense::new(SenseKey::CopyAborted, asc).with_command_specific(segment as u64))

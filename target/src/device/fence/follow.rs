@@ -1,8 +1,8 @@
 //! Reservation changes when several gateways share the record.
 //!
 //! Other gateways can see a record as soon as it is written, so it takes effect here at once. Only the
-//! response waits for their confirmation. Meanwhile this gateway keeps applying their changes; otherwise it
-//! would be fenced while waiting for a third gateway.
+//! command's response waits for their confirmation. Meanwhile this gateway keeps applying remote changes.
+//! Otherwise, while it waits for one gateway, another would fence it for not confirming a change.
 
 use std::sync::Arc;
 

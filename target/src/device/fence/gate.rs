@@ -81,7 +81,8 @@ pub(in super::super) struct Reservations {
     pub(super) suspect: bool,
     /// A write of the record timed out and is still running. No other may start.
     pub(super) overdue: bool,
-    /// No other gateway reports PRGENERATION of this unit, so a heartbeat need not go through the store.
+    /// No other gateway reports this unit's PRGENERATION, so a claim heartbeat, which changes only that
+    /// counter, need not be stored.
     pub(super) sole_gateway: bool,
     known: RelationCache,
 }
@@ -162,7 +163,8 @@ impl Fencing {
         fencing
     }
 
-    /// Sets the pending state to `next`, and recomputes which nexuses lose by it compared with `record`.
+    /// Sets the pending state to `next`, and recomputes which nexuses would lose the key or the reservation
+    /// that they have in `record`.
     pub(super) fn set_next(&mut self, record: &Record, next: Gate) {
         let loses = |nexus: &Nexus| {
             next.record.key_of(nexus) != record.key_of(nexus)
@@ -172,7 +174,7 @@ impl Fencing {
         self.next = next;
     }
 
-    /// Whether the nexus sent this command or would lose by it.
+    /// Whether the nexus sent this command, or would lose its key or the reservation through it.
     pub(super) fn concerns(&self, nexus: &Nexus) -> bool {
         *self.origin.nexus == *nexus || self.losers.contains(nexus)
     }
@@ -320,8 +322,8 @@ impl Reservations {
             return false;
         }
         self.gate.record = Arc::new(Record { generation, ..record });
-        // The change being written takes effect after this heartbeat. One that is still draining is
-        // re-evaluated anyway.
+        // A record that is being written takes effect after this heartbeat, so increment its PRGENERATION
+        // too. A change that is still draining needs no adjustment, since it will be re-evaluated.
         if let Some(recording) = &mut self.recording {
             let next = Arc::make_mut(&mut recording.next.record);
             next.generation = next.generation.wrapping_add(1);
@@ -354,10 +356,10 @@ impl Reservations {
         })
     }
 
-    /// Whether a change that excludes no I/O may overtake the draining fence. This is allowed for service
-    /// actions that leave the fence's sender and losers unchanged, and for CLEAR, which blocks no access. The
-    /// fence is then re-evaluated. To guarantee progress, it cannot be overtaken after a limited number of
-    /// rounds.
+    /// Whether a change that excludes no I/O may run ahead of the draining fence. This is allowed for service
+    /// actions that affect neither the fence's sender nor the nexuses being fenced, and for CLEAR, which
+    /// blocks no access. The fence is then re-evaluated. To guarantee progress, a fence can no longer be
+    /// overtaken once it has started `FENCE_ROUNDS_OVERTAKEN_MAX` drains.
     pub(super) fn overtakes(&self, request: &Request, decided: &Decided) -> bool {
         let Some(fencing) = &self.fencing else { return true };
         let out = match request {

@@ -151,8 +151,8 @@ impl LogicalUnit {
         self
     }
 
-    /// Lets heartbeats bypass the store if no other gateway serves the unit. To be called after
-    /// [`Self::with_reservations`].
+    /// Lets claim heartbeats skip persisting the record if no other gateway serves the unit. To be called
+    /// after [`Self::with_reservations`].
     pub(crate) const fn with_sole_gateway(mut self, sole: bool) -> Self {
         self.reservations.sole_gateway = sole;
         self
@@ -220,8 +220,9 @@ impl LogicalUnit {
         let alive = self.tasks.end_medium(task).is_some_and(|aborted| !aborted);
         let (nexus, cleared) = (recording.command.origin.id, std::mem::take(&mut recording.cleared));
         match outcome {
-            // Drop an SPC-2 RESERVE whose command or session is gone, since it would have no holder. Keep a
-            // PERSISTENT RESERVE OUT: it may be durable already, and its nexus outlives the session.
+            // Discard an SPC-2 RESERVE whose command or session is gone, since the reservation would have no
+            // holder. Apply a PERSISTENT RESERVE OUT regardless: its record may be durable already, and its
+            // nexus outlives the session.
             Ok(()) if alive || recording.next.reserved.is_none() => self.activate(recording),
             Err(FenceFailure::Persist) => self.reservations.suspect = true,
             Err(FenceFailure::Replaced) if alive && self.may_retry(&recording.command) => {
@@ -263,7 +264,7 @@ impl LogicalUnit {
         self.recorded(task, Err(FenceFailure::Persist))
     }
 
-    /// The overdue write has ended and was undone.
+    /// Reports that the record write that timed out has ended and was undone, so changes can be stored again.
     pub(crate) const fn overdue_record_ended(&mut self) {
         self.reservations.overdue = false;
     }

@@ -42,7 +42,8 @@ pub(super) fn preempt(record: &Record, nexus: &Nexus, out: &PrOut, abort: bool) 
         }
     }
     if abort {
-        // Abort holders and non-holders alike, and also the sender's commands if it names its own key.
+        // Abort the commands of the preempted nexuses, whether or not they hold the reservation. This
+        // includes the sender if it preempts its own key.
         let own = (!everyone && matches(nexus)).then(|| nexus.clone());
         change.abort = removed.iter().cloned().chain(own).collect();
     }

@@ -123,7 +123,8 @@ fn new_claim_may_write_new_content() {
     register(&mut bench, key);
     assert_eq!(write_status(&mut bench), Status::Good);
 
-    // A claim that has registered, but has not read its record yet.
+    // If the content changes after a claim has registered, its writes conflict until it reads the claim
+    // record.
     bench.unit.set_content_id(9);
     assert_eq!(write_status(&mut bench), Status::ReservationConflict);
     assert!(matches!(bench.begin(&cdb(0x88, FIRST, 1), 0).1, Step::Media(_)));

@@ -65,7 +65,7 @@ fn command_cost_is_subquadratic_in_registrants() {
             // One B-tree search per reservation check, with up to 11 keys per tree node.
             assert!(many <= few + 3 * 3 * 11, "{name}: {few} with 16, {many} with 1024");
         } else {
-            // At most one search per registration. Quadratic cost would be another 64 times higher.
+            // Allow one B-tree search per registration. A quadratic algorithm would cost 64 times as much.
             assert!(many <= few * (1024 / 16) * 3, "{name}: {few} with 16, {many} with 1024");
         }
     }

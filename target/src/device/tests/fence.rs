@@ -1,7 +1,8 @@
 //! Checks that no write of a fenced nexus lands after the fence completes.
 //!
-//! Every write is tagged with its nexus and a number. The medium delays writes as long as it can: only those
-//! that the fence drains complete before its response. Each control omits one safeguard and must fail.
+//! Every write is tagged with its nexus and a number. The medium delays writes as long as it can: only the
+//! writes that the fence drains complete before the fence's response. Each negative control omits one
+//! safeguard and must observe a late write.
 
 use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::persistent::{BasicList, Key, OutAction, RegisterAndMoveList, TransportId};

@@ -206,7 +206,7 @@ impl Simulation {
                     let failure = if b < 16 { FenceFailure::Persist } else { FenceFailure::Replaced };
                     let outcome = if b < 24 { Err(failure) } else { Ok(()) };
                     if outcome == Err(FenceFailure::Replaced) {
-                        // The model has no BUSY status.
+                        // Skip this failure: it ends the command with BUSY, which the model does not have.
                         return;
                     }
                     self.record(task, outcome);
@@ -302,7 +302,7 @@ proptest! {
     }
 }
 
-/// A fixed set of schedules, shared by the controls.
+/// A fixed set of schedules, shared by the negative controls.
 fn schedules() -> impl Iterator<Item = Vec<u32>> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     std::iter::repeat_with(move || {

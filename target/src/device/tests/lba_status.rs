@@ -38,7 +38,7 @@ fn partly_mapped_granule_counts_as_mapped() {
         let parts = runs((lba..BLOCKS).map(|block| pattern >> block & 1 == 1).collect());
         let expected = runs((lba..BLOCKS).map(unit_has_data).collect());
         assert_eq!(descriptors(&mut bench, lba, &parts), expected, "{pattern:b} from {lba}");
-        // With room for one descriptor the image reports only its first part.
+        // If the allocation length holds only one descriptor, the image reports only its first extent.
         let [(blocks, mapped)] = descriptors(&mut bench, lba, &parts[..1])[..] else {
             panic!("{pattern:b} from {lba}")
         };

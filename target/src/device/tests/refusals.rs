@@ -33,7 +33,7 @@ struct Case {
     what: String,
     cdb: Vec<u8>,
     data: Vec<u8>,
-    /// On a unit that is neither thin nor removable.
+    /// Whether to run the case on a LUN that is neither thin nor removable.
     plain_unit: bool,
     expected: Sense,
 }
@@ -79,7 +79,7 @@ impl Row {
         self
     }
 
-    /// Adds a case that only a thin or removable LUN accepts.
+    /// Adds a case that must be rejected on a LUN that is neither thin nor removable.
     fn refuse_on_plain_unit(mut self, what: &str, patches: &[(usize, &[u8])], expected: Sense) -> Self {
         let (cdb, data) = (patched(&self.cdb, patches), self.data.clone());
         self.cases.push(Case { what: what.to_owned(), cdb, data, plain_unit: true, expected });

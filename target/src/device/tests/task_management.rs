@@ -7,7 +7,7 @@ fn entry(task: TaskId, nexus: u64) -> AbortedTask {
     AbortedTask { task, nexus: NexusId(nexus), status: None }
 }
 
-/// Two nexuses, of which `owner` has a task waiting for data, a write and a read.
+/// A LUN with two nexuses. `owner` has three tasks: one waiting for data, one writing and one reading.
 fn busy(owner: u64) -> (Bench, [TaskId; 3]) {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits { per_nexus: 8, total: 16 });
     bench.attach(2);
@@ -31,7 +31,7 @@ fn writing(bench: &mut Bench, owner: u64) -> TaskId {
     task
 }
 
-/// Asserts the result that every way of aborting all three tasks must have.
+/// Asserts that all three tasks from `busy` were aborted. The checks are the same for every kind of abort.
 fn assert_all_aborted(
     mut bench: Bench,
     [waiting, writing, reading]: [TaskId; 3],

@@ -64,8 +64,8 @@ impl LogicalUnit {
         None
     }
 
-    /// Records a successful write. If it is lost, the initiator must be notified again, even if an earlier
-    /// flush has failed.
+    /// Records a successful write. This write could be lost too, so an earlier failed flush no longer counts
+    /// as having notified the initiator.
     pub(super) fn note_write(&mut self, nexus: NexusId) {
         if let Some(attached) = self.nexuses.get(&nexus) {
             self.lost.notified.remove(&attached.nexus.initiator.name);

@@ -14,7 +14,7 @@ use crate::device::step::{NexusId, TaskId};
 pub(in crate::device) struct Orphans {
     /// The writes with their session and nexus. Entries of writes that have ended are removed lazily.
     writes: Vec<(TaskId, NexusId, Arc<Nexus>)>,
-    /// The commands that wait for them, in order of arrival. Their tasks are dormant.
+    /// The commands that wait for `writes` to end, in order of arrival. Their tasks are dormant.
     delayed: Vec<(TaskId, NexusId)>,
 }
 
@@ -31,7 +31,7 @@ impl Orphans {
         !self.delayed.is_empty()
     }
 
-    /// The sessions that have left writes, with their nexuses.
+    /// The sessions that ended with writes still in flight, with their nexuses.
     pub(in crate::device) fn sessions(&self) -> impl Iterator<Item = (&NexusId, &Arc<Nexus>)> {
         self.writes.iter().map(|(_, id, nexus)| (id, nexus))
     }

@@ -12,15 +12,16 @@ use super::placement::{Candidate, FailureDetector, Placement};
 use super::rados::{Attributes, Member as _, Rados as _, StateOf, blocklist_evicted, modify, poll, read};
 use super::state::LunData as _;
 
-/// Periods of silence after which a standby is evicted even though no fence waits for it.
+/// Number of missed heartbeats after which a standby is evicted even though no fence waits for it.
 const STANDBY_SILENCE_MAX: u64 = 20;
-/// Periods for which another gateway must be the better owner before the LUN moves there.
+/// Heartbeat periods for which another gateway must be the better owner before the LUN moves there.
 const MOVE_DELAY: u64 = 4;
 /// How long a planned move may hold requests back.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 /// How long a LUN may be without an owner before that is reported as a failure.
 const UNSERVED_MAX: Duration = Duration::from_secs(5);
-/// How often the state is read although its version is unchanged, to notice damage before a takeover needs it.
+/// Interval for rereading the shared state even if its version is unchanged, so that damage is noticed before
+/// a takeover needs the state.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The coordinator of one instance.
@@ -79,8 +80,8 @@ impl<H: Host + Clone> Coordinator<H> {
         coordinator
     }
 
-    /// Opens the image before the LUN is served, if this is its first gateway. On failure the group is left
-    /// again.
+    /// Opens the image before the LUN is served, if this is the LUN's first gateway. On failure, this gateway
+    /// leaves the group.
     pub(crate) async fn start(&mut self) -> Result<()> {
         let started = if self.is_owner() { self.activate().await } else { Ok(()) };
         if started.is_err() {
@@ -268,7 +269,8 @@ impl<H: Host + Clone> Coordinator<H> {
         let retiring = self.host.local().retiring.load(SeqCst);
         let may_move = retiring || self.next_move.is_over(self.host.now());
         if let Some(successor) = self.next_owner(attributes).filter(|_| may_move) {
-            // Without the monitors no gateway could open the image again.
+            // Check that the monitors respond before closing the image: without them no gateway could reopen
+            // it.
             if !retiring {
                 let reached = self.link.wait_for_latest_osdmap().await;
                 reached.inspect_err(|_| self.next_move.extend(self.host.now()))?;
@@ -290,7 +292,7 @@ impl<H: Host + Clone> Coordinator<H> {
         let own = self.link.name();
         let mut placement = self.placement(attributes);
         placement.candidates.retain(|candidate| candidate.name != own);
-        // A drained gateway is better than none.
+        // Fall back to any ready gateway, even a drained one, rather than leave the LUN unserved.
         let ready = self.state.instances().find(|(name, instance)| {
             *name != own && attributes.heartbeats.get(&instance.id).is_some_and(|beat| beat.ready)
         });

@@ -9,8 +9,8 @@ pub(crate) struct Following {
     pub(crate) applied: u64,
     /// The unit is applying a change.
     busy: bool,
-    /// A local change after this record failed but may be stored, so the unit must be given the stored
-    /// record.
+    /// Set if a change after the record with this sequence number failed locally but may have been stored.
+    /// The unit must then be given the stored record.
     diverged_after: Option<u64>,
 }
 
@@ -43,7 +43,7 @@ impl Following {
         }
     }
 
-    /// Ends a [`Next::Apply`]. Without an `applied` record it is tried again.
+    /// Reports the result of a [`Next::Apply`]. If `applied` is `None`, it failed and will be retried.
     pub(crate) fn end(&mut self, after: u64, applied: Option<u64>) {
         self.busy = false;
         match applied {

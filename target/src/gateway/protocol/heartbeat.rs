@@ -9,18 +9,18 @@ use super::rados::{Heartbeat, Member as _};
 
 /// Periods after which a gateway that cannot write its heartbeat asks the monitors whether it is fenced.
 const HEARTBEAT_STALL_SUSPECT: u32 = 2;
-/// Periods for which the others may stay silent after the OSDs were slow. A client can take several seconds
-/// longer than another to learn that an OSD has been replaced.
+/// Heartbeat periods for which silent gateways are not evicted after the OSDs were slow. One RADOS client can
+/// take several seconds longer than another to learn that an OSD has been replaced.
 const GRACE: u32 = 20;
 /// Periods after which a gateway that reaches neither its OSD nor the monitors fails its requests. The others
 /// have evicted it by then.
 const HEARTBEAT_STALL_MAX: u32 = 8;
-/// The corresponding limit for a coordinator that is stuck, for example on an image that does not drain or
-/// open.
+/// Periods after which a gateway fails its requests because its coordinator is stuck, for example on an image
+/// that does not drain or open.
 const COORDINATOR_STALL_MAX: u32 = 60;
-/// Periods for which an initiator still counts as logged in to a standby after its logout. An initiator that
-/// finds only standby ports logs in to each in turn. Shorter than the delay of a move, so that a single visit
-/// moves no LUN.
+/// Heartbeat periods for which an initiator still counts as logged in to a standby after its logout, because
+/// an initiator that finds only standby ports logs in to each in turn. This is less than `MOVE_DELAY`, so
+/// that a single brief login does not move the LUN.
 const INITIATOR_LINGER: u64 = 3;
 
 /// Runs until the gateway has left. It is independent of the coordinator, so that a slow takeover does not
@@ -32,8 +32,8 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
         if host.now() >= next {
             (count, next) = (count + 1, host.now() + PERIOD);
         }
-        // Read before the link is checked: a drain that ended because requests were abandoned must not be
-        // acknowledged.
+        // Read the progress before checking that the instance is not lost. Losing it ends a drain by
+        // abandoning the requests, and such a drain must not be acknowledged.
         let (applied, aborts) = (local.following().applied, local.aborts.load(SeqCst));
         if let Some(link) = host.current() {
             let ready = host.has_unit() && !local.retiring.load(SeqCst) && local.fit.load(SeqCst);

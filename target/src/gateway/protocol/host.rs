@@ -14,14 +14,14 @@ pub(crate) const PERIOD: Duration = Duration::from_millis(500);
 /// Periods of silence after which an owner, or a gateway that holds up a fence, is evicted.
 pub(crate) const SILENCE_MAX: u64 = 4;
 
-/// An activity that can be woken.
+/// A background loop of the protocol that can be woken early.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Activity {
     Coordinator,
     Heartbeat,
 }
 
-/// The variables that the activities of one LUN on one gateway share.
+/// The variables shared by the coordinator, heartbeat and watchdog of one LUN on one gateway.
 #[derive(Debug, Default)]
 pub(crate) struct Local {
     following: Mutex<Following>,
@@ -32,7 +32,7 @@ pub(crate) struct Local {
     pub(crate) retiring: AtomicBool,
     pub(crate) leaving: AtomicBool,
     pub(crate) left: AtomicBool,
-    /// The last heartbeat of some gateway, which may be down by now, lists an initiator.
+    /// Whether any gateway's last heartbeat lists an initiator, even if that gateway is now down.
     pub(crate) has_initiators: AtomicBool,
     /// This instance has opened the image or passed [`Host::check`], and has not failed to open it since.
     pub(super) fit: AtomicBool,
@@ -66,7 +66,7 @@ pub(crate) trait Host {
     /// Sets the LUN's current problem.
     fn set_trouble(&self, trouble: Option<&GatewayError>);
 
-    /// Connects a new client and [joins](super::join) with it, in place of the instance `previous`.
+    /// Connects a new RADOS client and [joins](super::join) the group, replacing the instance `previous`.
     async fn rejoin(&self, previous: u64) -> Result<(Self::Link, StateOf<Self::Member>)>;
     /// Makes `link` the current instance.
     fn begin(&self, link: &Self::Link, state: &StateOf<Self::Member>);
@@ -76,8 +76,8 @@ pub(crate) trait Host {
     fn lose(&self, link: &Self::Link);
     /// Starts to shut down the client of a lost instance.
     async fn end(&self, link: Self::Link);
-    /// The time for which writes of this process's client at `address` can still arrive. `None` until that
-    /// client has shut down.
+    /// How much longer writes from this process's former RADOS client at `address` can still reach the OSDs.
+    /// `None` until that client has shut down.
     fn linger(&self, address: &str) -> Option<Duration>;
     /// Sets a watch, if possible, so that changes of the shared state wake the coordinator.
     async fn watch(&self, link: &Self::Link);

@@ -12,24 +12,25 @@ const ATTEMPTS_MAX: u32 = 20;
 /// The configuration of a gateway that wants to join.
 pub(crate) trait Applicant<D> {
     fn name(&self) -> &str;
-    /// Its portal group and its relative port.
+    /// The applicant's portal group tag and relative target port identifier.
     fn ports(&self) -> (u16, u16);
-    /// The digest of its LUN masks.
+    /// The digest of the applicant's LUN masks.
     fn masks(&self) -> &str;
-    /// Whether the members' masks may differ from its own, because they change with a shared configuration.
+    /// Whether the LUN masks come from a shared configuration. They can then change at any time, so the
+    /// members' masks may differ from the applicant's.
     fn shares_masks(&self, _lun: &D) -> bool {
         false
     }
     /// The first setting that differs from the group's.
     fn difference(&self, lun: &D) -> Option<String>;
-    /// Makes its settings those of the group.
+    /// Replaces the group's settings in `lun` with the applicant's.
     fn impose(&self, lun: &mut D);
     /// The error for a conflict with the running gateway `other`.
     fn refusal(&self, other: &str, difference: Option<String>) -> GatewayError;
 }
 
 /// Joins the group, evicting conflicting members that are dead, and returns the new instance. `previous` is
-/// this process's last one.
+/// the ID of this process's previous instance.
 pub(crate) async fn join<R: Rados>(
     rados: &R,
     config: &impl Applicant<R::Lun>,
@@ -100,8 +101,8 @@ fn add_member<D>(
     Ok(id)
 }
 
-/// Finds one of the `chosen` members that sends heartbeats. If all are dead, this takes the failure detection
-/// time.
+/// Returns a `chosen` member that still sends heartbeats. If all are dead, returns `None` only after the
+/// failure detection timeout.
 pub(crate) async fn running<R: Rados>(
     rados: &R,
     state: &State<R::Lun>,

@@ -11,7 +11,7 @@ use super::rados::{
 };
 use super::state::LunData as _;
 
-/// The time that a gateway with heartbeats gets to drain before it is evicted.
+/// How long a gateway that still sends heartbeats may take to drain its I/O before it is evicted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(50);
@@ -62,12 +62,12 @@ pub(super) fn observe_enforced<M: Member>(link: &M, state: &StateOf<M>, attribut
     }
 }
 
-/// Confirms that an answer from `link`'s own reservation record is not outdated: no change completes before
-/// every member has applied it.
+/// Confirms that `link` is still a member. A response based on its local reservation record is then up to
+/// date, because no change completes before every member has applied it.
 ///
-/// Returns the sequence number of a record for which the answer must still [wait](wait_for_record), because
-/// other gateways may not enforce it yet. A fence agent treats a missing key as a completed fence, even if
-/// its PREEMPT has failed.
+/// If other gateways may not enforce the current record yet, returns its sequence number, and the response
+/// must [wait](wait_for_record) for them. This matters because a fence agent treats a missing key as a
+/// completed fence, even if its PREEMPT has failed.
 pub(crate) async fn confirm_membership(link: &impl Member) -> Result<Option<u64>> {
     let sequence = read(link).await?.sequence();
     Ok((link.enforced().load(SeqCst) < sequence).then_some(sequence))

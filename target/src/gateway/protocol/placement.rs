@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::rados::Heartbeat;
 use super::state::State;
 
-/// Measures the silence of other instances in this one's own heartbeats. If Ceph or this process stalls, no
-/// silence accrues.
+/// Measures how long other instances have been silent, using this instance's heartbeat count as the clock.
+/// The clock thus stops while Ceph or this process stalls.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
     /// For each instance: its last heartbeat count, and our own count when we first saw that value.
@@ -58,7 +58,7 @@ impl<'a> Placement<'a> {
         self.candidates.iter().find(|candidate| candidate.name == name)
     }
 
-    /// The owner for a LUN that has none: one that initiators reach, if there is any.
+    /// Chooses an owner for a LUN that has none, preferring a gateway that initiators are logged in to.
     pub(super) fn successor(&self) -> Option<&'a str> {
         let reached: Vec<_> =
             self.candidates.iter().filter(|candidate| !candidate.initiators.is_empty()).collect();

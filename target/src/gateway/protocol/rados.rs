@@ -10,7 +10,8 @@ use super::error::{GatewayError, Result};
 use super::state::{Instance, LunData, State};
 
 const SWAP_ATTEMPTS_MAX: u32 = 100;
-/// Ten years. With Ceph's default of one hour, a gateway that was paused for longer could still write.
+/// Blocklist entries last ten years. With Ceph's default of one hour, a gateway that was paused for longer
+/// could write again.
 const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// A blocklist entry that expires sooner than this was made by another program.
 const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -191,8 +192,9 @@ pub(crate) async fn blocklist<M: Member>(
     for address in addresses {
         link.blocklist(address, BLOCKLIST_TIME).await?;
     }
-    // Replacing a short-lived blocklist entry is left to the administrator. A gateway that was paused just
-    // before it removed the short entry could later remove the long-lived one instead.
+    // Fail if a former owner's blocklist entry expires too soon, and let the administrator replace it. Doing
+    // so here is unsafe: a gateway paused just before removing the short entry could resume later and remove
+    // its long-lived replacement.
     for address in addresses.intersection(&state.lock_holders) {
         if link.blocklisted_for(address).await? < linger(address).unwrap_or(LASTING_ENTRY_MIN) {
             return Err(GatewayError::ShortBlocklistEntry(address.clone()));

@@ -51,7 +51,7 @@ impl<D> DerefMut for State<D> {
     }
 }
 
-/// A gateway stays listed until it is drained while it is down.
+/// A gateway's entry in the shared state. It is removed only by draining the gateway while it is down.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Gateway {
     pub(crate) portal_group: u16,
@@ -65,7 +65,7 @@ pub(crate) struct Gateway {
     pub(crate) unknown: UnknownFields,
 }
 
-/// A gateway from when it joins until it leaves or is evicted. Each has a RADOS client of its own.
+/// One membership of a gateway, from joining until leaving or eviction. Each has its own RADOS client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Instance {
     /// The state version in which the instance joined.

@@ -16,7 +16,8 @@ pub(in crate::image) fn layout(file: &dyn BlockFile, access: Access) -> Result<L
             allocated.insert(cluster..cluster + 1);
         }
     })?;
-    // A write frees the compressed cluster, which QEMU may reuse while the file still maps it.
+    // Writing to a compressed cluster frees it, and QEMU may reuse the space while the tables on disk still
+    // point to it.
     if has_compressed && access == Access::ReadWrite {
         let detail = "QEMU could destroy them if it is interrupted while writing";
         return Err(OpenError::new(

@@ -17,9 +17,9 @@ pub(super) const SUBCLUSTERS_PER_CLUSTER: u64 = 32;
 /// How much of the file's last cluster must exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tail {
-    /// Its first byte, as for `qemu-img check`.
+    /// Only the cluster's first byte must exist, as for `qemu-img check`.
     MayBeShort,
-    /// Every byte that a read of the disk can reach.
+    /// Every byte that a read of the disk can reach must exist.
     Complete,
 }
 

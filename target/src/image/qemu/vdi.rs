@@ -52,7 +52,7 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
         u64::from(le32(&header, 0x158)) + u64::from(entry) * u64::from(block) + len
     };
     check_length(VDI, file, used().map(end).max().unwrap_or(0))?;
-    // QEMU gives the next new block the number `allocated`, and would overwrite a block that has it.
+    // QEMU places new blocks from index `allocated` on, and would overwrite any block already in use there.
     if access == Access::ReadWrite && used().any(|(entry, _)| entry >= allocated) {
         return Err(VDI.error(OpenErrorKind::NotWritable, "its header counts fewer blocks than are in use"));
     }

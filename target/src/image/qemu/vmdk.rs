@@ -24,7 +24,7 @@ const NO_PARENT: u32 = u32::MAX;
 
 /// QEMU reads no more of a descriptor.
 const DESCRIPTOR_LEN_MAX: u64 = (1 << 20) - 1;
-/// Each extent is an open file in two processes, and an option in QEMU's command line.
+/// Limited because each extent needs an open file here and in QEMU, and an option on QEMU's command line.
 const EXTENTS_MAX: usize = 2048;
 /// 32 TiB with the usual grains and tables.
 const TABLES_MAX: u64 = 1 << 20;
@@ -167,7 +167,8 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
         (None, Some(_)) => return Err(damaged("it is a snapshot, but does not name its parent")),
         (None, None) => None,
     };
-    // QEMU does not sync between copying the rest of a grain from the parent and linking that grain.
+    // Writing to a child is not crash-safe: QEMU does not sync between copying the rest of a grain from the
+    // parent and updating the grain table.
     if parent.is_some() && access == Access::ReadWrite {
         let detail = "it is a snapshot, in which a power failure during a write could hide the parent's data";
         return Err(VMDK.error(OpenErrorKind::NotWritable, detail));

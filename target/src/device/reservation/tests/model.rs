@@ -136,8 +136,8 @@ fn all_reachable_states_match_model() {
             None => {}
         }
     });
-    // There are 27 registration states. With n registrants, 4 types have n possible holders and 2 types are
-    // held by all.
+    // There are 27 registration states. With n registrants, four reservation types have n possible holders
+    // each, and the two all-registrants types have one state each.
     let by_count: BTreeMap<u32, u32> = [(0, 1), (1, 6), (2, 12), (3, 8)].into();
     let expected: u32 =
         by_count.iter().map(|(n, ways)| ways * (1 + 4 * n + if *n > 0 { 2 } else { 0 })).sum();

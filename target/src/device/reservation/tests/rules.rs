@@ -74,8 +74,8 @@ impl Model {
         let mut effects =
             Effects { next: self.clone(), counts: true, told: BTreeSet::new(), aborted: BTreeSet::new() };
         let others: Vec<u8> = self.registered().into_iter().filter(|&node| node != me).collect();
-        // Table "REGISTER": an unregistered nexus must give 0, a registered one its key. Other service
-        // actions, but for REGISTER AND IGNORE EXISTING KEY, need a registration and its key.
+        // For REGISTER, an unregistered nexus must send key 0, and a registered nexus its own key. All other
+        // service actions except REGISTER AND IGNORE EXISTING KEY need a registration and its key.
         match ask.action {
             0 if ask.key != mine => return Verdict::Conflict,
             7 if mine == 0 => {
