@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_lun_leaves_threads_on_its_device() {
+    fn hung_lun_does_not_starve_other_luns_on_same_device() {
         let scheduler = &mut Scheduler::default();
         assert_eq!(hang(scheduler, usize::MAX, data(1), 0..1, 1000), GROUP_THREADS_SHARED);
         assert_eq!(hang(scheduler, usize::MAX, data(1), 1..2, 8), UNIT_THREADS);

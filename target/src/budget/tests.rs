@@ -45,7 +45,7 @@ fn hung_lun_does_not_affect_other_luns() {
 }
 
 #[test]
-fn hung_storage_holds_a_bounded_share() {
+fn hung_storage_leaves_memory_for_healthy_luns() {
     // The hung sessions and LUNs, the length of their requests, and the storage of the healthy LUN.
     for (sessions, luns, bytes, healthy) in
         [(500, 1, MIB, 0), (500, 1, 16 * MIB, 0), (500, 500, 4 * MIB, 1), (1, 500, 8 * MIB, 1)]

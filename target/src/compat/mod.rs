@@ -207,7 +207,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn public_parser_rejects_chap_algorithms() {
+    fn legacy_config_parser_rejects_chap_algorithms_key() {
         let text = "chap_algorithms = ['sha256']\n[[target]]\nname = 'iqn.2026-11.org.example:t'\nlun = [{ path = 'a.vhdx' }]";
         let error = super::config::parse("x", text, Path::new(""), &|_| None).unwrap_err().to_string();
         assert!(error.contains("`chap_algorithms` is supported only by"), "{error}");

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn higher_reset_supersedes_lower() {
+    fn reset_condition_replaces_conditions_of_lower_precedence() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         attentions.establish(Asc::BUS_DEVICE_RESET, |_| true);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn unconfirmed_condition_is_repeated() {
+    fn condition_reported_just_before_logout_is_repeated() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         for _ in 0..2 {

@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_chooses_between_two_signatures() {
+    fn extension_decides_format_if_file_has_two_signatures() {
         let (vhdx, vhd) = (&vhdx::SIGNATURE[..], &b"conectix"[..]);
         assert_eq!(detect("fixed.vhd", vhdx, vhd), Ok(Format::Vhd));
         assert_eq!(detect("a.vhdx", vhdx, vhd), Ok(Format::Vhdx));

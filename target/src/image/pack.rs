@@ -156,7 +156,7 @@ mod tests {
     use crate::image::MemoryFile;
 
     #[test]
-    fn last_blocks_fill_first_gaps() {
+    fn pack_moves_last_blocks_into_earliest_gaps() {
         let file = MemoryFile::with_len(100);
         for (at, byte) in [(30, 1), (60, 2), (80, 3)] {
             file.write_all_at(&[byte; 10], at).unwrap();

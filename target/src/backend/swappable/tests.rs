@@ -68,7 +68,7 @@ fn timed_out_exchange_changes_nothing() {
 }
 
 #[test]
-fn exchange_waits_for_extents() {
+fn exchange_waits_until_mapped_extents_are_dropped() {
     let folder = tempfile::tempdir().unwrap();
     let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let file = HostFile::create_new(&folder.path().join("disk")).unwrap();
@@ -87,7 +87,7 @@ fn exchange_waits_for_extents() {
 }
 
 #[test]
-fn failed_exchange_serves_returned_disk() {
+fn old_disk_stays_usable_if_failed_exchange_returns_it() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let failed = medium.exchange(TIMEOUT, |old| (Some(old), Err::<(), _>("no")));
     assert!(matches!(failed, Err(ExchangeError::Work("no"))));

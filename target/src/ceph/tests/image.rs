@@ -149,7 +149,7 @@ fn block_status_finds_all_data() {
 }
 
 #[test]
-fn image_resize_and_snapshots() {
+fn snapshots_are_listed_and_image_grows_but_cannot_shrink() {
     let Some(lab) = Lab::shared() else { return };
     let image = create(&lab, "--size 1000100B");
     assert_eq!(image.geometry().size, 999_936);
@@ -174,7 +174,7 @@ fn image_resize_and_snapshots() {
 }
 
 #[test]
-fn read_skips_probe_only_if_each_object_has_data() {
+fn read_counts_as_from_osds_only_if_each_object_is_nonzero() {
     let Some(lab) = Lab::shared() else { return };
     let probe = |name| {
         let client = lab.client();
@@ -198,7 +198,7 @@ fn read_skips_probe_only_if_each_object_has_data() {
 }
 
 #[test]
-fn replica_policy_is_noticed_while_open() {
+fn open_image_notices_change_of_read_from_replica_policy() {
     let Some(lab) = Lab::shared() else { return };
     let image = std::sync::Arc::new(create(&lab, "--size 1M"));
     let probe = Probe::new(lab.client(), image.clone(), true);

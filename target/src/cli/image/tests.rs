@@ -167,7 +167,7 @@ fn write(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn snapshot_merge_and_reset() {
+fn snapshot_and_merge_keep_data_and_reset_discards_changes() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -411,7 +411,7 @@ fn merge_grows_smaller_parent() {
 }
 
 #[test]
-fn reset_keeps_grown_size() {
+fn resetting_an_enlarged_child_keeps_its_size() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let larger = folder.path().join("larger.raw");
@@ -542,7 +542,7 @@ fn write_and_be_killed(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn new_parent_recovers_unflushed_writes() {
+fn create_and_rebase_recover_unflushed_writes_of_parent() {
     let (folder, path) = family("vhdx");
     let (before, copy) = (folder.path().join("before.raw"), folder.path().join("copy.raw"));
     execute(&["convert"], &[&path("child"), &before]).unwrap();
@@ -559,7 +559,7 @@ fn new_parent_recovers_unflushed_writes() {
 }
 
 #[test]
-fn unsafe_rebase_recovers_unflushed_writes() {
+fn unsafe_rebase_keeps_unflushed_writes_of_killed_server() {
     let (folder, path) = family("vhdx");
     write_and_be_killed(&path("child"), 3 << 20, &[8; 4096]);
     std::fs::rename(path("base"), path("moved")).unwrap();
@@ -671,7 +671,7 @@ fn locator_beyond_eof_is_rejected() {
 }
 
 #[test]
-fn vhd_blocks_avoid_locator_space() {
+fn vhd_blocks_are_not_placed_in_parent_locator_space() {
     let (_folder, child) =
         vhd_with_locator(|locator| locator[4..8].copy_from_slice(&0x1_0000_u32.to_be_bytes()));
     // Allocate the locator's space in the file, as Windows does.

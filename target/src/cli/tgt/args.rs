@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_options_are_refused() {
+    fn unsupported_options_and_values_are_refused() {
         for (line, reason) in [
             ("-m lu -o new -t 1 -l 1 -b a --bsopts x", "option '-S'"),
             ("-m lu -o new -t 1 -l 1 -b a --params removable=1", "only readonly=1"),

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn quota_evicts_only_own_tokens() {
+    fn nexus_over_quota_evicts_only_its_own_tokens() {
         let mut tokens = Tokens::default();
         let numbered = |number: usize| {
             let mut token = RodToken::zero();

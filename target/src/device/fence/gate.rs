@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn relation_cache_tracks_record_and_nexus() {
+    fn cached_relation_is_refreshed_if_record_or_nexus_changes() {
         let mut known = RelationCache::default();
         let (first, other) = (nexus(2), nexus(3));
         let registered = Arc::new(record());

@@ -55,7 +55,7 @@ fn move_to(to: u8, key: u64, service_action_key: u64, unregister: bool) -> PrOut
 }
 
 #[test]
-fn renumbering_changes_only_port_numbers() {
+fn renumbering_target_ports_keeps_rest_of_record() {
     let record = |number: u16, holder: Holder| {
         let mut record = Record { generation: 9, activate_persist: true, ..Record::default() };
         for (node, group) in [(0, 1), (0, 2), (1, 2)] {

@@ -42,7 +42,7 @@ fn report_luns_works_on_any_lun() {
 }
 
 #[test]
-fn other_commands_are_rejected() {
+fn only_inquiry_request_sense_and_report_luns_are_accepted() {
     for opcode in 0..=0xff {
         if ![0x03, 0x12, 0xa0].contains(&opcode) {
             let expected = illegal(Asc::LOGICAL_UNIT_NOT_SUPPORTED);

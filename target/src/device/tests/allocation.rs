@@ -59,7 +59,7 @@ fn allocation_length_only_truncates() {
 }
 
 #[test]
-fn all_allocation_lengths_are_covered() {
+fn every_opcode_with_allocation_length_has_a_test_case() {
     use lunkeep_common::scsi::opcode_table::TABLE;
     // Commands that return something other than medium data and have a length field.
     let expected: Vec<u8> = TABLE

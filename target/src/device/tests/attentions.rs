@@ -60,7 +60,7 @@ fn attention_precedes_cdb_errors() {
 }
 
 #[test]
-fn originator_gets_no_attention() {
+fn nexus_that_made_a_change_gets_no_unit_attention() {
     let mut bench = Bench::new();
     bench.attach(2);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, Some(NexusId(1)));

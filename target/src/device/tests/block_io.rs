@@ -48,7 +48,7 @@ fn fua_read_flushes_first() {
 }
 
 #[test]
-fn zero_length_depends_on_cdb_size() {
+fn zero_length_means_256_blocks_only_in_6_byte_cdbs() {
     let mut bench = Bench::new();
     for form in LONG_FORMS {
         assert!(good(bench.run(&read_cdb(form, 5, 0))).is_empty());

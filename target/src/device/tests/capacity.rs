@@ -30,7 +30,7 @@ fn read_capacity_10_saturates() {
 }
 
 #[test]
-fn lba_is_rejected_and_pmi_ignored() {
+fn nonzero_lba_is_rejected_and_pmi_is_ignored() {
     let mut bench = Bench::new();
     let (mut address, mut pmi) = (RC10, RC10);
     address[5] = 1;

@@ -93,7 +93,7 @@ fn write_status(bench: &mut Bench) -> Status {
 }
 
 #[test]
-fn content_id_change_fences_only_claim_keys() {
+fn content_change_blocks_writes_only_of_claim_holders() {
     for (key, content_id, expected) in [
         (claim_key(KeyKind::Exclusive), 8, Status::ReservationConflict),
         (claim_key(KeyKind::Shared), 8, Status::ReservationConflict),
@@ -114,7 +114,7 @@ fn content_id_change_fences_only_claim_keys() {
 }
 
 #[test]
-fn new_claim_may_write_new_content() {
+fn claim_started_after_content_change_may_write() {
     let key = claim_key(KeyKind::Shared);
     let mut bench = with_area(|_| {});
     register(&mut bench, key);

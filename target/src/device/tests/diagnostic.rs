@@ -41,7 +41,7 @@ fn failed_self_test_is_hardware_error() {
 }
 
 #[test]
-fn other_diagnostics_are_rejected() {
+fn self_test_codes_and_parameter_lists_are_rejected() {
     let mut bench = Bench::new();
     for code in 1..8 {
         assert_eq!(sense(bench.run(&send(code << 5))), Sense::invalid_field_in_cdb(1, Some(7)));

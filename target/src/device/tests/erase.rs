@@ -18,7 +18,7 @@ fn sense_of(completion: Completion) -> Sense {
 }
 
 #[test]
-fn erase_rejects_media_commands_with_progress() {
+fn media_commands_get_not_ready_with_progress_during_erase() {
     use lunkeep_common::scsi::opcode_table::TABLE;
     let cases: [(&[u8], Asc); 2] =
         [(&BLOCK_ERASE, Asc::SANITIZE_IN_PROGRESS), (&[0x04, 0, 0, 0, 0, 0], Asc::FORMAT_IN_PROGRESS)];
@@ -117,7 +117,7 @@ fn failed_erase_blocks_medium_until_retried() {
 }
 
 #[test]
-fn exit_failure_mode_is_persisted() {
+fn sanitize_exit_failure_mode_is_persisted() {
     let mut bench = Bench::new();
     good(bench.run(&EXIT));
     let mut cdb = BLOCK_ERASE;

@@ -384,7 +384,7 @@ fn recorded(unit: &mut Stalling, task: TaskId, outcome: Result<(), FenceFailure>
 }
 
 #[test]
-fn failed_fence_restores_old_rules() {
+fn failed_fence_leaves_old_reservation_in_force() {
     for failure in [FenceFailure::DrainTimeout, FenceFailure::Persist, FenceFailure::Replaced] {
         let (mut unit, task) = half_fenced();
         let before = unit.bench.unit.reservation_record().clone();

@@ -138,7 +138,7 @@ impl Waiting {
 }
 
 #[test]
-fn register_overtakes_draining_fence() {
+fn register_completes_while_fence_is_draining() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     assert!(unit.is_refused(4));
     unit.good(4, OutAction::Register, 0, 0, 4);
@@ -293,7 +293,7 @@ fn clear_overtakes_and_invalidates_fence() {
 }
 
 #[test]
-fn overtaking_keeps_order_of_two_fences() {
+fn preempts_stay_in_order_when_registers_overtake_them() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.waits(4, OutAction::Preempt, 5, 4, 2);
@@ -311,7 +311,7 @@ fn overtaking_keeps_order_of_two_fences() {
 }
 
 #[test]
-fn fence_timeout_keeps_overtaking_changes() {
+fn registration_made_during_fence_survives_fence_timeout() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     let resumed = unit.bench.unit.fence_drained(unit.fence, Err(FenceFailure::DrainTimeout)).remove(0);
@@ -357,7 +357,7 @@ fn commands_queue_during_record_write() {
 }
 
 #[test]
-fn register_overtakes_spc2_reserve() {
+fn register_completes_while_spc2_reserve_is_draining() {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits::default());
     (1..=5).for_each(|number| bench.attach(number));
     let mut unit = Waiting { bench, held: Vec::new(), fence: TaskId(0) };

@@ -171,7 +171,7 @@ fn invalid_commands_fail_without_side_effects() {
 }
 
 #[test]
-fn valid_variants_are_accepted() {
+fn valid_variants_of_every_command_are_accepted() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let whole = [("as it is".to_owned(), row.cdb.clone(), row.data.clone())];
@@ -192,7 +192,7 @@ fn valid_variants_are_accepted() {
 }
 
 #[test]
-fn all_evaluated_bits_are_covered() {
+fn every_evaluated_cdb_bit_has_a_test_case() {
     for info in TABLE {
         let row = rows::row(info.operation);
         for byte in 1..info.usage.len() {
@@ -209,7 +209,7 @@ fn all_evaluated_bits_are_covered() {
 }
 
 #[test]
-fn other_bits_are_rejected_or_ignored() {
+fn unevaluated_cdb_bits_are_rejected_unless_listed_as_ignored() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let mut bench_of_refused = bench(info.operation, false);

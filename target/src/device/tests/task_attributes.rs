@@ -232,7 +232,7 @@ fn reservation_commands_bypass_ordering() {
 }
 
 #[test]
-fn format_delays_but_sanitize_rejects_ordered_task() {
+fn ordered_task_waits_during_format_but_fails_during_sanitize() {
     for (cdb, waits) in [([0x04, 0], true), ([0x48, 0x02], false)] {
         let mut bench = bench();
         let (erasing, step) = begin(&mut bench, 1, TaskAttribute::Simple, &cdb, 0);

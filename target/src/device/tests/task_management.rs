@@ -50,7 +50,7 @@ fn assert_all_aborted(
 }
 
 #[test]
-fn abort_task_set_covers_all_phases() {
+fn abort_task_set_aborts_waiting_writing_and_reading_tasks() {
     let (mut bench, tasks) = busy(1);
     let other = waiting(&mut bench, 2);
     let aborted = bench.unit.abort_task_set(NexusId(1));
@@ -127,7 +127,7 @@ fn abort_task_ignores_other_nexuses() {
 }
 
 #[test]
-fn second_abort_waits_for_write_and_adds_no_status() {
+fn write_aborted_twice_is_drained_and_gets_no_status() {
     let mut bench = Bench::with(|config| config.task_aborted_status = true);
     bench.attach(2);
     let task = writing(&mut bench, 2);
@@ -158,7 +158,7 @@ fn aborted_stop_has_no_effect() {
 }
 
 #[test]
-fn out_of_phase_calls_are_ignored() {
+fn data_or_io_result_for_task_in_wrong_phase_is_ignored() {
     let (mut bench, [waiting, writing, _]) = busy(1);
     assert!(matches!(bench.unit.media_done(waiting, Ok(MediaReply::Done)), Step::Aborted));
     assert!(matches!(bench.unit.data_out(writing, vec![]), Step::Aborted));
@@ -176,7 +176,7 @@ fn nexus_limit_returns_task_set_full() {
 }
 
 #[test]
-fn full_task_set_keeps_per_nexus_minimum() {
+fn full_task_set_still_admits_a_few_tasks_per_nexus() {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits { per_nexus: 16, total: 16 });
     bench.attach(2);
     bench.attach(3);

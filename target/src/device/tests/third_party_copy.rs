@@ -407,7 +407,7 @@ fn fence_drains_and_rejects_copy_io() {
 }
 
 #[test]
-fn fence_on_receiving_lun_stops_copy() {
+fn copy_stops_if_fenced_on_lun_that_received_the_command() {
     for writes in [false, true] {
         let mut bench = Bench::new();
         bench.attach(2);

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn move_keeps_initiators_connected() {
+    fn lun_moves_only_if_no_initiator_loses_access() {
         assert_eq!(better([&[1, 2], &[1, 2]], 1), Some("b"));
         assert_eq!(better([&[1, 2], &[2]], 1), None);
         assert_eq!(better([&[], &[2]], 1), Some("b"));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_timeout_is_counted_in_own_heartbeats() {
+    fn peer_timeout_advances_only_while_we_send_heartbeats() {
         let mut state = State::of(0, ());
         for id in [1, 2] {
             let instance = Some(Instance { id, ..Instance::default() });

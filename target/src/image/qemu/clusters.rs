@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn insert_reports_unknown_clusters() {
+    fn insert_returns_true_if_any_cluster_is_new() {
         let mut set = AllocatedClusters::default();
         assert_eq!([60..70, 63..65, 69..71].map(|range| set.insert(range)), [true, false, true]);
         set.remove(64..65);
