@@ -45,15 +45,15 @@
 //! lunkeep-target = { path = "../lunkeep/target", default-features = false }
 //! ```
 
-// Only the program uses some items of the lower layers, and only `compat` exports others. The default build
-// checks these lints for all code.
+// Without `cli`, items that only the program uses, or that only `compat` exports, would trigger these lints.
+// The default build checks them for all code.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports))]
 
 pub mod backend;
 mod budget;
 #[cfg(feature = "cli")]
 mod ceph;
-/// Only the plain types that `settings` stores.
+/// Without `cli`, this module has only the plain data types that `settings` needs.
 #[cfg(not(feature = "cli"))]
 mod ceph {
     mod config;

@@ -111,7 +111,8 @@ pub(crate) const GROUP_THREADS_MAX: usize = 96;
 /// Event loops of one server, with two threads each.
 pub(crate) const REACTORS_MAX: usize = 16;
 
-/// The task limit at which a server with one backing device never waits for a thread to become available.
+/// The operating system's task limit (`TasksMax`, `ulimit -u`) at which a server with one backing device
+/// never waits for a thread to become available.
 pub(crate) const TASKS_NEEDED: u64 = 256;
 
 /// Default memory budget for data in flight, over all sessions.
@@ -199,7 +200,7 @@ pub const EARLY_DATA_PDUS_MAX: usize = 2048;
 /// Recovery R2Ts without progress after which a command fails.
 pub const RECOVERIES_MAX: u32 = 32;
 
-/// NOP-In retries before a connection is dropped, if single PDUs can be lost on it.
+/// NOP-In attempts before a connection is dropped, where error recovery lets a connection survive a lost PDU.
 pub const PINGS_MAX: u32 = 3;
 
 /// Concurrent immediate SCSI commands per session. The command window does not limit them (RFC 7143
@@ -260,8 +261,8 @@ pub const RESERVATION_LIST_LEN_MAX: u32 = 16 << 10;
 /// fences ahead of it, and 64 nodes with 4 paths each fit.
 pub const RESERVATION_COMMANDS_WAITING_MAX: usize = 256;
 
-/// Drain rounds after which a fence can no longer be overtaken. Registrations that overtake it can add a
-/// round.
+/// Drain rounds after which later reservation commands may no longer run ahead of a waiting fence. Each
+/// registration that runs ahead can force another round, which could otherwise delay the fence indefinitely.
 pub const FENCE_ROUNDS_OVERTAKEN_MAX: u32 = 8;
 
 /// Size in bytes at which a LUN's audit log is rotated, keeping one old file. About 20,000 entries.
@@ -387,8 +388,8 @@ pub const TRACE_ANSWER_LEN: usize = 4 << 20;
 /// Longest long-poll for events, in seconds.
 pub const EVENTS_WAIT_MAX: u64 = 60;
 
-/// Bytes that are unpacked from a compressed image or an OVA, unless the user gives a size. Zeros take no space,
-/// so without it a small file could keep a decompressor busy for days.
+/// Maximum bytes unpacked from a compressed image or an OVA, unless the user gives a size. Zeros take no
+/// space, so without this limit a small file could keep a decompressor busy for days.
 pub(crate) const UNPACKED_LEN_DEFAULT: u64 = 1 << 40;
 
 /// Containers around one image. `app.ova.gz` with a compressed disk has three.

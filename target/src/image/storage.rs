@@ -13,7 +13,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// The storage of a disk that has this parent. The disk hangs if either device hangs.
+    /// Combines this storage with that of the disk's `parent`. If they differ, the pair gets an ID of its
+    /// own, since the disk hangs if either device hangs.
     pub(super) fn above(self, parent: Option<&super::chain::Backing>) -> Self {
         match parent.map(|parent| parent.disk().storage().id) {
             Some(other) if other != self.id => {

@@ -1,8 +1,9 @@
 //! Converts the configuration of LIO (`saveconfig.json`) or tgt (`targets.conf`) into a configuration file.
 //!
-//! [`lio`] and [`tgt`] read a file into a [`Setup`], which [`write`] stores. Whatever would give hosts other disks
-//! or more access than before is a problem; all problems are reported together, and then nothing is written.
-//! Images are never opened, since the old target may still be serving them.
+//! [`lio`] and [`tgt`] read a file into a [`Setup`], which [`write`] stores. Any setting whose conversion
+//! would give hosts different disks or more access is recorded as a *problem*. If there are problems, all are
+//! reported together and nothing is written. Images are never opened, since the old target may still be
+//! serving them.
 
 mod lio;
 mod login;

@@ -16,7 +16,8 @@ use crate::settings::config;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::paths::{absolute, folder_of};
 
-/// Writes `output`, which `serve` is known to accept. Replaces nothing, and leaves nothing behind on failure.
+/// Writes the configuration file `output`, after checking that `serve` can parse it. Overwrites no file, and
+/// leaves none behind on failure.
 pub(super) fn store(setup: &Setup, output: &Path) -> Result<(), String> {
     let name = output.file_name().and_then(|name| name.to_str()).ok_or("it must be a file name in UTF-8")?;
     if output.symlink_metadata().is_ok() {
@@ -60,8 +61,8 @@ pub(super) fn render(setup: &Setup, folder: &Path, name: &str) -> (String, BTree
     let mut writer = Writer { name, secrets: BTreeMap::new(), images: BTreeMap::new() };
     let mut root = DocumentMut::new();
     // Set a state directory, since block devices and targets without a LUN cannot keep their state beside an
-    // image. A device has no pointer to its state, so with devices the path is absolute, and stays valid if
-    // the configuration file is moved.
+    // image. Nothing on a block device records where its state is, so if any LUN is a device, use an absolute
+    // path, which stays valid if the configuration file is moved.
     let mut luns = setup.targets.iter().flat_map(|target| target.luns.values());
     let has_device = luns.any(|lun| matches!(look_at(&lun.path), Ok(Found::Device)));
     let state = PathBuf::from(format!("{name}.state"));

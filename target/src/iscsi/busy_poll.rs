@@ -3,7 +3,8 @@
 //! At queue depth 1, the next command arrives microseconds after a response, sooner than a sleeping task can
 //! wake. Three rules keep the cost low:
 //!
-//! * After a miss, the connection skips the next 1, 2, 4 ... polls, so an idle or distant peer costs nothing.
+//! * After a miss (a poll that finds no data), the connection skips the next 1, 2, 4 ... polls, so an idle or
+//!   distant peer costs nothing.
 //! * No connection polls while another is active, since that one may need the same thread.
 //! * After [`MAX_SPIN`], the task yields to its event loop.
 

@@ -1,4 +1,4 @@
-//! Takes a session's SCSI commands through the steps of their logical unit.
+//! Passes a session's SCSI commands to their logical units, and executes the steps that the units return.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -48,9 +48,9 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
         let cache_id = unit.config.disk.cache_id();
         unit.lock().set_cache_id(cache_id);
     }
-    // Pass immediate data straight to the device if it needs all of it. Reservation commands are excluded:
-    // another command could complete them before the session has recorded the length, giving a wrong
-    // residual.
+    // Pass immediate data straight to the device if the command needs all of that data. Reservation commands
+    // are excluded: another command could complete them before the session has recorded the length, giving a
+    // wrong residual.
     let at_once = !device::decides_access(&request.cdb);
     let (data, took) = (Cell::new(request.data.take()), Cell::new(None));
     let begin =
@@ -79,7 +79,8 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     });
 }
 
-/// Whether a command may reach a unit whose LUN number belonged to another disk.
+/// Whether a command may run although the initiator last saw a different disk under this LUN number. Also
+/// tracks the initiator's rescan of the LUN.
 fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest) -> bool {
     let (scan, is_admitted) = session.view.scan(request.lun, session.initiator.isid, &request.cdb);
     if scan == Scan::Done {
@@ -114,8 +115,8 @@ fn inject_fault(session: &Arc<SessionHandle>, request: &ScsiRequest, seen: &View
     true
 }
 
-/// Runs REPORT LUNS, which clears REPORTED LUNS DATA HAS CHANGED on every LUN. Holding the view makes a
-/// concurrent change wait, and then raise the unit attention again.
+/// Runs REPORT LUNS, which clears REPORTED LUNS DATA HAS CHANGED on every LUN. The session's LUN view stays
+/// locked, so a concurrent LUN change waits and then raises the unit attention again.
 fn begin_report_luns(session: &Arc<SessionHandle>, request: &ScsiRequest, task: TaskId) {
     let seen = session.view.hold();
     seen.units.values().for_each(|unit| unit.lock().inventory_told(session.nexus));
@@ -253,7 +254,8 @@ impl Transport for Sessions {
             (None, step @ (Step::Fence(_) | Step::Record(_))) => {
                 reservations::resume(unit, Resumed { nexus, task, step }, waits);
             }
-            // All other tasks were aborted when their session ended, and must not run.
+            // The session has ended, which aborted its remaining kinds of task. Finish them without running
+            // them.
             (None, Step::Media(_)) => {
                 let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));
                 unit.step(task, end, |_, _| unit.left_medium(task));

@@ -136,8 +136,8 @@ pub struct Settings {
     /// initiators' timeouts, so that they receive the error (Linux: 30 seconds for a command and 15 for an
     /// abort; Pacemaker: 20 for a fencing step).
     pub drain_timeout: Duration,
-    /// Bytes of read data that one session may buffer. Once the limit is reached, it may be exceeded by up to
-    /// a half.
+    /// Bytes of read data that one session may buffer. This is a soft limit, which may be exceeded by up to
+    /// 50%.
     pub session_buffer_bytes: u32,
     /// Keep registrations and reservations across restarts regardless of APTPL.
     pub force_aptpl: bool,

@@ -182,7 +182,8 @@ impl Connection {
         while let Some(disturbance) = link.disturbed.now() {
             let Disturbance::Silent(until) = disturbance else { return Err(ConnectionError::Cut) };
             tokio::select! {
-                // A command that was read just after the freeze began must not run now.
+                // Return without processing PDUs: a command that was read just after the injected freeze
+                // began must not run on a cancelled connection.
                 () = link.cancel.cancelled() => return Ok(()),
                 () = link.wake.notified() => {}
                 () = tokio::time::sleep_until(until.into()) => {}
@@ -259,8 +260,8 @@ impl Connection {
                 }
             }
             () = link.wake.notified() => {}
-            // Nothing else wakes this task if events are pending, or if the socket accepted the whole buffer
-            // and the session has more.
+            // Yield instead of sleeping if events are pending, or if the transmit buffer is empty and the
+            // session has more PDUs. Nothing would wake this task in those cases.
             () = yield_now(), if next == Next::Yield || has_events || more && out.is_empty() => {}
             () = &mut *timer => {
                 wire.framer.relax();

@@ -1,8 +1,8 @@
 //! Remembers which disk each I_T nexus last had under each LUN number.
 //!
 //! Linux and QEMU resume their writes after a new login without comparing the LUN's identity. So a nexus that
-//! returns to find another disk under a number may not use it until it has scanned that LUN again. One
-//! that logs out of its own accord has no writes to resume, and is forgotten.
+//! returns to find another disk under a number may not use it until it has scanned that LUN again. A nexus
+//! that logs out voluntarily has no writes to resume, and is forgotten.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -42,8 +42,8 @@ pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> St
     format!("{} {}", initiator.name, target.name)
 }
 
-/// Merges `news` from another gateway, the disks that each initiator last used in `target`, with the entries
-/// of `known`. Returns only the updated and new entries.
+/// Merges `news` into the entries of `known`, and returns only the updated and new entries. `news` comes from
+/// another gateway, and lists the disks that each initiator last used in `target`.
 pub(crate) fn learn(
     known: impl Iterator<Item = (String, Disks)>,
     target: &IscsiName,
@@ -65,7 +65,7 @@ pub(crate) fn learn(
     changed
 }
 
-/// The disks of the nexuses that have no session. The oldest are forgotten first.
+/// The disks last seen by each nexus that is not logged in. The oldest nexuses are evicted first.
 #[derive(Debug, Default)]
 pub(super) struct AbsentNexuses {
     by_nexus: HashMap<String, (u64, Disks)>,
@@ -117,7 +117,7 @@ impl SaveRequest {
     }
 }
 
-/// The threads that store the known disks, each in its own place.
+/// The request queues of the saver threads. Each thread stores a separate copy of the known disks.
 #[derive(Debug, Default)]
 pub(crate) struct Savers(Mutex<Vec<SyncSender<SaveRequest>>>);
 
@@ -129,8 +129,8 @@ impl Savers {
         requests
     }
 
-    /// Waits until one saver has stored the known disks. A login calls this, so that an initiator that has
-    /// written is still known after the server is killed.
+    /// Waits until one saver has stored the known disks. A login calls this, so that the record of the
+    /// initiator's disks survives a server kill once the initiator can write.
     pub(crate) async fn save_one(&self) {
         let _ = timeout(SAVE_TIMEOUT, self.request().recv()).await;
     }
@@ -150,8 +150,9 @@ impl Savers {
     }
 }
 
-/// Counts a session's completed LUN scans. The session's I/O waits until they are saved. Otherwise, after a
-/// kill, the record would still name a disk that the initiator no longer uses.
+/// Counts a session's completed LUN scans. The session's I/O waits until the known disks have been saved with
+/// the scan results. Otherwise, after a kill, the record would still name a disk that the initiator no longer
+/// uses.
 #[derive(Debug)]
 pub(super) struct Scans {
     savers: Arc<Savers>,

@@ -105,8 +105,8 @@ fn end_tasks(
     task_management::drop_gone(shared, ended)
 }
 
-/// Frees the nexus of a cancelled session for a new login. The session closes when its writes have drained,
-/// and until then their LUNs delay the new session's commands.
+/// Frees the nexus of a cancelled session for a new login. The old session closes when its writes have
+/// drained. Until then, the new session's commands to the affected LUNs wait.
 pub(super) fn supersede(session: &SessionHandle, shared: &Arc<Shared>) {
     let _paused = session.pumping();
     session.lock().end();

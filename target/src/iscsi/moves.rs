@@ -11,7 +11,8 @@ use super::trace::Route;
 use crate::telemetry::events::EventKind;
 
 const POLL: Duration = Duration::from_millis(250);
-/// How long commands get BUSY while only some of a session's LUNs are here. A drain moves them one by one.
+/// How long commands get BUSY while this gateway owns only some of a session's LUNs. Draining a gateway
+/// causes this briefly, because the LUNs move one by one.
 const SPLIT_GRACE: Duration = Duration::from_secs(10);
 const SPLIT: &str = "not all LUNs of this single-path initiator are on one gateway that it can be redirected to, so \
     its commands to the others fail; move them together with `ctl gateway move`, or show it only one LUN";

@@ -1,8 +1,8 @@
-//! Decides when an initiator that knows another disk under a LUN number has attached the present one.
+//! After the disk behind a LUN number was replaced, detects when an initiator has attached the new disk.
 //!
-//! Most initiators ask for a disk's type, identity or size only when they attach it. Linux also asks on behalf
-//! of a device that it already has: at a rescan, and whenever udev sees a writer close it. Its new devices are
-//! recognized by their first command instead.
+//! Most initiators ask for a disk's type, identity or size only when they attach it. Linux also asks on
+//! behalf of a device that it already has: at a rescan, and whenever udev sees a writer close it. So for
+//! Linux, a new attachment is recognized by its first command, the probing INQUIRY.
 
 use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::vpd;
@@ -29,7 +29,8 @@ pub(super) enum Scan {
     Pending,
     /// Linux has begun to create a device.
     Probed,
-    /// Linux has used its device for the old disk. Only a new session can attach the LUN.
+    /// Linux has sent a command through the device that it created for the old disk. Only a new session can
+    /// attach the LUN.
     Stale,
     Done,
 }

@@ -30,8 +30,8 @@ use crate::reactor::Reactor;
 use crate::session::{NewConnection, Session, TaskHandle, TaskResult};
 use crate::telemetry::counters::SessionCounters;
 
-/// Notified when the session's write data is granted memory. It must not lock the session, because memory is
-/// released under that lock.
+/// Notified when the memory budget grants a lease for the session's write data. The waker must not lock the
+/// session, because it runs when memory is released, which happens under the session's lock.
 #[derive(Debug, Default)]
 pub(super) struct MemoryGranted(pub(super) Notify);
 
@@ -81,7 +81,7 @@ pub(crate) struct SessionHandle {
     /// Whether the initiator has logged out without a request from the target.
     pub(super) has_left: AtomicBool,
     pub(super) follower: Follower,
-    /// A discovery session's slot.
+    /// A discovery session's slot in the bounded set of such sessions, released on drop.
     _place: Option<LoginPlace>,
 }
 
@@ -317,7 +317,7 @@ impl SessionHandle {
         }
     }
 
-    /// Like `wake`, but only if the session has several connections.
+    /// Calls `wake` if the session has several connections.
     pub(crate) fn wake_others(&self) {
         if self.links().len() > 1 {
             self.wake();

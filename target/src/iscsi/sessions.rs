@@ -143,8 +143,8 @@ impl Sessions {
         let node = node_name_of(&session.initiator, target);
         let mut disks = tables.absent.take(&node);
         let may_return = !session.has_left.load(Ordering::Relaxed);
-        // Under `tgtd`, update the record after a logout too: test suites often replace a LUN's file, scan it
-        // in one session, and do their I/O in the next.
+        // When running as `tgtd`, update the known disks after a logout too: test suites often replace a
+        // LUN's file, scan it in one session, and do their I/O in the next.
         let is_tgtd = || seen.units.values().any(|unit| unit.config.reservations.store.medium().is_some());
         if may_return || !disks.is_empty() && is_tgtd() {
             seen.add_to(&mut disks);
@@ -179,8 +179,8 @@ impl Sessions {
 
 impl Tables {
     /// Checks the session limit. The last quarter of `max` is reserved for initiators that have fewer than
-    /// half, so that none can lock the others out. Reinstatements are exempt from that rule, so that an
-    /// initiator can always reconnect.
+    /// `max / 2` sessions, so that no initiator can lock the others out. Reinstatements are exempt from that
+    /// rule, so that an initiator can always reconnect.
     fn admit(&self, initiator: &IscsiName, reinstates: bool, max: usize) -> Result<(), LoginRefusal> {
         let taken = self.by_key.len();
         if taken >= max {

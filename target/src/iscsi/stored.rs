@@ -26,7 +26,7 @@ pub(super) struct Export {
     properties: Properties,
     /// The target and LUN to name in errors.
     pub(super) first: (IscsiName, u16),
-    /// The LUN that it has in each target.
+    /// The unit's LUN number in each target that exports it.
     pub(super) places: BTreeMap<IscsiName, u16>,
 }
 

@@ -60,7 +60,7 @@ impl From<TargetConfig> for TargetSetup {
     }
 }
 
-/// A LUN to be served. The public [`LunConfig`] is converted to it.
+/// A LUN to be served. The public [`LunConfig`] is converted to this type.
 #[derive(Debug)]
 pub(crate) struct LunSetup {
     pub(crate) number: u16,

@@ -40,7 +40,8 @@ pub(crate) struct Topology {
     lost_writes: BTreeMap<Vec<u8>, HashSet<IscsiName>>,
     /// The portal groups of the server.
     groups: Vec<PortalGroupTag>,
-    /// Incremented when a unit stops being served, which can outdate state that is being loaded.
+    /// Incremented when a unit stops being served. Stored state that was being loaded at that time may be
+    /// stale, and must be loaded again.
     departures: u64,
     context: Arc<Context>,
     transport: Weak<dyn Transport>,
@@ -133,7 +134,8 @@ impl Topology {
         let served = self.served();
         exports.retain(|export| !served.contains_key(&Arc::as_ptr(&export.unit)));
         for Export { unit, first: (name, number), .. } in &exports {
-            // Stop the retired unit from writing to the state that is about to be loaded.
+            // If this LUN was served before, stop its old unit from writing to the state that is about to be
+            // loaded.
             if self.retired.get(&unit.device.identity.naa).is_some_and(|before| !before.give_way()) {
                 return Err(StartError::ReservationsChange { name: name.clone(), number: *number });
             }
@@ -253,8 +255,8 @@ impl Topology {
         last
     }
 
-    /// Records that the retired unit with this designator could not be flushed. The initiators that the unit
-    /// remembers, and those that are `logged_in`, may have lost writes.
+    /// Records that the retired unit with this designator could not be flushed. The initiators known to the
+    /// unit, and those in `logged_in`, are marked as having possibly lost writes.
     pub(crate) fn lose_writes(&mut self, naa: &[u8], logged_in: impl Iterator<Item = IscsiName>) {
         let affected = self.lost_writes.entry(naa.into()).or_default();
         affected.extend(logged_in);
@@ -271,7 +273,8 @@ impl Topology {
         own.any(|unit| unit.config.device.identity.naa == naa && is_registered(unit))
     }
 
-    /// Whether the served unit with this designator keeps any initiator out, or may do so.
+    /// Whether the served unit with this designator may be fencing an initiator: it has registrations, or its
+    /// reservation record was lost.
     pub(crate) fn may_fence(&self, naa: &[u8]) -> bool {
         let mut own = self.units().filter(|unit| unit.config.device.identity.naa == naa);
         own.any(|unit| is_registered(unit) || unit.lock().reservation_record().lost)

@@ -23,8 +23,8 @@ pub(crate) struct ViewState {
     pub(crate) inventory: Vec<Lun>,
     /// The session is closing, so no further unit is attached.
     ended: bool,
-    /// The disks that an earlier session of this nexus knew, and that this session did not find under the
-    /// same LUN numbers.
+    /// The disks that an earlier session of this nexus saw under LUN numbers that now have a different disk,
+    /// or none.
     former: Disks,
     /// The initiator's progress in scanning each LUN whose number is in `former`.
     scans: BTreeMap<u16, Scan>,
@@ -38,7 +38,7 @@ impl ViewState {
         Self { units, inventory, ..Self::default() }
     }
 
-    /// Whether the initiator knows another disk under `lun` than its present `unit`.
+    /// Whether the initiator last saw a different disk than `unit` under `lun`.
     pub(super) fn is_swapped(&self, lun: Lun, unit: &Unit) -> bool {
         !self.former.is_empty()
             && lun
@@ -47,8 +47,9 @@ impl ViewState {
                 .is_some_and(|disk| *disk != disk_of(unit))
     }
 
-    /// Adds the disks that this session has seen to `disks`, the record for its initiator node. Existing
-    /// entries may come from another session that has scanned a LUN which this session has not.
+    /// Adds the disks that this session has seen to `disks`, the record for its initiator node. For a LUN
+    /// that this session has not rescanned, an existing entry is kept, since another session may have
+    /// rescanned that LUN.
     pub(super) fn add_to(&self, disks: &mut Disks) {
         for (number, disk) in self.known_disks() {
             if !self.former.contains_key(&number) || !disks.contains_key(&number) {
@@ -57,7 +58,7 @@ impl ViewState {
         }
     }
 
-    /// The disk that the initiator last had under each number.
+    /// The disk that the initiator last saw under each LUN number.
     pub(super) fn known_disks(&self) -> Disks {
         let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
         self.removed.clone().into_iter().chain(present).chain(self.former.clone()).collect()

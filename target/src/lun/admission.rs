@@ -32,8 +32,8 @@ pub(super) struct Admitted<'a> {
     pub(super) range: Option<RangeGuard<'a>>,
 }
 
-/// Waits until `op` may be submitted. Without a `task` it cannot be cancelled, and without an `account`
-/// memory and limits are the caller's concern.
+/// Waits until `op` may be submitted. If `task` is `None`, the wait cannot be cancelled. If `account` is
+/// `None`, the memory budget and the rate limits are left to the caller.
 pub(super) async fn admit<'a>(
     unit: &'a Arc<Unit>,
     task: Option<TaskId>,
@@ -101,8 +101,8 @@ async fn acquire<'a>(
 }
 
 async fn throttle(unit: &Unit, task: Option<TaskId>, bytes: u64) -> Result<(), RequestError> {
-    // Skip the rate limit if a LUN removal, medium change or erase is waiting for this write. They do not
-    // cancel it, so the limit would delay them.
+    // Skip the rate limit if a LUN removal, medium change or erase is waiting for this write. Those
+    // operations let the write finish, so throttling it would delay them too.
     let is_awaited = async {
         loop {
             let interrupted = unit.interrupted.notified();

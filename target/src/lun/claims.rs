@@ -110,7 +110,8 @@ pub(super) async fn perform(
     performed.await.map_err(of_metadata)
 }
 
-/// Changes the content identifier. It must be called before other content becomes reachable. Blocks.
+/// Renews the LUN's content identifier. When the LUN's content is replaced, call this before initiators can
+/// access the new content. Blocks.
 pub(crate) fn renew_content(unit: &Unit) -> Result<(), StoreError> {
     let id = renew_content_id(unit.config.reservations.store.claims())?;
     unit.lock().set_content_id(id);

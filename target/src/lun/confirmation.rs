@@ -1,5 +1,6 @@
-//! Holds back answers that depend on the reservation record. A gateway that was evicted may have missed
-//! changes, and the other gateways may not enforce the last change yet.
+//! Delays responses that depend on the reservation record until the record is confirmed to be current. A
+//! gateway that was evicted may have missed changes, and the other gateways may not enforce the last change
+//! yet.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 

@@ -247,8 +247,8 @@ impl Manager {
         Ok(())
     }
 
-    /// The completion of a failed WRITE USING TOKEN. The destination's own error is passed on, unless it
-    /// could be mistaken for a command that changed nothing.
+    /// The completion of a failed WRITE USING TOKEN. The destination's own error is passed on, except for a
+    /// status without sense data after a partial copy, which would suggest that nothing was written.
     fn token_failure(&self, stop: Stop) -> Completion {
         self.log(&stop);
         let failed = copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0);

@@ -56,7 +56,8 @@ impl Follower for Member {
         let (notices, record) = (&unit.keeper.notices, change.event.record.clone());
         let mut pending = notices.lock();
         let newest = pending.back().map_or(0, |last| last.ticket.0).max(unit.keeper.ticket().0);
-        // A record that is reported as damaged counts as a change, although its version is the same.
+        // Skip versions that are already applied or queued. A report that the newest record is damaged is
+        // still applied, although its version is unchanged.
         if ticket.0 < newest || ticket.0 == newest && !record.lost {
             if let Some(last) = pending.back_mut() {
                 return last.confirms.push(confirm);
@@ -124,8 +125,8 @@ impl GatewayUnit for Member {
 }
 
 impl Member {
-    /// Ends the requests left from this gateway's previous ownership. A waiting write may since have been
-    /// retried through another owner, and overwritten. Blocks.
+    /// Ends the requests left from this gateway's previous ownership. A write that is still waiting must not
+    /// run: the initiator may have retried it through another owner and then written newer data. Blocks.
     fn end_old_requests(&self, unit: &Arc<Unit>) -> Result<(), String> {
         let _context = self.runtime.enter();
         let Finishing { refused, finishing, resumed, answer } = unit

@@ -27,8 +27,8 @@ pub(crate) const STALL_AFTER: Duration = Duration::from_secs(3);
 /// events.
 const ERROR_HOLD: Duration = Duration::from_secs(10);
 
-/// Requests are counted by the interval between two samples in which they started. This many intervals can
-/// have requests in flight.
+/// Number of in-flight counters. Requests that start between the same two health samples share a counter,
+/// which gives their approximate age.
 const SLOTS: usize = 8;
 
 /// What a request does to the LUN's files.
@@ -261,7 +261,8 @@ impl Health {
         }
     }
 
-    /// Records whether the LUN's state could be stored. No node can take the LUN over while that fails.
+    /// Records whether the LUN's state could be stored. No node can take the LUN over while its state cannot
+    /// be stored.
     pub(crate) fn observe_state(&self, io: Io, is_stored: bool) {
         if is_stored {
             self.observe(io, Ok(()));
@@ -357,8 +358,9 @@ impl Health {
             .map(|io| format!("a {} has not completed within {} seconds", io.name(), STALL_AFTER.as_secs()));
         let failing = self.failing.load(Relaxed);
         for (io, error) in Io::ALL.into_iter().zip(&mut inner.errors) {
-            // Only a success clears a failure. Low space expires, since space can be freed without a write
-            // and the monitor watches it.
+            // An I/O failure is cleared only after a request of the same kind succeeds. A low-space error
+            // expires by itself, since space can be freed without a write and the monitor watches the free
+            // space.
             error.take_if(|seen| {
                 now.saturating_duration_since(seen.last) >= ERROR_HOLD
                     && (failing & io.bit() == 0 || seen.state == State::LowSpace)

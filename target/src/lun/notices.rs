@@ -17,7 +17,8 @@ pub(super) struct Pending {
     pub(super) task: TaskId,
     pub(super) ticket: SwapTicket,
     pub(super) record: Arc<Record>,
-    /// The confirmations for this notice, and for older ones that arrived after it.
+    /// The callbacks that confirm this record once it is applied, and those of older records that arrived
+    /// after it.
     pub(super) confirms: Vec<Confirm>,
 }
 

@@ -57,7 +57,8 @@ impl RecordKeeper {
         match self.config.store.load() {
             Ok((record, ticket)) => {
                 *self.stored() = (ticket, record.clone());
-                // Other gateways may not enforce this version yet, but there is no earlier record to show.
+                // Mark this version as pending, since other gateways may not enforce it yet. The status shows
+                // it meanwhile, because no earlier record is known.
                 self.reports.show_until(ticket, Arc::new(record.clone()));
                 Ok(record)
             }
@@ -172,10 +173,10 @@ impl RecordKeeper {
         Ok(())
     }
 
-    /// Restores `previous` after a write that ended too late. Blocks.
+    /// Restores `previous` after a write of the record finished past its command's deadline. Blocks.
     fn undo(&self, late: (SwapTicket, Record), previous: Record, event: ReservationEvent) {
         // Do not restore a record that was lost: it would be stored as an empty one and admit all initiators.
-        // Keep its replacement, which admits only the sender.
+        // Keep the record from REPLACE LOST RESERVATION, which admits only that command's sender.
         if previous.lost {
             return;
         }

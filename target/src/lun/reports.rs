@@ -1,7 +1,7 @@
 //! Reports reservation changes to the log, the event stream, the audit trail and the status.
 //!
-//! A reader takes a reported PREEMPT for a completed fence. So a change that gateways share is reported only
-//! once all of them enforce it, which may be long after this one has applied it.
+//! Whoever sees a PREEMPT reported will assume that the fence is complete. So a change that gateways share is
+//! reported only once all of them enforce it, which may be long after this gateway has applied it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

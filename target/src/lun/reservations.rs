@@ -162,7 +162,8 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
                     if let Err(failure) = outcome {
                         reports.failed(event.clone(), failure).await;
                     }
-                    // A change that gateways share takes effect even if its command has failed since.
+                    // Once a change is stored where other gateways can read it, it takes effect even if its
+                    // command fails, so report it as applied.
                     if outcome.is_ok() || is_stored {
                         reports.succeeded(version, event).await;
                     }
@@ -181,7 +182,8 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     });
 }
 
-/// Whether a REGISTER changes only PRGENERATION. Claims send several each second.
+/// Whether a REGISTER changes only PRGENERATION. Nodes with a claim send several such commands per second as
+/// heartbeats.
 fn is_heartbeat(event: &ReservationEvent, old: &Record) -> bool {
     event.action == OutAction::Register.name()
         && Record { generation: old.generation, ..Record::clone(&event.record) } == *old

@@ -111,7 +111,7 @@ pub(crate) struct Ended {
     pub(crate) resumed: Vec<(Arc<Unit>, Resumed, Waits)>,
 }
 
-/// Commands that a change by the operator interrupted.
+/// The commands that an administrative change interrupted, grouped by how they must be handled.
 #[derive(Debug)]
 pub(crate) struct Finishing {
     /// Commands to fail at once.
@@ -250,7 +250,8 @@ impl Unit {
     ) -> R {
         let mut unit = self.lock();
         let done = change(&mut unit);
-        // Checking now is enough: a task that arrives later does not wait for one that has ended.
+        // Checking for dormant tasks once is enough: a task that arrives later cannot be waiting for a task
+        // that `change` ended.
         let has_dormant = unit.has_dormant();
         let rejected = unit.take_rejected_node();
         drop(unit);

@@ -107,8 +107,8 @@ impl Manager {
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.access(target.as_ref())?;
         let (new, notes) = match self.changed(&old, target.as_ref(), &request) {
-            // If an earlier revocation has not reached every gateway, report that instead. "There is no
-            // entry" would suggest that it had succeeded.
+            // This may be a retry of a revocation that has not reached every gateway. If so, report the
+            // incomplete revocation, since "there is no entry" would suggest that it had succeeded.
             Err(refusal) if !request.remove_initiators.is_empty() || !request.remove_chap.is_empty() => {
                 drop(under_way);
                 return self.await_group().await.and(Err(refusal));
@@ -242,7 +242,7 @@ impl Manager {
     }
 }
 
-/// A restriction of `old` that its replacement does not mention.
+/// Names the first kind of restriction that the entry `old` has and its replacement `new` lacks.
 fn dropped_restriction(old: &Entry<Authentication>, new: &Entry<Authentication>) -> Option<&'static str> {
     let restrictions = |Entry { grant, authentication }: &Entry<Authentication>| {
         let is_protected = !matches!(&grant.read_only, ReadOnly::Luns(numbers) if numbers.is_empty());

@@ -109,7 +109,7 @@ struct UnderWay {
     id: u64,
     touches: Vec<Scope>,
     since: Instant,
-    /// The scope that a removal has taken from this change.
+    /// Set when a removal has overridden this change: the scope that was removed.
     taken: Option<Scope>,
     progress: Option<(Job, Arc<Progress>)>,
 }
@@ -326,7 +326,7 @@ mod tests {
         drop(changes.begin_removal(vec![touched.clone()], Duration::ZERO).unwrap());
         assert!(hangs.stands().is_err() && goes_on.stands().is_ok());
         changes.begin(vec![touched]).unwrap();
-        // A new `same_as` LUN whose origin is removed.
+        // Removing a LUN also invalidates the pending addition of a `same_as` LUN that refers to it.
         let shares = changes.begin(vec![Scope::Lun(lun("c", 1)), unit(1, "a")]).unwrap();
         drop(changes.begin_removal(vec![unit(1, "a")], Duration::ZERO).unwrap());
         assert!(shares.stands().is_err());

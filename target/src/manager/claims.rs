@@ -1,8 +1,8 @@
 //! Reports the holder of a LUN's claim from its claim record (`lunkeep_common::claim_format`).
 //!
-//! The server stores the record of a whole-disk claim. The last MiB is read only while a key of that layout
-//! is registered: otherwise it is user data. A disk may stall, so each LUN has at most one read in flight,
-//! and after [`TIMEOUT`] the cached record is reported.
+//! The server stores the record of a whole-disk claim. Other claims keep their record in the LUN's last MiB,
+//! which is read only while such a claim's key is registered: otherwise it holds user data. A disk may stall,
+//! so each LUN has at most one read in flight, and after [`TIMEOUT`] the cached record is reported.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -87,7 +87,7 @@ impl Claims {
         }
         let record =
             self.server.whole_disk_record(&naa.to_bytes()).or_else(|| self.seen().get(&naa)?.record)?;
-        // The record of a shared claim only marks the LUN as whole-disk.
+        // The record of a shared claim names no holder. It only marks the LUN as using whole-disk claims.
         let key = ClaimKey::of(record.key).filter(|key| key.kind != KeyKind::Shared)?;
         let in_force = keys.contains(&key);
         Some(model::Claim { node: key.node.number(), epoch: record.epoch, in_force })

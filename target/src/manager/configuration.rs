@@ -27,11 +27,12 @@ pub struct Configuration {
     additions: Mutex<Additions>,
     /// Where changes are saved.
     pub(crate) file: Option<PathBuf>,
-    /// The group that its shared part comes from.
+    /// The gateway group that supplies the shared part of the configuration.
     pub(crate) group: Option<Arc<Group>>,
     /// Rereads the configuration.
     pub(crate) read: Reader,
-    /// The name for an unnamed target: flags serve one target, whose name may come from the stored state.
+    /// The name to use for an unnamed target. Command-line flags define a single target, whose name may come
+    /// from the stored state.
     kept: Option<IscsiName>,
 }
 
@@ -88,7 +89,7 @@ impl std::fmt::Debug for Configuration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
     pub(crate) targets: BTreeSet<IscsiName>,
-    /// Targets for which the next save must write `others = "deny"`, even if that is the default there.
+    /// Targets for which the next save must write `others = "deny"`, even if the file would imply it.
     pub(crate) denials: BTreeSet<IscsiName>,
     /// Each LUN has its settings, unless it is `same_as` another LUN.
     pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,

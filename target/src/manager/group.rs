@@ -30,9 +30,10 @@ use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
 
-/// Part of the error for a change that is stored, but not in force on all gateways.
+/// Part of the error message for a change that is stored, but not in force on all gateways. Callers match on
+/// this text.
 pub(crate) const STORED: &str = "is stored, and the gateways keep trying to apply it";
-/// The outcome of a change that the group has not stored.
+/// Appended to the error message when a change could neither be stored for the group nor undone locally.
 pub(super) const LOCAL: &str = "the change is in force on this gateway only; repeat it with `ctl save`";
 pub(super) const UNDONE: &str = "the change was undone";
 /// How long a gateway of the group may take to write a report.
@@ -149,10 +150,12 @@ impl Manager {
         };
         let new = settings_of(&stored, revision.version, active.clone())?;
         self.follow_renames(&mut active, &new).await?;
-        // A session whose mask changes is ended, and then has to scan its LUNs again.
+        // Apply the access rules and removals first. `force` is safe here, because a session whose LUN mask
+        // changes is ended, and then has to rescan its LUNs.
         let restricted = active.without_additions(new.clone());
         self.reload_shared(&restricted, model::Reload { check: false, force: true }).await?;
-        // Without the new secrets, the old ones would still admit initiators.
+        // Mark this version's access rules as enforced only if its secrets could be read. Otherwise the old
+        // secrets still admit initiators.
         if unreadable.is_none() {
             new.ceph.rules.set(revision.version);
         }
@@ -160,14 +163,16 @@ impl Manager {
         unreadable.map_or(Ok(()), Err)?;
         self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await?;
         if new.ceph.has_changed {
-            // The gateway that made the change may not have had all of these LUNs open.
+            // Exclude non-member gateways here too, since the gateway that made the change may not have had
+            // all of these LUNs open.
             self.restrict_luns(group).await?;
         }
         Ok(revision.version)
     }
 
-    /// Fails while an abandoned write, or I/O on a removed LUN, can still reach an image. Until then a new
-    /// configuration version does not count as applied.
+    /// Fails while an image can still be reached by I/O on a removed LUN, or by a write that this gateway
+    /// abandoned when it lost or left the LUN. A new configuration version counts as applied only after that
+    /// I/O has ended.
     fn refuse_abandoned_writes(&self) -> Result<(), Refusal> {
         let served = self.inventoried().into_iter().map(|(_, lun)| lun);
         let served = served.filter(|lun| gateway_of(lun).is_some_and(GatewayLun::has_abandoned_writes));
@@ -291,8 +296,8 @@ impl Manager {
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Whether every gateway that could still write under a version before `version` is blocklisted. LUNs served
-    /// here are fenced by their coordinators.
+    /// Whether every gateway that could still write under a configuration older than `version` is
+    /// blocklisted. LUNs served here are fenced by their coordinators.
     async fn are_shut_out(&self, reports: &BTreeMap<String, Report>, version: u64) -> Result<bool, Refusal> {
         let updated = reports.iter().filter(|(_, report)| report.applied >= version);
         let updated: BTreeSet<_> = updated.map(|(name, _)| name.clone()).collect();
@@ -318,7 +323,8 @@ impl Manager {
             match is_limited {
                 Ok(false) => return Ok(false),
                 Ok(true) => drop(luns.remove(&place)),
-                // This gateway is not a member at present, so check the LUN from outside.
+                // This gateway is not in the LUN's gateway group at present, so leave the LUN to
+                // `offline::shut_out` below.
                 Err(_) => {}
             }
         }
@@ -366,7 +372,8 @@ impl Manager {
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));
             // A gateway without an open LUN is visible only through its reports, so allow time for those.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
-                // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the answer.
+                // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the change
+                // is reported as complete.
                 let is_done = self.are_shut_out(&reports, version).await;
                 if !matches!(is_done, Ok(true)) {
                     if since.elapsed() > APPLY_TIMEOUT {
@@ -405,7 +412,7 @@ impl Manager {
         }
     }
 
-    /// Makes temporary changes part of the group's configuration. With `check`, stores nothing. Returns the
+    /// Stores unsaved `ctl` changes in the group's configuration. With `check`, stores nothing. Returns the
     /// changes, and notes on gateways that have not applied them.
     pub(super) async fn save_to_group(
         &self,

@@ -1,5 +1,5 @@
-//! Checks each change of a gateway's LUN numbers against their [history](numbers), and records it before
-//! initiators can see it. Other servers skip all of this.
+//! Checks each change of a gateway's LUN numbers against their [history](numbers), and records the change
+//! before initiators can see it. A server that is not a gateway keeps no history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -78,7 +78,7 @@ impl Manager {
         }
     }
 
-    /// As [`Self::check_history`], for a configured LUN that could not be opened at first.
+    /// As [`Self::check_history`], for a configured LUN that is being opened after an earlier attempt failed.
     pub(super) async fn check_configured(&self, at: &LunAddress, lun: &PreparedLun) -> Result<(), Refusal> {
         let (access, luns) = (self.access(Some(&at.target))?, Luns::from([(at.number, DiskId::of(lun))]));
         let replaced = self.replaced_disk(&at.target, &access, &luns).await?;

@@ -1,7 +1,8 @@
-//! Exchanges the disks that initiators know with the [other gateways](crate::gateway::known).
+//! Shares the record of which disk each initiator last saw under each LUN number with the [other
+//! gateways](crate::gateway::known).
 //!
-//! A group needs none of this, since it never gives a number to another disk unless it is forced to. As with the
-//! server's own record, a failure is only logged.
+//! Gateways with a group configuration skip this, since they reuse a LUN number for another disk only when
+//! forced. As with the server's local record, a failure is only logged.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -70,8 +71,8 @@ impl KnownRecords {
             while let Some(targets) =
                 manager.upgrade().map(|it| Vec::from_iter(it.inventory().keys().cloned()))
             {
-                // Save requests only wake this thread. They are dropped, since only a local copy counts as
-                // saved.
+                // Save requests only wake this thread. Drop them without reporting success, since only a copy
+                // on this host counts as saved.
                 drop(logins.recv_timeout(INTERVAL));
                 logins.try_iter().for_each(drop);
                 for target in targets {

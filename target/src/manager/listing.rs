@@ -136,7 +136,8 @@ impl Manager {
             // Skip stalled files: each listing would leave another thread blocked on them.
             let file = files.first().filter(|file| !file.is_device() && state != State::Stalled);
             if let Some(key) = file.and_then(|file| file.key().ok()) {
-                // The files of a writable LUN are not held, since a snapshot may be replacing them.
+                // Keep a reference only to a read-only LUN. A writable LUN's files must not be held open,
+                // since a snapshot may be replacing them.
                 let reader = lun.disk.geometry().read_only.then(|| lun.clone());
                 devices.entry(key.device).or_default().push((at.clone(), reader, path.clone(), own));
             }

@@ -299,9 +299,9 @@ impl Manager {
         Ok(designator::record(lun, &lun.properties().identity, self.fallback_state.is_some())?)
     }
 
-    /// The server's setup for `lun`. Under `tgtd`, initiators know a LUN by its target and LUN numbers, not
-    /// by its stored identity. So a marker outside the state directory records that it has registrations, and
-    /// another file that inherits the state counts as a different disk.
+    /// The server's setup for `lun`. When the server runs as `tgtd`, initiators know a LUN by its target and
+    /// LUN numbers, not by its stored identity. So a marker outside the state directory records that the LUN
+    /// has registrations, and another image file that inherits the LUN's state counts as a different disk.
     fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunSetup {
         let setup = lun.setup(number);
         let Some(root) = &self.fallback_state else { return setup };

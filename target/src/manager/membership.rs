@@ -130,8 +130,8 @@ impl Group {
         Ok(Some(group))
     }
 
-    /// Makes the shared part of `file` its group's configuration, whatever that is now. `flags` override the
-    /// file's Ceph keys. Returns the new version. Blocks.
+    /// Unconditionally replaces the configuration of the group named in `file` with the file's shared part.
+    /// `flags` override the file's Ceph keys. Returns the new version. Blocks.
     pub(crate) fn restore(
         file: &Path,
         flags: &ClientConfig,
@@ -171,14 +171,16 @@ impl Group {
         spec.ceph.rules.set(version);
     }
 
-    /// The settings with which to start again, if the group has stored another version than that of `spec`.
+    /// If the group's configuration has changed since `spec` was read, returns the new settings with which to
+    /// retry the start-up.
     pub(crate) async fn newer_settings(&self, spec: &ServeSpec) -> Result<Option<ServeSpec>, String> {
         let reading = async {
             if !spec.ceph.rules.is_outdated(self.call(GroupStore::poll).await?.0) {
                 return Ok(None);
             }
             let revision = self.call(GroupStore::read).await?;
-            // The LUNs of `spec` keep the old version until they are closed.
+            // Give `new` a separate `RulesVersion`, because the LUNs opened with `spec` must keep the old
+            // version until they are closed.
             let mut new = settings_of(&stored_of(&revision)?, revision.version, spec.clone())?;
             new.ceph.rules = RulesVersion::default();
             self.start_with(&new, revision.version);
@@ -220,8 +222,9 @@ impl Group {
         self.call(move |store| store.publish(&current, text, secrets, luns, force)).await
     }
 
-    /// The settings for a reload of this server's own `file`. An edit of its shared part is refused, since
-    /// its author would otherwise think it in force.
+    /// Combines this server's reloaded `file` with the group's shared settings in `active`. Refuses a file
+    /// whose shared part was edited, since the operator would otherwise assume that the edit had taken
+    /// effect.
     pub(super) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
         let shared = Stored::of(&file)?;
         if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {

@@ -1,8 +1,8 @@
 //! The health monitor: once a second it collects what is known about each LUN, and reports changes to the
 //! log, the events and initiators.
 //!
-//! Its own thread never touches a file. `file` checks one image or parent, on the thread that `volume` has
-//! for its file system, so a file system that hangs delays only its own checks.
+//! The monitor's thread never touches a file. The `file` module checks one image or parent, and `volume` runs
+//! those checks on one thread per file system, so a file system that hangs delays only its own checks.
 
 mod file;
 mod volume;
@@ -82,7 +82,8 @@ impl Manager {
         now
     }
 
-    /// Reopens a LUN whose QEMU process has died without losing a write. A loss is left to the operator.
+    /// Reopens a LUN whose QEMU process has died, provided that no write was lost. Otherwise the operator
+    /// must reopen the LUN.
     fn restart_qemu(self: &Arc<Self>, address: &LunAddress, lun: &PreparedLun, watched: &mut Watched) {
         let has_lost_nothing = |backend: &NbdBackend| backend.failure().is_some() && backend.is_intact();
         if lun.format == DiskFormat::Nbd
@@ -239,7 +240,7 @@ fn server_finding(backend: &NbdBackend) -> Finding {
 struct Watched {
     health: Arc<Health>,
     path: PathBuf,
-    /// The generation of the health for which `files` were looked up; `None` while no medium is loaded.
+    /// The value of `Health::generation` when `files` were looked up; `None` while no medium is loaded.
     generation: Option<u64>,
     files: Vec<Arc<Watch>>,
     is_low: bool,

@@ -56,8 +56,8 @@ fn file_at(path: &Path) -> Option<ImageId> {
 }
 
 impl Manager {
-    /// Adds what is served now to what each logged-in initiator has seen, and forgets the other initiators.
-    /// Must precede every change that takes a disk out of a view.
+    /// Records the disks that each logged-in initiator can see now, and forgets initiators that are not
+    /// logged in. Call it before any change that hides a disk from an initiator.
     fn seen_numbers(&self) -> MutexGuard<'_, BTreeMap<(IscsiName, IscsiName), Luns>> {
         let targets: BTreeSet<_> =
             self.server.sessions().into_iter().filter_map(|own| Some(own.target?.name)).collect();
@@ -84,7 +84,8 @@ impl Manager {
         luns.map(|(number, lun)| (*number, DiskId::of(lun))).collect()
     }
 
-    /// Checks that `target` may have `luns`, with the grants of its sessions or with those of a new `access`.
+    /// Fails if serving `luns` in `target` would show a logged-in initiator a different disk under a number
+    /// that it has seen. LUN masks come from `access` if it is given, and otherwise from the sessions.
     pub(super) fn refuse_swap(
         &self,
         target: &IscsiName,
@@ -132,7 +133,8 @@ impl Manager {
         blocking(move || Ok(rbd::peek(&path, &ceph))).await
     }
 
-    /// Checks the number of an RBD image that `new` would create, since a refusal could not remove it again.
+    /// If `new` would create an RBD image, checks its LUN number beforehand, since a later refusal would
+    /// leave the new image behind.
     pub(super) async fn refuse_number_early(
         &self,
         target: &IscsiName,
@@ -168,7 +170,8 @@ impl Manager {
             false => old.path == new.path && old.may_be_in(new.file),
         };
         let mut retired = self.numbers_in_history(target, &new).await?;
-        // A mask that still names a removed LUN would give the new disk to the old one's initiators.
+        // Also avoid the numbers of removed LUNs that are still in a LUN mask. The mask would expose the new
+        // disk to the old disk's initiators.
         let (config, rules, served) =
             (self.configuration.current(), self.access(Some(target))?, self.served_luns(target));
         let was_other = |number: &u16| {

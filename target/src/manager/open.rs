@@ -44,7 +44,8 @@ impl Manager {
             Some(image) => self.open_image((target, logins), number, image.clone(), others).await?,
             None => self.open_same(target, new.same_as.as_deref().unwrap_or_default(), others)?,
         };
-        // `ctl lun clone` cannot see whether an RBD image exists.
+        // Refuse a clone whose RBD image already existed. `ctl lun clone` cannot check that on the client
+        // side.
         if let Some(image) =
             image.as_ref().filter(|it| is_rbd(&it.path) && it.from.is_some() && !opened.lun().created)
         {

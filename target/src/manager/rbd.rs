@@ -149,7 +149,7 @@ impl Manager {
         };
         let event = format!("reverted to snapshot {name}");
         let reverted = self.change(named, MediumChange::Replaced { force }, &event, work).await;
-        // This may wait for unrelated pools, so I/O resumes first.
+        // Release the snapshots only after I/O has resumed, since doing so may wait for unrelated pools.
         let release = |lun: &GatewayLun| lun.release_snapshots().map_err(|error| error.to_string());
         if let Err(Refusal { reason, .. }) = maintain(named.lun.clone(), release).await {
             tracing::warn!(lun = named.name(), reason, "snapshot {name} is still protected");
@@ -200,7 +200,8 @@ async fn maintain<T: Send + 'static>(
     done.map_err(|error| Refusal::failed(error.to_string()))?
 }
 
-/// Fails unless this gateway has every completed reservation change of a LUN, and all enforce the last one.
+/// Fails unless this gateway has every completed reservation change of a LUN, and all gateways enforce the
+/// latest change.
 pub(super) async fn confirm_reservations(named: Named) -> Result<(), Refusal> {
     let Some(confirmation) = named.lun.unit.reservations.ownership.confirmation() else { return Ok(()) };
     if tokio::time::timeout(CONFIRMATION_TIMEOUT, confirmation).await == Ok(true) {
@@ -229,7 +230,7 @@ pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::Lu
     let resize = move |image: &Image| Ok(Backend::resize(image, size).wait());
     let resized = maintain(named.lun.clone(), move |lun| lun.modify(resize)).await?;
     resized.map_err(|error| Refusal::conflict(format!("{}: {error}", named.name())))?;
-    // The owner publishes the size, from which the next increment starts.
+    // Wait until the owner publishes the new size, so that a later relative resize starts from it.
     let deadline = tokio::time::Instant::now() + SIZE_TIMEOUT;
     while named.changed().size < size && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -6,7 +6,8 @@
 //! Changes made by `ctl` stay, unless the configuration of the same LUN or target has changed too. A LUN or
 //! target added by `ctl` is never replaced: the operator must remove it first.
 //!
-//! The reload reserves the scopes that differ before it inspects them. Meanwhile `ctl` can change the rest.
+//! The reload locks the targets, LUNs and images that differ before it inspects them. Meanwhile `ctl` can
+//! change all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -67,7 +68,8 @@ impl Manager {
         self.try_reload(request, None).await?
     }
 
-    /// Applies the part of `group` that gateways share. The configuration file is not read.
+    /// Reloads only the settings that gateways share, taking them from `group`. The configuration file is not
+    /// read.
     pub(super) async fn reload_shared(
         self: &Arc<Self>,
         group: &ServeSpec,
@@ -202,7 +204,8 @@ impl Manager {
         targets.chain(added).chain(changed).chain(origins).chain(luns).collect()
     }
 
-    /// Rereads the configuration. Returns the active one, the new one and the plan, and sets `renamed`.
+    /// Rereads the configuration. Returns the active configuration, the new one and the plan of changes. Sets
+    /// `renamed` to the LUNs whose RBD images were renamed.
     async fn read_again(
         self: &Arc<Self>,
         group: Option<&ServeSpec>,
@@ -216,7 +219,7 @@ impl Manager {
         *renamed = self.follow_renames(&mut old, &new).await.map_err(|refusal| unchanged(refusal.reason))?;
         let may_update = |lun: &LunAddress, settings: &LunSettings| {
             self.named(&lun.to_string()).is_ok_and(|named| {
-                // If `ctl` has substituted another LUN for the configured one, it cannot be updated in place.
+                // A LUN that `ctl` added in place of the configured LUN cannot be updated in place.
                 let is_configured = self.configuration.additions().lun(lun, &named.lun).is_none();
                 is_configured && self.may_update(&named, settings).is_ok()
             })
@@ -419,7 +422,8 @@ impl Manager {
         if wrong.is_empty() { Ok(broken) } else { Err(Refusal::conflict(lines(&wrong))) }
     }
 
-    /// LUNs that `ctl` has added where the plan adds one, and the image that the configuration has there.
+    /// The LUNs that `ctl` has already added at addresses where the plan adds a LUN, each with the settings
+    /// that `config` has for its address.
     fn taken(&self, plan: &Plan, config: &ServeSpec) -> Vec<(Named, LunSettings)> {
         let added = plan.added_luns.iter().map(|(lun, _)| lun).filter(|lun| plan.keeps(lun));
         let named = |lun: &LunAddress| Some((self.named(&lun.to_string()).ok()?, config.image(lun)?.clone()));
@@ -607,8 +611,8 @@ impl Manager {
         )))
     }
 
-    /// Gives the plan's changed targets the settings that `ctl` has made and the new configuration does not
-    /// contradict.
+    /// Carries unsaved `ctl` settings over to the plan's changed targets, unless the new configuration
+    /// changes the same setting.
     fn keep_temporary(&self, plan: &mut Plan, old: &ServeSpec) {
         let inventory = self.inventory();
         if old.ceph.group.is_some() {

@@ -80,7 +80,8 @@ impl Manager {
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
             plan.run(lun, parents, &health, |writes_lost| server.reopened(&target, number, writes_lost))
         };
-        // The content may differ from what initiators have cached, and a cluster's LUN is always reserved.
+        // Report the medium as replaced, since its content may differ from what initiators have cached. Force
+        // the change, since a cluster's LUN is always reserved.
         self.change_as(
             &named,
             MediumChange::Replaced { force: true },
@@ -104,7 +105,7 @@ struct Plan {
     replaces_content: bool,
 }
 
-/// Checks what can be checked before anything is closed.
+/// Plans the reopen, running every check that is possible while the old image is still open.
 fn plan(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -183,7 +184,8 @@ fn plan(
 }
 
 impl Plan {
-    /// Calls `reopened` before any request reaches the new disk, with whether unflushed writes were lost.
+    /// Reopens the image. Before any request reaches the new disk, calls `reopened` with `true` if unflushed
+    /// writes were lost and `false` otherwise.
     fn run(
         self,
         lun: &PreparedLun,

@@ -1,6 +1,7 @@
 //! Writes [temporary](super::temporary) changes to the configuration file.
 //!
-//! Only the saved parts of the file come into force. Other edits in it still wait for a reload.
+//! A save updates the active configuration only with the changes that it writes. Manual edits to the file
+//! still need a reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -314,7 +315,7 @@ impl Manager {
         Ok(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..settings })
     }
 
-    /// The address at which `unit` is served with its own `path`.
+    /// The address of the LUN that defines `unit` by `path` rather than by `same_as`.
     fn origin(&self, unit: &Arc<PreparedLun>) -> Option<LunAddress> {
         let (config, added) = (self.configuration.current(), self.configuration.additions().clone());
         let exports = self.inventoried().into_iter().filter(|(_, lun)| Arc::ptr_eq(lun, unit));

@@ -82,7 +82,8 @@ impl Member {
     }
 }
 
-/// A LUN that pauses with the members of a transaction, but keeps its files.
+/// A LUN whose I/O is paused together with the members of a snapshot transaction, but whose files are not
+/// replaced.
 struct Guest {
     named: Named,
     work: Box<GuestWork>,
@@ -378,7 +379,7 @@ impl Manager {
         Ok(changed)
     }
 
-    /// Reverts to the snapshot `name`, or with `None` to each image's parent.
+    /// Reverts to the snapshot `name`, or to each image's parent if `name` is `None`.
     async fn revert(&self, group: &Group, name: Option<&str>, force: bool) -> Result<(), Refusal> {
         let mut work = Vec::new();
         for member in &group.members {
@@ -450,7 +451,8 @@ impl Manager {
         let later =
             |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
         let unsettled = unsettled.into_iter().map(later);
-        // Only a deletion still needs the cleanup. Any other action is complete and durable by now.
+        // After a commit, a failed cleanup is an error only for a deletion. Any other action is complete and
+        // durable by now, so a warning is enough.
         if matches!(outcome, Some(Outcome::Committed)) && !matches!(action, Action::Delete { .. }) {
             unsettled.for_each(|error| tracing::warn!("{}", error.reason));
         } else {

@@ -54,7 +54,8 @@ impl Manager {
         } else if !new.removable && is_ejected() {
             Err("its medium is ejected")
         } else if changes_access && !lun.folder.counts() {
-            // A read-only LUN may be using a copy of the state that lacks later fences.
+            // A read-only LUN may be using a stale copy of its state, which lacks later fences, so it must
+            // not become writable.
             Err("it was opened read-only; remove the LUN and add it again")
         } else if changes_access && has_failed() {
             // Reopening the image would clear the failure.
@@ -95,7 +96,8 @@ impl Manager {
             named.lun.set_properties(properties);
         }
         if new.write_through && !old.write_through {
-            // Initiators that see no write cache send no flush for their earlier writes.
+            // Flush the cached writes now, since initiators stop sending flushes once they see no write
+            // cache.
             let flush = |lun: &PreparedLun, _: &Arc<ParentFolders>| Ok(lun.disk.flush()?);
             self.change(named, MediumChange::Same, "flushed", flush).await?;
         }

@@ -1,4 +1,4 @@
-//! One event loop: it polls the tasks, makes their calls, and waits for the sockets.
+//! One event loop: it polls the tasks, runs the blocking calls that they defer, and waits for the sockets.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -40,8 +40,8 @@ pub(crate) trait Call: Send {
     /// Identifies the storage. While one call hangs, the loop makes no other on the same storage.
     fn storage(&self) -> u64;
 
-    /// Does the work, or hands it over if it is likely to be slow. With `is_alone` no other work is waiting
-    /// or expected, so the call may wait for a device.
+    /// Does the work, or passes it to another thread if it is likely to be slow. `is_alone` means that the
+    /// loop has no other work waiting or expected, so the call may block on a device.
     fn run(self: Box<Self>, is_alone: bool);
 
     /// Passes the work to another thread. Must not block.

@@ -2,7 +2,7 @@
 //!
 //! Waking another thread costs more than a write to the page cache. So a task can [`defer`] a blocking
 //! [`Call`], which the loop makes itself between polls. Any call can hang, so each loop has a standby thread
-//! that then takes it over (`watchdog`).
+//! that takes over the loop in that case (`watchdog`).
 //!
 //! The tasks run in the context of the server's tokio runtime, which provides their timers and runs what they
 //! spawn.

@@ -1,5 +1,5 @@
-//! What an event loop knows about its sockets. Only its own tasks wait on them, so a flag is never set and
-//! cleared at the same time.
+//! The readiness flags of an event loop's sockets. Only the loop's own tasks wait on these sockets, so a flag
+//! is never set and cleared concurrently.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};

@@ -2,7 +2,8 @@
 //!
 //! While it makes a call, the leader parks the event loop in a shared slot. If the standby finds the same
 //! call there on two ticks, it takes the loop and becomes the leader. The old leader becomes the standby when
-//! its call returns. Without a standby every call is handed over, so nothing depends on starting a thread.
+//! its call returns. Without a standby every call is passed to another thread, so nothing depends on starting
+//! a thread.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,7 +18,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(2);
 /// How long a call must hang before a new standby is started.
 const REPLACE_AFTER: Duration = Duration::from_millis(500);
 
-/// Hung calls at which no further standby is started.
+/// Once this many calls are hung, no further standby thread is started.
 const HUNG_MAX: usize = 4;
 
 /// The most calls, and the longest time, after which the tasks are polled, so that responses leave while

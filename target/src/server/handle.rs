@@ -477,7 +477,7 @@ impl ServerHandle {
         Ok(())
     }
 
-    /// Makes a LUN read-only or writable, as its reopened disk now is. Call it before the medium change ends.
+    /// Makes a LUN read-only or writable to match its reopened disk. Call it before the medium change ends.
     pub(crate) fn follow_access(&self, target: &IscsiName, number: u16) {
         if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
             let read_only = unit.backend.geometry().read_only;

@@ -36,8 +36,8 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Keeps `stream` out of the [`HEADROOM`], if necessary by taking the descriptor of a connection that
-/// `displace` evicts. Otherwise closes it and returns `None`.
+/// If `stream` has a descriptor in the reserved [`HEADROOM`], calls `displace` to evict a connection and
+/// moves `stream` to the freed descriptor. If that fails, closes `stream` and returns `None`.
 ///
 /// The kernel assigns the lowest free descriptor (open(2)), so a high one means that all below it are in use.
 pub(crate) async fn admit(stream: TcpStream, displace: impl FnOnce() -> bool) -> Option<TcpStream> {

@@ -148,8 +148,8 @@ impl Connection {
         self.retained.iter_mut().find(|kept| kept.stat_sn == stat_sn).map(|kept| &mut kept.pdu)
     }
 
-    /// Records activity from the peer. This extends a pending ping; only the matching NOP-Out ends it, so
-    /// that its tag is answered once.
+    /// Records activity from the peer, which restarts the timeout of a pending ping. The ping stays pending
+    /// until the matching NOP-Out arrives, so that its tag is answered exactly once.
     pub(super) fn record_activity(&mut self, now: Instant) {
         self.last_activity = now;
         if let Some(ping) = &mut self.ping {
@@ -180,7 +180,8 @@ impl Connection {
         self.resync_at.map_or(alive, |resync_due| resync_due.min(alive))
     }
 
-    /// With `recovers`, a NOP-In or its response can be lost on a live connection, so the ping is retried.
+    /// Sends a ping when one is due, or fails if the last ping timed out. With error recovery (`recovers`), a
+    /// NOP-In or its response can be lost on a live connection, so the ping is retried.
     pub(super) fn handle_timeout(
         &mut self,
         settings: &SessionSettings,

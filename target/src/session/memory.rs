@@ -1,8 +1,8 @@
 //! Accounts for write data in the server's memory budget.
 //!
 //! Solicited data is throttled by delaying the R2T, and unsolicited data through the command window
-//! (`window`). Immediate commands are outside that window. One whose data exceeds the budget ends with TASK SET
-//! FULL (SAM-5 §5.3.1), and the initiator retries it.
+//! (`window`). Immediate commands are outside that window. An immediate command whose data exceeds the budget
+//! ends with TASK SET FULL (SAM-5 §5.3.1), and the initiator retries it.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};

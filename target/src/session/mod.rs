@@ -104,9 +104,9 @@ pub struct SessionSettings {
     /// Commands that may be outstanding at once; the command window's size.
     pub queue_depth: u32,
     /// Bytes of solicited write data, in transit or waiting for the medium, above which further commands get
-    /// no R2T. A LUN that holds none may still start one command, up to 1.5 times this limit or the server's
-    /// memory budget. A command that
-    /// starts below the limit solicits all of its data, so the session can exceed it by one command.
+    /// no R2T. A LUN with no such data may still start one command, as long as the session stays within 1.5
+    /// times this limit or the server's memory budget. A command that starts below the limit solicits all of
+    /// its data, so the session can exceed it by one command.
     pub solicited_bytes_max: u64,
     /// Idle time after which the target pings a connection with NOP-In.
     pub ping_interval: Duration,
@@ -141,7 +141,7 @@ pub enum ConnectionFault {
 /// A session in full feature phase. See the [module](self) for how to drive it.
 ///
 /// Every map is bounded by [`limits`](crate::limits) or by the command window. So a peer that provokes hash
-/// collisions slows only its own commands, and only by that many comparisons.
+/// collisions slows only its own commands, and only by a bounded number of comparisons.
 #[derive(Debug)]
 pub struct Session {
     kind: SessionKind,

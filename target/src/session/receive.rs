@@ -523,7 +523,7 @@ impl Session {
     /// Buffers the unsolicited data of a held command. The missing CmdSN may arrive later, on another
     /// connection.
     fn keep_early_data(&mut self, cid: Cid, header: &DataOut, data: Bytes) {
-        // Only what the command announced has been counted in the memory budget.
+        // Buffer no more than the command announced, since only that much was charged to the memory budget.
         let announced =
             self.held.values().find_map(|(owner, _, pdu, admission)| match (&pdu.header, admission) {
                 (InitiatorHeader::ScsiCommand(command), Admission::Kept(_))

@@ -131,8 +131,8 @@ impl Task {
         let (residual, bidirectional_residual) = match (self.read, self.write) {
             (true, true) => (out_residual, in_residual),
             (_, true) => (out_residual, Residual::None),
-            // Without R and W, both expected lengths are zero, so the command overflows in whichever
-            // direction it has.
+            // With neither the R nor the W bit set, both expected lengths are zero. Report the overflow for
+            // the direction in which the command transfers data.
             (false, false) if in_length == 0 => (out_residual, Residual::None),
             (_, false) => (in_residual, Residual::None),
         };

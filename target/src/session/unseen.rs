@@ -17,13 +17,13 @@ pub(super) struct Unseen {
     sent: Option<Sent>,
 }
 
-/// The transmission of the report.
+/// Identifies the response that carried the unit attention.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     cid: Cid,
     stat_sn: StatSn,
-    /// The last CmdSN that can predate the report. Later commands pass even if the initiator never advances
-    /// ExpStatSN.
+    /// The last CmdSN that the initiator can have sent before it saw the unit attention. Later commands count
+    /// as having seen it, even if the initiator never advances ExpStatSN.
     last: CmdSn,
 }
 

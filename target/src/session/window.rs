@@ -4,7 +4,7 @@
 //! (RFC 7143 §4.2.2.1). So a slot opens only when the memory budget has promised room for that data.
 //!
 //! Commands on a hung LUN keep their slots. When they have closed the window, a few more slots open for
-//! reservations and for the session's other LUNs.
+//! reservation commands and for the session's other LUNs.
 
 use std::time::{Duration, Instant};
 
@@ -24,8 +24,8 @@ const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// Extra slots that open when hung commands have closed the window.
 const SPARE_SLOTS: u32 = 16;
 
-/// Slots that open without reserved memory in a session with one LUN. They are few, because the initiator may
-/// fill them with more writes.
+/// Replaces `SPARE_SLOTS` in a session with one LUN, so that reservation commands still get through. These
+/// slots open without reserved memory, and are few because the initiator may fill them with more writes.
 const RESERVATION_SLOTS: u32 = 2;
 
 /// Number of window updates after which the budget's promise of memory is renewed, so that it adapts to the
@@ -172,7 +172,8 @@ impl Session {
 
     /// When to call [`Session::handle_closed_window`].
     pub(super) fn window_timeout(&mut self, now: Instant) -> Option<Instant> {
-        // Our initiator keeps the last slot for reservations.
+        // A window with one free slot counts as closed, because Lunkeep's initiator keeps the last slot for
+        // reservation commands.
         let is_closed = self.slots_up_to(self.flow.max_cmd_sn) <= 1 && !self.tasks.is_empty();
         self.flow.closed_since.take_if(|_| !is_closed);
         is_closed.then(|| *self.flow.closed_since.get_or_insert(now) + HUNG_AFTER)

@@ -33,8 +33,8 @@ impl AccessRules {
         Self { others: rules.implied_others(), ..rules }
     }
 
-    /// The names that may log in, and their LUNs. It leaves out addresses, write protection and the CHAP users of
-    /// entries, so it only describes the rules.
+    /// The names that may log in, and their LUNs. It leaves out addresses, write protection and the CHAP
+    /// users of entries, so it is only a summary and must not be used to enforce the rules.
     pub(crate) fn list(&self) -> Access {
         let view = |entry: &Entry<_>| entry.grant.luns.clone().map_or(LunView::All, LunView::Map);
         let named = self.entries.iter().map(|(selector, entry)| Some((selector.name.clone()?, view(entry))));
@@ -105,7 +105,7 @@ impl Selector {
 }
 
 impl Grant {
-    /// The mistakes in its LUN map, each with advice.
+    /// The errors in this grant's LUN map, each with advice.
     pub(crate) fn map_problems(&self, exists: impl Fn(u16) -> bool) -> Vec<(String, String)> {
         let (mut problems, mut shown) = (Vec::new(), BTreeSet::new());
         for (seen, lun) in self.luns.iter().flatten() {

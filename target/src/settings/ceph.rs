@@ -20,8 +20,8 @@ pub(crate) struct CephSpec {
     pub(crate) gateway: Option<String>,
     /// Where the gateways keep one configuration for all.
     pub(crate) group: Option<ImageName>,
-    /// Whether the group's configuration has changed since its first version. Gateways outside the group can
-    /// match only the first version.
+    /// Whether the group's configuration has changed since its first version. From then on, gateways that do
+    /// not use the group's configuration cannot share its LUNs.
     pub(crate) has_changed: bool,
     pub(crate) rules: RulesVersion,
 }

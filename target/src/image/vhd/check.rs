@@ -140,7 +140,7 @@ fn count_nonzero_sectors(file: &dyn BlockFile, range: Range<u64>, buf: &mut [u8]
         at -= (at - range.start) % 512;
         let end = data.end.next_multiple_of(512).min(range.end);
         while at < end {
-            // Both ends are whole sectors of the range.
+            // Read whole sectors, counted from the start of `range`.
             let len = (end - at).next_multiple_of(512).min(range.end - at);
             let len = usize::try_from(len).unwrap_or(usize::MAX).min(buf.len());
             let part = buf.get_mut(..len).unwrap_or_default();

@@ -56,7 +56,7 @@ pub(super) struct DynamicDisk {
     pub(super) health: Health,
     /// Whether the file was changed since the last sync began.
     pub(super) unsynced: Arc<AtomicBool>,
-    /// Pin counts of extents in use, indexed by [`pin_index`] their block.
+    /// Counts the extents in use, which pin their blocks. [`pin_index`] maps a block to its counter.
     pins: Loans,
     pub(super) bits: Bitmaps,
     /// The parent of a differencing disk.
@@ -360,7 +360,7 @@ impl Disk for DynamicDisk {
         let writes = access == Access::ReadWrite;
         match self.table.get(piece.block) {
             Some(at) if self.table.fullness(piece.block) == Fullness::Full => {
-                // The journal has missed a change, so writes must go through `write_at`, which flushes.
+                // The journal failed to record a change, so writes must go through `write_at`, which flushes.
                 if writes && self.space.try_lock().ok()?.journal.is_incomplete() {
                     return None;
                 }

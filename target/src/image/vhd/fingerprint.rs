@@ -35,7 +35,8 @@ fn samples(disk: &dyn Disk) -> Result<u32, OpenError> {
     })
 }
 
-/// A merge gives the parent another ID, which voids the fingerprint.
+/// The checksum of the parent ID in `header`. A fingerprint applies only while this checksum matches, so a
+/// merge, which gives the parent a new ID, invalidates the fingerprint.
 fn id_sum(header: &Header) -> u32 {
     crc32c::crc32c(&field::<16>(header.bytes(), 40))
 }
@@ -57,7 +58,7 @@ pub(crate) fn record_parent(
     header.filter(|_| at.is_multiple_of(512)).map_or(Ok(()), |header| header.replace(file, at))
 }
 
-/// Checks the parent of the child that has `header`, if that has a fingerprint.
+/// Checks `parent` against the fingerprint in its child's `header`. Passes if there is no valid fingerprint.
 pub(super) fn check(header: &Header, parent: &Backing) -> Result<(), OpenError> {
     let Some(bytes) = header.fingerprint().filter(|bytes| be32(bytes, 0) == id_sum(header)) else {
         return Ok(());

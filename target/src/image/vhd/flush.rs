@@ -10,7 +10,7 @@ use crate::image::{Disk, DiskError};
 use crate::limits::MAX_VHD_UNFLUSHED;
 
 impl DynamicDisk {
-    /// Flushes if too many changes are pending, or if the journal has missed one.
+    /// Flushes if too many changes are pending, or if the journal failed to record a change.
     pub(super) fn flush_if_needed(&self) -> Result<(), DiskError> {
         let space = self.lock_space();
         let waiting = space.waiting().max(self.bits.waiting()).max(space.journal.changes());

@@ -26,7 +26,7 @@ const CREATOR: [u8; 12] = *b"win \0\x01\0\0Wi2k";
 
 /// Offset of the journal tag in the last reserved bytes: a magic and a UUID. See [`Footer::tag`].
 const TAG_AT: usize = 488;
-/// The journal position that goes with the tag.
+/// Offset of the stamp: the journal generation and record count that are stored with the tag.
 const STAMP_AT: usize = TAG_AT - 16;
 const TAG_MAGIC: &[u8; 8] = b"lunkvhdj";
 
@@ -131,8 +131,8 @@ impl Footer {
         Self { bytes }
     }
 
-    /// The generation and number of the journal records whose payload is in the image. Releases up to 0.1.1
-    /// wrote a tag without this stamp.
+    /// The journal generation, and how many of its records have their payload in the image. Releases up to
+    /// 0.1.1 wrote a tag without this stamp.
     pub(super) fn stamp(&self) -> Option<(u64, u64)> {
         self.tag()?;
         Some((be64(&self.bytes, STAMP_AT), be64(&self.bytes, STAMP_AT + 8).checked_sub(1)?))

@@ -23,7 +23,8 @@ const CHECKSUM_AT: usize = 36;
 /// other programs ignore it, and shares the first sector with the primary ID, so that both change in one
 /// write.
 const SECOND_ID_AT: usize = 496;
-/// The parent's [fingerprint](super::fingerprint), which follows the name in the same way.
+/// Location of the parent's [fingerprint](super::fingerprint). Like the second ID, it follows the parent
+/// name's terminator.
 const FINGERPRINT: std::ops::Range<usize> = 476..492;
 const LOCATORS: std::ops::Range<usize> = 576..768;
 const LOCATOR_LEN: usize = 24;

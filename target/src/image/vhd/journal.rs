@@ -10,9 +10,9 @@
 //!
 //! While records are live, a random tag is both in the header and in the image's footer copy. Every release
 //! of Lunkeep restores that copy when it opens the image for writing, and so does a backup that is copied
-//! over the image; either invalidates the journal. A backup that was taken meanwhile has the tag too, but may
-//! lack the payload of later records. So each record first stamps its position next to the tag, and a journal
-//! that is newer than the stamp is ignored.
+//! over the image; either invalidates the journal. A backup taken while records were live has the tag too,
+//! but may lack the payload of later records. So before a record is appended, its position (the *stamp*) is
+//! written next to the tag in the image, and a journal that is newer than the stamp is ignored.
 //!
 //! ```text
 //! version 1, big-endian
@@ -263,7 +263,8 @@ impl Journal {
         self.stamp(self.changes)
     }
 
-    /// Tags the image as having the payload of this many `records` of the current generation.
+    /// Notes in the footer copy that the image holds the payload of the first `records` records of the
+    /// current generation.
     fn stamp(&self, records: u64) -> io::Result<()> {
         let Some(tag) = self.tag else { return Ok(()) };
         self.image.write_all_at(self.footer.with_stamp(tag, (self.current, records)).bytes(), 0)
@@ -280,8 +281,8 @@ impl Journal {
         file.write_all_at(&change.encode(self.current, *salt), record_offset(self.current, self.changes))
     }
 
-    /// Stops recording until a flush has covered everything so far. The records that exist stay valid until
-    /// then.
+    /// Notes that a change could not be recorded. Recording stops until a flush has covered all changes so
+    /// far, and the existing records stay valid until then.
     pub(super) fn miss(&mut self) {
         self.missed = Some(self.current);
         // Counts as a change, so that the next flush ends this generation.

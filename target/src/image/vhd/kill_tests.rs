@@ -305,7 +305,7 @@ fn changes_during_flush_stay_journalled() {
     journal.record(&change(0));
     journal.begin_flush();
     journal.record(&change(1));
-    // That flush failed; the next one succeeds.
+    // Omitting `end_flush` simulates a failure of the first flush. The second flush succeeds.
     journal.begin_flush();
     journal.record(&change(2));
     assert_eq!(live(), [0, 1, 2].map(change));
@@ -315,7 +315,7 @@ fn changes_during_flush_stay_journalled() {
     journal.begin_flush();
     assert!(journal.end_flush().is_some(), "a freed place is reused only after the sidecar is synced");
     assert_eq!(live(), []);
-    // A failure keeps the records that the running flush does not cover.
+    // A failed sidecar write keeps the records that the running flush does not cover.
     journal.record(&change(0));
     journal.begin_flush();
     journal.record(&change(3));

@@ -161,9 +161,9 @@ impl Shape {
         self.slot_after(self.slot_len() + self.slot_after(0)) - self.slot_after(0)
     }
 
-    /// Length of a file whose last block ends at `end`. The footer follows without a gap: QEMU's next block
-    /// starts there, and its bitmap overwrites the footer. After a gap, the footer would show up in that
-    /// block's payload.
+    /// Length of a file whose last block ends at `end`. The footer follows without a gap: QEMU allocates its
+    /// next block at `end`, and that block's bitmap overwrites the footer. After a gap, the footer would show
+    /// up in that block's payload.
     pub(super) fn file_len(end: u64) -> u64 {
         end.next_multiple_of(SECTOR) + SECTOR
     }

@@ -3,9 +3,9 @@
 //! The replay writes in the order of a flush and removes the journal last, so it can be interrupted and
 //! repeated.
 //!
-//! Recovery must not undo what another program has written since. Lunkeep removes the journal's tag from the
-//! image. A program that does not, such as QEMU, either changes a block's table entry or sets bits in its
-//! bitmap, and that block is left alone.
+//! Recovery must not undo what another program has written since. When Lunkeep opens the image for writing,
+//! it removes the journal's tag, which invalidates the journal. A program that keeps the tag, such as QEMU,
+//! either changes a block's table entry or sets bits in its bitmap, and recovery skips that block.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -168,7 +168,8 @@ impl Entry {
         self.0 & (MIB - 1) & !7
     }
 
-    /// The offset of the space that this entry occupies, whether it holds data or is only reserved.
+    /// The file offset of the space allocated to this entry's block, whether that space holds data or is only
+    /// reserved.
     pub(super) fn claim(self) -> Option<u64> {
         match self.state() {
             State::FullyPresent | State::PartiallyPresent => Some(self.offset()),

@@ -185,7 +185,7 @@ impl BatPages {
         Some(look(&slot.entries))
     }
 
-    /// Calls `change` to modify `words` of page `page`. It returns whether it changed anything.
+    /// Calls `change` to modify `words` of page `page`. `change` returns whether it changed anything.
     ///
     /// # Errors
     /// Fails, changing nothing, if the page cannot be read.

@@ -109,7 +109,7 @@ struct Blocks<'a> {
     container: &'a Container,
     map: MibMap,
     report: &'a mut CheckReport,
-    /// The chunk that has a partially present block, until its bitmap entry is seen.
+    /// The chunk in which the scan has found a partially present block, but no bitmap entry yet.
     without_bitmap: Option<u64>,
 }
 

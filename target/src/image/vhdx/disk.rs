@@ -48,7 +48,7 @@ pub(super) struct Vhdx {
     reserved: Reserved,
     extent: ContentLayout,
     /// Length of the file when it was opened. Entries in pages that this session has not changed must point
-    /// below it.
+    /// below this offset.
     opened_len: u64,
     pub(super) remnant: Option<Arc<Remnant>>,
     pub(super) bat: BatPages,

@@ -96,7 +96,8 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
     let container = begin(file, env, None)?;
     let mut table = container.regions.bat.clone();
     if size > old {
-        // The last block may be stored without its part beyond the old end.
+        // The file may omit the part of the last block that lay past the old end of the disk. Extend the file
+        // to cover the whole block.
         let (end, len) = (end_of_content(&container, &**file)?, file.len().map_err(failed("length"))?);
         if end > len {
             file.set_len(end).map_err(failed("length"))?;

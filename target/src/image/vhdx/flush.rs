@@ -76,7 +76,8 @@ pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     }
     // Wait for the operations that passed the health check before the close.
     disk.drain();
-    // The first writer holds this lock until the session has started.
+    // The first write holds the writer lock while it starts the session, so this check cannot see a
+    // half-started session.
     if disk.writer().log.is_none() {
         // No session was started, so nothing was written.
         return Ok(());
@@ -110,8 +111,8 @@ impl Vhdx {
         log.append(file, [].iter(), writer.durable_len, self.space.last_length())
             .map_err(DiskError::of_write)?;
         writer.log = Some(log);
-        // Done before the sync, which makes the first punched slots reusable. This never runs twice, because
-        // any later failure poisons the disk.
+        // Find and punch the free slots before the sync below, which makes the punched slots reusable. They
+        // are never added twice, because any later failure poisons the disk.
         if let Err(shared) = self.find_free_slots() {
             self.health.poison();
             writer.log = None;
@@ -171,7 +172,8 @@ impl Vhdx {
 
     /// Whether a process kill would lose a change to the tables.
     pub(super) fn is_unprotected(&self) -> bool {
-        // Check twice: a running flush takes the dirty pages, and marks them dirty again if it fails.
+        // Check `is_volatile` both before and after `committing`: a running flush takes the dirty pages, and
+        // marks them dirty again if it fails.
         let changed = || self.is_volatile() || self.committing.load(Ordering::SeqCst) || self.is_volatile();
         self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed()
     }

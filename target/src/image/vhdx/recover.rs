@@ -1,9 +1,9 @@
 //! Recovers a file that was not closed: replays its log and, after a process kill, applies the unflushed
 //! table pages from the sidecar ([`crate::image::remnant`]).
 //!
-//! The killed session is completed: its pages go through its log in normal flush order, and stay in the
-//! sidecar until all are durable in place. Recovery can therefore be repeated after another kill at any
-//! point. It does not read payload, and so needs no parent.
+//! Recovery finishes the killed process's write session: the pages go through that session's log in normal
+//! flush order, and stay in the sidecar until all are durable in place. Recovery can therefore be repeated
+//! after another kill at any point. It does not read payload, and so needs no parent.
 
 use std::io;
 use std::sync::Arc;

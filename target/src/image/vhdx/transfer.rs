@@ -75,7 +75,7 @@ fn read_payload(disk: &Vhdx, buf: &mut [u8], at: u64) -> Result<(), DiskError> {
     if !there.is_empty() {
         disk.file.read_exact_at(there, at).map_err(DiskError::Read)?;
     }
-    // Opening has checked that no allocated data is missing.
+    // The part past the end of the file reads as zero. Opening the image has ruled out truncated data.
     past.fill(0);
     Ok(())
 }
@@ -160,13 +160,14 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
     let piece =
         disk.pieces(offset, len).next().filter(|piece| piece.len == len && disk.in_range(offset, len))?;
     let _held = disk.try_lock_shared(piece.block)?;
-    // The first write updates the headers.
+    // Map no write before the session has started, because the first write must update the headers.
     let writes = access == Access::ReadWrite;
     if !disk.health.allows(access) || writes && !disk.started.load(Ordering::Acquire) {
         return None;
     }
     let mapping = match disk.cached_mapping(piece.block)?.ok()? {
-        // The sector bitmap is cleared only when a block gets a new slot, and a pinned block keeps its slot.
+        // Present sectors stay present while the extent is in use: their bits are cleared only when the block
+        // gets a new slot, and a pinned block keeps its slot.
         Mapping::Partial(place) => match disk.cached_runs(piece.block, disk.sectors_of(piece))?[..] {
             [(_, true)] => Mapping::At(place),
             [(_, false)] => Mapping::Parent,

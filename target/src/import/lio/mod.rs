@@ -1,7 +1,7 @@
 //! Reads targetcli's `saveconfig.json`.
 //!
-//! LIO keeps LUNs, access and portals per portal group of a target. Lunkeep keeps LUNs and access per target, and
-//! portal groups per server, so only the setups in which that makes no difference can be imported.
+//! LIO keeps LUNs, access and portals per portal group of a target. Lunkeep keeps LUNs and access per target,
+//! and portal groups per server, so a setup can be imported only if it behaves the same under both models.
 
 mod file;
 mod storage;

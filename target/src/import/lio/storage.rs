@@ -62,7 +62,7 @@ fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<L
             same_size(path, len, size, lun.block_size.unwrap_or(512).into())?
         }
     }
-    // Hosts that found no write cache send no flushes.
+    // If LIO reported no write cache, hosts send no flushes, so the LUN must be write-through.
     lun.write_through = if is_block {
         !has_write_cache(path)
     } else {

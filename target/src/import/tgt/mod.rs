@@ -35,7 +35,7 @@ pub(super) fn read(path: &Path, text: &str, selection: &Selection, report: &mut 
             reader.report.problem(&block.place, format_args!("<{kind}> {IGNORED}"));
             continue;
         }
-        // Targets that are left out still take a number and define accounts.
+        // Read unselected targets too, since they still use up a target ID and define CHAP accounts.
         let before = (reader.report.problems.len(), reader.report.notes.len());
         tid = reader.controller_tid(block).unwrap_or(tid.saturating_add(1));
         if !tids.insert(tid) {
@@ -76,7 +76,8 @@ fn single<'a>(block: &'a Block, key: &str, report: &mut Report) -> Option<&'a Se
     Some(first)
 }
 
-/// Takes only the plain spelling: tgtadm reads `010` as octal, and `tgt-admin` compares numbers as text.
+/// Parses a positive number, refusing a sign or leading zero: tgtadm reads `010` as octal, and `tgt-admin`
+/// compares numbers as text.
 fn positive(text: &str) -> Option<u32> {
     text.parse().ok().filter(|_| !text.starts_with(['0', '+']))
 }

@@ -79,7 +79,8 @@ impl Stores<'_> {
         let own: Vec<_> = stores.values().map(|store| self.number(store)).collect();
         let (for_all, mut taken) =
             (self.number(target), own.iter().flatten().copied().collect::<BTreeSet<_>>());
-        // `find_next_lun` in tgt-admin takes these values for LUN numbers too.
+        // `find_next_lun` in tgt-admin treats numeric `allow-in-use` values as LUN numbers in use, so do the
+        // same.
         let in_use = stores.values().flat_map(|store| store.all("allow-in-use"));
         taken.extend(in_use.filter_map(|line| positive(&line.value)).map(u64::from));
         if !plain.is_sorted_by_key(|(path, _)| *path) {

@@ -102,7 +102,7 @@ struct History {
     successor: Option<(u64, bool)>,
 }
 
-/// The file at a time when this process was not writing it.
+/// A fingerprint of the file, taken while this process was not writing it.
 struct Content {
     version: u64,
     len: u64,
@@ -376,7 +376,7 @@ impl Watch {
                     _ => self.failed(Block::Writes, "was deleted"),
                 }))
             }
-            // The open file works, and nothing is known about its name.
+            // Report nothing: the path could not be checked, but the open file still works.
             Err(_) => Ok(None),
         }
     }
@@ -479,8 +479,8 @@ mod tests {
         let health = Arc::<Health>::default();
         watch.role = Role::Image { size: 1 << 20, is_raw: false, writer: Some(health.clone()) };
         let file = OpenOptions::new().write(true).open(&path).unwrap();
-        // On a full disk each write extends the file and rolls that back, and every check may fall in
-        // between.
+        // Simulate a full disk: each write extends the file and rolls the extension back, and every check
+        // happens to see the extended length.
         for _ in 0..3 {
             let _write = health.admit(Io::Write).unwrap();
             file.set_len(16384).unwrap();

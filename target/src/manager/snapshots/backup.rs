@@ -46,7 +46,7 @@ enum Method {
     ReadOnly,
 }
 
-/// The targets, and the LUNs with a number, that a request names.
+/// The whole targets and individual LUNs that a backup request includes or excludes.
 struct Selection {
     only: Vec<Scope>,
     exclude: Vec<Scope>,
@@ -269,7 +269,8 @@ impl Manager {
         })
     }
 
-    /// The settings in force, with `luns` served from the restored images of `disks`.
+    /// The configuration for restoring a backup: the active settings, with `luns` pointing at the restored
+    /// images of `disks`.
     fn restorable(
         &self,
         luns: &[Named],
@@ -316,7 +317,8 @@ impl Manager {
         Ok(BackupReleased { notes: self.release(&self.selection(&request)?, &request).await })
     }
 
-    /// Deletes the series' snapshots that are not to be kept, and returns why some stay.
+    /// Deletes the snapshots of this backup series that are not in `request.keep`. Returns a note for each
+    /// one that could not be deleted.
     async fn release(&self, selection: &Selection, request: &BackupRequest) -> Vec<String> {
         let (prefix, mut notes) = (backup_prefix(&request.series), Vec::new());
         for named in units(&self.selected_luns(selection)) {

@@ -8,8 +8,7 @@ use crate::device::ChangeRefusal;
 use crate::lun::claims::renew_content;
 
 impl ServerHandle {
-    /// The record in the metadata area of the LUN with this NAA designator, if it is that of a whole-disk
-    /// claim.
+    /// The whole-disk claim record, if any, in the metadata area of the LUN with this NAA designator.
     pub(crate) fn whole_disk_record(&self, naa: &[u8]) -> Option<ClaimRecord> {
         let unit =
             self.shared.topology().units().find(|unit| unit.config.device.identity.naa == naa).cloned()?;

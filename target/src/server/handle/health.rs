@@ -36,7 +36,8 @@ impl ServerHandle {
         }
     }
 
-    /// Whether the LUN with this designator has registrations, or has lost them.
+    /// Whether the LUN with this designator may be fencing an initiator: it has registrations, or its
+    /// reservation record was lost.
     pub(crate) fn may_fence(&self, naa: &[u8]) -> bool {
         self.shared.topology().may_fence(naa)
     }

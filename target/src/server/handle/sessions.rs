@@ -161,7 +161,7 @@ impl ServerHandle {
         self.shared.duplicates.warnings(Instant::now())
     }
 
-    /// The disks that initiators have under their LUN numbers.
+    /// The disk that each initiator last saw under each LUN number.
     pub(crate) fn known_disks(&self) -> KnownDisks {
         self.shared.sessions.known_disks()
     }

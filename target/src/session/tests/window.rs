@@ -80,7 +80,7 @@ fn retries_of_rejected_commands_take_window_slots() {
     let mut tasks = Vec::new();
     for itt in 0..100 {
         let right = peer.command(itt, 0);
-        // Data is announced for a command that has none.
+        // Provoke a Reject: a clear F bit announces Data-Out, but this command has no data.
         peer.send(ScsiCommand { is_final: false, ..right.clone() }, &[]);
         peer.send(right, &[]);
         tasks.extend(std::iter::from_fn(|| peer.session.poll_event()).map(|event| match event {
@@ -89,7 +89,8 @@ fn retries_of_rejected_commands_take_window_slots() {
         }));
         peer.sent();
     }
-    // The first replacement command used a slot that had already been released to the initiator.
+    // One command more than the queue depth of 4 runs, because the first retry used a slot that had already
+    // been released to the initiator.
     assert_eq!(tasks.len(), 4 + 1);
     tasks.into_iter().for_each(|task| peer.good(task, &[]));
     peer.sent();

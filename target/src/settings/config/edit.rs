@@ -186,7 +186,8 @@ impl Editor {
     pub(crate) fn remove_lun(&mut self, lun: &LunAddress) {
         let Some(target) = self.target(&lun.target) else { return };
         let Some(index) = lun_index(target, lun.number) else { return };
-        // Without `number`, a LUN is numbered by its position.
+        // A LUN without `number` is numbered by its position, so give the later LUNs explicit numbers before
+        // the removal shifts them.
         for (position, later) in (0i64..).zip(entries(target, "lun")).skip(index + 1) {
             if !later.contains_key("number") {
                 set(later, "number", Some(position.into()));

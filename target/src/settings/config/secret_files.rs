@@ -20,7 +20,7 @@ use crate::settings::spec::{Credential, Origin};
 /// The beginning of the name of each file that is made here.
 const PREFIX: &str = "saved-";
 
-/// Removes its new files when it is dropped, unless they are kept.
+/// The secret files for one save. Dropping this removes the newly created files, unless `keep` was called.
 pub(crate) struct SecretFiles<'a> {
     config: &'a Path,
     /// The settings that the file contains before this edit.

@@ -334,7 +334,7 @@ fn leaked_slots_are_reused() {
     let len = file.len().unwrap();
     let disk = open(&file);
     write(&*disk, 0, &[8; 512]);
-    // Punched after the first flush, clean after the second.
+    // The leaked slots are punched by the end of the first flush, and reusable after the second.
     disk.flush().unwrap();
     write(&*disk, 0, &[9; 512]);
     disk.flush().unwrap();

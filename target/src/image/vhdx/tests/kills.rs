@@ -127,7 +127,7 @@ fn kill_during_recovery_loses_nothing() {
                 break;
             }
             kills += 1;
-            // Sample the long series of similar writes.
+            // The later writes are all alike, so test only every 11th kill point.
             changes += if changes < 20 { 1 } else { 11 };
         }
         println!("{kills} kills");

@@ -5,7 +5,7 @@ use super::*;
 use crate::image::OpenErrorKind;
 
 /// Returns the first byte of each page of block 0 after replay. Checks that read-only and writable opens
-/// agree, that the first leaves the file unchanged, and that the second leaves it clean.
+/// agree, that the read-only open leaves the file unchanged, and that the writable open leaves the log clean.
 fn replayed(file: &Arc<MemoryFile>) -> Vec<u8> {
     let first_bytes =
         |disk: &dyn Disk| -> Vec<u8> { read(disk, 0, 1 << 20).chunks(4096).map(|page| page[0]).collect() };
