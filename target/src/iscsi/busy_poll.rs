@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn misses_back_off_until_a_hit() {
+    fn polling_backs_off_until_a_poll_finds_data() {
         let (activity, mut busy_poll) = (Activity::new(2), BusyPoll::default());
         assert_eq!(all_misses(&mut busy_poll, &activity, 18), "L.L..L....L.......");
         let later = all_misses(&mut busy_poll, &activity, 100_000);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn polls_only_when_idle_and_alone() {
+    fn polls_only_if_idle_and_no_other_connection_is_active() {
         let now = Instant::now();
         let (activity, mut one, mut other) = (Activity::new(2), BusyPoll::default(), BusyPoll::default());
         assert_eq!(one.next(&activity, false, now), Next::Sleep);

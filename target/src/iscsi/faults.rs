@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn freeze_expires_but_disconnect_does_not() {
+    fn injected_freeze_expires_but_injected_disconnect_persists() {
         let disturbed = Disturbed::default();
         assert_eq!(disturbed.now(), None);
         disturbed.set(Disturbance::Silent(Instant::now()));

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn linux_scan_completes_only_for_new_device() {
+    fn linux_scan_completes_only_if_it_starts_with_probe_inquiry() {
         let (linux, other) = ([0, 2, 0x3d, 0, 0, 1], [0x80, 0, 0, 0, 0, 1]);
         assert_eq!(after(linux, &[PROBE, PAGES, READY, CAPACITY]), Scan::Done);
         for commands in [

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mapped_addresses_count_as_ipv4_on_both_sides() {
+    fn ipv4_mapped_networks_and_peers_match_as_ipv4() {
         for (network, peer, admitted) in [
             ("192.0.2.0/24", "192.0.2.255", true),
             ("192.0.2.0/24", "192.0.3.0", false),

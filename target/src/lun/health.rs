@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn stall_survives_slot_exhaustion() {
+    fn stall_is_still_reported_when_all_counters_are_in_use() {
         let (health, mut clock) = Clock::new();
         let hung: Vec<_> = (0..3 * SLOTS).map(|_| (health.admit(Io::Flush), clock.after(1))).collect();
         assert!(hung[3..].iter().all(|(_, state)| *state == State::Stalled));

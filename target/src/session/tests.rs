@@ -370,7 +370,7 @@ fn consumed_immediate_data_is_not_redelivered() {
 }
 
 #[test]
-fn returned_immediate_data_is_delivered() {
+fn unconsumed_immediate_data_is_delivered_once_solicited() {
     for wanted_first in [false, true] {
         let mut peer = Peer::normal();
         let (task, data) = whole_write(&mut peer, 1000);
@@ -468,7 +468,7 @@ fn command_waits_for_cmd_sn_gap() {
 }
 
 #[test]
-fn window_follows_outstanding_tasks() {
+fn full_command_window_reopens_when_a_task_completes() {
     let mut peer = Peer::normal();
     let tasks: Vec<_> = (0..4).map(|itt| peer.read(itt, 512)).collect();
     let fifth = ScsiCommand { read: true, ..peer.command(9, 512) };

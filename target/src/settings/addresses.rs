@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn specific_address_is_kept() {
+    fn non_wildcard_portal_lists_only_its_bound_address() {
         assert_eq!(at("127.0.0.1:40001", None), ["127.0.0.1:40001"]);
         assert_eq!(at("[::1]:40001", None), ["[::1]:40001"]);
     }

@@ -288,7 +288,7 @@ fn journal_is_ignored_for_changed_image() {
 }
 
 #[test]
-fn missing_sidecar_forces_flush() {
+fn writes_survive_kill_when_sidecar_cannot_be_created() {
     let (file, lineage) = differencing();
     let first = Process { may_create_sidecar: false, ..Process::new(&file, None, u64::MAX) };
     let (acknowledged, ..) = run_steps(&first, &lineage);
@@ -394,7 +394,7 @@ fn missing_boot_id_forces_flush() {
 }
 
 #[test]
-fn child_unmap_keeps_reused_slot_sparse() {
+fn partial_unmap_in_child_does_not_fill_reused_slot() {
     let (file, lineage) = differencing();
     let gap =
         [Step::Write(1024..1025, 1), Step::Write(2048..2049, 1), Step::Write(1024..2048, 0), Step::Flush];

@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_page_holds_one_pin() {
+    fn requeuing_an_already_dirty_page_leaves_it_pinned_once() {
         let table = table();
         table.set(5, Entry::ZERO, Some(1), ok).unwrap();
         let taken = table.take_dirty();

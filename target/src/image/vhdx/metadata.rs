@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn user_item_is_not_system_item() {
+    fn system_item_flagged_as_user_item_counts_as_missing() {
         let error = edited(|b| le::put(b, 32 + 24, &IS_USER.to_le_bytes()));
         assert_eq!(error.field(), "file parameters");
     }

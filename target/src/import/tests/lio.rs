@@ -68,7 +68,7 @@ fn equal_portal_groups_are_merged() {
 }
 
 #[test]
-fn only_a_missing_file_gets_a_size() {
+fn size_is_imported_only_if_image_file_is_missing() {
     let setup = Host::new().read(&SAVECONFIG.replace("a.img", "new.img")).unwrap();
     assert_eq!(setup.targets[0].luns.values().map(|lun| lun.size).collect::<Vec<_>>(), [Some(1 << 20), None]);
 }

@@ -83,7 +83,7 @@ fn includes_and_ids_follow_tgt_admin() {
 }
 
 #[test]
-fn numeric_allow_in_use_takes_a_lun_number() {
+fn lun_numbering_skips_numeric_allow_in_use_value() {
     let host = Host::new();
     let text = "<target iqn.a>\n<backing-store @DIR@/a.img>\nallow-in-use 1\n</backing-store>\n</target>";
     assert_eq!(naas(&host.read(&host.expand(text)).unwrap()), ["3000000100000002"]);

@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn only_nfs_silly_rename_counts_as_deletion() {
+    fn nfs_silly_rename_blocks_writes_but_plain_rename_does_not() {
         let folder = tempfile::tempdir().unwrap();
         for (name, block) in [(".nfs00000012", Block::Writes), ("b", Block::Nothing)] {
             let (_file, watch) = watch(&folder.path().join("a"), FileSystem::Remote);
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn mtime_change_alone_warns() {
+    fn mtime_change_without_content_change_only_warns() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, watch) = watch(&path, FileSystem::Local);

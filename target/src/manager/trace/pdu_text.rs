@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_show_range_and_keys() {
+    fn command_text_shows_block_range_and_reservation_keys() {
         let write =
             pdu(&[(0, &[1, 0xa1]), (16, &[0, 0, 0, 9]), (32, &[0x2a, 0, 0, 0, 1, 0, 0, 0, 8, 0])], &[7; 5]);
         let told = text(&write, true);

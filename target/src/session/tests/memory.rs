@@ -123,7 +123,7 @@ fn tiny_segments_are_coalesced() {
 }
 
 #[test]
-fn rejected_command_drops_early_data() {
+fn data_out_buffered_for_rejected_command_is_discarded() {
     let mut peer = Peer::normal();
     let first = peer.command(1, 0);
     let second = ScsiCommand { write: true, is_final: false, ..peer.command(2, 512) };

@@ -153,7 +153,7 @@ fn sequence_gap_triggers_recovery_r2t() {
 }
 
 #[test]
-fn timeout_repeats_r2t_then_renews_tag() {
+fn first_timeout_repeats_r2t_and_second_sends_new_r2t() {
     let mut peer = at_level(1);
     let task = peer.write(7, 512, &[], true);
     peer.session.solicit(task, 512);
@@ -282,7 +282,7 @@ fn fast_abort_announces_terminated_tasks() {
 }
 
 #[test]
-fn held_command_keeps_unsolicited_data() {
+fn command_waiting_on_cmd_sn_gap_keeps_unsolicited_data() {
     let mut peer = with_two_connections(TaskReporting::Rfc3720);
     let first = peer.command(7, 0);
     let second = ScsiCommand { write: true, is_final: false, ..peer.command(8, 512) };
@@ -298,7 +298,7 @@ fn held_command_keeps_unsolicited_data() {
 }
 
 #[test]
-fn abort_consumes_missing_cmd_sn() {
+fn aborting_a_command_not_yet_received_closes_cmd_sn_gap() {
     let mut peer = Peer::normal();
     let missing = peer.command(7, 0);
     let next = peer.command(8, 0);

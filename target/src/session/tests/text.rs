@@ -16,7 +16,7 @@ fn answered(peer: &mut Peer, text: &str) -> String {
 }
 
 #[test]
-fn keys_follow_phase_and_kind_rules() {
+fn only_valid_full_feature_phase_keys_are_accepted() {
     for (text, expected) in [
         ("", ""),
         // A declaration takes effect at once. The target's own value was declared at login.

@@ -34,7 +34,7 @@ fn commands_sent_before_unit_attention_are_flagged() {
 }
 
 #[test]
-fn unseen_flag_clears_after_one_window() {
+fn unacknowledged_attention_counts_as_seen_after_one_window() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);
@@ -52,7 +52,7 @@ fn unseen_flag_clears_after_one_window() {
 }
 
 #[test]
-fn other_attentions_are_not_tracked() {
+fn mode_change_attention_does_not_flag_commands_in_flight() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::MODE_PARAMETERS_CHANGED);
@@ -60,7 +60,7 @@ fn other_attentions_are_not_tracked() {
 }
 
 #[test]
-fn later_acknowledgement_does_not_clear_flag() {
+fn command_sent_before_attention_is_flagged_despite_later_ack() {
     for cid in [CID, Cid(2)] {
         let mut peer = Peer::normal();
         let (parameters, directory) = (ConnectionParameters::default(), Arc::new(Listing(1)));

@@ -31,7 +31,7 @@ fn writes_read_back_after_reopen() {
 }
 
 #[test]
-fn block_entries_skip_bitmap_entries() {
+fn writes_across_chunks_leave_bat_bitmap_entries_empty() {
     let block = 32 * MIB;
     let file = created(&options(20 << 30, block));
     let disk = open(&file);
@@ -210,7 +210,7 @@ fn cached_read_needs_cached_bat_page() {
 }
 
 #[test]
-fn partial_block_maps_only_ranges_stored_in_one_file() {
+fn map_refuses_range_split_between_child_and_parent() {
     let parent = created(&options(4 * MIB, MIB));
     let disk = open(&parent);
     write(&*disk, 0, &[1; 4096]);

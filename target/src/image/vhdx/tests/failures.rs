@@ -47,7 +47,7 @@ fn flush_needs_one_sync() {
 }
 
 #[test]
-fn reused_slot_needs_one_sync() {
+fn flush_after_write_to_reused_slot_syncs_once() {
     let (_, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     disk.flush().unwrap();
@@ -244,7 +244,7 @@ fn compact_works_on_block_device() {
 }
 
 #[test]
-fn overlapping_blocks_reject_writes() {
+fn image_with_overlapping_blocks_rejects_writes() {
     let file = created(&options(8 * MIB, MIB));
     let disk = open(&file);
     (0..3).for_each(|block| try_write(&*disk, block).unwrap());

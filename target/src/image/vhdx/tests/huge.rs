@@ -39,7 +39,7 @@ fn largest_disk_is_writable_throughout() {
 /// Counts bytes read, not time. A clean open reads the BAT at most once, and an open after a crash at most
 /// twice, however full it is.
 #[test]
-fn open_reads_bat_once_or_twice_after_crash() {
+fn open_reads_bat_once_if_clean_and_twice_after_crash() {
     let file = created(&options(SIZE, 32 * MIB));
     let disk = opened(&file);
     let (table, entries) = (disk.bat.page_offset(0).unwrap(), disk.shape.entries());

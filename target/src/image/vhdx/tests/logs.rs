@@ -94,7 +94,7 @@ fn highest_sequence_wins() {
 }
 
 #[test]
-fn run_without_its_tail_is_ignored() {
+fn valid_entry_after_corrupt_entry_is_not_replayed() {
     // Number 12 was lost, so 13 cannot be replayed: its tail is 11.
     let laid = [
         (0, entry(11, 0, &[1], 71).bytes()),
@@ -109,13 +109,13 @@ fn run_without_its_tail_is_ignored() {
 }
 
 #[test]
-fn sequence_gap_ends_run() {
+fn replay_stops_at_sequence_number_gap() {
     let laid = [(0, entry(11, 0, &[1], 71).bytes()), (8192, entry(13, 0, &[3], 73).bytes())];
     assert_eq!(replayed(&dirty(&laid)), pages(&[(1, 71)]));
 }
 
 #[test]
-fn torn_entry_ends_run() {
+fn replay_stops_at_torn_entry() {
     let newest = entry(12, 0, &[2], 72).bytes();
     for sector in 0..2 {
         let mut torn = newest.clone();
@@ -154,7 +154,7 @@ fn empty_zero_and_long_entries_replay() {
 }
 
 #[test]
-fn clean_header_prevents_replay() {
+fn log_is_not_replayed_if_header_has_no_log_guid() {
     let file = base();
     lay(&file, &[(0, entry(1, 0, &[1], 99).bytes())]);
     assert_eq!(replayed(&file), pages(&[]));
