@@ -20,7 +20,7 @@ const SECTOR: usize = 512;
 pub enum Syncs {
     /// All syncs are effective.
     Honest,
-    /// None: the control that shows that a suite notices a missing sync.
+    /// No sync is effective. This negative control shows that a suite detects a missing sync.
     None,
     /// All syncs except those whose number, counted from zero, leaves `remainder` when divided by `divisor`.
     AllBut {

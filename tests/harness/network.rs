@@ -110,8 +110,8 @@ impl Network {
         }
         let hub = Namespace::new();
         for side in Side::BOTH {
-            // Otherwise a bridge takes the lowest hardware address of its ports, and a cut would disturb the
-            // other hosts.
+            // Set a fixed MAC address. By default a bridge takes the lowest address of its ports, so cutting
+            // off one host could change it and disturb the other hosts.
             hub.ip(&format!("link add {} address 02:00:00:00:00:01 up type bridge", side.bridge()));
             hub.ip(&format!("address add {}/24 dev {}", side.address(1), side.bridge()));
         }

@@ -135,7 +135,7 @@ impl Target {
         self.stop_by(Signal::INT);
     }
 
-    /// The same with another signal.
+    /// Like `stop`, but sends `signal`.
     #[track_caller]
     pub fn stop_by(mut self, signal: Signal) {
         self.assert_healthy();

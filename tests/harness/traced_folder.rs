@@ -143,7 +143,7 @@ impl Recording {
     }
 }
 
-/// The object of a sync, for controls that ignore some syncs.
+/// The file or directory that was synced, so that negative controls can ignore selected syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Synced<'a> {
     /// The directory entries.
@@ -203,7 +203,7 @@ pub struct Cut {
 struct Follower<'a> {
     folder: &'a Path,
     history: History,
-    /// The object of each open descriptor.
+    /// What each open descriptor refers to.
     open: HashMap<i64, Target>,
     /// The names as the program sees them.
     now: BTreeMap<String, usize>,

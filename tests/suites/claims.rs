@@ -100,7 +100,8 @@ fn shared_claims_fence_safely() {
 
 #[test]
 fn target_fences_node_ignoring_permits() {
-    // Permits order a node's own writes, which the target cannot do, so only P2 may be violated.
+    // Without permits a node may overwrite its own acknowledged write with an older one (property P2), which
+    // the target cannot prevent. All other properties must still hold.
     let plan = Plan { sabotage: NO_PERMITS, ..EXCLUSIVE };
     hold("claims: permits are ignored", "3 nodes", [8, 5_000], |seed| {
         let found = run(plan, seed);

@@ -20,7 +20,7 @@ use super::paths::is_rbd;
 use super::spec::{Authentication, Credential, Secret};
 use crate::server::config::PortalGroups;
 
-/// The beginning of the first line of a group's text as it is shown. The version follows.
+/// Prefix of the first line when `ctl` prints a group's configuration. The version number follows it.
 pub(crate) const VERSION_LINE: &str = "# version ";
 const SECRET_PREFIX: &str = "group-secret-";
 
@@ -123,14 +123,15 @@ impl Stored {
         Ok(Self { text: text.into(), ..self })
     }
 
-    /// The settings. Only their shared part has a meaning.
+    /// Parses the stored text. In the result, only the settings that gateways share are meaningful.
     pub(crate) fn parse(&self) -> Result<ServeSpec, String> {
         let name = "the group's configuration";
         let parsed = config::parse(name, &self.text, Path::new("/"), &|name| self.placeholder(name));
         Ok(self.fill_secrets(parsed.map_err(|error| error.to_string())?))
     }
 
-    /// Reads a configuration file, which may name these secrets besides its own.
+    /// Reads a configuration file, whose `secret_env` keys may name stored secrets as well as environment
+    /// variables.
     pub(crate) fn load(&self, path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, String> {
         let variable = &|name: &str| self.placeholder(name).or_else(|| std::env::var(name).ok());
         let loaded = config::Parser { variable, allow_short_secrets }.load(path);
@@ -182,7 +183,7 @@ fn lun(number: u16, source: &LunSource) -> Option<Table> {
 }
 
 impl ServeSpec {
-    /// These settings, with the shared part of `group`.
+    /// Replaces the settings that gateways share with their values in `group`.
     pub(crate) fn with_shared(mut self, group: &Self) -> Self {
         self.targets.clone_from(&group.targets);
         self.discovery = group.discovery.clone();

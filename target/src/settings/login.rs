@@ -113,7 +113,8 @@ impl LoginKeys {
         offer.validate().map_err(|error| error.to_string())
     }
 
-    /// Checks the values. Those that are valid on one server are valid on all.
+    /// Validates the keys against the default offer. Their validity does not depend on the server's own
+    /// offer.
     pub(crate) fn check(&self) -> Result<(), String> {
         self.offer(&Offer::target()).map(drop)
     }
@@ -152,7 +153,8 @@ impl LoginKeys {
         keys.check().map(|()| keys)
     }
 
-    /// These keys after `change`. A preset in it replaces them all.
+    /// Returns these keys with `change` applied. If `change` names a preset, all current keys are dropped
+    /// first.
     pub(crate) fn changed_by(&self, change: &Self) -> Result<Self, String> {
         let mut values = if change.preset.is_some() { Map::new() } else { self.values() };
         values.extend(change.values());

@@ -41,7 +41,7 @@ pub(crate) struct LunSettings {
     pub(crate) bandwidth: Option<NonZeroU64>,
 }
 
-/// What reads and writes an image, where that is not left to its format.
+/// An image driver that overrides the default driver for the image's format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Driver {
     Qemu,

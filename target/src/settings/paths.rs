@@ -50,7 +50,7 @@ pub(crate) fn is_remote(path: &Path) -> bool {
     is_nbd(path) || is_rbd(path)
 }
 
-/// The directory for the state of such LUNs, by default `$XDG_STATE_HOME/lunkeep-target`.
+/// The local state directory for RBD and NBD LUNs, by default `$XDG_STATE_HOME/lunkeep-target`.
 pub(crate) fn local_state(state: &StateLocation) -> Result<PathBuf, &'static str> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     match state {

@@ -48,7 +48,7 @@ impl Plan {
         !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)
     }
 
-    /// Leaves out the addition of `lun`. Returns it with the `same_as` LUNs that are left out because of it.
+    /// Drops `lun`, and the LUNs that are `same_as` it, from the planned additions. Returns the dropped LUNs.
     pub(crate) fn leave_out(&mut self, lun: &LunAddress) -> Vec<LunAddress> {
         for (_, target) in self.added_targets.iter_mut().filter(|(name, _)| *name == lun.target) {
             target.luns.remove(&lun.number);
@@ -139,8 +139,8 @@ fn by_name(spec: &ServeSpec) -> BTreeMap<&IscsiName, &TargetSpec> {
     spec.targets.iter().filter_map(|target| Some((target.name.as_ref()?, target))).collect()
 }
 
-/// The LUNs that differ only in options that can change in place. One that passes an identifier to or from another
-/// LUN is left out, so that initiators never see it on two disks.
+/// The LUNs that differ only in options that can change in place. If an identifier moves between two LUNs,
+/// both are excluded, so that initiators never see that identifier on two disks.
 fn updatable(
     old: &BTreeMap<&IscsiName, &TargetSpec>,
     new: &BTreeMap<&IscsiName, &TargetSpec>,

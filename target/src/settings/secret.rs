@@ -32,7 +32,8 @@ pub(crate) fn file(path: &Path, allow_short: bool) -> Result<Secret, String> {
     Ok(secret.read_from(Origin::File(absolute(path))))
 }
 
-/// A secret from a request. It must read the same from a file, so that it can be saved.
+/// Validates a secret given in a request. It may be saved to a file, so characters that might not be read
+/// back unchanged are rejected.
 pub(crate) fn text(text: &str, allow_short: bool) -> Result<Secret, String> {
     if text.chars().any(|c| c.is_control() || c == '\u{feff}') {
         return Err("the secret has a control character; give such a secret in a file".into());
@@ -63,7 +64,8 @@ fn from_content(content: &[u8], verbatim: &[u8], source: &str, allow_short: bool
     }
 }
 
-/// Warns if a target's own secret has two forms. The target can answer with only one.
+/// Warns if the target's mutual CHAP secret differs between its decoded and undecoded forms. The target can
+/// compute its response from only one of them.
 pub(crate) fn warn_of_two_forms(own: &Credential) {
     if own.secret.for_login() != ChapSecret::new(own.secret.bytes()) {
         tracing::warn!(

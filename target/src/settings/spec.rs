@@ -86,7 +86,7 @@ impl FromStr for LunAddress {
     }
 }
 
-/// A logical unit. The released type has [`Format`] as `F`.
+/// A logical unit. The public alias in `compat` sets `F` to [`Format`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LunSpec<F = DiskFormat> {
     /// The image.
@@ -115,7 +115,7 @@ impl<F: Copy> LunSpec<F> {
 }
 
 impl LunSpec {
-    /// Leaves out a format that only QEMU reads.
+    /// Converts the spec for the built-in drivers. A format that only QEMU reads becomes `None`.
     pub(crate) fn builtin(&self) -> LunSpec<Format> {
         self.with_format(self.format.and_then(DiskFormat::known))
     }

@@ -1,7 +1,7 @@
-//! The backing files on which a qcow2 image was written.
+//! Records which backing files a qcow2 image had when it was written.
 //!
-//! The record is kept twice. An extended attribute follows the file through renames and copies. `backing.json`
-//! survives tools and file systems that drop attributes.
+//! The record is kept twice. An extended attribute follows the image through renames and copies.
+//! `backing.json` survives tools and file systems that drop attributes.
 
 use std::fs::File;
 
@@ -18,14 +18,14 @@ const ATTRIBUTE_LEN_MAX: usize = 1 << 16;
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BackingFiles {
-    /// The nearest first, each followed by its extents.
+    /// The backing chain, starting at the direct parent. Each file is followed by its extent files.
     pub(crate) files: Vec<BackingFile>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BackingFile {
-    /// The last component of the name that refers to it.
+    /// The last component of the path by which this file is referenced.
     pub(crate) name: String,
     pub(crate) len: u64,
     /// In milliseconds since 1970.

@@ -95,8 +95,8 @@ impl FileClaims {
         record::save(&self.files, &self.folder.join(CONTENT), content)
     }
 
-    /// Renews the content identifier unless it belongs to `image`, which is about to be served, and that has
-    /// not been `changed` by another process.
+    /// Renews the content identifier before `image` is served. The identifier is kept if it is already bound
+    /// to `image` and no other process has `changed` the image.
     pub(super) fn start(&self, image: ImageId, changed: bool) {
         match self.content() {
             Ok(Some(content)) if content.image == Some(image) && !changed => return,

@@ -63,8 +63,8 @@ pub enum StoreError {
         /// The image that was to be served.
         image: PathBuf,
     },
-    /// The state belongs to another file that may still need it. That file was at the image's path, or at the
-    /// same relative path before the state directory was moved.
+    /// The image has replaced another file, which may still need the state. The other file was at the image's
+    /// path, or at the same relative path before the state directory was moved.
     #[error(
         "{} is not the file whose identity and reservations are in {}, and {}.lunkeep does not link it to them. If the \
          original file was moved, or this is a new disk, rename {} to {}, where the original will find it. If this is \

@@ -90,8 +90,9 @@ pub struct LunIdentity {
     /// Creation time of that inode in nanoseconds since 1970, if the file system records it. Needed because
     /// inode numbers are reused. Absent in version 1.
     pub born: Option<u64>,
-    /// The start number that `moved.json` next to the image held before the last start, and the number of the
-    /// last start. Numbers increase by random steps, so two copies of the state diverge once either is used.
+    /// The previous start number, as found in `moved.json` next to the image, and the current start number.
+    /// Each start of the LUN raises the number by a random step, so two copies of the state diverge once
+    /// either is used.
     #[serde(default)]
     pub starts: [u64; 2],
 }
@@ -133,7 +134,7 @@ impl Record for SectorSize {
     const VERSION: u32 = 1;
 }
 
-/// The number that the LUN last had in each target, stored in `numbers.json`.
+/// The LUN number under which each target last exported this logical unit, stored in `numbers.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LunNumbers {

@@ -1,8 +1,9 @@
-//! Keeps a restored LUN from being served beside another LUN with its identity.
+//! Keeps a restored LUN from being served at the same time as another LUN with the same identity.
 //!
-//! Initiators take two disks with one identity for two paths to one disk. Each served LUN therefore locks the byte
-//! at its NAA designator in a file of the [runtime directory](runtime). A restored LUN locks it exclusively. Others
-//! share it, because readers of one image have one identity. One descriptor serves the whole process.
+//! Initiators mistake two disks with one identity for two paths to one disk. Each served LUN therefore locks
+//! one byte of a file in the [runtime directory](runtime), at an offset derived from its NAA designator. A
+//! restored LUN takes an exclusive lock. Other LUNs take a shared lock, because read-only LUNs of one image
+//! have the same identity. One descriptor serves the whole process.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! The disks that initiators have under their LUN numbers, for the next start of a server on the same address.
+//! Records which disk each initiator knows under each LUN number, for the next server that starts on the same
+//! address.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -94,8 +94,8 @@ impl StateLocation {
         checked.map_err(StoreError::host("create the state directory", &folder))
     }
 
-    /// This location, or the directory `fallback` if `image` is a device, cannot have its state here, or
-    /// already has it there.
+    /// Chooses where the state of `image` goes. Returns `fallback` for a device, and for a file without state
+    /// in `self` if it has state in `fallback` or `self` is not writable. Otherwise returns `self`.
     pub(crate) fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
         let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
         let Ok(real) = image.canonicalize() else { return self };
@@ -311,7 +311,8 @@ impl LunFolder {
         Ok(Some((naa, record)))
     }
 
-    /// Whether the state directory `folder` is that of the file `id`, and has registrations.
+    /// Whether the state in `folder` belongs to the image file `id` and has registrations. An unreadable
+    /// reservation record counts as having registrations.
     pub(crate) fn has_registrations_of(folder: &Path, id: ImageId) -> bool {
         let Ok(Some(identity)) = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY)) else {
             return false;

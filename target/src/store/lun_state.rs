@@ -158,7 +158,7 @@ pub trait LunStateStore: Debug + Send + Sync {
         None
     }
 
-    /// Under `tgtd`, distinguishes the files that have used this state.
+    /// Under `tgtd`, an identifier of the image file, which changes when another file takes over this state.
     #[doc(hidden)]
     fn medium(&self) -> Option<u64> {
         None
@@ -171,8 +171,8 @@ pub trait Ownership: Debug + Send + Sync {
     /// cost no more than an atomic load. Implementations must update it as soon as ownership is lost.
     fn access(&self) -> AccessState;
 
-    /// Call it after answering a command from the local reservation record, and deliver that answer only if the
-    /// result is true. `None` if the record cannot be outdated.
+    /// Checks that the local reservation record is current. Call this after building a response from that
+    /// record, and send the response only if the future yields true. `None` if the record cannot be outdated.
     #[doc(hidden)]
     fn confirmation(&self) -> Option<Confirmation> {
         None

@@ -1,8 +1,9 @@
-//! Marks, in `tgtd`'s own directory, which LUNs have registrations.
+//! Keeps a marker file in `tgtd`'s own directory for each LUN that has registrations.
 //!
-//! A LUN's state lies beside its file, and may be renamed or deleted with it. Under `tgtd` the next file with that
-//! LUN number looks like the same disk to initiators, so the fact must outlast the state. The mark is written
-//! before a registration is, and so survives a kill.
+//! A LUN's state is stored beside its image, and may be renamed or deleted with it. Under `tgtd` the next
+//! image with that LUN number looks like the same disk to initiators, so `tgtd` must still know that there
+//! were registrations. The marker is written before the registration, so a kill cannot leave a registration
+//! unmarked.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -23,7 +24,8 @@ pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
     root.join("registered").join(naa.to_string())
 }
 
-/// Whether the state of `naa` in `folder` is a copy from before its last marked change.
+/// Whether the state of LUN `naa` in `folder` is a stale copy: its reservation record is older than the
+/// sequence number in the marker file.
 #[cfg(feature = "cli")]
 pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> bool {
     use super::reservations::{FileState, file_in};

@@ -112,7 +112,7 @@ impl<F: Files> RecordFile<F> {
 
     fn read(&self) -> Result<Option<(Kept, Record)>, StoreError> {
         let damaged = |reason| StoreError::Damaged { path: self.path.clone(), reason };
-        // The marker is created second, so it is read first.
+        // Check the marker first: it is created after the record, so if it exists, the record must too.
         let existed = self.is_marked()?;
         let Some(kept) = record::load::<Kept>(&self.files, &self.path)? else {
             return if existed {
@@ -215,7 +215,8 @@ pub(crate) struct Kept {
     aptpl: bool,
     reservation: Option<KeptReservation>,
     registrations: Vec<KeptRegistration>,
-    /// Set by the restore of an RBD LUN's state. Older releases refuse the record, as they must.
+    /// The reservation information was lost. Set when an RBD LUN's state is restored. Older releases reject a
+    /// record with this field, which is intended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     lost: bool,
 }

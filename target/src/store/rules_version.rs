@@ -1,4 +1,4 @@
-//! Tells a gateway's LUNs how far the server has followed its group's configuration.
+//! Tells a gateway's LUNs which version of the group's configuration the server enforces.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

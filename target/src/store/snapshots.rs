@@ -41,7 +41,8 @@ pub(crate) struct Entry {
     pub(crate) luns: usize,
     /// Seconds since 1970.
     pub(crate) created: u64,
-    /// The format's identity of the file. Another file with the same name is not this snapshot.
+    /// The identifier in the file's image metadata, which distinguishes it from another file with the same
+    /// name.
     pub(crate) identity: String,
     /// The file may be partly merged, so it is good only as the parent of its child.
     pub(crate) deleting: bool,
@@ -147,7 +148,7 @@ pub(crate) fn name_of(image: &Path, file: &Path) -> Option<String> {
     (!name.is_empty() && file.parent() == image.parent()).then(|| name.to_owned())
 }
 
-/// The beginning of the names of the snapshots that the backup directory `series` takes.
+/// The name prefix of the snapshots taken for the backup directory whose identifier is `series`.
 pub(crate) fn backup_prefix(series: &str) -> String {
     format!("backup-{series}-")
 }

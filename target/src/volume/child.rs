@@ -169,8 +169,9 @@ impl From<VolumeError> for NotReplaced {
 }
 
 impl Current<'_> {
-    /// Keeps the image as `base` and puts a child of it in its place. `proceed` is called before the child is
-    /// renamed, and `open` afterwards with its file and size. If either fails the snapshot is undone.
+    /// Keeps the image under the name `base`, and creates a child of `base` at the image's path. `proceed` is
+    /// called before the child is renamed, and `open` afterwards with the child's file and size. If either
+    /// fails, the snapshot is undone.
     pub(crate) fn snapshot<T>(
         &self,
         base: &Path,
@@ -190,8 +191,8 @@ impl Current<'_> {
         self.replace(Some(base), child, open)
     }
 
-    /// Puts an empty child of its parent in its place. `proceed` and `open` are as for
-    /// [`snapshot`](Self::snapshot).
+    /// Discards the image's changes by replacing it with an empty child of `self.base()`. `proceed` and
+    /// `open` are as for [`snapshot`](Self::snapshot).
     pub(crate) fn reset<T>(
         &self,
         proceed: impl FnOnce() -> Result<(), VolumeError>,
@@ -200,7 +201,7 @@ impl Current<'_> {
         self.revert(&self.base()?, None, proceed, open)
     }
 
-    /// Puts an empty child of `parent` in its place, and keeps the image as `keep` if that is given.
+    /// Replaces the image with an empty child of `parent`. The old file is kept at the path `keep`, if given.
     pub(crate) fn revert<T>(
         &self,
         parent: &Path,
@@ -216,7 +217,7 @@ impl Current<'_> {
         self.replace(keep, |_| Ok(child), open)
     }
 
-    /// Puts `new`, which has the same content, in its place.
+    /// Replaces the image with `new`, which has the same content.
     pub(crate) fn substitute<T>(
         &self,
         new: NewFile,
@@ -225,12 +226,13 @@ impl Current<'_> {
         self.replace(None, |_| Ok((0, new)), open)
     }
 
-    /// The path of its parent.
+    /// The path of the image's parent.
     pub(crate) fn parent(&self) -> Result<PathBuf, VolumeError> {
         self.ancestor(|_| true)
     }
 
-    /// The path of the image that a reset returns to: its parent, apart from the snapshots of backups.
+    /// The path of the image that a reset returns to: the nearest ancestor that is not a snapshot taken for a
+    /// backup of this image.
     pub(crate) fn base(&self) -> Result<PathBuf, VolumeError> {
         let image = real_name(self.path);
         let base = self.ancestor(|file| !snapshots::is_backup_of(&image, file))?;

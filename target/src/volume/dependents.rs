@@ -121,7 +121,8 @@ impl Dependents {
         if parent.metadata()?.nlink() > 1 {
             return Err(DependentsError::HardLinked);
         }
-        // Within one image's history, a merge that replaces the child deletes the snapshot.
+        // `parent` may be a snapshot only if the merge amounts to deleting it: the merged file replaces
+        // `child`, which is the snapshot's own image or another snapshot of that image.
         protect_snapshot(parent, id, |image| {
             replaces && (image == child || snapshots::name_of(image, &child).is_some())
         })
@@ -320,7 +321,7 @@ fn identity(file: &Arc<HostFile>, format: Format) -> io::Result<Option<(Format, 
     }
 }
 
-/// Checks that `file` is not a snapshot, except of an image that the command has named.
+/// Fails if `file` is a snapshot of an existing image, unless `is_named` is true for that image.
 fn protect_snapshot(file: &Path, id: Uuid, is_named: impl Fn(&Path) -> bool) -> Result<(), DependentsError> {
     let is_it = |(image, catalog, name): &(PathBuf, snapshots::Catalog, String)| {
         image.exists()
@@ -395,8 +396,8 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
     }
 }
 
-/// Records the links between directories in the open chain of `image`, which may have been moved or copied, or
-/// made by another program. A failure does not keep the image from being served.
+/// Records each parent-child link in the open chain of `image` that crosses directories. The records may be
+/// missing if the files were moved, copied or made by another program. A failure is only logged.
 pub(super) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskFormat, parents: &ParentFolders) {
     let paths: Vec<_> = parents.files.chain(image, depth).iter().map(|file| real_name(file.path())).collect();
     for (child, parent) in paths.iter().zip(paths.iter().skip(1)) {

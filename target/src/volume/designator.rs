@@ -1,9 +1,10 @@
-//! Keeps a fence in force when a disk is served with other state than before.
+//! Keeps a fence in force when a disk is served with a different state directory than before.
 //!
-//! Initiators take an image with the same chosen NAA designator for the same disk, as it is after a conversion or
-//! a rename. The state directory of the last LUN with a designator therefore has the marker `naa-HEX`. Those of
-//! earlier LUNs have `naa-HEX.former`. `tgtd` writes `naa-HEX.tgtd` for `serve` to find, and ignores it: its own
-//! index decides there, since tgt's default designators repeat between targets.
+//! Initiators treat images with the same configured NAA designator as the same disk, for example after a
+//! conversion or a rename. The state directory of the last LUN that used a designator therefore has the
+//! marker file `naa-HEX`, and those of earlier LUNs have `naa-HEX.former`. `tgtd` writes `naa-HEX.tgtd` for
+//! `serve` to find, but relies on its own index instead, since tgt's default designators repeat between
+//! targets.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -56,9 +57,9 @@ fn failed(image: &Path, reason: String) -> PrepareError {
 /// State that initiators may expect a LUN to have.
 struct Predecessor {
     folder: PathBuf,
-    /// Says why, in the error.
+    /// Why initiators may expect this state, for the error message.
     reason: &'static str,
-    /// The file that records this. Deleting it overrides the refusal.
+    /// The file that links this state to the LUN. Deleting it lets the LUN be served without the state.
     record: PathBuf,
 }
 
@@ -135,7 +136,7 @@ pub(crate) fn refuse_fenced(
     Ok(())
 }
 
-/// Marks `lun` as the last with the designator of `identity`.
+/// Records that `lun` is the most recent user of the NAA designator in `identity`.
 pub(crate) fn record(
     lun: &PreparedLun,
     identity: &ChosenIdentity,

@@ -212,7 +212,7 @@ pub(crate) enum VolumeError {
     Interrupted,
     #[error("interrupted; {} was not created", .0.display())]
     Cancelled(PathBuf),
-    /// A reason that several threads share, or that comes from a caller or a released interface.
+    /// An error held as text, because several threads share it, or it comes from a caller or the public API.
     #[error("{0}")]
     Reported(String),
     #[error("{0}; nothing was changed")]

@@ -21,7 +21,7 @@ use crate::store::snapshots::refuse_deleted;
 mod mistakes;
 mod qemu;
 
-/// An open image. The released type has [`Format`] as `F`.
+/// An open image. The public alias in `compat` sets `F` to [`Format`].
 #[derive(Debug)]
 pub struct OpenImage<F = DiskFormat> {
     /// Its format.
@@ -164,7 +164,7 @@ pub(crate) fn admit(
 
 fn format_of(lun: &LunSpec, file: &HostFile, access: Access) -> Result<DiskFormat, ImageError> {
     match DiskFormat::decide(file, &lun.path, lun.format, access) {
-        // Our own reader has 512-byte blocks.
+        // Use QEMU, because the built-in qcow2 reader supports only 512-byte blocks.
         Ok(DiskFormat::Builtin(Format::Qcow2)) if lun.logical_block.is_some_and(|block| block != 512) => {
             Ok(DiskFormat::Qemu(QemuFormat::Qcow2))
         }
@@ -172,7 +172,7 @@ fn format_of(lun: &LunSpec, file: &HostFile, access: Access) -> Result<DiskForma
     }
 }
 
-/// Opens an image that is not served yet, as far as [`admit`] allows.
+/// Opens an image that is not served yet, after checking it with [`admit`].
 pub(crate) fn open_admitted(
     lun: &LunSpec,
     before: Option<&ServedImage>,
@@ -376,7 +376,8 @@ fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
     HostFileError::Io { path: file.path().into(), source }
 }
 
-/// Refuses to apply a sidecar to an image that others were based on without it.
+/// Fails if the image has both unrecovered writes in its sidecar and dependent images, which applying those
+/// writes would break.
 pub(crate) fn may_take_up(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
     if !take_up(file, format, Access::ReadOnly).unwrap_or(false) {
         return Ok(());

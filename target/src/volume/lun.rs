@@ -99,7 +99,7 @@ pub(crate) struct PreparedLun {
     pub(crate) folder: LunFolder,
 }
 
-/// A loaded image, and how it was opened. With [`Format`] as `F`, this process reads it itself.
+/// A loaded image, and how it was opened. `F` is [`Format`] for an image that a built-in driver reads.
 #[derive(Clone, Debug)]
 pub struct LunImage<F = DiskFormat> {
     /// Its options, with an absolute path.

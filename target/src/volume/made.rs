@@ -20,7 +20,7 @@ pub struct Made {
     golden: Option<PathBuf>,
     /// The location of its state.
     state: StateLocation,
-    /// State directories that already existed.
+    /// State directories that existed before the image was created, and so must not be removed with it.
     older: Vec<PathBuf>,
 }
 

@@ -44,8 +44,8 @@ pub(crate) fn named<F>(image: &LunImage<F>, file: &HostFile) -> Result<(), Volum
     if file.is_at(path) { Ok(()) } else { Err(VolumeError::Replaced(path.clone())) }
 }
 
-/// Exchanges the disk of a LUN by `work`, which must flush it. A first flush, while commands still run,
-/// shortens the pause.
+/// Pauses the LUN's I/O and calls `work`, which must flush the disk, to replace it. The disk is also flushed
+/// beforehand, while commands still run, to shorten the pause.
 pub(crate) fn exchange<T>(
     lun: &PreparedLun,
     work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, VolumeError>,

@@ -43,10 +43,11 @@ fn parse(url: &Path) -> Result<NbdUrl, ImageError> {
         .map_err(|reason| failed(url, io::Error::other(reason)))
 }
 
-/// The names `STATE/nbd/HASH` that lead to the state of `url`.
+/// The placeholder paths `STATE/nbd/HASH` under which the state of `url` may be found.
 ///
-/// Symbolic links to the socket come and go, so it counts both as given and resolved. As for an image, a socket below
-/// the parent of `--state` is also named relative to that, so that the state can be moved with it or alone.
+/// Symbolic links to the socket may change, so its path is hashed both as given and resolved. As with images,
+/// a socket below the parent directory of `--state` is also hashed by its path relative to that directory, so
+/// that the state can be moved with or without the socket.
 fn placeholders(url: &Path, state: &StateLocation) -> Result<Vec<PathBuf>, ImageError> {
     let base = local_state(state).map_err(|reason| failed(url, io::Error::other(reason)))?;
     let mut names = vec![parse(&real_name(url))?, parse(&absolute(url))?];

@@ -66,7 +66,8 @@ impl View {
         !self.mappings.is_subset(&old.mappings) || old.named.difference(&self.named).any(falls_back)
     }
 
-    /// Pairs the indices of `known` with the mappings that take their places.
+    /// Finds the bindings in `known` whose LUN number this view uses for the same initiator. Returns the
+    /// index of each, with the mapping that replaces it.
     fn successors(&self, known: &[Binding]) -> Vec<(usize, &Mapping)> {
         let mut by_number = BTreeMap::<_, Vec<_>>::new();
         for (index, old) in known.iter().enumerate() {
@@ -85,7 +86,7 @@ impl View {
         pairs
     }
 
-    /// The bindings of `known` whose place each LUN takes.
+    /// For each LUN, the bindings in `known` that it replaces: what initiators saw under its numbers before.
     pub(crate) fn predecessors(&self, known: &[Binding]) -> BTreeMap<u16, Vec<Binding>> {
         let mut by_lun = BTreeMap::<_, Vec<_>>::new();
         for (index, new) in self.successors(known) {
@@ -96,8 +97,8 @@ impl View {
         by_lun
     }
 
-    /// Reads `history`. With `single_path`, a number that is not recorded yet needs the answers of all pools,
-    /// unless a group keeps the whole record in its own. Blocks.
+    /// Reads `history`. With `single_path`, all pools must respond if a LUN number is not recorded yet,
+    /// unless a gateway group keeps the whole history in the group's pool. Blocks.
     pub(crate) fn read(&self, config: &ServeSpec, history: History) -> Result<Vec<Binding>, GatewayError> {
         let mut needed = self.mappings.clone();
         needed.retain(|_| !config.single_path.is_empty() && !config.ceph.has_changed);
@@ -118,7 +119,8 @@ impl View {
     }
 }
 
-/// The history of `target`, which has or gets the images `paths`. `None` unless that involves a gateway's RBD LUNs.
+/// The LUN number history of `target`, whose current or new images are `paths`. `None` unless this server is
+/// a gateway that belongs to a group or has an RBD image among `paths`.
 pub(crate) fn history<P: AsRef<Path>>(
     ceph: &CephSpec,
     target: &IscsiName,
@@ -130,10 +132,11 @@ pub(crate) fn history<P: AsRef<Path>>(
     (!homes.is_empty()).then(|| History { client: ceph.client.clone(), homes, target: target.clone() })
 }
 
-/// Stores that the initiators of `target` see `luns`, in place of what they saw under those numbers. Blocks.
+/// Records in the history that the initiators of `target` now see `luns`, replacing the earlier entries for
+/// those LUN numbers. Blocks.
 ///
-/// Without redirection, an initiator changes gateways only if an address moves. Such gateways add only the LUNs
-/// that are being `removed` while some gateway has an initiator.
+/// Without redirection, an initiator changes gateways only if an address moves. A gateway that never
+/// redirects therefore adds only the LUNs in `removed`, and only if some gateway has an initiator for them.
 pub(crate) fn record(
     config: &ServeSpec,
     (target, access): (&IscsiName, &AccessRules),
@@ -169,7 +172,7 @@ pub(crate) fn may_redirect(config: &ServeSpec) -> bool {
     config.ceph.group.is_some() || !config.single_path.is_empty()
 }
 
-/// The disks whose places the LUNs of a starting gateway's `target` take. Blocks.
+/// For each LUN of `target` on a starting gateway, the disks that had its LUN numbers before. Blocks.
 pub(crate) fn predecessors(
     config: &ServeSpec,
     target: &TargetSpec,

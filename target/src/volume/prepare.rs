@@ -81,7 +81,7 @@ fn record_numbers(spec: &ServeSpec, targets: &[PreparedTarget]) -> Result<(), Pr
     parallel_map(targets.iter().zip(&spec.targets).collect(), record).into_iter().collect()
 }
 
-/// The state of an open in progress.
+/// The state that accumulates while LUNs are opened.
 #[derive(Default)]
 struct Opening {
     parents: Arc<ParentFolders>,
@@ -269,8 +269,9 @@ impl Opening {
             .map_err(images::ImageError::from)?;
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
-        // State beside the image disappears with it, so other traces must show that the image existed. A
-        // separate state directory needs none.
+        // State beside the image disappears with it on an unmount or a move. Record the image's existence
+        // elsewhere too, so that it is not created again. A separate state directory is already such a
+        // record.
         let needs_traces =
             *state == StateLocation::BesideImage && (settings.size.is_some() || golden.is_some());
         let state = LunFolder::settle(state, given, access, random)?;

@@ -46,7 +46,8 @@ pub(crate) struct Export {
     pub(crate) golden: Option<PathBuf>,
     pub(crate) identity: ChosenIdentity,
     pub(crate) physical_block: Option<u32>,
-    /// See [`LunConfig::predecessors`]. A running server compares them itself.
+    /// See [`LunConfig::predecessors`]. Empty for a LUN that is added online, which the manager checks
+    /// itself.
     pub(crate) predecessors: Vec<Binding>,
 }
 
@@ -201,7 +202,7 @@ fn join(
 ) -> Result<Option<PreparedLun>, PrepareError> {
     let image = image_of(spec)?;
     let directory = local_directory(spec, ceph, state)?;
-    // Without a name there are no other gateways to agree with.
+    // An unnamed target is not shared with other gateways, so a host-specific name will do.
     let unnamed =
         || name::proposal(&name::of_host(), &spec.path).parse().map_err(|error| refused(spec, error));
     let chosen = LunSettings { identity: export.identity.clone(), ..LunSettings::default() };

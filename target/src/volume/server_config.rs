@@ -64,7 +64,7 @@ pub(crate) fn server_setup(
     })
 }
 
-/// The part of that setup that the public API can express.
+/// The part of `server_setup`'s result that the public API can express.
 pub(crate) fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
     ServerConfig {
         port_numbers: prepared.port_numbers.clone(),

@@ -82,7 +82,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Moves the cursor of `disk` to its end.
+    /// Runs the merge of `disk` until all data is copied, updating the progress and checking for
+    /// cancellation.
     pub(crate) fn copy(&self, disk: &MergingDisk) -> Result<(), VolumeError> {
         let (size, mut done) = (disk.geometry().size, 0);
         self.total.fetch_add(size, Relaxed);

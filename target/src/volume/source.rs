@@ -171,7 +171,8 @@ impl Request<'_> {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
         if format.known() == Some(Format::Qcow2) {
-            // The built-in reader opens the parents of an unpacked image in the name of its container.
+            // The built-in reader registers the parents of an unpacked image under the key of the outermost
+            // container, so look there too.
             let files = &self.parents.files;
             let parent = files.of(file.key().map_err(at(path))?).or_else(|| files.of(outermost));
             let below = parent.map(|parent| files.chain(&parent, disk.chain_depth().saturating_sub(1)));

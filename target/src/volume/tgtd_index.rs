@@ -1,8 +1,9 @@
-//! Remembers which states `tgtd` has served under each name, so that another state cannot lift their fences.
+//! Records the state directories that `tgtd` has used for each disk name, so that serving the name with other
+//! state cannot lift a fence.
 //!
-//! `index/NAME/NAA-START-END` is a symbolic link to the state directory of the LUN with that stored designator. It
-//! stays for as long as the LUN is served or has registrations, whatever has had the name since.
-//! `index/NAME/last-START-END` says which disk had the name last.
+//! `index/NAME/NAA-START-END` is a symbolic link to the state directory of the LUN with that stored
+//! designator. The link stays while the LUN is served or has registrations, even if another disk has taken
+//! the name. `index/NAME/last-START-END` says which disk had the name last.
 
 use std::fs::{self, File};
 use std::io;
@@ -194,8 +195,8 @@ impl Disk {
     }
 }
 
-/// The key of a device that the kernel does not identify. It is derived from `path`, unless only another path
-/// to the device number `node` is recorded, whose key is then reused.
+/// The index key of a device that the kernel does not identify: normally a hash of `path`. If `path` is not
+/// recorded but another path to the device number `node` is, that path's key is reused.
 fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
     let (names, own) = (root.join("names"), format!("name-{}", hash(path.as_os_str().as_encoded_bytes())));
     if names.join(&own).is_symlink() {

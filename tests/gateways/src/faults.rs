@@ -1,4 +1,4 @@
-//! The course of a run: random faults, and then the check that the LUN is served again.
+//! Drives one simulation run: injects random faults, then checks that the LUN is served again.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -29,7 +29,7 @@ enum Fault {
     LoseMonitors,
     Move,
     Drain,
-    /// A request fails in a way that ends the instance, while others wait for an OSD.
+    /// One request fails with an error that ends the gateway instance, while other requests wait for an OSD.
     FailProbe,
     /// A move is requested while requests wait for an OSD.
     SlowMove,

@@ -1,4 +1,4 @@
-//! A gateway's process: the protocol's host, with models of the logical unit and the image.
+//! A simulated gateway process, which runs the protocol against models of the logical unit and the image.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -186,7 +186,8 @@ impl Server {
         self.process.killed.set(true);
     }
 
-    /// Waits for the writes with keys below `key`. Those of a lost instance count as failed.
+    /// Waits for the writes with keys below `key`. Stops waiting if the gateway's Ceph client is marked as
+    /// lost, since its writes then count as failed.
     pub(crate) async fn drain(&self, key: u64) {
         let Some(link) = self.link.borrow().clone() else { return };
         let is_fenced = |write: &Cell<Option<u64>>| write.get().is_some_and(|own| own < key);

@@ -160,7 +160,7 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
                     }
                     confirmed => confirmed.is_ok(),
                 };
-            // An initiator relies on a change that it has read just as on a change that it has made.
+            // An initiator that has read the record relies on its fence, so count that fence as completed.
             if is_good && world.has(Safeguard::Confirmation) {
                 world.fenced_below.set(world.fenced_below.get().max(record));
             }

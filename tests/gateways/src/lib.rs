@@ -16,7 +16,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-/// A safeguard that a control run removes.
+/// A safeguard that a negative control disables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safeguard {
     /// The state is replaced only if its version is unchanged.
@@ -42,7 +42,7 @@ pub enum Safeguard {
     FenceDrain,
     /// An owner drains its writes before it hands the LUN over.
     MoveDrain,
-    /// An instance that has abandoned its writes acknowledges nothing more.
+    /// A gateway instance that has stopped waiting for its in-flight writes sends no more acknowledgements.
     LostInstance,
     /// Answers from the reservation record wait for a confirmation of the membership.
     Confirmation,

@@ -126,7 +126,7 @@ pub fn login(input: &[u8]) {
     }
 }
 
-/// A request with the task tag of the failed one.
+/// Builds a login request with the task tag of the request that caused `failure`.
 fn last(failure: &lunkeep_common::login::target_side::LoginFailure) -> LoginRequest {
     let itt = failure.response.as_ref().map_or(InitiatorTaskTag::RESERVED, |response| response.header.itt);
     LoginRequest {

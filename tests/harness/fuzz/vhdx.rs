@@ -41,8 +41,8 @@ pub struct Patch {
     pub width: usize,
 }
 
-/// A disk of eight and a half 1 MiB blocks, of which two are written. `closed` or left with two entries in
-/// its log.
+/// A disk of eight and a half 1 MiB blocks, of which two are written. Unless `closed` is set, the image is
+/// left with two entries in its log.
 #[must_use]
 pub fn base(closed: bool) -> MemoryFile {
     static FILES: OnceLock<[MemoryFile; 2]> = OnceLock::new();

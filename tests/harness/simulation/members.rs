@@ -83,7 +83,7 @@ impl Members {
         self.members[node].machine.as_ref()
     }
 
-    /// The same, mutable. Call `converse` afterwards.
+    /// Mutable access to a node's state machine, if it is running. Call `converse` afterwards.
     pub fn machine_mut(&mut self, node: usize) -> Option<&mut Machine> {
         self.members[node].machine.as_mut()
     }

@@ -23,7 +23,7 @@ const COORDINATORS: usize = 3;
 pub const ONE_EPOCH: &str = "one epoch, one view";
 /// At any moment, all nodes that have a view have the same one.
 pub const ONE_VIEW: &str = "one view at a time";
-/// A node with a view can continue with any half of the votes in it, if the other nodes die at that moment.
+/// If nodes die, the surviving members of a view can win the tiebreak with exactly half of all votes.
 pub const GOES_ON: &str = "who has a view can go on";
 /// Reachability: two disjoint halves have a view, one after the other.
 pub const HALVES: &str = "one half after the other";

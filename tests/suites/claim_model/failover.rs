@@ -6,8 +6,8 @@ use lunkeep_model::failover::{FENCE_HOLDS, Failover, KEPT, ORDER, WITHDRAWN};
 use lunkeep_model::search;
 use lunkeep_tests::report::{full, table as report};
 
-/// Name, change, the property that then fails, and whether the control applies only to reservation type 7,
-/// where registering grants access.
+/// A negative control: its name, the function that disables a safeguard, the property that must then fail,
+/// and whether it applies only to reservation type 7, where registering grants access.
 type Control = (&'static str, fn(&mut Failover), &'static str, bool);
 
 const CONTROLS: [Control; 7] = [

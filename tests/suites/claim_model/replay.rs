@@ -6,7 +6,8 @@ use lunkeep_model::replay::{CONTAINED, DURABLE, FRESH, Replay};
 use lunkeep_model::search;
 use lunkeep_tests::report::{full, table as report};
 
-/// Name, change, and the property that then fails.
+/// A negative control: its name, the function that disables a safeguard, and the property that must then
+/// fail.
 type Control = (&'static str, fn(&mut Replay), &'static str);
 
 const CONTROLS: [Control; 7] = [

@@ -96,7 +96,7 @@ pub(super) enum Seen {
 pub(super) struct Pace {
     /// Maximum latency of the medium during a slow period.
     pub(super) slowest: u64,
-    /// At other times, one in `.0` operations is delayed by up to `.1`.
+    /// `(n, delay)`: outside slow periods, one in `n` operations is delayed by up to `delay`.
     pub(super) late: (u64, u64),
     /// How long a fence waits for the medium.
     pub(super) drain: u64,

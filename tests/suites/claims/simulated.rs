@@ -26,7 +26,8 @@ fn claim_survives_path_failover_without_other_faults() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(Plan { faults: false, ..plan }, with_paths(Paths::Safely), seed);
         let total = hold("path failover without other faults", name, [15, 3_000], run);
-        // The oracle reports any loss, except of a claim that was being parked.
+        // The oracle fails the run if a claim is lost, unless it was being parked. So it only remains to
+        // check that owners did change paths.
         assert!(total["moves while owning"] > 0, "{total}");
     }
 }

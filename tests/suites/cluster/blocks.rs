@@ -1,5 +1,5 @@
-//! A resource that cannot be stopped blocks its group. The control, in which the resource opts out of
-//! blocking, is in `cleanup`.
+//! A resource that cannot be stopped blocks its group from starting on any node. `cleanup` tests a resource
+//! that opts out of blocking.
 
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::Signal;

@@ -33,8 +33,8 @@ pub(crate) fn reserve() {
     pool.extend((0..missing).map_while(|_| eventfd(0, EventfdFlags::CLOEXEC).ok()));
 }
 
-/// Whether so few descriptors are left above the new `descriptor` that they are needed for logins. The kernel
-/// assigns the lowest free one (open(2)).
+/// Whether the remaining free descriptors must be kept for logins. The number of the newly opened
+/// `descriptor` indicates how many are left, since the kernel assigns the lowest free number (open(2)).
 pub(crate) fn is_scarce(descriptor: &impl AsRawFd) -> bool {
     let number = u64::from(descriptor.as_raw_fd().unsigned_abs());
     getrlimit(Resource::Nofile).current.is_some_and(|limit| number + KEPT_FOR_LOGINS > limit)

@@ -80,8 +80,8 @@ impl StatePaths<'_> {
         }
         remove_pointer(files, &self.folder)?;
         let beside = StateLocation::BesideImage.folder_of(&self.image);
-        // LUNs opened later inspect this image's `IMAGE.lunkeep`. Commit now if they would otherwise find it
-        // outdated or empty.
+        // LUNs that are opened later inspect this image's `IMAGE.lunkeep`. Commit the start now if they would
+        // otherwise find that directory outdated or empty.
         let is_plain = if is_new {
             !beside.exists()
         } else {

@@ -197,7 +197,8 @@ impl<'a> StatePaths<'a> {
                 None => is_same(Path::new(&identity.image), &self.image),
             };
             let lookup = lookup.filter(|lookup| lookup.identity.as_ref().is_some_and(is_it));
-            // Attribute the result to the pointer that named the LUN.
+            // If a dangling pointer led to this search, report the state as found from that pointer's
+            // directory.
             let start = away.map_or(start, |away| away.start.clone());
             found.extend(lookup.map(|lookup| Lookup { start, ..lookup }));
         }
@@ -236,8 +237,8 @@ impl<'a> StatePaths<'a> {
         })
     }
 
-    /// Whether LUN `naa` still belongs to another file, at `served`. If that file has lost its
-    /// `IMAGE.lunkeep`, it is a new image, since the directory moves with the original.
+    /// Whether LUN `naa` still belongs to a different file, at the path `served`. A file there whose
+    /// `IMAGE.lunkeep` is gone counts as a new image, since that directory moves with the original.
     fn is_original(&self, files: &impl Files, served: &Path, naa: Naa) -> Result<bool, StoreError> {
         match served.metadata() {
             Ok(other) if (other.dev(), other.ino()) != (self.device, self.inode) => {}

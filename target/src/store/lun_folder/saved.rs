@@ -1,6 +1,6 @@
-//! The part of a LUN's state that a backup keeps, and the state directory that a restore makes of it.
+//! Saves a LUN's state for a backup, and rebuilds the state directory for a restore.
 //!
-//! Reservations are not kept, because they may admit a node that was fenced after the backup.
+//! Reservations are not saved, because they may admit a node that was fenced after the backup.
 
 use std::io::{self, IoSlice};
 use std::path::Path;

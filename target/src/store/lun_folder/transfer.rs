@@ -67,7 +67,7 @@ pub(crate) fn transfer(
     let settled = LunFolder::settle(location, image, Access::ReadWrite, random)?.begin()?;
     backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;
 
-    // The old image must not lead to the state any more.
+    // Remove the old pointers, so that the old image no longer finds the state.
     for old in [Some(found.folder), is_linked.then_some(old_adjacent)].into_iter().flatten() {
         let is_current = is_same(&old, &place.folder) || is_same(&old, &new_adjacent);
         if old.exists() && !is_current && !old.join(IDENTITY).exists() {

@@ -180,7 +180,7 @@ fn tables<'a>(parent: &'a mut dyn TableLike, key: &str) -> impl Iterator<Item = 
     parent.get_mut(key).and_then(Item::as_array_of_tables_mut).into_iter().flat_map(|all| all.iter_mut())
 }
 
-/// Replaces the portals by one.
+/// Replaces all portals with a single portal at `address`.
 pub(super) fn listen_on(document: &mut DocumentMut, address: SocketAddr) {
     let portal = Table::from_iter([("listen", address.to_string())]);
     document.insert("portal", Item::ArrayOfTables([portal].into_iter().collect()));

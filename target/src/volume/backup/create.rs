@@ -47,7 +47,7 @@ pub(crate) struct Copied {
     pub(crate) stored: u64,
 }
 
-/// The request for the server, which keeps the snapshot of each LUN's newest backup.
+/// Builds the backup request. It tells the server to keep the snapshot of each LUN's newest backup.
 pub(crate) fn request(
     directory: &Directory,
     only: &[String],
@@ -123,7 +123,8 @@ impl<'a> Source<'a> {
         };
         let content: Arc<dyn BlockFile> = image.file.clone();
         let is_same = match &lun.layer {
-            // A merge may have put another file in its place, which then has the same identity and content.
+            // Compare identities, not inodes: a merge may have replaced the snapshot with another file that
+            // has the same identity and content.
             Some(layer) => format.identity(&content).is_ok_and(|id| id.to_string() == layer.identity),
             None => image.file.key().is_ok_and(|key| key.inode == lun.inode),
         };
@@ -201,8 +202,8 @@ impl<'a> Source<'a> {
         let OpenImage { format, disk, file } = &self.image;
         let content: Arc<dyn BlockFile> = file.clone();
         let (ancestors, _) = chain::ancestors(*format, &content, &self.parents.lineage(file).ok()?);
-        // The identity alone is not enough: a copy of a VHD keeps it when it is written, and so does a parent
-        // that a merge has not finished. Neither is a snapshot with this name.
+        // Check the snapshot's name too. A modified copy of a VHD and a partly merged parent can both have
+        // the identity of `base`, but neither has its name.
         let is_base = |member: &chain::Member| {
             format.identity(&member.file).is_ok_and(|id| id.to_string() == base.identity)
                 && Path::new(&member.label)

@@ -99,8 +99,8 @@ impl Directory {
         manifest::load(&self.path.join(SERIES)).map(|Series { series }| series)
     }
 
-    /// The series. If its file is missing or damaged, it is written again from the name of a snapshot, or drawn
-    /// at random.
+    /// Returns the directory's series identifier. If the series file is missing or damaged, rewrites it with
+    /// the identifier from a recorded snapshot name, or else with a random one.
     pub(super) fn ensure_series(&self) -> Result<String, BackupError> {
         let path = self.path.join(SERIES);
         match self.series() {
@@ -170,7 +170,7 @@ impl Directory {
         }
     }
 
-    /// Gives the partial images of a new backup their names, and then its manifest.
+    /// Commits a new backup: renames its images to their final names, and its manifest last.
     pub(super) fn add(&mut self, manifest: Manifest) -> Result<(), BackupError> {
         let path = self.manifest_path(manifest.number);
         write_record(&partial(&path), &manifest)?;

@@ -86,7 +86,7 @@ pub(super) fn load<R: Record>(path: &Path) -> Result<R, BackupError> {
     let read = File::open(path).and_then(|file| file.take(BACKUP_MANIFEST_LEN_MAX).read_to_end(&mut bytes));
     read.map_err(at(path))?;
     match record::decode(&bytes) {
-        // The checksum does not cover the header line, in which any older version would pass.
+        // Check the header line here: the checksum does not cover it, and `decode` accepts any lower version.
         Ok(_) if !bytes.starts_with(format!(r#"{{"kind":"{}","version":1,"#, R::KIND).as_bytes()) => {
             Err(damaged(path, "its header line is not valid"))
         }

@@ -18,7 +18,7 @@ use crate::volume::dependents::Dependents;
 
 /// Which backups to remove.
 pub(crate) enum Choice<'a> {
-    /// Those in which every LUN has this many newer backups.
+    /// Each backup whose LUNs all have at least this many newer backups.
     Keep(NonZeroUsize),
     Remove(&'a [u64]),
 }
@@ -70,7 +70,7 @@ pub(crate) fn prune(
             needed.extend(directory.chain(backup.number, lun)?.iter().map(|link| link.number));
         }
     }
-    // Another LUN of a needed backup may have a base of its own.
+    // A backup that is needed for one LUN must stay complete, so the bases of its other LUNs are needed too.
     for backup in directory.intact() {
         if needed.contains(&backup.number) {
             needed.extend(backup.luns.iter().filter_map(|lun| lun.base));
@@ -119,7 +119,8 @@ fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), Ba
     Ok(())
 }
 
-/// Replaces the image of a backup's LUN by one without a parent. Meanwhile the manifest accepts both.
+/// Replaces a LUN's image in a backup with a flattened copy. During the replacement, the manifest holds the
+/// checksums of both files.
 fn detach(
     directory: &mut Directory,
     number: u64,

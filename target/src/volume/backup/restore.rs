@@ -35,7 +35,7 @@ const EPOCH_GAP: u64 = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Fencing {
-    /// The original identities. Each LUN refuses I/O until an initiator replaces its lost reservations.
+    /// The original identities. Each LUN refuses I/O until an initiator sends REPLACE LOST RESERVATION.
     ReservationsLost,
     /// The original identities, without reservations.
     ReservationsCleared,
@@ -101,8 +101,8 @@ pub(crate) fn restore(
     let images: Vec<_> = backup.luns.iter().map(|lun| to.join(format!("{}.vhdx", lun.disk.name))).collect();
     let write = || {
         Checker::new(observer).backup(directory, number).map_err(unusable)?;
-        // Skip `EPOCH_GAP` again for each later backup, which may be of a restore that skipped as many
-        // epochs.
+        // Add another `EPOCH_GAP` for each later backup. It may have been taken from a restored LUN, whose
+        // epoch was already raised by that much.
         let backups = directory.next_number()?.saturating_sub(number);
         let gap = EPOCH_GAP.saturating_mul(backups.min(u32::MAX.into()))
             + HostEnvironment.unix_time().saturating_sub(backup.created);

@@ -92,7 +92,7 @@ impl Transaction {
         }
         let unsettled: Vec<_> = volumes.iter().filter_map(|volume| settle(&volume.image).err()).collect();
         if matches!(outcome, Some(Outcome::Committed)) && unsettled.is_empty() {
-            // A leftover identifier is harmless.
+            // Ignore errors: a transaction ID that stays in the coordinator's catalog is harmless.
             drop(self.forget());
         }
         (outcome, unsettled)

@@ -323,7 +323,7 @@ fn no_gateway_gives_a_lun_number_to_another_image() {
         let said = site.apply("a", &text).expect_failure();
         assert!(said.contains("may know LUN") && said.contains("nothing was changed"), "{said}");
     }
-    // A reload and a removal each restore a deleted record.
+    // A reload and a LUN removal each recreate the history of LUN numbers if its object was deleted.
     let object = format!("lunkeep.numbers.{}", iqn_of(&site.pool));
     let delete = || site.pool.run("rados", &["-p", site.pool.name(), "rm", &object]).expect_success();
     delete();
@@ -722,7 +722,7 @@ fn initiator_of_another_gateway_must_scan_a_reused_number() {
     assert!(!has_written && site.pool.export("new")[0] == 0);
     assert!(resumes(&site, &b, TWO).0, "control");
 
-    // A scan through one gateway counts on all.
+    // After the initiator has sent INQUIRY through one gateway, all gateways let it write to the new disk.
     assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
     site.ctl("b", &["gateway", "move", "0", "c"]).expect_success();
     wait_for("c admits the initiator", || {

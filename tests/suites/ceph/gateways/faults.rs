@@ -1,5 +1,5 @@
-//! The active gateway fails under stamped writes. No acknowledged write may be lost, no stale write may land,
-//! and no path may give an outdated answer.
+//! The active gateway fails while writers fill blocks with increasing numbers. No acknowledged write may be
+//! lost, no stale write may land, and no path may give an outdated answer.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ impl Fault {
     }
 }
 
-/// A claim, and an operator who is registered through a standby gateway.
+/// The setup for a fence: the claim to be fenced, and the standby gateway through which an operator is
+/// registered.
 struct Fence {
     claim: Arc<Claim>,
     active: usize,

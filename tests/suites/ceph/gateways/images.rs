@@ -102,7 +102,7 @@ fn read_only_lun_blocks_rbd_rm_and_detects_trash() {
     assert!(!pool.run("rbd", &["rm", &pool.spec(IMAGE)]).success());
     assert_eq!(ready_session(&target).read16(0, 0, 1, 512).data, [1; 512]);
 
-    // A watch does not keep an image out of the trash, which is where its removal begins.
+    // The gateway's RADOS watch does not prevent a move to the trash, the first step of removing an image.
     pool.rbd(&["trash", "mv", &pool.spec(IMAGE)]);
     assert_ne!(ready_session(&target).read16(0, 1, 1, 512).status, 0);
     target.wait_for_log("is in the trash");

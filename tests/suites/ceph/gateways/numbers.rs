@@ -71,7 +71,7 @@ fn number_seen_on_another_gateway_is_not_reused() {
     let object = group.object();
     let heartbeats = || group.rados(&["getxattr", &object, "gateway.b"]).expect_success();
     wait_for("b reports the initiator", || (!heartbeats().contains(r#""initiators":[]"#)).then_some(()));
-    // Once the move has completed, gateway a must have read that heartbeat.
+    // Move the LUN to make sure that gateway a has read the heartbeat in which b reports the initiator.
     group.ctl(0, &["gateway", "move", "0", "b"]);
     for gateway in [0, 1] {
         group.ctl(gateway, &["lun", "remove", "0"]);
@@ -94,7 +94,7 @@ fn single_path_refuses_new_lun_number_while_a_pool_hangs() {
     cluster.ceph(&["osd", "crush", "rule", "create-replicated", "empty", "empty", "osd"]);
     cluster.ceph(&["osd", "pool", "create", "hung", "1", "1", "replicated", "empty"]);
 
-    // A recorded number is served as before.
+    // A LUN whose number is already recorded starts despite the hung pool.
     group.take(0).stop();
     group.start(0);
     let new = format!("{},size=4M", group.pool.image("new"));

@@ -1,5 +1,6 @@
-//! Commands whose answers show whether a gateway has seen the writes of another. Each concerns an object of
-//! its own that did not exist before, which librbd can answer for without an OSD.
+//! Commands whose responses show whether a gateway has seen another gateway's writes. Each command accesses a
+//! separate, newly created RADOS object. On a stale gateway, librbd's cached object map lacks that object, so
+//! librbd would answer without asking an OSD.
 
 use std::collections::BTreeMap;
 

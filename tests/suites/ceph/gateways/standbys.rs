@@ -31,7 +31,7 @@ fn evicted_gateway_reports_no_old_keys() {
         assert_eq!(answer.data.get(8..), Some(&7_u64.to_be_bytes()[..]));
     }
 
-    // The gateway shuts its old client down, and only then removes that client's entry.
+    // The gateway shuts down its old Ceph client, and only then removes that client's blocklist entry.
     wait_for("the entry is removed", || (!is_listed(&group)).then_some(()));
 }
 

@@ -21,7 +21,7 @@ const FAULTS_UNTIL: u64 = 3_000 * MS;
 const BOUND: u64 = 2_500 * MS;
 /// Maximum latency of a medium operation.
 const SLOWEST: u64 = 1_500 * MS;
-/// Without faults, one in `.0` operations is delayed by up to `.1`.
+/// `(n, delay)`: without faults, one in `n` operations is delayed by up to `delay`.
 const LATE: (u64, u64) = (80, 700 * MS);
 /// Command timeout, long enough for any command that is not delayed.
 const COMMAND_LIMIT: u64 = 300 * MS;
@@ -69,7 +69,7 @@ pub(super) struct World {
     pub(super) departed: Vec<Key>,
 }
 
-/// Creates the target, with COMPARE AND WRITE weakened as the negative control requires.
+/// Creates the target, with its fence or COMPARE AND WRITE weakened to disable the `missing` safeguard.
 fn target(missing: Missing) -> Target {
     let mut target = Target::new(Sabotage { no_drain: missing == Missing::Drain, ..NONE });
     match missing {
@@ -79,7 +79,8 @@ fn target(missing: Missing) -> Target {
                 (entries(there) == entries(expected)).then(|| new.to_vec())
             }
         }
-        // Nodes see a filtered first bucket in these controls, so accept their writes without comparing.
+        // These negative controls hide entries of the first bucket from the nodes, whose writes to it would
+        // then miscompare. Skip the comparison for that bucket.
         Missing::RecoveryLock | Missing::Note => {
             target.swap = |block, there, expected, new| {
                 if block != AREA.0 {

@@ -175,7 +175,8 @@ fn copied_state_is_detected_before_serving() {
     let [one, other] = ["one.raw", "other.raw"].map(|name| image(dir.path(), name));
     let state = StateLocation::Folder(dir.path().join("state"));
     let [first, second] = [&one, &other].map(|image| open(&state, image, ONE).unwrap().path().to_owned());
-    // Remove both pointers, and leave an empty `IMAGE.lunkeep` that declares the copied state correct.
+    // Remove both pointers. Keep the empty `other.raw.lunkeep`, which is how a user confirms that the state
+    // belongs to that image.
     std::fs::remove_dir_all(dir.path().join("one.raw.lunkeep")).unwrap();
     std::fs::remove_file(dir.path().join("other.raw.lunkeep").join(MOVED)).unwrap();
     std::fs::copy(first.join(IDENTITY), second.join(IDENTITY)).unwrap();

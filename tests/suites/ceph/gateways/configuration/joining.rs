@@ -11,8 +11,9 @@ fn starting_gateway_does_not_admit_a_revoked_initiator() {
     let _a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
     site.ctl("a", &["access", "allow", "iqn.2026-11.org.example:three"]).expect_success();
     site.ctl("a", &["access", "revoke", "iqn.2026-11.org.example:three"]).expect_success();
-    // With targets of its own, b prints a note as soon as it has read those of the group. After a kill, it then
-    // waits for its old instance to miss some heartbeats.
+    // Pause b after it has read the group's configuration, but before it serves. Configuring local targets
+    // makes b log a note right after that read. Killing b first makes it then wait for its old instance to
+    // miss some heartbeats.
     site.start("b", "").kill();
     let b = Daemon::start(&mut site.command(PROGRAMS.target, "b", &(site.group() + &site.target(""))));
     b.wait_for_log("the targets of group");
