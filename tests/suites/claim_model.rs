@@ -187,7 +187,7 @@ fn protocol_variants_are_safe() {
 }
 
 #[test]
-fn protocol_needs_its_safeguards() {
+fn disabling_a_safeguard_violates_expected_properties() {
     let (table, wrong) = judge(&what_breaks());
     report("claim-model-breaks", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

@@ -130,7 +130,7 @@ const SABOTAGES: [(&str, Sabotage, &str); 9] = [
 ];
 
 #[test]
-fn claims_need_their_safeguards() {
+fn disabling_a_safeguard_violates_claim_invariants() {
     let title = "claims: runs until the oracle misses a safeguard";
     for (name, sabotage, promise) in SABOTAGES {
         missed(title, name, promise, |seed| run(Plan { sabotage, ..EXCLUSIVE }, seed));

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn readable_secret_file_is_exposed() {
+    fn secret_file_readable_by_others_is_detected() {
         use std::os::unix::fs::PermissionsExt;
         let file = tempfile::NamedTempFile::new().unwrap();
         for (mode, exposed) in [(0o600, false), (0o400, false), (0o640, true), (0o604, true)] {

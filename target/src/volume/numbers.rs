@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn masks_are_compared_with_address_entries() {
+    fn disk_swap_between_name_and_address_entries_is_detected() {
         let mut by_address = masked(1);
         let (_, entry) = by_address.entries.pop_first().unwrap();
         by_address.entries.insert(Selector { name: None, from: ["::1".parse().unwrap()].into() }, entry);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn forced_change_is_not_refused_again() {
+    fn recorded_mask_change_no_longer_counts_as_disk_swap() {
         for (before, after) in [(AccessRules::default(), masked(1)), (masked(1), AccessRules::default())] {
             let mut known = shown(&before);
             view(&after).retire(&mut known, &HashSet::new());

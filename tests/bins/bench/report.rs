@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn clone_load_has_one_subject_per_build() {
+    fn clone_load_measures_only_vhdx_for_each_build() {
         let flags = "--only clone-fua-randwrite-4k-qd32 --no-fio --program old=x";
         let results = results(flags, &[80.0, 40.0, 100.0], 9.0);
         let names: Vec<_> = results.iter().map(|result| text(&result["target"])).collect();

@@ -62,7 +62,7 @@ fn unmount_works_after_claim_dies() {
 }
 
 #[test]
-fn symlink_replaces_only_stale_device() {
+fn existing_device_path_is_replaced_only_if_stale_link() {
     check("paths");
 }
 

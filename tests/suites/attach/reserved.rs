@@ -124,7 +124,7 @@ fn flushed_export_stops_despite_reservation() {
 }
 
 #[test]
-fn idle_command_keeps_exit_code_on_reserved_lun() {
+fn attach_without_io_returns_command_status_on_reserved_lun() {
     let nodes = Nodes::new();
     nodes.reserve("write-exclusive");
     let (url, state) = (nodes.target.url(0), nodes.folder.name("other"));

@@ -21,7 +21,7 @@ const CONTROLS: [Control; 7] = [
 ];
 
 #[test]
-fn path_failover_needs_each_safeguard() {
+fn properties_hold_only_with_all_safeguards_enabled() {
     let mut table = String::new();
     for shared in [false, true] {
         let base = Failover::base(shared, if full() { 6 } else { 4 });

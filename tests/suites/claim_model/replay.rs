@@ -21,7 +21,7 @@ const CONTROLS: [Control; 7] = [
 ];
 
 #[test]
-fn replay_needs_each_safeguard() {
+fn properties_hold_only_with_all_safeguards_enabled() {
     let base = if full() { Replay::base(4, 3) } else { Replay::base(3, 2) };
     let outcome = search(base.clone(), None);
     let mut table = format!("base\t{}\n", outcome.states);

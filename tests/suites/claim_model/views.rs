@@ -46,7 +46,7 @@ fn view_agreement_is_consistent_and_completes() {
 }
 
 #[test]
-fn view_agreement_needs_its_safeguards() {
+fn disabling_a_safeguard_breaks_view_agreement() {
     let rows: [(&str, Agreement, Change, &str); 10] = [
         ("a node forgets which epochs it used", THREE, |m| m.remembers = false, ONE_EPOCH),
         ("nobody waits for whom he leaves out", THREE, |m| m.waits = false, ONE_VIEW),

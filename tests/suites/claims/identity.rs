@@ -56,7 +56,7 @@ fn library(rig: &Rig) -> Options {
 }
 
 #[test]
-fn claims_resume_in_any_order() {
+fn killed_claims_on_two_luns_resume_in_reverse_order() {
     let rig = two_luns();
     for mut claim in [0, 1].map(|lun| hold(&rig, lun, &[])) {
         claim.kill();
@@ -71,7 +71,7 @@ fn claims_resume_in_any_order() {
 }
 
 #[test]
-fn legacy_claim_resumes_with_busy_slot() {
+fn old_release_claim_resumes_while_attach_uses_its_port() {
     let rig = two_luns();
     let mut old = hold(&rig, 0, &LEGACY);
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7), "it is still running");
@@ -83,7 +83,7 @@ fn legacy_claim_resumes_with_busy_slot() {
 }
 
 #[test]
-fn plain_commands_inherit_no_claim() {
+fn other_commands_cannot_write_under_killed_nodes_claim() {
     for (slot, flags) in
         [(&[][..], &[][..]), (&LEGACY, &[]), (&LEGACY, &["--mode", "shared", "--cluster", "beef"])]
     {
@@ -101,7 +101,7 @@ fn plain_commands_inherit_no_claim() {
 }
 
 #[test]
-fn plain_commands_use_manual_registration() {
+fn write_succeeds_on_port_reserved_with_pr_command() {
     let rig = Rig::new();
     let (url, key) = (rig.target.url(0), "1234000100000001");
     run(&rig, &["pr", "register", &url, "--key", key, "--aptpl"], &[]).expect_success();

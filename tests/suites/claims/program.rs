@@ -254,7 +254,7 @@ fn lost_reservation_state_is_recoverable() {
 }
 
 #[test]
-fn exclusive_claim_follows_shared_claims() {
+fn exclusive_claim_succeeds_only_after_shared_holders_exit() {
     let bench = Bench::new();
     let hold = ["--mode", "shared", "--", "sh", "-c", "echo ready; exec sleep 60"];
     let mut nodes = [1, 2].map(|node| bench.start(node, &hold));

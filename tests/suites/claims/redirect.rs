@@ -669,7 +669,7 @@ fn takeover_fences_owner_and_helpers() {
 }
 
 #[test]
-fn redirection_needs_its_safeguards() {
+fn disabling_a_safeguard_violates_redirection_invariants() {
     let title = "redirected requests: runs until the oracle misses a safeguard";
     let no_fence = Plan { sabotage: Sabotage { no_drain: true, no_reset: true, ..NONE }, ..PLAN };
     missed(title, "a helper does not end what the owner has under way", "P2", |seed| run(no_fence, seed));

@@ -33,7 +33,7 @@ fn claim_survives_path_failover_without_other_faults() {
 }
 
 #[test]
-fn path_failover_needs_its_safeguards() {
+fn disabling_a_path_failover_safeguard_violates_invariants() {
     let title = "path failover: runs until the oracle misses a safeguard";
     for (name, paths, promise) in [
         ("the new path is registered blindly", Paths::RegisteringBlindly, "P1"),
@@ -71,7 +71,7 @@ fn delayed_record_write_raises_next_epoch() {
 }
 
 #[test]
-fn whole_disk_claims_need_their_safeguards() {
+fn disabling_a_whole_disk_safeguard_violates_invariants() {
     let title = "whole-disk claims: runs until the oracle misses a safeguard";
     for (name, plan, without, promise) in [
         ("no metadata area", EXCLUSIVE, Safeguard::Area, "P3"),

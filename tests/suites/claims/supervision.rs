@@ -280,7 +280,7 @@ fn self_fence_ends_command_before_successor_starts() {
 }
 
 #[test]
-fn self_fence_precedes_the_successor_after_content_reset() {
+fn self_fence_ends_command_before_takeover_after_content_reset() {
     each([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
         PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
         PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);

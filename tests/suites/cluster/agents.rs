@@ -29,7 +29,7 @@ fn use_agents(site: &mut Site, agents: &Agents) {
 }
 
 #[test]
-fn dummy_agent_lifecycle() {
+fn ocf_resource_starts_restarts_on_failure_and_stops() {
     let resource = "resource = [{ name = \"dummy\", ocf = \"heartbeat:Dummy\", interval = \"100ms\" }]";
     let Some(mut site) = with_agents(resource) else { return };
     site.check().expect_success();
@@ -80,7 +80,7 @@ fn namespaces() -> Option<(Daemon, Vec<String>)> {
 }
 
 #[test]
-fn freeze_and_probe_remove_mount_and_address() {
+fn mount_and_address_are_removed_if_daemon_hangs_or_restarts() {
     let resources = r#"
         [[group.resource]]
         name = "files"
@@ -189,7 +189,7 @@ fn only_generic_agent_error_is_retried() {
 }
 
 #[test]
-fn systemd_unit_lifecycle() {
+fn systemd_unit_starts_restarts_on_failure_and_stops() {
     let resource = "resource = [{ name = \"web\", systemd = \"web@1.service\", interval = \"100ms\" }]";
     let mut site = Site::new(&["a"], "", resource);
     let systemctl = r#"case "$*" in

@@ -68,7 +68,7 @@ fn blocked_group_refuses_commands() {
 }
 
 #[test]
-fn block_during_cluster_shutdown_persists() {
+fn failed_stop_at_cluster_shutdown_blocks_group_after_restart() {
     let mut site = busy(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
@@ -101,7 +101,7 @@ fn watchdog_stops_resources_without_state_directory() {
 }
 
 #[test]
-fn block_persists_until_unblock() {
+fn group_stays_blocked_across_restarts_until_unblock_command() {
     let mut site = busy(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
@@ -126,7 +126,7 @@ fn block_persists_until_unblock() {
 }
 
 #[test]
-fn reboot_lifts_the_block() {
+fn rebooting_node_with_failed_stop_unblocks_group() {
     let mut site = busy(PROGRAMS.initiator);
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
@@ -220,7 +220,7 @@ fn changed_stop_timeout_applies_to_leftover_resource() {
 }
 
 #[test]
-fn old_release_respects_block() {
+fn old_release_does_not_start_blocked_group() {
     let Some(released) = upgrade::released("0.1.1", "1321604") else { return };
     let site = busy(released.initiator);
     expect_refusal(&site, "a", &["move", "data", "b"]);

@@ -143,7 +143,7 @@ fn probe_stops_only_active_resources() {
 }
 
 #[test]
-fn nonblocking_stop_failure_bans_node() {
+fn failed_stop_with_move_policy_moves_group_and_bans_node() {
     let group = format!("retry_after = \"1s\"\n{MARKER}on_stop_failure = \"move\"\n");
     let mut site = Site::new(&["a", "b", "c"], "", &group);
     ["a", "b", "c"].iter().for_each(|name| site.boot(name));

@@ -203,7 +203,7 @@ fn moves_never_restore_stale_state() {
 }
 
 #[test]
-fn copied_pointer_error_names_the_copy() {
+fn copied_moved_json_is_refused_and_its_directory_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (original, later) = (image(dir.path(), "one.raw"), StateLocation::Folder(dir.path().join("state")));
     naa(&StateLocation::BesideImage, &original, ONE);
@@ -496,7 +496,7 @@ fn abandoning_lost_state_removes_stale_copy() {
 }
 
 #[test]
-fn renaming_state_frees_missing_image_path() {
+fn path_of_moved_image_is_reusable_after_renaming_its_state() {
     let dir = tempfile::tempdir().unwrap();
     let old = image(dir.path(), "old.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -666,7 +666,7 @@ fn read_only_open_does_not_give_new_file_old_state() {
 }
 
 #[test]
-fn unrelated_damage_does_not_block_device() {
+fn device_opens_despite_damaged_state_of_another_lun() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
     let device = dir.path().join("volume");
@@ -730,7 +730,7 @@ fn device_needs_state_directory() {
 }
 
 #[test]
-fn device_identity_follows_given_name() {
+fn device_symlink_keeps_identity_when_nodes_are_swapped() {
     use std::os::unix::fs::symlink;
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));

@@ -219,7 +219,7 @@ fn failure_closes_opened_images() {
 }
 
 #[test]
-fn check_uses_serving_access_mode() {
+fn check_finds_same_access_conflicts_as_serving() {
     let folder = tempfile::tempdir().unwrap();
     let own = |disks: &[&str]| spec(folder.path(), &[(None, disks)]);
     drop(open_all(&own(&["a.raw,size=1M"])).unwrap());
@@ -252,7 +252,7 @@ fn served_image_is_locked() {
 }
 
 #[test]
-fn new_image_with_locked_state_stays() {
+fn failed_open_keeps_new_image_if_its_state_is_in_use() {
     let folder = tempfile::tempdir().unwrap();
     let image = folder.path().join("a.raw");
     let DiskFlag(spec) = format!("{},size=1M", image.display()).parse().unwrap();

@@ -526,7 +526,7 @@ fn access_change_applies_only_once_stored() {
 }
 
 #[test]
-fn local_removal_does_not_block_the_group() {
+fn group_accepts_changes_after_one_gateway_removes_target() {
     let Some(site) = Site::new() else { return };
     let _gateways = (site.start("a", &site.target(&initiators(&[ONE]))), site.start("b", ""));
     site.ctl("b", &["target", "remove", &iqn_of(&site.pool)]).expect_success();
@@ -702,7 +702,7 @@ fn resumes(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
 }
 
 #[test]
-fn initiator_of_another_gateway_must_scan_a_reused_number() {
+fn reused_lun_number_rejects_writes_until_initiator_rescans() {
     let Some(site) = Site::new() else { return };
     let start = |name: &str, image: &str| {
         let text = site.target("[limits]\nping_interval = 300").replace("/d0", image);

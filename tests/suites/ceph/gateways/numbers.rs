@@ -25,7 +25,7 @@ fn objects(pool: &Pool) -> Vec<String> {
 }
 
 #[test]
-fn number_is_compared_across_pools_and_namespaces() {
+fn lun_number_conflict_is_refused_across_pools_and_namespaces() {
     if !full() {
         return skip("", "needs a second pool: tests/run --full");
     }

@@ -18,7 +18,7 @@ fn try_move(group: &Group, to: usize) -> Outcome {
 }
 
 #[test]
-fn failed_move_keeps_lun() {
+fn owner_keeps_serving_lun_after_failed_move() {
     if !full() {
         return skip("", "waits for a move to fail: tests/run --full");
     }

@@ -59,7 +59,7 @@ async fn stale_record_does_not_shrink_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_size_content_forces_whole_disk() {
+async fn gpt_covering_last_mib_forces_whole_disk_layout() {
     for mode in [EXCLUSIVE, shared(5)] {
         let bench = Bench::new();
         let old = bench.claim(1, EXCLUSIVE, LastMib).await;

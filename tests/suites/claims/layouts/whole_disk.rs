@@ -199,7 +199,7 @@ async fn queued_writes_fail_after_reset() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn key_without_flags_still_fences() {
+async fn fence_works_if_victim_key_is_given_without_flag_bits() {
     let rebuilt = |owner: &Claimed| {
         let key = departure(owner).victim();
         let plain = ClaimKey::of(key).unwrap().key();
@@ -232,7 +232,7 @@ async fn write_queued_before_claim_cannot_overwrite_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn foreign_target_layout_follows_content() {
+async fn disk_content_decides_layout_on_third_party_target() {
     for (block, content, size) in [
         (0, Vec::new(), SIZE - MIB),
         (1, gpt_header(SIZE - MIB), SIZE - MIB),

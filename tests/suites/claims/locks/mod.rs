@@ -48,7 +48,7 @@ fn locks_are_exclusive_and_eventually_granted() {
 }
 
 #[test]
-fn locks_need_their_safeguards() {
+fn disabling_a_safeguard_violates_lock_invariants() {
     for (name, missing) in CONTROLS {
         let title = "locks: runs until the oracle misses a safeguard";
         missed(title, name, "", |seed| run(3, missing, seed));

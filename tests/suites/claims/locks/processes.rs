@@ -110,7 +110,7 @@ fn held_locks_conflict_and_are_listed() {
 }
 
 #[test]
-fn list_explains_exclusive_claim() {
+fn list_fails_with_reason_on_exclusively_claimed_lun() {
     let lab = Lab::new();
     let (url, state) = (lab.target.url(0), lab.folder.name("looker"));
     let list = || PROGRAMS.initiator(["lock", &url, "--list", "--state", &state]);

@@ -39,7 +39,7 @@ fn stale_state_copy_is_refused() {
 }
 
 #[test]
-fn reader_preserves_stale_copy_detection() {
+fn stale_state_copy_is_still_refused_after_read_only_open() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
