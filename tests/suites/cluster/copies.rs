@@ -33,7 +33,8 @@ fn cloned_cluster_gets_no_luns() {
     let boot = |node: &str| {
         Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(&config).args(["--name", node]))
     };
-    // The clone's node c stays down, so it cannot report that it holds no LUN.
+    // The clone's node c stays down. Once the original's c holds the LUN, the clone could mistake the holder
+    // for its own failed node, and must still not take over.
     let mut copy = ["a", "b"].map(boot);
     lab.wait_for("the copy is told", |lab| is_told(lab, "a"));
     for node in ["b", "c"] {

@@ -1,4 +1,4 @@
-//! A cluster accepts a LUN that `claim` has parked with its default cluster tag.
+//! A cluster can claim a LUN that the standalone `claim` command left parked under the default cluster tag.
 
 use lunkeep_tests::target::Folder;
 

@@ -28,7 +28,7 @@ const TIMES: &str = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"
 
 pub(crate) struct Lab {
     pub(crate) folder: Folder,
-    /// Between node a and the target.
+    /// The relay between node a and the target, with which tests cut that path.
     pub(crate) relay: CutRelay,
     target: Target,
     nodes: Vec<Option<Daemon>>,
@@ -324,7 +324,8 @@ pub(crate) fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// Whether a child of this process can create cgroups that the kernel kills (Linux 5.14). Reports a skip if not.
+/// Whether a child of this process can create cgroups that support `cgroup.kill` (Linux 5.14). Reports a skip
+/// if not.
 pub(super) fn host_has_cgroups() -> bool {
     let probe = r#"own=$(findmnt -nt cgroup2 -o TARGET | head -n 1)$(sed -n 's/^0:://p' /proc/self/cgroup)
         [ -w "$own/cgroup.procs" ] && new=$(mktemp -d "$own/probe-XXXXXX") || exit 1

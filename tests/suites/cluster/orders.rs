@@ -108,7 +108,8 @@ fn commands_need_quorum() {
     let socket = folder.name("state/one/a/control.sock");
     let refusal = PROGRAMS.initiator(["cluster", "--socket", &socket, "drain", "b"]).expect_failure();
     assert!(refusal.contains("no quorum"), "{refusal}");
-    // A stored command could later override one that the majority accepted in the meantime.
+    // The refused command must not be stored, or it could later override a command that the majority accepted
+    // in the meantime.
     assert!(!state.join(FILE).exists());
     node.signal(Signal::TERM);
     assert!(node.wait(PATIENCE).unwrap().success(), "{node}");

@@ -160,8 +160,8 @@ fn io_is_redirected_and_returns() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let load = Load::start(&lab.begun()[0].socket);
     load.goes_on(&lab, "at first");
-    // First reset the connection, then stall it. After the stall, old writes arrive long after the helper
-    // took over.
+    // Fail node a's path first by a reset, then by a stall. When the stall ends, the delayed writes reach the
+    // target long after I/O was redirected through node b.
     for lose in [|lab: &Lab| lab.relay.cut(), |lab: &Lab| lab.relay.silence()] {
         load.pause.store(0, Ordering::Relaxed);
         lose(&lab);

@@ -81,8 +81,8 @@ fn reinstalled_node_recovers_its_claim() {
     NAMES.iter().for_each(|name| lab.boot(name));
     lab.next(1);
 
-    // The owner parks the LUN and is reinstalled. Its former initiator ports are then known only from the
-    // state files.
+    // Node b parks the LUN and is reinstalled. After all nodes restart, only their `wishes.json` files show
+    // that b's former initiator ports belong to this cluster.
     move_to(&lab, "b");
     lab.cluster("c", &["stop", "data"]).expect_success();
     let starts = lab.begun().len();

@@ -96,7 +96,8 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     let (mut node, [guard, runaway]) = lone.boot(prefix, 1);
     let detail = lone.about_cgroups();
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
-    // While `start` runs, its supervisor kills the process when the watchdog dies.
+    // Wait for `start` to finish. Until then, its supervisor would kill the daemonized process when the
+    // watchdog dies.
     lone.event(Kind::Online);
     // Neither the daemon nor the watchdog may react to the other's death. Stop the daemon rather than the
     // watchdog, which could get SIGCONT when its parent dies (exit(3)).

@@ -38,7 +38,7 @@ fn frozen_node_is_fenced_and_rejoins() {
     lab.node("b").signal(Signal::STOP);
     holder.signal(Signal::STOP);
     runs_on(&lab, &["a", "c"]);
-    // The waiter does no fencing itself: the cluster has already fenced the holder.
+    // Node a gets the lock without fencing its holder, because the cluster has already fenced node b.
     let mut next = lab.lock("a", &["table", "--wait", "60", "--patience", "0", "--", "true"]);
     process::run(&mut next, PATIENCE * 2).expect_success();
     holder.signal(Signal::CONT);

@@ -43,7 +43,8 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
     for group in 0..groups {
         let first = world.ids()[0];
         world.wish(first, |wishes| {
-            // Repeat, so that this version outranks all earlier commands.
+            // Each call increments the placement's version. Repeat it to supersede all earlier operator
+            // commands.
             for _ in 0..20 {
                 wishes.set_place(&format!("g{group}"), Place::Anywhere, first);
             }

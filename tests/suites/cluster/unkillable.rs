@@ -162,8 +162,8 @@ fn unkillable_process_blocks_only_its_group() {
     let Some(waits) = Frozen::new(program) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
-    // The watchdog would wait for the program and then retry `stop`. The daemon may already have killed it
-    // for responding slowly.
+    // Kill the watchdog, which would otherwise wait for the program and then retry `stop`. Ignore errors: the
+    // daemon may already have killed it for responding slowly.
     let _ = kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL);
     lone.wait_for("the guard is dead", |_| !runs(guard));
     // Restarting the other group reaps its watchdog process and must start a new one.
@@ -308,7 +308,8 @@ fn stop_timeout_escalates_to_kill() {
     let program = std::fs::read_to_string(lone.folder.file("pid")).unwrap().trim().parse().unwrap();
     let Some(waits) = Frozen::new(program) else { return };
     lone.cluster(&["stop", "data", "--wait", "0"]).expect_success();
-    // Only the kill makes the LUN fail the I/O that such a process could be blocked on.
+    // The stop must escalate to killing the group. Only then does the LUN fail its pending I/O, on which an
+    // unkillable process could be blocked.
     lone.wait_for_event("data", "killed");
     drop(waits);
     lone.cluster(&["stop", "data"]).expect_success();

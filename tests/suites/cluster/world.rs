@@ -33,7 +33,8 @@ pub(crate) enum Without {
     Wait,
     /// A node that joins a shared claim does not check that it is still in the majority.
     Membership,
-    /// A node that cannot stop a resource does not publish a block that outlasts its daemon.
+    /// A node that cannot stop a resource does not mark the group as blocked, so other nodes may start the
+    /// group once this node's daemon is gone.
     Block,
 }
 
@@ -63,7 +64,7 @@ pub(crate) enum Due {
         life: u32,
     },
     Killed,
-    /// A cleanup that abandons these resources has finished.
+    /// A retry of failed stops has finished. The resources in `abandon` are not retried again.
     Cleaned {
         abandon: BTreeSet<String>,
     },
@@ -137,8 +138,8 @@ pub(crate) struct World {
     pub(crate) cut: BTreeSet<(NodeId, usize)>,
     /// Where `stop` fails: (node, group).
     pub(crate) stuck: BTreeSet<(NodeId, usize)>,
-    /// Resources that are still active after a failed stop, by (node, group), and for how long the node has
-    /// since been a member with its daemon running.
+    /// Resources that are still active after a failed stop, by (node, group). The number is the time that the
+    /// node has had to report them, as a member with its daemon running.
     leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
     /// Resources fail once in this many steps on average. 0 means never.
     pub(crate) frailty: u64,
@@ -218,8 +219,8 @@ impl World {
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
-        // Only blocked groups depend on the stored desired state. In all other cases, drop it: the node must
-        // cope with the loss.
+        // Keep the stored desired state only while a failed stop blocks a group, which depends on that state.
+        // Otherwise drop it, to test that the node copes with the loss.
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
@@ -241,7 +242,8 @@ impl World {
         self.leftovers.retain(|(node, _), _| *node != id);
     }
 
-    /// An operator ends a resource by hand, and lifts the node's block with a command to node `via`.
+    /// Models an operator who manually ends the resources that node `id` failed to stop, and then runs
+    /// `cluster unblock` on node `via` so that other nodes may start the group.
     pub(crate) fn unblock(&mut self, id: NodeId, number: usize, via: NodeId) {
         if self.nodes.get_mut(&via).unwrap().wishes.unblock(&format!("g{number}"), id, via) {
             self.leftovers.remove(&(id, number));

@@ -43,7 +43,7 @@ pub(crate) const KINDS: &[Kind] = &[
     Kind { name: TGT, by: By::Tgt },
 ];
 
-/// A running target. One with a single portal lists it twice.
+/// A running target.
 pub(crate) enum Served {
     Lunkeep { target: Target, chap: bool },
     Tgt(Tgt),
@@ -113,7 +113,7 @@ fn serve(folder: &Folder, lun: &str, chap: bool) -> Served {
 }
 
 impl Served {
-    /// Two URLs of the LUN.
+    /// The LUN's URL through each of two portals. tgt has only one portal, so its URL is repeated.
     pub(crate) fn urls(&self) -> [String; 2] {
         match self {
             Self::Lunkeep { target, chap } => [0, 1].map(|at| {

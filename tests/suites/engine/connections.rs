@@ -122,7 +122,7 @@ fn connection_logout_ends_only_its_commands() {
     assert_eq!(refused(&bench, one.tsih, 0), (2, 0x0a), "the session ended with its last connection");
 }
 
-/// A logout that has to wait for a write at the gate of disk 0.
+/// Logs out while another thread releases the stalled write on disk 0, for which the logout has to wait.
 fn logout_later(bench: &Bench, peer: &mut Peer, reason: u8, cid: u16) -> u8 {
     let disk = bench.disks[0].clone();
     let opener = std::thread::spawn(move || disk.open());

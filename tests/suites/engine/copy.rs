@@ -15,9 +15,9 @@ use lunkeep_tests::wire::Answer;
 use super::*;
 
 const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
-/// Blocks of a medium.
+/// Size of each LUN, in blocks.
 const BLOCKS: u64 = (16 << 20) / 512;
-/// Blocks of a chunk.
+/// Number of blocks that the target copies at a time.
 const CHUNK: u32 = (1 << 20) / 512;
 const COPY_ABORTED: u8 = 0x0a;
 

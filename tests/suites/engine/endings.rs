@@ -59,8 +59,8 @@ fn unread_login_response_leaks_no_session() {
         config.settings.login_timeout = Duration::from_secs(1);
         config.settings.drain_timeout = Duration::from_millis(50);
     });
-    // Socket buffer sizes vary by host. For one of these peers, the final response is the first that does not
-    // fit.
+    // The target must block while sending the final login response. Socket buffer sizes vary by host, so try
+    // several amounts of unread responses before it.
     let peers = (4..16).map(|n| (0x100 + n, log_in_without_listening(&bench, 0x100 + n, n.into())));
     let peers: Vec<_> = peers.collect();
     std::thread::sleep(Duration::from_millis(1500));

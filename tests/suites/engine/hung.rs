@@ -17,7 +17,8 @@ fn register(peer: &mut Peer, key: u64) {
     assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
 }
 
-/// A server, and a session with key 1 whose predecessor has left a write on LUN 0.
+/// Returns a server and a reinstated session that is registered with key 1. A write from the old session is
+/// still stalled on LUN 0.
 fn logged_in_again() -> (Bench, Peer) {
     let bench = Bench::new();
     bench.disks[1].open();

@@ -83,7 +83,7 @@ fn own_port(peer: &mut Peer) -> u16 {
     let mut rest = &data[4..];
     loop {
         let len = usize::from(rest[3]);
-        // Association target port, designator type relative target port identifier.
+        // ASSOCIATION 1 (target port), DESIGNATOR TYPE 4 (relative target port identifier).
         if rest[1] & 0x3f == 0x14 {
             return u16::from_be_bytes([rest[6], rest[7]]);
         }

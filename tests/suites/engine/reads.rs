@@ -6,7 +6,7 @@ use lunkeep_target::image::{BlockStatus, DiskError, Geometry};
 
 use super::*;
 
-/// Writes in two halves of every block with a pause between them, as a page cache may.
+/// A disk that writes each block in two halves with a pause between them, as a page cache may.
 #[derive(Debug)]
 struct TearingDisk {
     bytes: std::sync::Mutex<Vec<u8>>,

@@ -6,7 +6,7 @@ use lunkeep_target::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
 use super::*;
 
 const TASK_ABORTED: u8 = 0x40;
-/// SCSI command flags: F, and with them R or W, and the task attribute.
+/// Flags bytes of a SCSI Command PDU. Each combines the F bit, the R or W bit, and a task attribute.
 const SIMPLE_READ: u8 = 0xc1;
 const ORDERED_READ: u8 = 0xc2;
 const HEAD_OF_QUEUE_READ: u8 = 0xc3;

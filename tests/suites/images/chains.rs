@@ -38,7 +38,8 @@ fn open_shared(
     format.open_in(Arc::clone(file), access, &TestEnvironment::shared(), &folder.lineage(name))
 }
 
-/// An empty child of a base of just over three units, whose first two units have stamps in some even sectors.
+/// Creates a base image of just over three allocation units, and an empty child of it. The base has test data
+/// in some even sectors of its first two units.
 pub(super) fn family(
     format: Format,
     unit: u64,
@@ -337,7 +338,8 @@ fn allocation_without_payload_survives_power_cuts() {
     let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
     let zero = |at, count| Step::Zero { at, count, may_deallocate: true };
     let flush = Step::Flush;
-    // The last allocation reuses the first one's slot, which has held data at the same place.
+    // The last zeroing reuses the slot that the first one allocated. This write leaves stale data in that
+    // slot, exactly where the zeroed sector will be.
     let write = Step::Write { at: 2, count: 1 };
     let script = [
         zero(0, 1),

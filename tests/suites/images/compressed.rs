@@ -158,7 +158,7 @@ fn unpacked_size_is_bounded() {
         &format!("lunkeep-target image digest --max-unpacked {} want.raw.gz", SIZE - 1),
         "unpacks to more",
     );
-    // The window that a header asks for is not allocated.
+    // A zstd header that asks for a huge decompression window is refused without allocating the window.
     fs::write(shell.at("window.raw.zst"), b"\x28\xb5\x2f\xfd\x00\xa8\x09\x00\x00\x01").unwrap();
     shell.cannot_copy("window.raw.zst", "window");
     if foreign::available_for("progress", &["script"]) {

@@ -173,7 +173,7 @@ fn interrupted_chain_commands_keep_content() {
             disk.close().unwrap();
             seen
         };
-        // These may finish before the signal arrives, and must then have completed fully.
+        // The following commands may finish before the signal arrives, and must then have taken full effect.
         let (code, log) = interrupted(Signal::INT, &["merge"], &path("child"));
         assert!(matches!(code, Some(0 | 1)), "{log}");
         assert!(reads() == before, "merge: {log}");

@@ -46,7 +46,7 @@ impl Owner {
                 held.fill(0);
             }
             6 => {
-                // Less than a unit, which punches a hole where possible.
+                // Zeroing less than an allocation unit punches a hole in the file where possible.
                 disk.write_zeroes(offset, block as u64, true).unwrap();
                 held.fill(0);
             }
@@ -306,7 +306,7 @@ fn random_requests_match_byte_array() {
                 0..=2 => {
                     let bytes: Vec<u8> =
                         (at..at + count).flat_map(|sector| stamp(sector, step, 512)).collect();
-                    // In pieces of odd lengths, as a network delivers them.
+                    // Split the data into buffers of random length, as a network delivers it.
                     let pieces: Vec<IoSlice<'_>> = bytes
                         .chunks(1 + usize::try_from(random.below(3000)).unwrap())
                         .map(IoSlice::new)

@@ -258,8 +258,8 @@ fn map_and_compact_skip_empty_blocks() {
     }
 }
 
-/// A base, and a child with other sectors in the same units, zeros over the base's data, and one unit of its
-/// own.
+/// A base and its child. The child adds sectors to units that the base has allocated, zeroes some of the
+/// base's data, and allocates one unit that the base lacks.
 struct Pair {
     format: Format,
     base: MemoryFile,
@@ -381,7 +381,8 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
     copy
 }
 
-/// Control: a child that has not recorded its parent's next identity loses its parent.
+/// A merge changes the parent's identifier. A child that has not recorded the new identifier beforehand no
+/// longer accepts the parent.
 #[test]
 fn negative_control_merge_must_update_child() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {

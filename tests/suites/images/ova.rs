@@ -1,4 +1,4 @@
-//! Appliances as the sources of copies.
+//! Copying disks out of OVA archives (virtual appliances).
 
 use std::fs;
 
@@ -8,7 +8,8 @@ fn shell() -> Option<Shell> {
     Shell::with(&["qemu-img", "qemu-nbd", "tar", "gzip", "xz"])
 }
 
-/// Writes `a.ovf`, with a CD image, an empty disk, and one disk for each of `files`, which are attributes.
+/// Writes `a.ovf`, with a CD image, an empty disk, and one disk for each entry of `files`. An entry holds the
+/// XML attributes of the disk's `File` element.
 fn describe(shell: &Shell, files: &[&str]) {
     let each = |element: &dyn Fn(usize, &str) -> String| -> String {
         files.iter().enumerate().map(|(index, file)| element(index, file)).collect()
@@ -117,7 +118,8 @@ fn broken_appliance_is_refused() {
         shell.ok(&format!("tar -cf a.ova {members}"));
         shell.cannot_copy("a.ova", reason);
     }
-    // Declare the disk to be the long name of the next member, which the tar library would keep in memory.
+    // Turn a 20 MiB member into a GNU long-name entry (type `L`), which the tar library would read into
+    // memory.
     shell.ok("truncate -s 20M long; tar --format=gnu -cf a.ova long a.ovf");
     shell.edit("a.ova", |bytes| {
         bytes[156] = b'L';

@@ -1,6 +1,8 @@
-//! Why qcow2 is read-only: a process that is killed while it writes through imago leaves a corrupt image.
+//! Why the imago library is used only to read qcow2: killing a process that writes through imago leaves a
+//! corrupt image.
 //!
-//! These tests assert the library's fault. When a new version makes them fail, writing is worth another look.
+//! These tests assert that imago has this bug. If a new version makes them fail, reconsider writing through
+//! it.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Controls for the safeguards that keep a reused slot from exposing another block's data.
+//! Negative controls for the safeguards that keep reused file space (a slot) from exposing another block's
+//! data.
 
 use std::io::{self, IoSlice};
 use std::ops::{ControlFlow, Range};
@@ -55,7 +56,8 @@ fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     (found, opened)
 }
 
-/// A sync must separate two owners of a slot, so that one's entry never points at the other's data.
+/// A sync must come between freeing a slot and reusing it, so that after a power cut neither block's table
+/// entry points at the other block's data.
 #[test]
 fn negative_control_slot_reuse_needs_sync() {
     for (format, unit) in FORMATS {

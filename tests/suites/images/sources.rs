@@ -52,7 +52,7 @@ fn copies_match_qemu() {
     ["a.qcow2", "b.qcow2", "c.vmdk"].into_iter().for_each(|name| shell.converts(name));
     shell.ok("cp dynamic.vdi unnamed; zstd -q unnamed");
     shell.converts("-f vdi unnamed.zst");
-    // Several extents, and holes that are not read.
+    // Convert a VMDK with several extents, and with large holes that the copy skips.
     shell.ok("qemu-img create -q -f vmdk -o subformat=twoGbMaxExtentSparse big.vmdk 5G
               qemu-io -f vmdk -c 'write -P 1 2047M 2M' -c 'write -P 2 5119M 1M' big.vmdk
               lunkeep-target image convert big.vmdk big.raw; qemu-img compare -f vmdk -F raw big.vmdk big.raw");

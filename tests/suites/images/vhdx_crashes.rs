@@ -109,8 +109,9 @@ fn negative_control_vhdx_needs_syncs() {
     println!("{}", search(Format::Vhdx, &small(), &RECYCLING, how).unwrap_err());
 }
 
-/// The script's syncs are: 0 log, 1 and 2 headers, 3 and 4 flushes, 5 pages in place, 6 and 7 headers. A
-/// header's content fits in one sector, which is never torn, so a missing header sync is undetectable here.
+/// Sync 0 is for the log, 1 and 2 for the headers, 3 and 4 for the flushes, 5 for applying the logged pages,
+/// and 6 and 7 for the headers again. A header's content fits in one sector, which is never torn, so a
+/// missing header sync is undetectable here.
 #[test]
 fn negative_control_vhdx_needs_each_sync() {
     let script = [

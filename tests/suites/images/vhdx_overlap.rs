@@ -98,7 +98,8 @@ fn run(during: u64, syncs: Syncs) -> (u64, BTreeSet<Damage>) {
     assert_eq!(file.syncs(), LOG_SYNC + 1);
     disk.flush().unwrap();
     let (flushed, mut damage) = (file.changes(), BTreeSet::new());
-    // 200 crash images cover all non-random cases, even where a missing sync joins two intervals.
+    // 200 crash images include all systematically chosen cases, even when a skipped sync leaves more writes
+    // unsynced.
     let _ = file.crash_images(200, &mut Random::new(1), |image| {
         let disk = open(Arc::new(image.file));
         damage.extend(LATE.into_iter().filter_map(|at| {

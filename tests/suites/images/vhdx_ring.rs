@@ -141,7 +141,7 @@ fn run(rounds: Rounds, skip: Option<usize>) -> Result<(usize, usize), String> {
         let stretch = &ops[start..];
         let len = stretch.iter().position(|op| matches!(op, Op::Sync)).unwrap_or(stretch.len());
         let stretch = &stretch[..len];
-        // Every flush that completed before the end of this stretch must survive.
+        // The data of every flush that completed before the next sync must survive.
         let done = flushed.iter().filter(|at| **at <= start + len).count() as u64;
         let mut cut = |what: String, kept: &dyn Fn(usize, &Op) -> Option<Op>| {
             let file = image.clone();

@@ -51,7 +51,7 @@ fn vmware_extents_are_joined_in_order() {
     fs::write(at("a.vmdk"), descriptor(extents)).unwrap();
     target(&["convert"], &[&at("a.vmdk"), &at("a.raw")]).expect_success();
     assert!(fs::read(at("a.raw")).unwrap() == [&[1; 1024][..], &[0; 1536], &[3; 512]].concat());
-    // A raw disk with the same content is not probed.
+    // A raw disk that contains a VMDK descriptor must not be opened as VMDK.
     fs::copy(at("a.vmdk"), at("guest.img")).unwrap();
     assert!(target(&["digest"], &[&at("guest.img")]).expect_failure().contains("specify the format raw"));
     target(&["convert", "-f", "raw"], &[&at("a.vmdk"), &at("b.raw")]).expect_success();

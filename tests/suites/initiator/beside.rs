@@ -155,7 +155,7 @@ fn invalid_session_sharing_is_refused() {
         let error = lun.beside(number(1)).await.unwrap_err();
         assert!(matches!(error, OpenError::Engine(_)), "{error}");
         drop(lun);
-        // Claims install such a policy.
+        // A LUN that has a `policy`, as claimed LUNs do, cannot share its session.
         let mut claimed = config(&folder, &target, target.portal());
         claimed.policy = Some(Box::new(|_| Reaction::GoOn));
         let claimed = Lun::open(claimed).await.unwrap();

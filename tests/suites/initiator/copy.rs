@@ -250,7 +250,7 @@ fn unresponsive_path_does_not_block() {
     let (url, out) = (setup.url(0, 0), setup.folder.name("out"));
     let portal = setup.targets[0].portal().to_string();
     let other = url.replacen(&portal, &silent.local_addr().unwrap().to_string(), 1);
-    // The timeout exceeds the test's own, so waiting for the dead path fails the test.
+    // `--timeout` exceeds the test's time limit, so the test fails if the command waits for the dead path.
     for (first, path) in [(&url, &other), (&other, &url)] {
         let arguments = ["read", first, "--path", path, "--timeout", "600", "-o", &out];
         run_with_state(programs!(), &setup.folder, &arguments).expect_success();

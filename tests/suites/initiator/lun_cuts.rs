@@ -362,7 +362,7 @@ fn flush_reports_loss_after_reset() {
         let lun =
             Lun::open(LunConfig { lun: LunNumber::from_number(1).unwrap(), ..config(&bench) }).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
-        // Each change raises its own unit attention. The earlier ones must not mask that of the reset.
+        // Each change raises a unit attention. The first two must not hide the unit attention for the reset.
         ctl(&bench, &["lun", "add", "--number", "2", &format!("{},size=1M", bench.folder.name("other.raw"))]);
         ctl(&bench, &["lun", "grow", "1", "16M"]);
         ctl(&bench, &["lun", "reset", "1"]);

@@ -224,7 +224,7 @@ async fn damaged_sidecar_reports_cache_loss() {
         let file = fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, &[0; 32], 0).unwrap();
     };
-    // A VHD journal is still valid after truncation.
+    // A truncated VHD journal still looks valid, but the loss must be reported nevertheless.
     let truncate = |image: &str| {
         std::thread::sleep(RECORD_EXPIRY);
         fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap().set_len(128).unwrap();

@@ -81,7 +81,8 @@ fn gfs2_survives_node_failure() {
     let acknowledged: u64 = first.run("cat /run/acknowledged").trim().parse().unwrap();
     first.kill();
 
-    // Access that needs a lock of the dead node waits until that is fenced and its journal replayed.
+    // This read needs a lock that the dead node holds, so it waits until the node is fenced and its journal
+    // is replayed.
     let there = second.run_within("records count /mnt/lab/node1", PATIENCE * 3);
     assert!(there.trim().parse::<u64>().unwrap() >= acknowledged, "{there} of {acknowledged}");
     let keys = second.run("sg_persist --in --read-keys $(disk 0)");

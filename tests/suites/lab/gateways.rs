@@ -176,7 +176,7 @@ fn ceph_outages_only_pause_multipath() {
         format!("osd.{}", serde_json::from_str::<serde_json::Value>(&map).unwrap()["acting_primary"])
     });
     let mut pauses = Vec::new();
-    // The monitors go first, because an OSD that returns needs them until it has peered.
+    // Stop the monitor before the OSD, because a resumed OSD needs the monitor until it has peered.
     for daemon in ["mon", &*osd] {
         // Unlike a killed daemon, a stopped one refuses no connections, so Ceph takes 20 s to notice.
         let pid = std::fs::read_to_string(ceph.dir().join(format!("{daemon}.pid"))).unwrap();

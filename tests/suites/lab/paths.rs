@@ -118,7 +118,7 @@ fn alua_handler_survives_path_loss() {
     if !lab.has_qemu() {
         return;
     }
-    // User Mode Linux has no such handler.
+    // Boot Debian's kernel, because User Mode Linux has no ALUA device handler.
     let variables = [&VARIABLES[..], &[("KERNEL", "debian"), ("MEMORY", "512M")]].concat();
     ride_out(&lab, &variables, |guest, said| {
         assert!(said.contains("hwhandler='1 alua'"), "{said}");

@@ -24,7 +24,8 @@ impl Nodes {
         Self { guests, checks: 0 }
     }
 
-    /// Runs a command on node 1 or 2, after consuming a unit attention into `/run/attention`.
+    /// Runs a command on node 1 or 2. A TEST UNIT READY first clears a pending unit attention, and its output
+    /// is saved in `/run/attention`.
     #[track_caller]
     fn on(&mut self, node: usize, command: &str, code: i32) -> String {
         self.checks += 1;

@@ -193,7 +193,8 @@ async fn overwritten_image_ends_shared_claim() {
             overwrite(&image);
         }
         PROGRAMS.target(["serve", "--check", "--disk", &image]).expect_success();
-        // A start that fails after it has opened the image must keep the evidence.
+        // A start that fails after opening the image must not keep the next start from detecting the
+        // overwrite.
         let failed = PROGRAMS.target([
             "serve",
             "--listen",
@@ -301,7 +302,7 @@ async fn lost_writes_end_idle_export() {
         assert!(program.log().contains("lost unflushed writes"), "{program}");
         if words[0] == "claim" {
             assert!(program.output().contains("\"writes_lost\""), "{program}");
-            // The LUN was parked.
+            // `claim` parked the LUN before it exited, so another node can acquire it.
             host.node(2).acquire().await.unwrap();
         }
     }

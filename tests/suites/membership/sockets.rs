@@ -146,7 +146,8 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
     let two = start(2, &addresses, memories.path(), vec![coordinator(2)]);
     wait(&two, |snapshot| has(snapshot, &[1, 2])).await;
-    // The coordinator's record may still name only node 1, which started first. Node 2 must win it anyway.
+    // The coordinator's record may still name only node 1, which started first. Node 2 must win the tie-break
+    // anyway.
     drop(one);
     wait(&two, |snapshot| has(snapshot, &[2])).await;
     assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });

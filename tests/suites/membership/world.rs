@@ -19,7 +19,7 @@ use lunkeep_tests::simulation::{MS, Simulation};
 
 const CLUSTER: NonZeroU16 = NonZeroU16::MIN;
 
-/// Safeguards to disable, for the controls.
+/// Safeguards that the negative control tests disable.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sabotage {
     /// A restarting node loses its stored rounds but keeps its incarnation.

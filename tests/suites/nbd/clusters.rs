@@ -1,4 +1,4 @@
-//! Safeguards against the ways in which QEMU's qcow2 driver damages data that a request does not name.
+//! Safeguards against cases in which QEMU's qcow2 driver damages data outside the range of a request.
 
 use lunkeep_tests::wire::{opcode, rw16};
 

@@ -11,7 +11,8 @@ fn killed_qemu_fails_the_next_flush() {
     }
     let folder = Folder::new();
     let mut lab = Lab::serve(&[create(&folder, "a.qcow2", "8M")]);
-    // A restart leaves no background flush pending, so the next one is a second after the write below.
+    // Restart after the first write, so that no background flush is pending. The second write then stays
+    // unflushed for a second, during which QEMU is killed.
     assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
     lab.stop();
     let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
@@ -90,8 +91,8 @@ fn late_write_breaks_the_fence_without_the_lock() {
     assert!(rounds.any(|read| read == Ok(2)));
 }
 
-/// `strace` holds a write of the value 2 back in the old QEMU process. Meanwhile the next target fences its
-/// initiator, and writes 3.
+/// Delays a write of the value 2 in the old QEMU process with `strace`. Meanwhile the writer is fenced on the
+/// restarted target, and the value 3 is written. Returns the value that is read afterwards.
 fn read_after_late_write(folder: &Folder) -> Result<u8, Sense> {
     let image = [create(folder, "a.qcow2", "8M")];
     let mut first = std::process::Command::new(PROGRAMS.target);

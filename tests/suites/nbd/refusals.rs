@@ -1,4 +1,4 @@
-//! Images that QEMU must not be given, and commands that cannot work through it.
+//! Images that the target refuses to pass to QEMU, and commands that it refuses for images served by QEMU.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -72,7 +72,7 @@ fn descriptor_reaches_only_its_own_extents() {
     Lab::serve(&[descriptor(own)]).stop();
     for (extents, reason) in [
         (format!("RW 2048 FLAT {foreign:?} 0"), "--parent-dir"),
-        // QEMU reads an extent across line ends.
+        // QEMU would accept an extent description that is split over several lines.
         (format!("{own}\nRW\n2048 FLAT\n{foreign:?} 0"), "invalid line"),
         ("RW 2048 FLAT \"other-lun.raw\" 0".into(), "only a file named .vmdk"),
         (format!("RW 2048 ZERO\n{own}"), "ZERO"),
@@ -145,7 +145,8 @@ fn parents_of_snapshots_are_not_written() {
     let base = create(&folder, "base.qcow2", "8M");
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b base.qcow2 base.1700000000").expect_success();
     assert_refused(&base, "base.1700000000 is based on it");
-    // The same bytes on a raw LUN are an initiator's data.
+    // Once the overlay has been served as raw, its qcow2 header counts as initiator data and no longer
+    // protects the base.
     Lab::serve(&[format!("{},format=raw", folder.name("base.1700000000"))]).stop();
     Lab::serve(&[base]).stop();
 
@@ -297,7 +298,8 @@ fn changed_backing_file_is_refused() {
     for disk in [&image, &format!("{image},ro"), &folder.name(&format!("copy.vhdx,from={image}"))] {
         assert_refused(disk, &format!("`lunkeep-target image forget --backing {image}`"));
     }
-    // A renamed image has only the attribute, and a compressed one only the file.
+    // Either record of the backing file is enough: a renamed image has only the extended attribute, and a
+    // compressed image only `backing.json`.
     fs::rename(&image, folder.file("renamed.qcow2")).unwrap();
     assert_refused(&folder.name("renamed.qcow2"), "backing file");
     qemu(&folder, "gzip -k renamed.qcow2").expect_success();

@@ -34,7 +34,7 @@ impl Sandbox {
         command.current_dir(self.path(directory)).env("CARGO_TARGET_DIR", self.path("build"));
         command.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
         command.env_remove("LUNKEEP_COMMIT");
-        // The crates' long random tests have their own step.
+        // Skip the crates' long random tests, which a full run already covers in another step.
         command.env_remove("LUNKEEP_FULL");
         run(command, LIMIT).expect_success()
     }

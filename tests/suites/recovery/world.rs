@@ -45,11 +45,11 @@ pub(super) struct Plan {
     pub(super) cuts: u64,
     /// Time2Wait in seconds.
     pub(super) wait: u16,
-    /// The safeguard to disable, for a control.
+    /// The safeguard to disable in a negative control test.
     pub(super) sabotage: Sabotage,
 }
 
-/// A safeguard that a control disables by dropping its PDUs.
+/// A recovery mechanism that a negative control test disables by dropping the PDUs it relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sabotage {
     None,

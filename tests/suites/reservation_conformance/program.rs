@@ -1,4 +1,5 @@
-//! The related commands: `pr`, case lists, result tables and their argument checks.
+//! Command-line tests: the `pr` command, and the conformance suite's case lists, result tables and argument
+//! checks.
 
 use std::process::Command;
 

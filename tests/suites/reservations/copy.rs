@@ -14,7 +14,7 @@ use super::bench::{BLOCK, Bench};
 use super::fence::{assert_unanswered, assert_write_conflicts, begin_basic, begin_out, response};
 use super::*;
 
-/// Blocks of a chunk, and chunks of a copy.
+/// The target copies `CHUNK` blocks at a time, and a test copy is `CHUNKS` such chunks long.
 const CHUNK: usize = (1 << 20) / BLOCK;
 const CHUNKS: usize = 4;
 const COPY_ABORTED: (u8, u8, u8) = (0x0a, 0x0d, 0x01);

@@ -45,7 +45,7 @@ struct Cluster {
     medium: Arc<dyn Disk>,
     /// How long a member may take to confirm a record.
     confirm_timeout: Mutex<Duration>,
-    /// For the control: fences are reported but not enforced.
+    /// For the negative control test: fences are reported but not enforced.
     skips_fence: AtomicBool,
     /// Drop all notices.
     drops_notices: AtomicBool,
@@ -294,7 +294,7 @@ fn eventually(mut condition: impl FnMut() -> bool) {
     }));
 }
 
-/// Logs in where LUN 0 need not be ready.
+/// Logs in without waiting for LUN 0 to become ready.
 fn login(bench: &Bench, isid: u16) -> Peer {
     let mut peer = Peer::login(bench.portals[0], super::bench::TARGET, isid);
     // LUN 0 may be in standby, but this still clears its unit attention.

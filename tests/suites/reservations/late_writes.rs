@@ -11,7 +11,8 @@ use super::bench::{Bench, Setup};
 use super::fence::assert_write_conflicts;
 use super::*;
 
-/// Hangs past the point of no return while `gate` is locked, as a rename on a dead NFS server does.
+/// A store whose writes hang while `gate` is locked and cannot be cancelled, like a rename on a dead NFS
+/// server.
 #[derive(Debug, Default)]
 struct Hanging {
     state: MemoryState,

@@ -16,7 +16,7 @@ const CLEAR: u8 = 3;
 const PREEMPT: u8 = 4;
 const PREEMPT_AND_ABORT: u8 = 5;
 const IGNORE: u8 = 6;
-/// Write exclusive, registrants only; and all registrants.
+/// Reservation types: 5 is Write Exclusive, Registrants Only, and 7 is Write Exclusive, All Registrants.
 const TYPE: u8 = 5;
 const ALL_REGISTRANTS: u8 = 7;
 
@@ -60,7 +60,7 @@ fn holder(peer: &mut Peer) -> Option<(u8, u64)> {
     held(peer, 0)
 }
 
-/// A served unit, and each node on its first path.
+/// Starts a server with two portal groups, and logs each node in through the first.
 fn cluster() -> (Bench, Vec<Peer>) {
     let bench = Bench::of(Setup { groups: &[1, 2], ..Setup::default() });
     bench.disks[0].open();
@@ -124,7 +124,7 @@ fn windows_cluster_validates_defends_and_fails_over() {
         assert_eq!(out(&mut nodes[node - 1], PREEMPT, TYPE, old, new), CONFLICT);
         assert_eq!((write(&mut nodes[node]), write(&mut second[node])), (GOOD, GOOD));
     }
-    // A planned move, and the wizard's clean-up.
+    // A planned move of the disk, followed by the CLEAR with which the cluster validation wizard cleans up.
     let last = nodes.len() - 1;
     assert_eq!(out(&mut nodes[last], RELEASE, TYPE, windows_key(last), 0), GOOD);
     assert_eq!(out(&mut nodes[last], IGNORE, 0, 0, 0), GOOD);
@@ -354,11 +354,11 @@ fn control_commands_work_under_saturation() {
         assert_eq!(keys(&mut owner, 0), [key]);
         assert_eq!(held(&mut owner, 0), None);
     }
-    // A writer can register and clear just as fast. RESERVE is not tried, because it would have to drain the
-    // unregistered writers.
+    // REGISTER and CLEAR also complete on a session with stalled writes. RESERVE is not tried, because it
+    // would have to drain the unregistered writers.
     assert_eq!(out(&mut writers[0], REGISTER, 0, 0, 77), GOOD);
     assert_eq!(out(&mut writers[0], CLEAR, 0, 77, 0), GOOD);
-    // Functions that abort no write in flight complete, on both LUNs.
+    // On both LUNs, task management functions complete as long as they need not abort a stalled write.
     assert_eq!(super::interrupted::abort_own_tasks(&mut owner), 0);
     super::interrupted::reset_lun(&mut owner, 1);
     assert_eq!(bench.disks[0].passed(), 0, "all this while the medium stands still");

@@ -81,7 +81,8 @@ fn bad_data_digest_writes_nothing() {
     let last = bytes.len() - 1;
     bytes[last] ^= 0x80;
     peer.send_bytes(&bytes);
-    // RFC 7143 §11.17.1, reason 02h: at error recovery level 0 the connection may end with it.
+    // Expect a Reject with reason 02h, data digest error (RFC 7143 §11.17.1). At error recovery level 0 the
+    // target may then close the connection.
     let answer = peer.receive().expect("a Reject");
     assert_eq!((answer.opcode(), answer.bhs[2]), (opcode::REJECT, 2), "{answer:02x?}");
     assert_eq!(

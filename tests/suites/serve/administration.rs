@@ -20,7 +20,7 @@ const IQN: &str = "iqn.2026-11.org.example:t";
 /// The blocks that are written and compared.
 const BLOCKS: u16 = 8;
 
-/// The guards that a control overrides.
+/// The safety check that the negative control test overrides.
 #[derive(Clone, Copy, PartialEq)]
 enum Override {
     Nothing,

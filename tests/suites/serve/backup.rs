@@ -372,7 +372,7 @@ fn small_change_makes_small_backup() {
     random.fill(&mut data);
     (0..size / MIB).for_each(|mib| assert_eq!(peer.write16(0, mib * 2048, &data, 512).status, 0));
     let (io, socket) = (format!("/proc/{}/io", target.daemon().id()), socket(&target).to_owned());
-    // The shell's counters include those of the child that it has waited for.
+    // The shell's `/proc/PID/io` includes the I/O of its finished children, so it shows what `backup` read.
     let measured = || {
         let line = format!("{} backup create dir --socket {socket} >&2; cat /proc/$$/io", PROGRAMS.target);
         let (mut command, before) = (Command::new("sh"), bytes_read(&fs::read_to_string(&io).unwrap()));

@@ -109,7 +109,7 @@ fn clones_are_writable_and_independent() {
         target.stop();
     }
     assert!(content() == before);
-    // Only `from` admits a parent in another directory.
+    // Without the `from` option, a clone whose parent is in another directory is refused.
     let alone = ["serve", "--check", "--disk", &folder.name("vm/a.vhdx")];
     assert!(refused(&alone, 1).contains("--parent-dir"));
 }

@@ -160,7 +160,8 @@ fn orphaned_write_blocks_restart() {
 
     let state = folder.name("state");
     let arguments = ["serve", "--listen", "127.0.0.1:0", "--state", &state, "--disk", &disk[0]];
-    // A live lock on the same inode number of another file system must not end the wait.
+    // The new server must wait for the image's lock, even if a running process locks a file with the same
+    // inode number on another file system.
     let unrelated = fs::File::open(lower.name("device")).unwrap();
     assert_eq!(unrelated.metadata().unwrap().ino(), fs::metadata(&image).unwrap().ino());
     rustix::fs::flock(&unrelated, rustix::fs::FlockOperation::LockShared).unwrap();

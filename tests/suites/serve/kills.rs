@@ -173,7 +173,8 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
                     })
                 })
                 .collect();
-            // A writer that fails verification adds no permit; joining it reports the failure.
+            // Wait until all writers have verified their data. If one fails, this times out, and joining its
+            // task reports the failure.
             let all = verified.acquire_many(u32::try_from(WRITERS).unwrap());
             let ready = tokio::time::timeout(PATIENCE, all).await;
             tokio::time::sleep(delay).await;
@@ -243,7 +244,7 @@ fn writes_survive_kill_without_sidecar() {
             (target, peer)
         };
         let (target, mut peer) = serve();
-        // A directory in its place makes the write fail even for root.
+        // Put a directory at the sidecar's path, so that even root cannot write the sidecar.
         let sidecar = folder.file(&format!(".lunkeep-open-{inode}"));
         std::fs::create_dir(&sidecar).unwrap();
         assert_eq!(peer.write_blocks(0, 9, &content(9, 1), SECTOR).status, 0);

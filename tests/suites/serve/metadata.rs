@@ -1,5 +1,5 @@
-//! The target's side of whole-disk claims, with raw commands: the metadata area, the content identifier, and
-//! the guards.
+//! The target's side of whole-disk claims, tested with raw commands: the metadata area, the content
+//! identifier, and the refusal of incompatible claims and resizes.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -158,7 +158,7 @@ fn area_obeys_reservation() {
     let target = serve(&folder, "disk.raw,size=4M");
     let claim = || PROGRAMS.ctl(&target, &["reservations", "0"])["luns"][0]["claim"].clone();
     let (mut owner, mut other) = (login(&target, 1), login(&target, 2));
-    // A stale last-MiB record in what is now user data.
+    // Leave a stale claim record in the disk's last MiB, which a whole-disk claim treats as user data.
     assert_eq!(owner.write16(0, 6144, &record(key(7, EXCLUSIVE, 5)), 512).status, 0);
     assert_eq!(swap(&mut other, 1, &[0; 512], &[1; 512]).status, 0, "control: no reservation yet");
     reserve(&mut owner, OWNER);
@@ -177,7 +177,8 @@ fn area_obeys_reservation() {
     target.stop();
 }
 
-/// Whether the probe of release 0.1.0 is rejected. A RESERVATION CONFLICT would let its claim proceed.
+/// Whether the target rejects the PREEMPT AND ABORT with which release 0.1.0 probes it before a claim. A
+/// RESERVATION CONFLICT does not count, because it lets the claim proceed.
 fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
     let own = key(8, EXCLUSIVE, 1);
     assert_eq!(out(peer, REGISTER_AND_IGNORE, 0, own).status, 0, "a key of another cluster");

@@ -11,12 +11,12 @@ use super::*;
 
 const GOOD: u8 = 0;
 
-/// LUNs beside LUN 0, which QEMU uses.
+/// Number of LUNs that create the pressure. QEMU uses one more, LUN 0.
 const OTHERS: u8 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pressure {
-    /// Queues behind a bandwidth limit hold more data than the memory budget.
+    /// Writes that wait for a bandwidth limit add up to more data than the memory budget.
     Limit,
     /// The other LUNs hang with full queues.
     Hung,

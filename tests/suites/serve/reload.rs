@@ -606,7 +606,7 @@ fn unwritable_image_stays_read_only() {
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
     }
-    // Another program's read lock is detected only by the actual open.
+    // Validation does not see another program's read lock, so this reload fails only when it opens the image.
     let reader = std::fs::File::open(lab.folder.file("a.raw")).unwrap();
     reader.lock_shared().unwrap();
     lab.write(&luns("a.raw"), "");
@@ -626,7 +626,7 @@ fn unwritable_image_stays_read_only() {
 fn reload_resumes_after_partial_failure() {
     let text = |serials: [&str; 2], alias: &str| {
         let lun = |(name, serial): (&str, &str)| {
-            // The format makes the reload remove and add the LUN.
+            // Adding the `format` option makes the reload remove the LUN and add it again.
             let format = if serial.ends_with('2') { ", format = \"raw\"" } else { "" };
             format!("{{ path = \"{name}.raw\", size = \"1M\", serial = \"{serial}\"{format} }}")
         };

@@ -1,4 +1,5 @@
-//! The sidecar of a killed server is applied to its own image wherever that goes, and never to an earlier copy.
+//! The metadata sidecar that a killed server leaves is applied to its image even after a move, but never to
+//! an earlier copy of the image.
 
 use super::dependents::{run, shell};
 use super::*;

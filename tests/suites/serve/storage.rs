@@ -22,7 +22,8 @@ struct Made {
 }
 
 impl Made {
-    /// Runs a command that makes `path`, or else prints the path. `None`: the test is skipped.
+    /// Runs a command that creates the mount or device. If `path` is `None`, the command must print the path.
+    /// Returns `None` if the test is skipped.
     fn by(command: &[&str], path: Option<String>, undo: &'static [&'static str]) -> Option<Self> {
         if !foreign::available(&command[..1]) {
             return None;
@@ -296,7 +297,8 @@ fn partial_last_block_needs_grow() {
     assert_eq!(peer.read_blocks(0, 1952, 1, 512).status, 0);
     assert_ne!(peer.read_blocks(0, 1953, 1, 512).status, 0);
     ctl(&target, &["lun", "grow", "0", "999936"]);
-    // The initiator does not pad: that would overwrite bytes of the LUN that the file does not have.
+    // The initiator refuses a file that ends within a block, because padding it would overwrite LUN data
+    // beyond the file's length.
     let (odd, url) = (folder.write("odd", [1; 700]), target.url(0));
     let odd = odd.to_str().unwrap();
     for command in [&["write", "--input", odd, &url][..], &["copy", odd, &url]] {
@@ -348,7 +350,8 @@ fn discarded_block_is_zeroed_on_reuse() {
         let freed = sysfs("mm_stat");
         write(&mut peer, 8192, 512, 512);
         flush(&mut peer);
-        // zram stores nothing for write-zeroes of whole pages, which is what a VHDX block gets.
+        // Zeroing the reused block increases zram's usage, except with VHDX: its blocks are zeroed in whole
+        // pages, for which zram stores nothing.
         assert!(format == "vhdx" || sysfs("mm_stat") > freed + MIB);
         assert_eq!(peer.read_blocks(0, 8192, 2, 512).data, [[7; 512], [0; 512]].concat(), "{format}");
         drop(peer);

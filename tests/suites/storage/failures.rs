@@ -65,7 +65,7 @@ struct Case {
     formats: &'static [Format],
     /// `@NAME` stands for the path of an image, and `%` for the directory.
     line: &'static str,
-    /// The first is the command's main subject.
+    /// The images to verify afterwards, starting with the image that the command operates on.
     images: &'static [Image],
 }
 

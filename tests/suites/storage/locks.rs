@@ -23,7 +23,8 @@ fn smb_locks_exclude_this_host_and_others() {
         host.run(&format!("\"$TARGET\" image create mount/{name}.vhdx {how}"));
     }
     host.run(QEMU_WRITER);
-    // The second child reopens and closes the parent, and the snapshot does so with both files.
+    // Closing a second descriptor must not release a file's locks. Opening `b.vhdx` reopens and closes the
+    // parent, and the snapshot reopens and closes both `a.vhdx` and the parent.
     let document = host.run(&format!(
         "start --listen {} --disk mount/a.vhdx --disk mount/b.vhdx --disk mount/r.raw",
         host.portal()

@@ -146,7 +146,8 @@ impl<'a> Lab<'a> {
         self.folder.file(&IMAGES[lun].replace("disk", &format!("disk.{name}")))
     }
 
-    /// Snapshot `s1` holds generation 1, `s2` also 2, and the LUNs also 3.
+    /// Serves LUNs on which generations 1 to 3 were written, with snapshot `s1` taken after the first and
+    /// `s2` after the second.
     pub(crate) fn with_history(folder: &'a Folder, luns: u8) -> Self {
         let lab = Self::serve(folder, luns);
         for generation in 1..=2 {

@@ -1,4 +1,4 @@
-//! The errors of `tgtadm` advise only what `tgtadm` can do, and that works.
+//! Error messages of `tgtadm` suggest only remedies that are possible with `tgtadm`, and those remedies work.
 
 use std::fs;
 

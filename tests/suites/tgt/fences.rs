@@ -1,4 +1,5 @@
-//! Reservations and known disks when backing stores are renamed, copied, replaced or overlap.
+//! Reservations, and the detection of swapped disks, when backing stores overlap or are renamed, copied or
+//! replaced.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! What our `tgtd` does beyond tgt, and where it meets Lunkeep's other features.
+//! Features of our `tgtd` that tgt lacks, and its interaction with the rest of Lunkeep.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, chown};
@@ -102,9 +102,9 @@ pub(super) fn fill(path: &Path) {
 
 /// The two remedies that a refusal offers.
 pub(super) struct Advice {
-    /// Keeps the reservations.
+    /// The command that keeps the reservations.
     pub(super) command: String,
-    /// What to delete to do without them.
+    /// The path to delete in order to discard the reservations.
     pub(super) record: String,
 }
 

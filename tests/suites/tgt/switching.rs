@@ -38,7 +38,8 @@ fn refusal(rig: &Rig, arguments: &[&str]) -> String {
     run(rig.command(programs!().target).args(arguments), PATIENCE).expect_failure()
 }
 
-/// Checks that `lab.toml` is refused, and has the fence after the one command that the error advises.
+/// Checks that `lab.toml` is refused, and that after the `state move` suggested by the error its LUN is
+/// served with the fence intact.
 #[track_caller]
 fn needs_state_move(rig: &mut Rig) {
     let error = refusal(rig, &["serve", "--check", "lab.toml"]);

@@ -74,8 +74,8 @@ pub(crate) fn dependencies(package: &str, flags: &[&str]) -> BTreeSet<String> {
     lines.lines().filter_map(|line| line.split(" (").next()).map(str::to_owned).collect()
 }
 
-/// Checks that `crates` are at most `limit` and include none for command lines, progress bars, log formatting,
-/// configuration files, HTTP, Ceph or allocation.
+/// Checks that there are at most `limit` crates, and that none is for command lines, progress bars, log
+/// formatting, configuration files, HTTP, Ceph or allocation.
 pub(crate) fn library_violations(crates: &BTreeSet<String>, limit: usize) -> Vec<String> {
     const PROGRAM_ONLY: [&str; 12] = [
         "anstream",

@@ -29,7 +29,8 @@ impl Overlaps {
             while let Some(found) = weak.upgrade() {
                 let has = |machine: &usize| has_address(&machines[*machine], address);
                 let mut holders: Vec<usize> = (0..machines.len()).filter(has).collect();
-                // The address may have moved during the first pass.
+                // Check again: an address that moved during the first pass may have been seen on both
+                // machines.
                 holders.retain(has);
                 if holders.len() > 1 {
                     found.lock().unwrap().push((now(), holders));

@@ -9,8 +9,8 @@ use super::*;
 
 pub(super) const SANITIZE: [u8; 10] = [0x48, 0x02, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Starts a command at A, fences A while the I/O is in flight, and returns the sense code. In the control, A
-/// is not notified of the fence.
+/// Starts a command at gateway A, fences A while the I/O is in flight, and returns the sense code. Unless
+/// `is_told` is set, A sees only the I/O error and not its loss of ownership.
 fn fenced_under(begin: impl FnOnce(&Bench, &mut Peer), is_told: bool) -> Option<(u8, u8, u8)> {
     let (cluster, a, _b) = gateways();
     cluster.medium.write_at(&[IoSlice::new(&[3; BLOCK])], 0).unwrap();
