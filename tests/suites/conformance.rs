@@ -100,7 +100,7 @@ fn results_match_documentation() {
 }
 
 #[test]
-fn read_only_test_passes() {
+fn read_only_lun_passes_libiscsi_read_only_suite() {
     if !foreign::available(&["iscsi-test-cu", "stdbuf"]) {
         return;
     }

@@ -386,7 +386,7 @@ fn large_reads_complete_within_session_buffers() {
 }
 
 #[test]
-fn oversized_responses_are_sent_without_wakeup() {
+fn large_read_completes_on_otherwise_idle_connection() {
     // Ensure that no ping wakes the connection before the peer times out.
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
     let mut peer = bench.login(1);

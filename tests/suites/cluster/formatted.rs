@@ -5,7 +5,7 @@ use lunkeep_tests::target::Folder;
 use super::lab::{Lab, NAMES, PROGRAMS};
 
 #[test]
-fn cluster_takes_lun_with_default_tag() {
+fn cluster_claims_lun_parked_under_default_cluster_tag() {
     let (mut lab, folder) = (Lab::start(""), Folder::new());
     let url = lab.spec("b").groups[0].luns[0].url.clone();
     let url = format!("iscsi://{}/{}/0", url.portal, url.target);

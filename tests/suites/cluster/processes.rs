@@ -130,7 +130,7 @@ fn failing_resource_restarts_then_moves() {
 }
 
 #[test]
-fn move_drain_and_failback() {
+fn move_drain_and_failback_relocate_the_group() {
     let mut lab = Lab::start("failback = \"immediate\"");
     // Send the command to a node that is not involved in the move.
     lab.cluster("c", &["move", "data", "b"]).expect_success();

@@ -103,7 +103,7 @@ fn reinstalled_node_recovers_its_claim() {
 }
 
 #[test]
-fn stored_command_origins_survive_merge() {
+fn merging_stored_state_keeps_former_initiator_ports() {
     let text = include_str!("../../../fixtures/wishes-former-origins.json");
     let (stored, mut merged): (Wishes, _) = (serde_json::from_str(text).unwrap(), Wishes::default());
     assert!(merged.merge(&stored) && !merged.merge(&stored));

@@ -208,7 +208,7 @@ fn orphans_survive_without_cgroups() {
 }
 
 #[test]
-fn run_resource_dies_without_cgroups() {
+fn orphan_of_run_command_dies_with_watchdog_without_cgroups() {
     if !can_do_without() {
         return;
     }

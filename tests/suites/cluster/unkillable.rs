@@ -284,7 +284,7 @@ fn stop_waits_for_unkillable_start() {
 }
 
 #[test]
-fn lost_group_waits_for_unkillable_process() {
+fn stop_waits_for_unkillable_process_even_after_claim_loss() {
     let lone = Lone::start();
     let [_, program] = lone.processes();
     let Some(waits) = Frozen::new(program) else { return };

@@ -87,7 +87,7 @@ fn cmd_sn_order_spans_connections() {
 }
 
 #[test]
-fn join_checks_max_connections_and_port() {
+fn added_connection_is_refused_over_limit_or_for_wrong_session() {
     let bench = bench();
     let one = lead(&bench, SEVERAL);
     let _two = join(&bench, &one, 1);

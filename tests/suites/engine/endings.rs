@@ -124,7 +124,7 @@ fn one_initiator_cannot_take_all_sessions() {
 }
 
 #[test]
-fn old_write_delays_commands_beyond_drain_timeout() {
+fn new_session_waits_for_old_write_even_past_drain_timeout() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(20));
     let mut old = bench.login(ISID);
     begin_write(&mut old, 0, 0);

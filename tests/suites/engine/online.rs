@@ -213,7 +213,7 @@ fn removal_drains_writes_and_ends_transfers() {
 }
 
 #[test]
-fn removal_timeout_reports_open_image() {
+fn lun_removal_reports_still_busy_on_drain_timeout() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(50));
     let mut peer = bench.login(1);
     begin_write(&mut peer, 0, 0);
@@ -447,7 +447,7 @@ fn target_removal_requests_logout_then_drops() {
 }
 
 #[test]
-fn obeyed_logout_request_avoids_drop() {
+fn session_that_logs_out_on_request_is_not_dropped() {
     let bench = Bench::new();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
     let (handle, tsih) = (bench.handle(), Tsih(peer.tsih));

@@ -177,7 +177,7 @@ fn fenced_response_waits_for_all_acknowledgements() {
 }
 
 #[test]
-fn connection_drop_is_announced_on_two_connections() {
+fn drop_is_announced_on_failed_and_surviving_connection() {
     let bench = bench();
     let mut peers = Peers::new(bench.portal, "RFC3720");
     // A login request in full feature phase is a fatal connection error.

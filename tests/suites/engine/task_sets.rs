@@ -292,7 +292,7 @@ fn abort_stops_blocked_unmap() {
 
 /// If aborts that outlast the drain timeout leaked their slots, the command window would shrink to zero.
 #[test]
-fn late_abort_releases_window_slot() {
+fn writes_aborted_by_timed_out_reset_free_their_window_slots() {
     let bench = Bench::with(|config| {
         config.settings.drain_timeout = Duration::from_millis(50);
         config.settings.session.queue_depth = 4;

@@ -85,7 +85,7 @@ fn replaced_image_needs_forced_reopen() {
 }
 
 #[test]
-fn earlier_flush_error_does_not_hide_loss() {
+fn flush_reports_lost_writes_despite_earlier_flush_error() {
     let folder = Folder::new();
     let (image, backup) = (folder.file("a.raw"), folder.write("backup", vec![3; 16 << 20]));
     let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);

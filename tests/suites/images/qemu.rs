@@ -128,7 +128,7 @@ fn reads_vhdx_from_qemu() {
 
 /// QEMU and Lunkeep take turns allocating blocks in one image.
 #[test]
-fn alternating_vhd_writes_with_qemu() {
+fn vhd_written_in_turns_with_qemu_keeps_all_data() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }

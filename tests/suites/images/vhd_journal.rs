@@ -31,7 +31,7 @@ impl Environment for Boot {
 /// Sector 1 of the child was flushed. Sector 2, in the same block, and sector 1024, in a new one, were only
 /// acknowledged.
 #[test]
-fn version_1_replays_in_same_boot() {
+fn version_1_journal_is_replayed_unless_host_rebooted() {
     let same_boot = Uuid::from_slice(&JOURNAL[16..32]).unwrap();
     for (boot, expected) in [(same_boot, [1, 2, 3]), (Uuid::from_u128(1), [1, 0, 0])] {
         let folder = Folder::new();

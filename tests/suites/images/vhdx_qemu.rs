@@ -78,7 +78,7 @@ fn in_turns(path: &Path) {
 }
 
 #[test]
-fn alternating_vhdx_writes_with_qemu() {
+fn vhdx_written_in_turns_with_qemu_keeps_all_data() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }

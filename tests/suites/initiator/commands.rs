@@ -162,7 +162,7 @@ fn invalid_write_changes_nothing() {
 }
 
 #[test]
-fn copy_across_formats_and_block_sizes() {
+fn copy_preserves_data_across_formats_and_block_sizes() {
     let folder = Folder::new();
     let large = format!("{},size=16M", folder.name("large.vhdx"));
     let blocks = format!("{},size=16M,block=4096", folder.name("blocks.raw"));

@@ -315,7 +315,7 @@ fn replaced_disk_gets_no_writes() {
 }
 
 #[test]
-fn unidentified_lun_times_out_commands() {
+fn command_times_out_while_lun_identity_cannot_be_checked() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {

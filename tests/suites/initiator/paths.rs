@@ -110,7 +110,7 @@ async fn tells_once(paths: &Multipath) {
 }
 
 #[test]
-fn late_path_reports_power_loss() {
+fn flush_on_newly_connected_path_reports_earlier_power_loss() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(Duration::from_secs(1)).await;

@@ -237,7 +237,7 @@ fn read_only_disk_refuses_writes() {
 }
 
 #[test]
-fn data_survives_every_login_key() {
+fn qemu_io_works_with_varied_login_parameters() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

@@ -63,7 +63,7 @@ impl Nodes {
 }
 
 #[test]
-fn all_service_actions_and_types() {
+fn all_service_actions_and_types_work_with_sg_persist() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let mut nodes = Nodes::new(&lab);

@@ -12,7 +12,7 @@ use serde_json::Value;
 const URL: &str = "10.30.1.101/iqn.2003-01.org.linux-iscsi:lio/0";
 
 #[test]
-fn lio_discovery_and_io() {
+fn discovery_and_io_work_against_lio() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run("lio");
@@ -151,7 +151,7 @@ fn judge(lab: &Lab, url: &str) {
 }
 
 #[test]
-fn lio_mutual_chap() {
+fn mutual_chap_with_lio_needs_correct_credentials() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run("lio alice 'secret-of-alice' lio 'secret-of-lio'");

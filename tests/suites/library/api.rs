@@ -31,7 +31,7 @@ fn relay(lab: &Lab) -> (CutRelay, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disk_io_and_error_kinds() {
+async fn disk_io_works_and_failures_have_expected_error_kinds() {
     let lab = Lab::new();
     let disk = lab.node(1).digests(true).open().await.unwrap();
     assert_eq!((disk.size(), disk.block_size()), (SIZE, 512));
@@ -233,7 +233,7 @@ async fn timed_out_claim_stays_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn path_slot_is_freed() {
+async fn path_slot_is_reusable_after_claim_fails_or_ends() {
     let lab = Lab::new();
     let (one, two) = (lab.node(1).slot(0), lab.node(2).slot(0));
     let first = one.acquire().await.unwrap();

@@ -55,7 +55,7 @@ async fn standby_waits_for_target() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_lun_differs_from_missing_lun() {
+async fn full_and_missing_luns_give_different_error_kinds() {
     let lab = Lab::with(Folder::new(), &["--allow-faults"]);
     let missing = lab.node_at(1, &format!("iscsi://{}/{}/5", lab.target.portal(), lab.target.iqn()));
     for error in [missing.open().await.unwrap_err(), missing.acquire().await.unwrap_err()] {

@@ -235,7 +235,7 @@ async fn truncation_while_served_ends_claim() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn successor_is_not_overwritten() {
+async fn fenced_owner_does_not_replay_over_new_owners_data() {
     let host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
     let claimed = claim.claimed().clone();
@@ -335,7 +335,7 @@ async fn shared_claim_flush_fails_if_data_it_read_is_lost() {
 }
 
 #[test]
-fn waiting_claim_outlasts_an_unready_lun() {
+fn claim_with_wait_flag_retries_while_lun_is_not_ready() {
     let lab = crate::Lab::with(Folder::new(), &["--allow-faults"]);
     // PERSISTENT RESERVE OUT: LOGICAL UNIT IS IN PROCESS OF BECOMING READY.
     let unready = ["fault", "error", "2/04/01", "--operation", "0x5f", "--times", "1"];

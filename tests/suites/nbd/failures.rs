@@ -278,7 +278,7 @@ fn lost_writes_are_reported_after_lun_is_readded() {
 }
 
 #[test]
-fn replaced_files_need_force() {
+fn replaced_backing_file_or_extent_needs_forced_reopen() {
     if !has_qemu() {
         return;
     }

@@ -33,7 +33,7 @@ fn programs_and_changelog_agree() {
 }
 
 #[test]
-fn commit_comes_from_own_repository() {
+fn build_embeds_commit_of_own_repository_not_enclosing_one() {
     if !foreign::available(&["git"]) {
         return;
     }

@@ -78,7 +78,7 @@ fn preempt_drains_holder_writes() {
 }
 
 #[test]
-fn preempt_and_abort_drains_registrant_silently() {
+fn preempt_and_abort_drains_write_and_suppresses_its_response() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
@@ -360,7 +360,7 @@ fn clear_overtakes_and_invalidates_fence() {
 }
 
 #[test]
-fn overtaking_change_survives_failed_fence() {
+fn registration_during_fence_is_kept_when_fence_times_out() {
     let bench = Bench::with(|settings| settings.drain_timeout = Duration::from_millis(300));
     let (mut one, mut two) = bench.registered();
     let mut third = bench.login(3);

@@ -34,7 +34,7 @@ impl LunStateStore for Hanging {
 }
 
 #[test]
-fn late_clear_is_rolled_back() {
+fn clear_stored_after_its_timeout_is_rolled_back() {
     let store = Arc::new(Hanging::default());
     let reservations = Some(ReservationConfig { store: store.clone(), ..ReservationConfig::in_memory() });
     let settings = Settings { drain_timeout: Duration::from_secs(2), ..Settings::default() };

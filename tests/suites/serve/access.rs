@@ -337,7 +337,7 @@ fn login_keys_apply_from_next_login() {
 }
 
 #[test]
-fn saved_others_deny_survives_removal_of_last_entry() {
+fn saved_default_deny_survives_removal_of_last_initiator() {
     let entry = format!("initiator = [{{ name = '{A}' }}]");
     let lab = Lab::new(&entry, &[]);
     lab.ctl("--save access others deny");

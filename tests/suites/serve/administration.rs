@@ -221,7 +221,7 @@ fn commands_change_only_what_they_name() {
 }
 
 #[test]
-fn overridden_safeguard_causes_detected_damage() {
+fn negative_control_overriding_safety_checks_causes_damage() {
     for (overridden, damage) in [(Override::Children, "has changed"), (Override::Numbers, "is another disk")]
     {
         let violation = (0..10).find_map(|seed| explore(seed, Format::Vhd, 100, overridden).err());

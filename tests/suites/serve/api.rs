@@ -391,7 +391,7 @@ fn pages(lab: &Lab, path: &str, count: usize) -> Vec<TcpStream> {
 }
 
 #[test]
-fn long_polls_do_not_evict_changes() {
+fn flood_of_long_polls_does_not_disconnect_running_post() {
     let lab = Lab::new();
     let waiting = pages(&lab, "/v1/events?after=999&wait=60", 60);
     assert_eq!(lab.remote().ask("GET", "/metrics", None).status, 200);
@@ -545,7 +545,7 @@ fn events_report_holder_change() {
 }
 
 #[test]
-fn drain_refuses_logins_until_off() {
+fn logins_are_refused_until_drain_is_turned_off() {
     let lab = Lab::new();
     let mut peer = lab.login(1);
     let drained = ctl(&lab.target, &["drain", "--within", "0"]);

@@ -136,7 +136,7 @@ fn fifty_clones_survive_restart() {
 }
 
 #[test]
-fn clone_by_ctl_and_reload() {
+fn ctl_and_reload_can_create_clones() {
     let folder = goldens();
     let mut keys = vec!["path = 'vm/a.raw', from = 'gold/g.raw'".to_owned()];
     let target = Target::configured(PROGRAMS, &config(&folder, &keys), &[]);

@@ -598,7 +598,7 @@ fn malformed_requests_get_errors() {
 }
 
 #[test]
-fn redirect_by_file_and_ctl() {
+fn login_redirect_can_be_set_by_config_file_and_ctl() {
     let folder = Folder::new();
     let iqn = "iqn.2026-11.org.example:moved";
     let there = Target::serve(

@@ -325,7 +325,7 @@ fn from_option_finds_moved_golden_image() {
 }
 
 #[test]
-fn save_keeps_ancestors_reachable() {
+fn saving_removal_is_refused_if_clone_could_not_find_parent() {
     let folder = Folder::new();
     shell(&folder, "mkdir u v w");
     let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\

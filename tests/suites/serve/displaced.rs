@@ -49,7 +49,7 @@ fn moved_clone_is_not_created_again() {
 }
 
 #[test]
-fn serving_a_moved_clone_records_it() {
+fn moved_clone_protects_its_parent_once_served_from_new_path() {
     let folder = Folder::new();
     shell(&folder, "mkdir gold lab");
     run(&folder, "image create --size 8M gold/g.vhdx").expect_success();
@@ -102,7 +102,7 @@ fn disk_is_not_created_below_a_mount_point_of_fstab() {
 }
 
 #[test]
-fn saved_copy_is_not_created_again() {
+fn deleted_raw_clone_is_not_recreated_from_saved_config() {
     let folder = Folder::new();
     folder.write("gold.raw", [7; 4096]);
     let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\n\

@@ -140,7 +140,7 @@ fn faults_respect_scope_and_count() {
 }
 
 #[test]
-fn orphaned_read_blocks_no_command() {
+fn read_of_dropped_session_does_not_block_ordered_write() {
     let folder = Folder::new();
     // Load the image into the page cache.
     std::fs::write(folder.file("a.raw"), vec![1; 8 << 20]).unwrap();

@@ -177,7 +177,7 @@ fn orphaned_write_blocks_restart() {
 }
 
 #[test]
-fn unlisted_lock_is_awaited() {
+fn open_waits_for_image_lock_held_in_other_pid_namespace() {
     // `/proc/locks` omits the locks of processes outside its PID namespace.
     let isolated = || {
         let mut command = std::process::Command::new("unshare");

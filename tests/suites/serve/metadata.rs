@@ -79,7 +79,7 @@ fn content_id(target: &Target) -> u64 {
 }
 
 #[test]
-fn area_persists_and_content_id_changes() {
+fn reset_or_replaced_image_keeps_metadata_but_changes_content_id() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.vhdx,size=8M");
     let mut peer = login(&target, 1);
@@ -252,7 +252,7 @@ fn damaged_area_does_not_affect_other_commands() {
 }
 
 #[test]
-fn last_mib_claim_prevents_resize() {
+fn resize_is_refused_while_claim_keeps_metadata_in_last_mib() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     let grow = |size| try_ctl(&target, &["lun", "grow", "0", size]);

@@ -52,7 +52,7 @@ fn mask_does_not_swap_disks_under_a_session() {
 }
 
 #[test]
-fn added_lun_skips_seen_numbers() {
+fn added_lun_skips_numbers_a_session_knows_as_other_disks() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
     let new = |name| format!("{},size=1M", folder.name(name));
@@ -264,7 +264,7 @@ fn swap_is_refused_after_an_immediate_kill() {
 }
 
 #[test]
-fn scan_survives_an_immediate_kill() {
+fn scan_of_swapped_disk_is_remembered_after_immediate_kill() {
     let (folder, portal) = (Folder::new(), fixed_portal());
     write_at_start(&folder, &[&portal], "a.raw").0.kill();
     let (target, mut peer, status) = write_at_start(&folder, &[&portal], "b.raw");

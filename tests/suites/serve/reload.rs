@@ -454,7 +454,7 @@ fn serial_is_reusable_once_no_target_exports_its_lun() {
 }
 
 #[test]
-fn option_change_restores_configured_medium() {
+fn changing_lun_option_reinserts_medium_named_in_config() {
     let own = |more: &str| format!("lun = [{{ path = \"a.raw\", size = \"1M\", removable = true{more} }}]");
     let lab = Lab::new(&own(""));
     let (lun, other) = (format!("{CHANGED}/0"), lab.folder.write("b.raw", vec![0x99; 1 << 20]));
@@ -530,7 +530,7 @@ fn conflict_with_ctl_addition_is_rejected() {
 }
 
 #[test]
-fn reload_adopts_shared_ctl_lun() {
+fn config_can_adopt_lun_that_ctl_added_to_two_targets() {
     for other in ["iqn.2026-11.org.example:a", "iqn.2026-11.org.example:z"] {
         let lab = Lab::new(ONE);
         ctl(
@@ -546,7 +546,7 @@ fn reload_adopts_shared_ctl_lun() {
 }
 
 #[test]
-fn same_as_rejects_replaced_origin() {
+fn same_as_is_refused_if_ctl_replaced_the_referenced_lun() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["lun", "remove", &lun]);

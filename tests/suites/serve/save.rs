@@ -218,7 +218,7 @@ fn save_requires_configuration_file() {
 }
 
 #[test]
-fn ctl_finds_only_server() {
+fn ctl_finds_server_automatically_if_exactly_one_runs() {
     let folder = Folder::new();
     let command = |arguments: &[&str]| {
         let mut command = Command::new(PROGRAMS.target);

@@ -286,7 +286,7 @@ fn grow_must_match_device_size() {
 }
 
 #[test]
-fn partial_last_block_needs_grow() {
+fn partial_last_block_is_served_only_after_lun_grows() {
     let folder = Folder::new();
     let content = vec![0xa5; 1_000_123];
     let image = folder.write("a.raw", &content);

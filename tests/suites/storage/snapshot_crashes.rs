@@ -200,7 +200,7 @@ fn leave_a_mix(bench: &Bench) {
 }
 
 #[test]
-fn recovery_needs_coordinator_and_keeps_writes() {
+fn revert_recovery_needs_first_lun_and_keeps_later_writes() {
     if !traced_folder::available() {
         return;
     }

@@ -182,7 +182,7 @@ fn overlapping_parts_of_a_file_share_a_fence() {
 }
 
 #[test]
-fn renamed_file_can_be_served_once_replaced() {
+fn renamed_file_can_be_served_beside_new_file_at_old_path() {
     let mut rig = lab();
     restart(&mut rig);
     rename(&rig, "lab/disk", "lab/earlier");

@@ -43,7 +43,7 @@ pub(super) fn is_fenced(rig: &Rig) -> bool {
 }
 
 #[test]
-fn fence_ends_only_with_a_new_blank_file() {
+fn fence_persists_until_image_is_replaced_by_blank_file() {
     let mut rig = Rig::ours();
     rig.disk("disk");
     assert_eq!(rig.serve("disk"), "");

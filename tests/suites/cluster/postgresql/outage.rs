@@ -62,7 +62,7 @@ pub(super) fn table(outages: &[(Fault, Outage)], rows: usize) -> String {
 }
 
 #[test]
-fn outage_is_split_by_cause() {
+fn outage_time_is_split_between_lunkeep_and_postgresql() {
     let ms = Duration::from_millis;
     let commits = [0, 990, 1010, 3000, 3010].map(|at| Commit { row: at, at: ms(at) });
     let event = |time, event, resource: &str, detail: &str| Record {

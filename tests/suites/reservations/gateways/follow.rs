@@ -92,7 +92,7 @@ fn damaged_record_blocks_lun_until_replaced() {
 }
 
 #[test]
-fn standby_fence_stops_and_drains_erase() {
+fn fence_through_standby_gateway_stops_and_drains_sanitize() {
     for fences in [true, false] {
         let (cluster, a, b) = gateways();
         let last = cluster.medium.geometry().size - BLOCK as u64;

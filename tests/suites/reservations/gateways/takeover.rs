@@ -90,7 +90,7 @@ fn new_owner_reloads_stored_state() {
 }
 
 #[test]
-fn old_ownership_writes_never_land() {
+fn pending_write_fails_after_ownership_is_lost_and_regained() {
     for reloads in [true, false] {
         let (cluster, a, _b) = gateways();
         a.disks[0].open();
