@@ -50,7 +50,8 @@ pub enum StoreError {
     #[error(
         "state directory {} was copied: it holds the identity of {}, which still exists, and two LUNs must not share \
          an identity. Rename the directory {} to {} to give {} its own identity. Only if that is the disk that was \
-         served, and {} is a new one, delete {}.lunkeep instead",
+         served, and {} is a new one, delete {}.lunkeep instead. After `image state move`, serve the new image, or \
+         repeat that command if it has failed",
         folder.display(), original.display(), folder.display(), aside.display(), image.display(), original.display(), original.display()
     )]
     Copied {

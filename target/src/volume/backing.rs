@@ -69,10 +69,14 @@ fn records_of(
     Ok(attached.map(|files| (files, forget)).into_iter().chain(stored).collect())
 }
 
-/// Discards the records of the backing files of `image`, which is open as `file`.
+/// Discards the records of the backing files of `image`, unless it is being written.
 #[cfg(feature = "cli")]
-pub(crate) fn forget(image: &Path, file: &std::fs::File) -> io::Result<()> {
-    BackingFiles::default().attach_to(file)?;
+pub(crate) fn forget(image: &Path) -> io::Result<()> {
+    let file = HostFile::open(image, Access::ReadOnly).map_err(io::Error::other)?;
+    if !Format::Qcow2.may_be_in(&file)? {
+        return Err(io::Error::other("it is not a qcow2 image"));
+    }
+    file.descriptor().upgrade().map_or(Ok(()), |open| BackingFiles::default().attach_to(&open))?;
     let stored = LunFolder::peek_backing(&StateLocation::BesideImage, image).map_err(io::Error::other)?;
     stored.map_or(Ok(()), |(_, record)| std::fs::remove_file(record))
 }

@@ -31,13 +31,15 @@ const FORMER: &str = ".former";
 const TGTD: &str = ".tgtd";
 
 /// The state directories beside `own`, and those of the images beside `image`.
-fn neighbours(own: &Path, image: &Path) -> BTreeSet<PathBuf> {
+fn neighbours(own: &Path, image: &Path) -> Vec<PathBuf> {
     let states_in = |folder: &Path| {
         let entries = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(|path| path.extension().is_some_and(|extension| extension == "lunkeep"))
     };
-    let adjacent = states_in(folder_of(image)).map(|folder| LunFolder::pointer_in(&folder).unwrap_or(folder));
-    states_in(folder_of(own)).chain(adjacent).filter(|folder| folder != own).collect()
+    let folders = states_in(folder_of(own)).chain(states_in(folder_of(image)));
+    let mut seen = BTreeSet::from([own.to_owned()]);
+    let states = folders.map(|folder| LunFolder::pointer_in(&folder).unwrap_or(folder));
+    states.filter(|folder| seen.insert(folder.clone())).collect()
 }
 
 /// The command that gives `image` the state in the directory `from`.
@@ -123,7 +125,7 @@ pub(crate) fn refuse_fenced(
             (true, true) => "stop serving the other image and ",
             (true, false) => "",
         };
-        let command = move_command(&folder, &image, state);
+        let command = move_command(&real_name(&folder), &image, state);
         return Err(failed(
             &lun.path,
             format!(

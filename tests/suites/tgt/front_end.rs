@@ -158,14 +158,18 @@ fn loop_device_and_its_file_share_a_fence() {
     let Some(device) = Loop::attach(&disk) else { return skip("", "cannot attach loop devices") };
     rig.serve("disk");
     reserve(&rig);
-    for other in [&device.0, "disk"] {
-        let add = |number: u16| format!("-m lu -o new -t 1 -l {number} -b {other}");
-        assert!(rig.adm(&add(2)).expect_failure().contains("cannot both be LUNs"));
-        rig.ok("-m lu -o delete -t 1 -l 1");
-        rig.follow(&advice(&rig, &add(2)).command);
-        rig.ok(&add(1));
-        assert!(is_fenced(&rig));
-    }
+    let add = |number: u16, path: &str| format!("-m lu -o new -t 1 -l {number} -b {path}");
+    rig.refused(&add(2, &device.0), "cannot both be LUNs");
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    rig.follow(&advice(&rig, &add(2, &device.0)).command);
+    rig.ok(&add(1, &device.0));
+    assert!(is_fenced(&rig));
+
+    // The file still points to the state, and takes it back once the device is not served.
+    rig.refused(&add(2, "disk"), "must not share an identity");
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    rig.ok(&add(1, "disk"));
+    assert!(is_fenced(&rig));
 }
 
 #[test]

@@ -157,3 +157,41 @@ fn reload_refuses_a_copy_of_a_fenced_image() {
     });
     needs_state_move(&mut rig);
 }
+
+#[test]
+fn state_move_refuses_sources_that_would_lift_a_fence() {
+    let mut rig = Rig::new();
+    let shell = |rig: &Rig, line| run(rig.command("sh").args(["-ec", line]), PATIENCE).expect_success();
+    let refuses = |rig: &Rig, from, to, reason| {
+        let error = refusal(rig, &["image", "state", "move", from, to, "--state", "lab.state"]);
+        assert!(error.contains(reason), "{error}");
+    };
+    for (name, naa) in ["b", "a"].into_iter().zip(NAAS) {
+        rig.disk(name);
+        configure(&rig, STATES[1], name, naa);
+        serving(&mut rig, |_| ());
+    }
+    shell(&rig, "cp -a lab.state saved; cp -a a.lunkeep copy.lunkeep");
+    serving(&mut rig, reserve);
+    refuses(&rig, "b.lunkeep", "a", "it has no registrations");
+    refuses(&rig, "copy.lunkeep", "b", "only points to");
+    refuses(&rig, "a", "b", "not the state directory");
+    shell(&rig, "mv lab.state current; mv saved lab.state");
+    refuses(&rig, "a.lunkeep", "b", "out of date");
+}
+
+#[test]
+fn old_image_is_refused_until_its_state_moves_back() {
+    for (state, flag) in STATES.into_iter().zip(["", "--state lab.state"]) {
+        let mut rig = Rig::new();
+        fs::create_dir(rig.folder.file("other")).unwrap();
+        fs::copy(rig.disk("a"), rig.folder.file("other/b")).unwrap();
+        configure(&rig, state, "a", NAAS[0]);
+        serving(&mut rig, reserve);
+        // Repeating the command is harmless.
+        (0..2).for_each(|_| rig.follow(&format!("lunkeep-target image state move a.lunkeep other/b {flag}")));
+        let error = refusal(&rig, &["serve", "--check", "--disk", "a,format=raw"]);
+        assert!(error.contains("other/b"), "{error}");
+        needs_state_move(&mut rig);
+    }
+}

@@ -52,7 +52,7 @@ pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
 pub(super) struct ForgetArgs {
     /// The parent image. It may be in use
     path: PathBuf,
-    /// Instead, forget the recorded size and time of a qcow2 image's backing files, and accept the present ones
+    /// Instead, forget the recorded size and time of a qcow2 image's backing files
     #[arg(long)]
     backing: bool,
     #[command(flatten)]
@@ -61,12 +61,12 @@ pub(super) struct ForgetArgs {
 
 pub(super) fn forget(ForgetArgs { path, backing, output }: &ForgetArgs) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let file = probe(path).map_err(|e| failed(&e))?;
     if *backing {
-        crate::volume::backing::forget(path, &file).map_err(|e| failed(&e))?;
-        return output.say(&json!({ "file": path }), failed(&"its present backing files are accepted"));
+        crate::volume::backing::forget(path).map_err(|e| failed(&e))?;
+        let text = "its backing files are not checked until it is next served writable";
+        return output.say(&json!({ "file": path }), failed(&text));
     }
-    let file = HostFile::unlocked(file, path);
+    let file = HostFile::unlocked(probe(path).map_err(|e| failed(&e))?, path);
     let format = decide(&file, path, None).map_err(|e| failed(&e))?;
     let id = host_children::identity_at(path, format).map_err(|e| failed(&e))?;
     let forgotten = dependents::forget_missing(path, format, id).map_err(|e| failed(&e))?;

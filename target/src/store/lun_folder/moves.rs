@@ -359,7 +359,7 @@ fn unmark_reader(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
 }
 
 /// Durably removes the pointer from `folder`, so that its own state applies.
-pub(super) fn remove_pointer_durably(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
+fn remove_pointer_durably(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     remove_pointer(files, folder)?;
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }

@@ -252,7 +252,7 @@ impl<'a> StatePaths<'a> {
 
     /// Whether the LUN has since been served with another copy of the state. An older pointer does not imply
     /// this, since it may have been restored from a backup with the image.
-    fn is_stale(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
+    pub(super) fn is_stale(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
         let [before, last] = found.starts;
         Ok(self
             .pointer(files, found.naa)?

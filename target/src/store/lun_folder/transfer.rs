@@ -1,11 +1,14 @@
 //! Gives the state of one image to another, at the administrator's request.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::moves::{remove_pointer_durably, save_pointer, write};
+use rustix::process::geteuid;
+
+use super::moves::{save_pointer, write};
 use super::place::{Found, StatePaths, aside_of, follow, is_same};
-use super::{BACKING, IDENTITY, LOCK, LunFolder, StateLocation, lock, make_folder};
+use super::{BACKING, LunFolder, StateLocation, lock, make_folder};
 use crate::image::Access;
 use crate::store::backing::BackingFiles;
 use crate::store::error::StoreError;
@@ -22,37 +25,80 @@ fn adjacent(image: impl AsRef<Path>) -> PathBuf {
     StateLocation::BesideImage.folder_of(image.as_ref())
 }
 
-/// Moves the state in the directory `from` to `image`. The image's present state is renamed, never deleted, since
-/// it may belong to a third disk; the result lists its new names. An interrupted transfer can be repeated.
+fn refusal(from: &Path, reason: impl Into<String>) -> StoreError {
+    StoreError::host("move", from)(io::Error::other(reason.into()))
+}
+
+/// Finds the state that the directory `from` holds or points to, and checks that it may move to `place`.
+fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
+    let from = &from.canonicalize().map_err(StoreError::host("find", from))?;
+    let lookup = if from.is_dir() { follow(&HostFiles, from)? } else { None };
+    let lookup = lookup.ok_or_else(|| refusal(from, "it is not the state directory of a LUN"))?;
+    let folder = &lookup.folder;
+    let away =
+        || refusal(from, format!("the state is no longer in {}; name its new place", folder.display()));
+    let (found, old) = (lookup.found().ok_or_else(away)?, lookup.image());
+    if old != place.image
+        && !is_same(from, folder)
+        && !is_same(from, &adjacent(&old))
+        && adjacent(&old).exists()
+    {
+        return Err(refusal(from, format!("it only points to the state of {}", old.display())));
+    }
+    let at_old = StatePaths { image: old.clone(), folder: folder.clone(), ..*place };
+    if at_old.is_stale(&HostFiles, &found.identity)? {
+        return Err(StoreError::Outdated { beside: adjacent(&old), image: old, folder: found.folder });
+    }
+    if place.image.starts_with(folder) {
+        return Err(refusal(from, "the image is one of its files"));
+    }
+    // The server could not write the files that root would create.
+    let owner = folder.metadata().map_err(StoreError::host("look at", folder))?.uid();
+    if geteuid().is_root() && owner != 0 {
+        return Err(refusal(from, format!("run this command as its owner, user {owner}")));
+    }
+    Ok(found)
+}
+
+/// Moves the state in the directory `from` to `image`. An interrupted transfer can be repeated.
+///
+/// The image's present state is renamed, never deleted, since it may belong to a third disk. Returns its new names.
 pub(crate) fn transfer(
     from: &Path,
     (image, location): (&Path, &StateLocation),
     random: [u8; 8],
 ) -> Result<Vec<PathBuf>, StoreError> {
     let files = &HostFiles;
-    let from = from.canonicalize().map_err(StoreError::host("find", from))?;
-    let missing = || StoreError::host("use", &from)(io::Error::other("it holds no state of a LUN"));
-    let Found { folder, identity } = follow(files, &from)?.and_then(|it| it.found()).ok_or_else(missing)?;
+    let Found { folder, identity } = source(from, &StatePaths::find(location, image)?)?;
+    // The names in the state directory depend on its canonical path, so it must exist first.
     if let StateLocation::Folder(state) = location {
         make_folder(files, state)?;
     }
     let place = StatePaths::find(location, image)?;
     let (old_adjacent, new_adjacent) = (adjacent(&identity.image), adjacent(&place.image));
+    let leads_to_state =
+        |start: &Path| LunFolder::state_in(start).is_some_and(|(at, _)| is_same(&at, &folder));
 
     let mut occupied = vec![new_adjacent.clone(), place.folder.clone()];
     occupied.dedup();
-    occupied.retain(|other| other.exists() && !is_same(other, &folder));
+    occupied.retain(|other| other.exists() && !leads_to_state(other));
     let mut locks = vec![lock(&folder, identity.image.as_ref())?];
     let mut renames = Vec::new();
     for other in occupied {
         locks.push(lock(&other, image)?);
+        if LunFolder::registered_in(&other).is_some() && LunFolder::registered_in(&folder).is_none() {
+            let reason = format!("it has no registrations, and would replace those in {}", other.display());
+            return Err(refusal(from, reason));
+        }
         let retired = LunFolder::state_in(&other).map(|(_, own)| retired_name(&other, own.naa));
         renames.push((retired.filter(|name| !name.exists()).unwrap_or_else(|| aside_of(&other)), other));
     }
-    // The record of backing files describes a file, so it follows the file and not the state.
-    let described = if place.is_file_of(&identity) { &old_adjacent } else { &new_adjacent };
-    let backing: Option<BackingFiles> = record::load(files, &described.join(BACKING))?;
-    let is_linked = LunFolder::state_in(&old_adjacent).is_some_and(|(_, own)| own.naa == identity.naa);
+    // The record of backing files describes a file, so prefer the one that was made for this file.
+    let backing_in = |folder: &Path| record::load::<BackingFiles>(files, &folder.join(BACKING));
+    let own_backing = backing_in(&new_adjacent)?.filter(|_| !place.is_file_of(&identity));
+    let backing = own_backing.or(backing_in(&old_adjacent)?);
+    let mut vacated = vec![folder.clone(), old_adjacent];
+    vacated.retain(|old| leads_to_state(old) && !is_same(old, &place.folder) && !is_same(old, &new_adjacent));
 
     for (to, other) in &renames {
         files.rename(other, to).map_err(StoreError::host("rename", other))?;
@@ -65,16 +111,9 @@ pub(crate) fn transfer(
     }
     drop(locks);
     let settled = LunFolder::settle(location, image, Access::ReadWrite, random)?.begin()?;
+    // With these pointers the old image is refused. Otherwise it would get new state, without the fence.
+    let moved = Found { folder: place.folder, identity: found.identity };
+    vacated.iter().try_for_each(|old| save_pointer(files, old, &moved))?;
     backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;
-
-    // Remove the old pointers, so that the old image no longer finds the state.
-    for old in [Some(found.folder), is_linked.then_some(old_adjacent)].into_iter().flatten() {
-        let is_current = is_same(&old, &place.folder) || is_same(&old, &new_adjacent);
-        if old.exists() && !is_current && !old.join(IDENTITY).exists() {
-            remove_pointer_durably(files, &old)?;
-            // The directory stays if it has other files.
-            drop(std::fs::remove_file(old.join(LOCK)).and_then(|()| std::fs::remove_dir(&old)));
-        }
-    }
     Ok(renames.into_iter().map(|(to, _)| to).collect())
 }
