@@ -108,7 +108,7 @@ const TABLE: &[(&str, &str, &str, Coded)] = &[
     ),
 ];
 
-/// All coded cases.
+/// All cases that are written in Rust instead of as scripts.
 pub(super) fn cases() -> Vec<Case> {
     let case = |name: String, clause, requirement: &str, needs, coded| Case {
         name,

@@ -11,8 +11,8 @@
 //! header records the number of the last update that a flush may have included.
 //!
 //! A copy of the image that was taken during the session has the right session and flush number, but may lack
-//! the payload of later updates. So each update first stamps its number into the image, ahead of all payload
-//! in the file, and a sidecar that is newer than the stamp is ignored.
+//! the payload of later updates. So each update first writes its number into the image, at an offset below all
+//! payload, which a copy reads first. A sidecar with a higher number than the image is ignored.
 
 use std::collections::HashSet;
 use std::io;

@@ -79,8 +79,8 @@ fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
     }
 }
 
-/// Finds where a session's LUNs can be used. If this gateway owns none, the first known owner is chosen. The
-/// other LUNs move to that gateway once no initiator uses the gateways that own them now.
+/// Finds where a session's LUNs can be used. If this gateway owns none, the login is redirected to the first
+/// known owner. LUNs with another owner move there once no initiator uses that other gateway.
 pub(super) fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
     let all: Vec<_> = units.values().map(|unit| locate_unit(unit, own, route)).collect();
     if all.contains(&Location::Here) || all.is_empty() {

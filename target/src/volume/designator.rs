@@ -106,7 +106,7 @@ pub(crate) fn refuse_fenced(
     if !lun.path.exists() && lun.from.is_none() {
         return Ok(());
     }
-    // The state of a device is found by its given name.
+    // A block device's state directory is named after the configured path, without resolving links.
     let is_device = lun.path.exists() && !lun.path.is_file();
     let given = std::path::absolute(&lun.path).ok().filter(|_| is_device);
     let image = given.unwrap_or_else(|| real_name(&lun.path));

@@ -68,7 +68,7 @@ fn restored_and_reinstalled_nodes_rejoin() {
 }
 
 #[test]
-fn reinstalled_node_rejoins_old_release() {
+fn reinstalled_node_rejoins_cluster_running_old_release() {
     let Some(released) = last_release() else { return };
     rejoin(Lab::start_as(Programs { target: PROGRAMS.target, ..released }));
 }

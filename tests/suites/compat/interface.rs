@@ -38,7 +38,7 @@ fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) 
 }
 
 #[test]
-fn commands_and_flags_are_kept() {
+fn commands_and_flags_are_backward_compatible() {
     assert_kept_or("flags.txt", is_alias, |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         for (name, program) in [("target", programs.target), ("initiator", programs.initiator)] {
@@ -188,7 +188,7 @@ fn outputs(facts: &mut Facts, program: &str, folder: &Folder, url: &str, lines: 
 }
 
 #[test]
-fn image_output_is_kept() {
+fn image_output_is_backward_compatible() {
     assert_kept("output-image.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         folder.write("data.img", tools::pattern(1).repeat(256));
@@ -222,7 +222,7 @@ fn image_output_is_kept() {
 }
 
 #[test]
-fn serve_and_initiator_output_is_kept() {
+fn serve_and_initiator_output_is_backward_compatible() {
     assert_kept("output-serve.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         folder.write("data.img", tools::pattern(1));
@@ -276,7 +276,7 @@ fn serve_and_initiator_output_is_kept() {
 }
 
 #[test]
-fn snapshot_output_is_kept() {
+fn snapshot_output_is_backward_compatible() {
     assert_kept("output-snapshots.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         run(programs.target, &folder, "image create golden.vhdx --size 8M").expect_success();
@@ -298,7 +298,7 @@ fn snapshot_output_is_kept() {
 }
 
 #[test]
-fn claim_output_is_kept() {
+fn claim_output_is_backward_compatible() {
     assert_kept("output-claims.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         let target =
@@ -321,7 +321,7 @@ fn claim_output_is_kept() {
 }
 
 #[test]
-fn cluster_output_is_kept() {
+fn cluster_output_is_backward_compatible() {
     assert_kept("output-cluster.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         let cluster = Cluster::new(programs, &folder);
@@ -337,7 +337,7 @@ fn cluster_output_is_kept() {
 
 /// Hosts match multipath and driver rules against these fields, and Windows builds device IDs from them.
 #[test]
-fn inquiry_identity_is_kept() {
+fn inquiry_identity_is_backward_compatible() {
     assert_kept("inquiry.txt", |programs| {
         let folder = Folder::new();
         let target = serve(programs, &folder, "--disk a.img,size=1M");
@@ -348,7 +348,7 @@ fn inquiry_identity_is_kept() {
 }
 
 #[test]
-fn routes_and_metrics_are_kept() {
+fn routes_and_metrics_are_backward_compatible() {
     assert_kept("http.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         let target = serve(programs, &folder, "--disk a.vhdx,size=8M --control sock");

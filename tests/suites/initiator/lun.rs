@@ -170,7 +170,7 @@ fn duplicate_initiator_port_is_refused() {
 }
 
 #[test]
-fn identity_mismatch_fails_open() {
+fn lun_with_another_identity_cannot_be_opened() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {

@@ -284,7 +284,7 @@ fn swap_is_refused_when_other_portals_change() {
 }
 
 #[test]
-fn swap_is_refused_if_one_record_copy_is_damaged() {
+fn changed_disk_is_detected_despite_one_damaged_initiators_file() {
     for damaged in ["run", "state"] {
         let (folder, portal) = (Folder::new(), fixed_portal());
         let (target, peer, status) = write_at_start(&folder, &[&portal], "a.raw");

@@ -81,8 +81,8 @@ impl Fault {
     }
 }
 
-/// Delays these `calls` of a running process during `work`, or only those on `file`, and lists them in
-/// `trace`.
+/// Delays the system calls `calls` of a running process while `work` runs, and logs them to `trace`. With
+/// `file`, only calls on that file are delayed.
 pub(crate) fn delayed<T>(
     process: u64,
     calls: &str,

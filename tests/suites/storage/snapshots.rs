@@ -92,7 +92,7 @@ impl<'a> Lab<'a> {
         }
     }
 
-    /// The generations that the LUNs hold, which must be the same on all.
+    /// Reads the marker byte that each round of writes has left. Asserts that all LUNs have the same markers.
     #[track_caller]
     pub(crate) fn generations(&self) -> Vec<u8> {
         let mut peer = self.login(1);

@@ -149,7 +149,7 @@ fn raw_string(chars: &[char], start: usize) -> Option<usize> {
 }
 
 #[test]
-fn blanks_comments_and_literals() {
+fn scanner_ignores_comments_and_literals() {
     let text = "a // todo!()\nb /* x /* y */ z */ c \"d\\\"e\" 'f' '\\'' &'g h r#\"i\"j\"# br\"k\" r#type";
     let words: Vec<_> = code_only(text).split_whitespace().map(str::to_owned).collect();
     assert_eq!(words, ["a", "b", "c", "&'g", "h", "b", "r#type"]);

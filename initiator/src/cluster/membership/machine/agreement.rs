@@ -186,9 +186,9 @@ impl Machine {
         self.try_install();
     }
 
-    /// Whether this node may switch to a ballot of `members`. It may not while an excluded node still relies
-    /// on the support of this incarnation or the previous one. In that case this function withdraws the
-    /// support and schedules a retry.
+    /// Whether this node may switch to a ballot of `members`. Returns false while an excluded node still has
+    /// a lease from this incarnation or the previous one. In that case this function stops renewing the lease
+    /// and schedules a retry.
     fn may_leave_ballot(&mut self, members: &Members) -> bool {
         // Only unlinked peers can still rely on this node's previous incarnation. A linked peer knows that it
         // has ended.
