@@ -166,7 +166,7 @@ fn loop_device_and_its_file_share_a_fence() {
     assert!(is_fenced(&rig));
 
     // The file still points to the state, and takes it back once the device is not served.
-    rig.refused(&add(2, "disk"), "must not share an identity");
+    rig.refused(&add(2, "disk"), "stop serving the other image");
     rig.ok("-m lu -o delete -t 1 -l 1");
     rig.ok(&add(1, "disk"));
     assert!(is_fenced(&rig));
