@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::error::CephCause;
 use super::join::running;
-use super::{GatewayError, GatewayLun, LunConfig};
+use super::{GatewayError, GatewayLun, LunConfig, numbers};
 use crate::ceph::{Client, ClientConfig, ImageName};
 use crate::store::record::{self, Fault};
 
@@ -27,6 +27,7 @@ type Result<T> = std::result::Result<T, GatewayError>;
 const LEN_MAX: usize = 8 << 20;
 const READ_ATTEMPTS_MAX: u32 = 3;
 const VERSION: &str = "version";
+const ID: &str = "id";
 const REPORT_PREFIX: &str = "gateway.";
 const LUNS_PREFIX: &str = "luns.";
 
@@ -47,12 +48,29 @@ pub(crate) struct LunList {
 pub(crate) struct Revision {
     /// 0 until a configuration is stored.
     pub(crate) version: u64,
+    /// See [`Head::id`].
+    id: Option<u64>,
     pub(crate) text: String,
     /// LUN numbers may be reused although initiators have seen other disks under them.
     pub(crate) force: bool,
     secrets_key: Option<String>,
     #[serde(skip)]
     pub(crate) secrets: Option<Zeroizing<String>>,
+}
+
+/// Identifies a version of the configuration. Both fields are 0 if none is stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Head {
+    pub(crate) version: u64,
+    /// Random, because version numbers repeat once all of a group's objects were lost. Equal to `version` if
+    /// the object has no ID.
+    pub(crate) id: u64,
+}
+
+impl Revision {
+    pub(crate) fn head(&self) -> Head {
+        Head { version: self.version, id: self.id.unwrap_or(self.version) }
+    }
 }
 
 impl record::Record for Revision {
@@ -68,10 +86,18 @@ pub(crate) struct Report {
     pub(crate) count: u64,
     /// The version that is fully in force.
     pub(crate) applied: u64,
+    /// The [ID](Head::id) of that version.
+    pub(crate) id: u64,
     /// The last version that the gateway tried to apply. `failures` counts the failed attempts.
     pub(crate) tried: u64,
     pub(crate) failures: u32,
     pub(crate) error: Option<String>,
+}
+
+impl Report {
+    pub(crate) fn of_applied(Head { version, id }: Head) -> Self {
+        Self { applied: version, id, tried: version, ..Self::default() }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -84,8 +110,13 @@ fn refused(reason: impl ToString) -> GatewayError {
     GatewayError::Refused(reason.to_string())
 }
 
-fn version_in(attributes: &BTreeMap<String, Vec<u8>>) -> u64 {
-    attributes.get(VERSION).and_then(|text| str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
+/// The error for a group that has had a configuration, but has no objects any more.
+pub(crate) fn lost() -> GatewayError {
+    refused("the group's objects are lost; replace them with `lunkeep-target group restore FILE`")
+}
+
+fn number_in(attributes: &BTreeMap<String, Vec<u8>>, name: &str) -> Option<u64> {
+    str::from_utf8(attributes.get(name)?).ok()?.parse().ok()
 }
 
 impl GroupStore {
@@ -106,7 +137,7 @@ impl GroupStore {
     fn marked_version(&self) -> Result<u64> {
         match self.client.xattrs(&self.marker()) {
             Err(error) if error.is_not_found() => Ok(0),
-            attributes => Ok(version_in(&attributes?)),
+            attributes => Ok(number_in(&attributes?, VERSION).unwrap_or(0)),
         }
     }
 
@@ -128,7 +159,7 @@ impl GroupStore {
     pub(crate) fn read_without_secrets(&self) -> Result<Revision> {
         // Read the marker first. Otherwise a group created between the two reads would seem to have lost its
         // configuration.
-        let is_founded = self.marked_version()? > 0;
+        let marked = self.marked_version()?;
         let bytes = match self.client.read(&self.object(), 0, LEN_MAX) {
             Err(error) if error.is_not_found() => Vec::new(),
             read => read?,
@@ -140,14 +171,15 @@ impl GroupStore {
             ))
         };
         if bytes.is_empty() {
-            return if is_founded { Err(unusable("lost")) } else { Ok(Revision::default()) };
+            return if marked > 0 { Err(unusable("lost")) } else { Ok(Revision::default()) };
         }
-        record::decode(&bytes).map_err(|fault| match fault {
+        let revision: Revision = record::decode(&bytes).map_err(|fault| match fault {
             Fault::Version(found) => {
                 refused(format!("it has format version {found}; use a newer lunkeep-target"))
             }
             Fault::Damaged(reason) => unusable(&format!("damaged: {reason}")),
-        })
+        })?;
+        if revision.version < marked { Err(unusable("an older copy")) } else { Ok(revision) }
     }
 
     /// The current version, with its secrets.
@@ -179,8 +211,8 @@ impl GroupStore {
         secrets: Option<Zeroizing<String>>,
         luns: BTreeSet<LunPlace>,
         force: bool,
-    ) -> Result<Option<u64>> {
-        self.list_luns(current.version + 1, &LunList { luns, restored: false })?;
+    ) -> Result<Option<Head>> {
+        self.list_luns(current.version + 1, LunList { luns, restored: false })?;
         self.store(current, current.version + 1, (text, secrets), force)
     }
 
@@ -192,15 +224,15 @@ impl GroupStore {
         text: String,
         secrets: Option<Zeroizing<String>>,
         luns: BTreeSet<LunPlace>,
-    ) -> Result<Option<u64>> {
-        let current = Revision { version: self.poll()?.0, ..readable.unwrap_or_default() };
+    ) -> Result<Option<Head>> {
+        let current = Revision { version: self.poll()?.0.version, ..readable.unwrap_or_default() };
         if current.version == 0 {
             self.client.remove(&self.object())?;
         }
         // Choose a version above all earlier ones, because running gateways ignore a version that they have
         // applied.
         let version = current.version.max(self.marked_version()? + 1) + 1;
-        self.list_luns(version, &LunList { luns, restored: true })?;
+        self.list_luns(version, LunList { luns, restored: true })?;
         self.store(&current, version, (text, secrets), false)
     }
 
@@ -210,8 +242,16 @@ impl GroupStore {
         version: u64,
         (text, secrets): (String, Option<Zeroizing<String>>),
         force: bool,
-    ) -> Result<Option<u64>> {
-        let mut next = Revision { version, text, force, secrets_key: current.secrets_key.clone(), secrets };
+    ) -> Result<Option<Head>> {
+        let id = getrandom::u64().map_err(refused)?.max(1);
+        let mut next = Revision {
+            version,
+            id: Some(id),
+            text,
+            force,
+            secrets_key: current.secrets_key.clone(),
+            secrets,
+        };
         let has_new_secrets = next.secrets != current.secrets;
         if has_new_secrets {
             let key = format!("{}{:016x}", self.key_prefix(), getrandom::u64().map_err(refused)?);
@@ -225,7 +265,13 @@ impl GroupStore {
             self.secrets("set", key, secrets)?;
         }
         let expected = Some(current.version).filter(|version| *version > 0);
-        let swapped = self.client.replace(&self.object(), expected, version, &bytes, &[])?;
+        let swapped = self.client.replace(
+            &self.object(),
+            expected,
+            version,
+            &bytes,
+            &[(ID, id.to_string().as_bytes())],
+        )?;
         let unused = if swapped { &current.secrets_key } else { &next.secrets_key };
         if let Some(Err(error)) =
             unused.as_ref().filter(|_| has_new_secrets).map(|key| self.secrets("rm", key, ""))
@@ -235,26 +281,35 @@ impl GroupStore {
         if swapped {
             self.client.set_xattr(&self.marker(), VERSION, version.to_string().as_bytes())?;
         }
-        Ok(swapped.then_some(version))
+        Ok(swapped.then_some(next.head()))
     }
 
     /// The current version, and the reports by gateway.
-    pub(crate) fn poll(&self) -> Result<(u64, BTreeMap<String, Report>)> {
+    pub(crate) fn poll(&self) -> Result<(Head, BTreeMap<String, Report>)> {
         let attributes = match self.client.xattrs(&self.object()) {
             Err(error) if error.is_not_found() => BTreeMap::new(),
             attributes => attributes?,
         };
-
+        let version = number_in(&attributes, VERSION).unwrap_or(0);
+        let head = Head { version, id: number_in(&attributes, ID).unwrap_or(version) };
         let report = |(name, json): (&String, &Vec<u8>)| {
-            Some((name.strip_prefix(REPORT_PREFIX)?.to_owned(), serde_json::from_slice(json).ok()?))
+            let (name, report) =
+                (name.strip_prefix(REPORT_PREFIX)?, serde_json::from_slice::<Report>(json).ok()?);
+            // A gateway that was paused may report a version from before the numbers started again.
+            let is_obsolete = report.applied >= version && report.id != head.id;
+            Some((name.to_owned(), if is_obsolete { Report { applied: 0, ..report } } else { report }))
         };
-        Ok((version_in(&attributes), attributes.iter().filter_map(report).collect()))
+        Ok((head, attributes.iter().filter_map(report).collect()))
     }
 
-    fn list_luns(&self, version: u64, list: &LunList) -> Result<()> {
-        // Add a random suffix, because several gateways may try to store this version at once.
+    fn list_luns(&self, version: u64, mut list: LunList) -> Result<()> {
+        // Earlier lists may have been lost with the marker, so add every LUN that these targets have had.
+        if self.marked_version()? == 0 {
+            let targets = list.luns.iter().map(|(target, ..)| target.clone()).collect();
+            list.luns.extend(numbers::luns_of(&self.client, targets)?);
+        }
         let name = format!("{LUNS_PREFIX}{version}.{:08x}", getrandom::u32().map_err(refused)?);
-        Ok(self.client.set_xattr(&self.marker(), &name, &serde_json::to_vec(list).map_err(refused)?)?)
+        Ok(self.client.set_xattr(&self.marker(), &name, &serde_json::to_vec(&list).map_err(refused)?)?)
     }
 
     /// Reads the LUN lists from the marker object, keyed by version and attribute name.
@@ -288,13 +343,14 @@ impl GroupStore {
 /// calls this before it serves the LUN. So either the change waits for the gateway, or the gateway is refused.
 pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> {
     let Some(name) = config.group.as_ref().and_then(|name| name.parse().ok()) else { return Ok(()) };
-    let (version, _) = GroupStore { client: client.at(&name)?, name }.poll()?;
-    if config.rules.is_outdated(version) {
-        return Err(refused(format!(
+    let stored = GroupStore { client: client.at(&name)?, name }.read_without_secrets()?.head();
+    match stored.version {
+        _ if stored.id == config.rules.get() => Ok(()),
+        0 => Err(lost()),
+        version => Err(refused(format!(
             "this gateway has not applied version {version} of the group's configuration yet"
-        )));
+        ))),
     }
-    Ok(())
 }
 
 impl GatewayLun {

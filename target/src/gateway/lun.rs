@@ -70,6 +70,10 @@ impl GatewayLun {
         let object = StateObject::of(client, &image_id);
         join::create_state(&object, &image_id, image.geometry().size, block_len)?;
         let stored = object.read()?.ok_or_else(|| object.missing())?;
+        // The LUN shows that the group has had changes, so this server's own rules must not become the group's.
+        if config.is_named_by(&stored) && config.rules.get() == 0 {
+            return Err(group::lost());
+        }
         let logical_block = config.block_len.unwrap_or(stored.block_len);
         let size = image.exact_size() - image.exact_size().checked_rem(logical_block.into()).unwrap_or(0);
         let geometry = Geometry { size, logical_block, read_only: config.read_only, ..image.geometry() };

@@ -5,7 +5,7 @@
 //! heartbeats, it adds its own entry and searches again, so if two conflicting gateways start together, at
 //! least one is refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lunkeep_common::name::IscsiName;
 
@@ -20,7 +20,7 @@ use crate::ceph::{Client, ImageName, Presence};
 /// The state objects of images that were served under a number, by pool, namespace and object name.
 type Entries = BTreeMap<ImageName, (StateObject, String)>;
 
-fn object_name(target: &IscsiName) -> String {
+fn object_name(target: &impl std::fmt::Display) -> String {
     format!("lunkeep.target.{target}")
 }
 
@@ -42,6 +42,25 @@ pub(super) fn entries(client: &Client, target: &IscsiName, number: u16) -> Resul
         Some((key_of(&object), (object, image.to_owned())))
     };
     Ok(values.filter_map(entry).collect())
+}
+
+/// The target, number and image of each LUN that gateways have listed for `targets`, in any pool.
+pub(super) fn luns_of(client: &Client, targets: BTreeSet<String>) -> Result<Vec<(String, u16, String)>> {
+    let read = move |place: &Client| {
+        let mut luns = Vec::new();
+        for target in &targets {
+            let lun = |(name, value): (String, Vec<u8>)| {
+                let (_, image) = str::from_utf8(&value).ok()?.split_once(' ')?;
+                Some((target.clone(), name.split('.').next()?.parse().ok()?, image.to_owned()))
+            };
+            match place.xattrs(&object_name(target)) {
+                Err(error) if error.is_not_found() => {}
+                attributes => luns.extend(attributes?.into_iter().filter_map(lun)),
+            }
+        }
+        Ok(luns)
+    };
+    Ok(everywhere(client, &[], TIMEOUT, read)?.0.concat())
 }
 
 fn search(client: &Client, config: &LunConfig) -> Result<Entries> {

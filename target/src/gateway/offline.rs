@@ -166,6 +166,11 @@ pub(crate) fn shut_out(
     };
     for (object, _) in numbers::entries(&client, target, number)?.into_values() {
         let Some(mut state) = object.read()? else { continue };
+        // The entry may be old, and the image may belong to another target by now.
+        let is_reused = state.settings.get("target name").is_some_and(|name| *name != target.to_string());
+        if is_reused && state.to_blocklist.is_empty() {
+            continue;
+        }
         let is_abandoned = running(&object, &state, |name| current.contains(name))?.is_none();
         let members = state.instances().filter(|(name, _)| is_abandoned || !current.contains(*name));
         let members: Vec<u64> = members.map(|(_, instance)| instance.id).collect();

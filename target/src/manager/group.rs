@@ -15,12 +15,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::changes::{self, Scope};
-use super::membership::{Group, POLL, blocking, lock, luns_of, settings_of, stored_of};
+use super::membership::{Group, POLL, blocking, founded, lock, luns_of, settings_of, stored_of};
 use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use super::temporary::Temporary;
-use crate::gateway::group::{GroupStore, LunPlace, Report, Revision};
+use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision};
 use crate::gateway::{GatewayLun, offline};
 use crate::settings::access::AccessRules;
 use crate::settings::group::{Stored, VERSION_LINE};
@@ -105,17 +105,19 @@ impl Manager {
     /// Applies each new version of the group's configuration.
     pub(crate) async fn follow_group(self: Arc<Self>) {
         let Some(group) = self.configuration.group.clone() else { return };
-        let (sender, mut versions) = watch::channel(0);
+        let Report { applied, id, .. } = lock(&group.report).clone();
+        let (sender, mut versions) = watch::channel(Head { version: applied, id });
         let following = async {
             loop {
-                let (version, report) = (*versions.borrow_and_update(), lock(&group.report).clone());
+                let (Head { version, id }, report) =
+                    (*versions.borrow_and_update(), lock(&group.report).clone());
                 let mut pause = RETRY_PAUSE_MAX;
-                if version > 0 && (version != report.applied || report.error.is_some()) {
+                if id != report.id || report.error.is_some() {
                     let result = changes::make(self.apply_revision(&group)).await;
                     let failures =
                         if report.tried == version { report.failures.saturating_add(1) } else { 1 };
                     *lock(&group.report) = match result {
-                        Ok(applied) => Report { applied, tried: applied, ..Report::default() },
+                        Ok(applied) => Report::of_applied(applied),
                         Err(Refusal { reason, .. }) => {
                             let reason = reason.trim_end_matches("\nnothing was changed").replace('\n', " ");
                             if report.error.as_ref() != Some(&reason) {
@@ -136,12 +138,13 @@ impl Manager {
         following.await
     }
 
-    async fn apply_revision(self: &Arc<Self>, group: &Group) -> Result<u64, Refusal> {
+    async fn apply_revision(self: &Arc<Self>, group: &Group) -> Result<Head, Refusal> {
         let mut active = self.configuration.current();
         let (revision, unreadable) = match group.call(GroupStore::read).await {
             Ok(revision) => (revision, None),
             Err(refusal) => (group.call(GroupStore::read_without_secrets).await?, Some(refusal)),
         };
+        let revision = founded(revision)?;
         let stored = match unreadable {
             None => stored_of(&revision)?,
             Some(_) => Stored::of(&active)
@@ -157,7 +160,7 @@ impl Manager {
         // Mark this version's access rules as enforced only if its secrets could be read. Otherwise the old
         // secrets still admit initiators.
         if unreadable.is_none() {
-            new.ceph.rules.set(revision.version);
+            new.ceph.rules.set(revision.head().id);
         }
         self.refuse_abandoned_writes()?;
         unreadable.map_or(Ok(()), Err)?;
@@ -167,7 +170,7 @@ impl Manager {
             // all of these LUNs open.
             self.restrict_luns(group).await?;
         }
-        Ok(revision.version)
+        Ok(revision.head())
     }
 
     /// Fails while an image can still be reached by I/O on a removed LUN, or by a write that this gateway
@@ -291,7 +294,7 @@ impl Manager {
         // Parse the new configuration first, since every gateway must be able to start with it.
         new.parse().map_err(Refusal::conflict)?;
         self.restrict_luns(group).await?;
-        let version = group.publish(current, new, force).await?;
+        let version = group.publish(current, new, force).await?.map(|head| head.version);
         version
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
@@ -545,7 +548,7 @@ impl Manager {
 }
 
 fn refuse_outdated(group: &Group, current: &Revision) -> Result<(), Refusal> {
-    if lock(&group.report).applied == current.version {
+    if lock(&group.report).id == current.head().id {
         return Ok(());
     }
     Err(Refusal::conflict("this gateway has not applied the group's latest version; see `ctl group show`"))

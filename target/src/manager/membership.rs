@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::refusal::Refusal;
 use crate::ceph::ClientConfig;
 use crate::gateway::GatewayError;
-use crate::gateway::group::{GroupStore, LunPlace, Report, Revision};
+use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
 use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
@@ -45,6 +45,11 @@ pub(super) async fn blocking<T: Send + 'static>(
         Ok(Err(error)) => Err(Refusal::failed(error.to_string())),
         Err(_) => Err(Refusal::failed(GatewayError::Timeout.to_string())),
     }
+}
+
+/// Refuses the empty revision of a new group, where an existing one is expected.
+pub(super) fn founded(revision: Revision) -> Result<Revision, Refusal> {
+    if revision.version > 0 { Ok(revision) } else { Err(Refusal::conflict(lost().to_string())) }
 }
 
 pub(super) fn stored_of(revision: &Revision) -> Result<Stored, Refusal> {
@@ -90,13 +95,13 @@ fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), String> {
 }
 
 /// Writes the `report` of `gateway`, and returns the group's version. Blocks.
-fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<u64, GatewayError> {
-    let (version, reports) = store.poll()?;
+fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<Head, GatewayError> {
+    let (head, reports) = store.poll()?;
     let count = reports.get(gateway).map_or(0, |last| last.count.wrapping_add(1));
-    if version > 0 {
+    if head.version > 0 {
         store.report(gateway, &Report { count, ..report })?;
     }
-    Ok(version)
+    Ok(head)
 }
 
 impl Group {
@@ -125,7 +130,7 @@ impl Group {
             spec.notes.extend(is_overridden.then(|| {
                 format!("the targets of group {name} are served, and not this server's own, which differ; see `ctl group show`")
             }));
-            group.start_with(spec, revision.version);
+            group.start_with(spec, revision.head());
         }
         Ok(Some(group))
     }
@@ -163,27 +168,28 @@ impl Group {
         let version = store.restore(current, new.text.clone(), new.encoded_secrets(), luns_of(&spec));
         version
             .map_err(|error| error.to_string())?
+            .map(|head| head.version)
             .ok_or_else(|| "another change to the group came first".into())
     }
 
-    fn start_with(&self, spec: &ServeSpec, version: u64) {
-        lock(&self.report).applied = version;
-        spec.ceph.rules.set(version);
+    fn start_with(&self, spec: &ServeSpec, head: Head) {
+        *lock(&self.report) = Report::of_applied(head);
+        spec.ceph.rules.set(head.id);
     }
 
     /// If the group's configuration has changed since `spec` was read, returns the new settings with which to
     /// retry the start-up.
     pub(crate) async fn newer_settings(&self, spec: &ServeSpec) -> Result<Option<ServeSpec>, String> {
         let reading = async {
-            if !spec.ceph.rules.is_outdated(self.call(GroupStore::poll).await?.0) {
+            if self.call(GroupStore::read_without_secrets).await?.head().id == spec.ceph.rules.get() {
                 return Ok(None);
             }
-            let revision = self.call(GroupStore::read).await?;
+            let revision = founded(self.call(GroupStore::read).await?)?;
             // Give `new` a separate `RulesVersion`, because the LUNs opened with `spec` must keep the old
             // version until they are closed.
             let mut new = settings_of(&stored_of(&revision)?, revision.version, spec.clone())?;
             new.ceph.rules = RulesVersion::default();
-            self.start_with(&new, revision.version);
+            self.start_with(&new, revision.head());
             Ok(Some(new))
         };
         reading.await.map_err(|it: Refusal| format!("cannot read the group's configuration: {}", it.reason))
@@ -196,7 +202,7 @@ impl Group {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
             let version =
                 stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;
-            self.start_with(spec, version.unwrap_or(0));
+            self.start_with(spec, version.unwrap_or_default());
         }
         let (gateway, report) = (self.gateway.clone(), lock(&self.report).clone());
         let sent = self.call(move |store| send_report(store, &gateway, report)).await;
@@ -216,7 +222,8 @@ impl Group {
         current: Revision,
         new: &Stored,
         force: bool,
-    ) -> Result<Option<u64>, Refusal> {
+    ) -> Result<Option<Head>, Refusal> {
+        let current = if lock(&self.report).applied > 0 { founded(current)? } else { current };
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
         let luns = luns_of(&new.parse().map_err(Refusal::conflict)?);
         self.call(move |store| store.publish(&current, text, secrets, luns, force)).await
@@ -235,7 +242,7 @@ impl Group {
     }
 
     /// Writes this gateway's reports, and announces each version that it finds. Never returns.
-    pub(super) async fn watch(self: Arc<Self>, versions: watch::Sender<u64>) {
+    pub(super) async fn watch(self: Arc<Self>, versions: watch::Sender<Head>) {
         loop {
             let group = self.clone();
             // No timeout, so that hung calls do not accumulate.

@@ -3,19 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The version of the group's configuration whose access rules and removals this server enforces. Clones share
-/// the value.
+/// The ID of the group's configuration version whose access rules and removals this server enforces, or 0 if
+/// the group has none. Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RulesVersion(Arc<AtomicU64>);
 
 impl RulesVersion {
-    pub(crate) fn set(&self, version: u64) {
-        self.0.store(version, Ordering::SeqCst);
+    pub(crate) fn set(&self, id: u64) {
+        self.0.store(id, Ordering::SeqCst);
     }
 
-    /// Whether `stored` is another version. 0 means that the group has none.
-    pub(crate) fn is_outdated(&self, stored: u64) -> bool {
-        stored > 0 && stored != self.0.load(Ordering::SeqCst)
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Changes to the group while a gateway starts, or cannot open a LUN.
+//! Changes to the group while a gateway starts, rejoins or cannot open a LUN, and the loss of the group's objects.
 
 use lunkeep_tests::process::Daemon;
 use serde_json::{Value, json};
@@ -34,4 +34,64 @@ fn unreadable_optional_lun_does_not_fail_changes() {
     site.ctl("a", &["lun", "add", &format!("{},size=4M,optional", other.image("d1"))]).expect_success();
     site.ctl("b", &["access", "revoke", TWO]).expect_success();
     assert_eq!([&a, &b].map(lun_count), [2, 1]);
+}
+
+fn rados(site: &Site, words: &[&str]) -> String {
+    site.pool.run("rados", &[&["-p", site.pool.name()], words].concat()).expect_success()
+}
+
+fn lose_objects(site: &Site) {
+    rados(site, &["rm", "lunkeep.group.site", "lunkeep.founded.site"]);
+}
+
+#[test]
+fn lost_objects_do_not_undo_a_revocation() {
+    let Some(site) = Site::new() else { return };
+    let old = site.target(&initiators(&[ONE, TWO]));
+    let (a, mut b) = (site.start("a", &old), site.start("b", ""));
+    let refusal =
+        || run(&mut site.command(PROGRAMS.target, "c", &(site.group() + &old)), PATIENCE).expect_failure();
+    let copy = site.folder.name("copy");
+    rados(&site, &["get", "lunkeep.group.site", &copy]);
+    let id = rados(&site, &["getxattr", "lunkeep.group.site", "id"]);
+    assert!(std::fs::read_to_string(&copy).unwrap().contains(&format!("\"id\": {}", id.trim())));
+    b.daemon().signal(Signal::STOP);
+    site.ctl("a", &["access", "revoke", TWO]).expect_success();
+    rados(&site, &["put", "lunkeep.group.site", &copy]);
+    assert!(refusal().contains("an older copy"));
+
+    lose_objects(&site);
+    b.daemon().signal(Signal::CONT);
+    b.wait_for_log("LUN is failed: the group's objects are lost");
+    assert!(!b.log().contains("has joined again"));
+    assert!(refusal().contains("objects are lost"));
+    let health = Door::Socket(a.document()["control"].as_str().unwrap());
+    wait_for("the health check fails", || {
+        (health.ask("GET", "/health", None).json()["group"] == "failed").then_some(())
+    });
+}
+
+#[test]
+fn paused_owner_is_fenced_when_version_numbers_start_again() {
+    let Some(site) = Site::new() else { return };
+    let text = site.target(&initiators(&[ONE, TWO]));
+    let mut b = site.start("b", &text);
+    for name in ["iqn.2026-11.org.example:x", "iqn.2026-11.org.example:y"] {
+        site.ctl("b", &["access", "allow", name]).expect_success();
+    }
+    let (client, version) = (client_of(&site, "b"), PROGRAMS.ctl(&b, &["group", "show"])["version"].clone());
+    b.daemon().signal(Signal::STOP);
+    lose_objects(&site);
+
+    // The restored configuration lacks the LUN that b owns.
+    let file = site.folder.write("restored.toml", site.group() + &text.replace("/d0'", "/d1', number = 1"));
+    PROGRAMS
+        .target(["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()])
+        .expect_success();
+    let a = site.start("a", "");
+    site.ctl("a", &["access", "revoke", TWO]).expect_success();
+    assert_eq!(PROGRAMS.ctl(&a, &["group", "show"])["version"], version);
+    assert!(site.pool.ceph(&["osd", "blocklist", "ls"]).contains(&client));
+    b.daemon().signal(Signal::CONT);
+    wait_for("b has the new rules", || site.login(&b, TWO, None).is_none().then_some(()));
 }
