@@ -25,6 +25,9 @@ enum Command {
         /// Accept CHAP secrets of fewer than 12 bytes
         #[arg(long)]
         allow_short_secrets: bool,
+        /// Accept a file without targets, which removes them all
+        #[arg(long)]
+        force: bool,
         /// Print the new version as JSON
         #[arg(long)]
         json: bool,
@@ -34,7 +37,7 @@ enum Command {
 }
 
 pub(super) fn run(GroupArgs { command }: &GroupArgs) -> Exit {
-    let Command::Restore { file, allow_short_secrets, json, ceph } = command;
+    let Command::Restore { file, allow_short_secrets, force, json, ceph } = command;
     let say = |version: u64| {
         if *json {
             return output::json(&serde_json::json!({ "version": version }));
@@ -42,7 +45,7 @@ pub(super) fn run(GroupArgs { command }: &GroupArgs) -> Exit {
         output::line(format!("stored as version {version}; running gateways apply it now"));
         Ok(())
     };
-    match Group::restore(file, &ceph.config(), *allow_short_secrets).and_then(say) {
+    match Group::restore(file, &ceph.config(), *allow_short_secrets, *force).and_then(say) {
         Ok(()) => Exit::Success,
         Err(error) => {
             output::error_lines(error);

@@ -11,7 +11,7 @@ use crate::store::rules_version::RulesVersion;
 
 /// The key of the shared setting that holds the group's name. Gateways of a group compare this setting
 /// instead of their login settings and LUN masks.
-const GROUP: &str = "group";
+pub(super) const GROUP: &str = "group";
 const NAME_LEN_MAX: usize = 63;
 
 /// One RBD LUN on this server.
@@ -66,7 +66,13 @@ impl LunConfig {
 
     /// Whether `state` admits only this gateway's group.
     pub(super) fn is_named_by(&self, state: &Lun) -> bool {
-        self.group.is_some() && state.settings.get(GROUP) == self.group.as_ref()
+        self.group.is_some() && state.group == self.group
+    }
+
+    /// Makes these settings the ones that all gateways of the LUN must have.
+    pub(super) fn store_in(&self, state: &mut Lun) {
+        state.settings = self.shared_settings();
+        state.group = self.settings.get(GROUP).cloned();
     }
 
     /// The settings to compare with `state`. Until a group first changes its configuration, its gateways

@@ -389,7 +389,7 @@ impl GatewayLun {
             if let Some((name, _)) = state.instances().find(|(name, _)| !members.contains(*name)) {
                 return Err(outsider(name));
             }
-            state.settings = config.in_group().shared_settings();
+            config.in_group().store_in(state);
             Ok(())
         });
         restricted.map(drop)

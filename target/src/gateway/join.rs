@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::config::{LunConfig, portal_group, relative_port};
+use super::config::{GROUP, LunConfig, portal_group, relative_port};
 use super::error::{GatewayError, Result};
 use super::link::{Link, StateObject};
 use super::protocol::{self, Applicant};
@@ -63,11 +63,24 @@ impl Applicant<Lun> for LunConfig {
         self.is_named_by(lun)
     }
 
+    fn may_join(&self, lun: &Lun) -> Result<()> {
+        match lun.group.as_ref().filter(|_| !self.is_named_by(lun)) {
+            Some(group) => Err(GatewayError::Refused(format!(
+                "it belongs to the gateway group {group}; set `group`, or run `lunkeep-target image state ungroup {}`",
+                self.image
+            ))),
+            None => Ok(()),
+        }
+    }
+
     fn difference(&self, lun: &Lun) -> Option<String> {
         if let Some(block_len) = self.block_len.filter(|block_len| *block_len != lun.block_len) {
             return Some(format!("block size is {block_len} here, but {} there", lun.block_len));
         }
         let ours = self.adapted_to(lun).shared_settings();
+        if ours.contains_key(GROUP) && !lun.settings.contains_key(GROUP) {
+            return Some("it lacks `group`, or has not applied the group's first change yet".into());
+        }
         let key =
             ours.keys().chain(lun.settings.keys()).find(|key| ours.get(*key) != lun.settings.get(*key))?;
         let [here, there] =
@@ -76,7 +89,7 @@ impl Applicant<Lun> for LunConfig {
     }
 
     fn impose(&self, lun: &mut Lun) {
-        lun.settings = self.adapted_to(lun).shared_settings();
+        self.adapted_to(lun).store_in(lun);
         lun.block_len = self.block_len.unwrap_or(lun.block_len);
     }
 

@@ -11,6 +11,7 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, Targe
 use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
+use super::config::GROUP;
 use super::history::History;
 use super::join::running;
 use super::link::{Link, StateObject};
@@ -219,6 +220,22 @@ pub(crate) fn release(config: &ClientConfig, name: &ImageName, target: &IscsiNam
     }
 }
 
+/// Lets servers outside its gateway group serve the image. Its identity and reservations stay.
+pub(crate) fn ungroup(config: &ClientConfig, name: &ImageName) -> Result<()> {
+    let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
+    if objects.state.read()?.is_none_or(|state| state.group.is_none()) {
+        return Err(refused("it belongs to no gateway group"));
+    }
+    objects.refuse_served()?;
+    let released = objects.state.update(|state| {
+        evict_all(state);
+        state.group = None;
+        state.settings.remove(GROUP);
+        Ok(())
+    });
+    released.map(drop)
+}
+
 /// The content of a file for [`restore`]. Gateways may be serving the LUN.
 pub(crate) fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>> {
     let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
@@ -251,6 +268,7 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
     recovery::apply(objects.client(), &objects.location.image, &mut state)?;
     if let Some(mut current) = current {
         evict_all(&mut current);
+        state.group.clone_from(&current.group);
         state.to_blocklist.extend(current.to_blocklist.iter().cloned());
         state.lock_holders.extend(current.lock_holders.iter().cloned());
     }

@@ -39,6 +39,10 @@ pub(super) struct Lun {
     /// and so does not serve the image either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reverting: Option<String>,
+    /// The group whose gateways alone may join, since others would lack its revocations. Release 0.1.1 refuses a
+    /// state with this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) group: Option<String>,
     #[serde(flatten)]
     unknown: UnknownFields,
 }
@@ -88,6 +92,7 @@ impl State {
                 aborts,
                 last_reset,
                 reverting: None,
+                group: None,
                 unknown,
             },
         )

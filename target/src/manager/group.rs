@@ -15,13 +15,15 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::changes::{self, Scope};
-use super::membership::{Group, POLL, blocking, founded, lock, luns_of, settings_of, stored_of};
+use super::membership::{
+    Group, POLL, blocking, founded, lock, luns_of, refuse_no_targets, settings_of, stored_of,
+};
 use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use super::temporary::Temporary;
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision};
-use crate::gateway::{GatewayLun, offline};
+use crate::gateway::{GatewayError, GatewayLun, offline};
 use crate::settings::access::AccessRules;
 use crate::settings::group::{Stored, VERSION_LINE};
 use crate::settings::lun::LunSettings;
@@ -112,7 +114,10 @@ impl Manager {
                 let (Head { version, id }, report) =
                     (*versions.borrow_and_update(), lock(&group.report).clone());
                 let mut pause = RETRY_PAUSE_MAX;
-                if id != report.id || report.error.is_some() {
+                // Polls read only attributes, which do not show a damaged object. Applying it reports the error.
+                let is_damaged = group
+                    .call(|store| Ok(matches!(store.read_without_secrets(), Err(GatewayError::Refused(_)))));
+                if id != report.id || report.error.is_some() || is_damaged.await.unwrap_or(false) {
                     let result = changes::make(self.apply_revision(&group)).await;
                     let failures =
                         if report.tried == version { report.failures.saturating_add(1) } else { 1 };
@@ -260,12 +265,7 @@ impl Manager {
                 current.version
             )));
         }
-        if loaded.targets.is_empty() && !active.targets.is_empty() && !force {
-            let file = file.display();
-            return Err(Refusal::conflict(format!(
-                "{file} has no [[target]]; use --force to remove all targets"
-            )));
-        }
+        refuse_no_targets(&file, &loaded, force || active.targets.is_empty()).map_err(Refusal::conflict)?;
         let new = active.with_shared(&loaded);
         new.check_rbd().map_err(Refusal::conflict)?;
         let shared = Stored::of(&new).map_err(Refusal::conflict)?;

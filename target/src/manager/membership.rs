@@ -76,6 +76,14 @@ pub(super) fn luns_of(spec: &ServeSpec) -> BTreeSet<LunPlace> {
     luns
 }
 
+/// Guards against a gateway's own `file`, which has no targets, being given in place of the group's.
+pub(super) fn refuse_no_targets(file: &Path, loaded: &ServeSpec, force: bool) -> Result<(), String> {
+    if loaded.targets.is_empty() && !force {
+        return Err(format!("{} has no [[target]]; use --force to remove all targets", file.display()));
+    }
+    Ok(())
+}
+
 fn has_shared_part(spec: &ServeSpec) -> bool {
     let empty = ServeSpec { ceph: spec.ceph.clone(), ..ServeSpec::default() };
     Stored::of(spec) != Stored::of(&empty)
@@ -141,6 +149,7 @@ impl Group {
         file: &Path,
         flags: &ClientConfig,
         allow_short_secrets: bool,
+        force: bool,
     ) -> Result<u64, String> {
         let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
         // The file may name stored secrets, which can be read only once the group is known.
@@ -151,7 +160,12 @@ impl Group {
         let store = GroupStore::connect(&client, &name).map_err(|error| error.to_string())?;
         let current = store.read().ok();
         let stored = current.as_ref().and_then(|revision| stored_of(revision).ok()).unwrap_or_default();
-        let mut spec = stored.load(file, allow_short_secrets)?;
+        // The file has loaded with placeholders above, so only a stored secret can be missing.
+        let advise = |error| {
+            format!("{error}\nthe group's stored secret is unavailable; put a `secret_file` in its place")
+        };
+        let mut spec = stored.load(file, allow_short_secrets).map_err(advise)?;
+        refuse_no_targets(file, &spec, force)?;
         spec.check_rbd()?;
         let new = Stored::of(&spec)?;
         new.parse()?;

@@ -86,6 +86,13 @@ enum Command {
         #[command(flatten)]
         common: Common,
     },
+    /// Let servers outside its gateway group serve an image. They lack the group's access rules
+    Ungroup {
+        /// rbd:POOL/[NAMESPACE/]IMAGE
+        image: ImageName,
+        #[command(flatten)]
+        common: Common,
+    },
     /// Remove the state of deleted images, but not of those that are in the trash or being migrated
     Prune {
         /// rbd:POOL[/NAMESPACE]
@@ -161,6 +168,10 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
         Command::Release { image, target, common } => {
             offline::release(&common.ceph.config(), image, target).map_err(|e| format!("{image}: {e}"))?;
             done(image, common, "other disks may have its LUN numbers")
+        }
+        Command::Ungroup { image, common } => {
+            offline::ungroup(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
+            done(image, common, "any server may serve it")
         }
         Command::Prune { pool, check, common } => {
             let found = offline::prune(&common.ceph.config(), pool, *check).map_err(|e| e.to_string())?;

@@ -21,6 +21,10 @@ pub(crate) trait Applicant<D> {
     fn shares_masks(&self, _lun: &D) -> bool {
         false
     }
+    /// Refuses the gateway whether or not another one is running.
+    fn may_join(&self, _lun: &D) -> Result<()> {
+        Ok(())
+    }
     /// The first setting that differs from the group's.
     fn difference(&self, lun: &D) -> Option<String>;
     /// Replaces the group's settings in `lun` with the applicant's.
@@ -41,6 +45,7 @@ pub(crate) async fn join<R: Rados>(
     let mut dead: BTreeSet<u64> = previous.into_iter().collect();
     for _ in 0..ATTEMPTS_MAX {
         let mut state = rados.read_state().await?;
+        config.may_join(&state.lun)?;
         let expected = state.version;
         state.version += 1;
         dead.iter().for_each(|id| state.evict(*id));

@@ -275,11 +275,8 @@ fn gateways_join_group_one_at_a_time() {
     site.apply("b", &after).expect_success();
     assert!([&a, &b].iter().all(|gateway| site.login(gateway, TWO, None).is_none()));
     b.stop();
-    assert!(
-        run(&mut site.command(&old, "b", &before), PATIENCE)
-            .expect_failure()
-            .contains("conflicts with gateway a")
-    );
+    let said = run(&mut site.command(&old, "b", &before), PATIENCE).expect_failure();
+    assert!(said.contains("`group`"), "{said}");
     let mut peer = site.login(&a, ONE, None).unwrap();
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
 }

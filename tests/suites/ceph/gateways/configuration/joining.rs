@@ -95,3 +95,30 @@ fn paused_owner_is_fenced_when_version_numbers_start_again() {
     b.daemon().signal(Signal::CONT);
     wait_for("b has the new rules", || site.login(&b, TWO, None).is_none().then_some(()));
 }
+
+#[test]
+fn paused_gateway_outside_the_group_does_not_rejoin_after_a_revocation() {
+    let Some(site) = Site::new() else { return };
+    let text = site.target(&initiators(&[ONE, TWO]));
+    let (mut a, b) = (Target::start(site.command(PROGRAMS.target, "a", &text)), site.start("b", &text));
+    a.daemon().signal(Signal::STOP);
+    site.ctl("b", &["access", "revoke", TWO]).expect_success();
+    assert_eq!(state(&site)["group"], site.pool.image("site"));
+    let ungroup = ["image", "state", "ungroup", &site.pool.image("d0"), "--ceph-conf", &site.pool.conf()];
+    assert!(PROGRAMS.target(ungroup).expect_failure().contains("a gateway serves the LUN"));
+    b.stop();
+    a.daemon().signal(Signal::CONT);
+    a.wait_for_log("belongs to the gateway group");
+    assert!(!a.log().contains("has joined again"));
+    PROGRAMS.target(ungroup).expect_success();
+    a.wait_for_log("has joined again");
+}
+
+#[test]
+fn restore_without_targets_needs_force() {
+    let Some(site) = Site::new() else { return };
+    let file = site.folder.write("own.toml", site.group());
+    let restore = ["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf(), "--force"];
+    assert!(PROGRAMS.target(&restore[..5]).expect_failure().contains("has no [[target]]"));
+    PROGRAMS.target(restore).expect_success();
+}
