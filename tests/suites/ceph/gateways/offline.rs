@@ -160,8 +160,11 @@ fn gateway_does_not_rejoin_if_lun_identity_changed() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
     group.take(1).stop();
+    // A heartbeat would create the object again, without data.
+    group.gateway(0).daemon().signal(Signal::STOP);
     group.rados(&["rm", &group.object()]).expect_success();
     group.start(1);
+    group.gateway(0).daemon().signal(Signal::CONT);
     group.gateway(0).wait_for_log("another identity");
     assert!(!Peer::login(group.gateway(0).portal(), &group.iqn, 1).is_ready(0));
 }

@@ -55,9 +55,12 @@ fn monitoring_shows_takeover() {
         let gateway = || group.ctl(0, &["status"])["targets"][0]["luns"][0]["gateway"].clone();
         wait_for(&format!("status shows {expected}"), || (gateway() == expected).then_some(()));
     };
-    shown(&group, json!({ "owner": "b", "access": "standby", "takeovers": 0 }));
+    shown(
+        &group,
+        json!({ "owner": "b", "access": "standby", "takeovers": 0, "reservations_pending": false }),
+    );
     group.take(1).kill();
-    shown(&group, json!({ "owner": "a", "access": "active", "takeovers": 1 }));
+    shown(&group, json!({ "owner": "a", "access": "active", "takeovers": 1, "reservations_pending": false }));
     assert_eq!(group.ctl(0, &["gateway", "list"])["gateways"][1]["up"], false);
     let socket = group.folder.name("a/control.sock");
     let metrics = Door::Socket(&socket).ask("GET", "/metrics", None).body;
