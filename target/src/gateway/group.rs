@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::error::CephCause;
 use super::join::running;
-use super::{GatewayError, GatewayLun, LunConfig, numbers};
+use super::{GatewayError, GatewayLun, LunConfig, numbers, recovery};
 use crate::ceph::{Client, ClientConfig, ImageName};
 use crate::store::record::{self, Fault};
 
@@ -376,7 +376,7 @@ impl GatewayLun {
         }
         let outsider = |name: &str| {
             refused(format!(
-                "gateway {name} does not follow the group's configuration; unless it is still starting, upgrade it and set `group` first"
+                "gateway {name} does not follow the group's configuration; unless it is still starting, upgrade it and set the same `group` first"
             ))
         };
         if let Some(name) = running(&link.object, &state, |name| !members.contains(name))? {
@@ -392,6 +392,6 @@ impl GatewayLun {
             config.in_group().store_in(state);
             Ok(())
         });
-        restricted.map(drop)
+        recovery::record_group(&link.object.client, &self.shared.image_id, restricted?.group.as_deref())
     }
 }

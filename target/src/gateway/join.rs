@@ -63,12 +63,17 @@ impl Applicant<Lun> for LunConfig {
         self.is_named_by(lun)
     }
 
-    fn may_join(&self, lun: &Lun) -> Result<()> {
-        match lun.group.as_ref().filter(|_| !self.is_named_by(lun)) {
+    fn may_join(&self, lun: &Lun, is_rejoin: bool) -> Result<()> {
+        match &lun.group {
+_ if self.is_named_by(lun) => Ok(()),
             Some(group) => Err(GatewayError::Refused(format!(
-                "it belongs to the gateway group {group}; set `group`, or run `lunkeep-target image state ungroup {}`",
+                "it belongs to the gateway group {group}; set `group` to that, or run `lunkeep-target image state ungroup {}`",
                 self.image
             ))),
+            // Its settings are the older ones, and must not return when the other servers stop.
+            None if is_rejoin && self.difference(lun).is_some() => Err(GatewayError::Refused(
+                "the LUN's settings have changed since this server was evicted; check its configuration and restart it".into(),
+            )),
             None => Ok(()),
         }
     }

@@ -16,7 +16,7 @@ use super::reservations::Store;
 use super::shared::{FormerClient, Shared};
 use super::state::State;
 use super::sync::{bounded, lock, run_blocking, spawn, wait_until};
-use super::{driver, group, join, numbers, origin};
+use super::{driver, group, join, numbers, origin, recovery};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, ClientConfig, Image, ImageName};
 use crate::device::AccessState;
@@ -84,6 +84,9 @@ impl GatewayLun {
             runtime.map_err(|error| GatewayError::Refused(format!("cannot start a timer: {error}")))?;
 
         let (link, state) = join::join(object.clone(), &config, &config.portals, None, data_pool)?;
+        if state.group.is_some() {
+            recovery::record_group(&object.client, &image_id, state.group.as_deref())?;
+        }
         let gate = Gate::new(geometry, unmap_zeroes, runtime.handle().clone());
         let shared = Arc::new(Shared::new(config, image_id, data_pool, gate, state.clone()));
         let mut coordinator = Coordinator::new(shared.clone(), link, state);

@@ -155,11 +155,13 @@ fn evict_all(state: &mut State) {
 /// running. Works without joining the LUN's group, which may have no member left to do the evicting. `place`
 /// gives only the pool and namespace, since the image may have been renamed. Returns false if a gateway that
 /// is not in `current` still sends heartbeats.
+/// With a `group`, also restricts the image to that group's gateways.
 pub(crate) fn shut_out(
     config: &ClientConfig,
     place: &ImageName,
     (target, number): (&IscsiName, u16),
     current: &BTreeSet<String>,
+    group: Option<&str>,
 ) -> Result<bool> {
     let client = match Client::connect(config, place) {
         Err(error) if error.is_not_found() => return Ok(true),
@@ -178,11 +180,20 @@ pub(crate) fn shut_out(
         if running(&object, &state, |name| !current.contains(name))?.is_some() {
             return Ok(false);
         }
-        if !members.is_empty() {
+        let restriction = group.filter(|_| state.group.is_none() && !is_reused);
+        if restriction.is_some() {
+            recovery::record_group(&client, object.name.trim_start_matches(STATE_PREFIX), restriction)?;
+        }
+        if !members.is_empty() || restriction.is_some() {
             state = object.update(|state| {
                 members.iter().for_each(|id| state.evict(*id));
+                state.group = state.group.take().or(restriction.map(String::from));
                 Ok(())
             })?;
+        }
+        // Another gateway may have joined since the first read.
+        if state.instances().any(|(name, _)| !current.contains(name)) {
+            return Ok(false);
         }
         if !state.to_blocklist.is_empty() {
             blocklist(object, &state)?;
@@ -227,6 +238,7 @@ pub(crate) fn ungroup(config: &ClientConfig, name: &ImageName) -> Result<()> {
         return Err(refused("it belongs to no gateway group"));
     }
     objects.refuse_served()?;
+    recovery::record_group(objects.client(), &objects.location.image, None)?;
     let released = objects.state.update(|state| {
         evict_all(state);
         state.group = None;
@@ -268,7 +280,6 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
     recovery::apply(objects.client(), &objects.location.image, &mut state)?;
     if let Some(mut current) = current {
         evict_all(&mut current);
-        state.group.clone_from(&current.group);
         state.to_blocklist.extend(current.to_blocklist.iter().cloned());
         state.lock_holders.extend(current.lock_holders.iter().cloned());
     }

@@ -1,9 +1,10 @@
 //! Records the facts needed to rebuild a lost or damaged LUN state, in a separate object: the last owner,
-//! which may only be paused, and any unfinished revert. The same object records snapshots that are being
-//! deleted or that a revert has protected.
+//! which may only be paused, any unfinished revert, and the gateway group. The same object records snapshots
+//! that are being deleted or that a revert has protected.
 
 use std::collections::BTreeMap;
 
+use super::config::GROUP;
 use super::error::Result;
 use super::state::State;
 use crate::ceph::Client;
@@ -23,6 +24,10 @@ pub(super) fn record_owner(client: &Client, image_id: &str) -> Result<()> {
 
 pub(super) fn record_revert(client: &Client, image_id: &str, snapshot: Option<&str>) -> Result<()> {
     Ok(client.set_xattr(&claims_object(image_id), REVERTING, snapshot.unwrap_or_default().as_bytes())?)
+}
+
+pub(super) fn record_group(client: &Client, image_id: &str, group: Option<&str>) -> Result<()> {
+    Ok(client.set_xattr(&claims_object(image_id), GROUP, group.unwrap_or_default().as_bytes())?)
 }
 
 /// The snapshot of an unfinished revert.
@@ -82,5 +87,6 @@ pub(super) fn apply(client: &Client, image_id: &str, state: &mut State) -> Resul
     state.to_blocklist.extend(text(OWNER));
     state.lock_holders.extend(text(OWNER));
     state.reverting = text(REVERTING);
+    state.group = text(GROUP);
     Ok(())
 }

@@ -215,8 +215,10 @@ impl Manager {
             members.extend(reports.keys().filter(|name| has_reported(name, &first, &reports)).cloned());
         }
         blocking(move || {
-            let results =
-                parallel_map(luns, |(_, lun)| gateway_of(&lun).map(|lun| lun.restrict_to_group(&members)));
+            let results = parallel_map(luns, |(at, lun)| {
+                let restricted = gateway_of(&lun)?.restrict_to_group(&members);
+                Some(restricted.map_err(|error| GatewayError::Refused(format!("LUN {at}: {error}"))))
+            });
             results.into_iter().flatten().collect()
         })
         .await
@@ -311,7 +313,8 @@ impl Manager {
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
         let current = luns_of(&self.configuration.current());
         let have_all_reported = are_all_updated && !lists.values().any(|list| list.restored);
-        let mut luns = if have_all_reported { &listed - &current } else { &listed | &current };
+        // Check them all even then, since a server outside the group writes no reports.
+        let mut luns = &listed | &current;
         let (served, members) = (self.inventoried(), updated.clone());
         let is_limited = move |lun: &GatewayLun| match have_all_reported {
             true => Ok(!lun.is_fencing()),
@@ -332,11 +335,13 @@ impl Manager {
             }
         }
         let client = self.configuration.active().ceph.client.clone();
+        let name =
+            self.configuration.active().ceph.group.as_ref().filter(|_| version > 1).map(ToString::to_string);
         let shut_out = move |(target, number, place): LunPlace| {
             let (Ok(target), Ok(place)) = (IscsiName::foreign(&target), place.parse()) else {
                 return Ok(true);
             };
-            match offline::shut_out(&client, &place, (&target, number), &updated) {
+            match offline::shut_out(&client, &place, (&target, number), &updated, name.as_deref()) {
                 // Ignore the error: every gateway has reported the LUN closed, and an unusable LUN must stay
                 // removable.
                 Err(error) if are_all_updated && error.is_permanent() => Ok(true),
@@ -383,7 +388,7 @@ impl Manager {
                         let cause =
                             is_done.err().map(|error| format!(": {}", error.reason)).unwrap_or_default();
                         return Err(incomplete(format!(
-                            "a gateway that does not respond is not blocklisted{cause}"
+                            "a gateway that does not respond, or lacks `group`, is not blocklisted{cause}"
                         )));
                     }
                     continue;

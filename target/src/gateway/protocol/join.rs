@@ -22,7 +22,7 @@ pub(crate) trait Applicant<D> {
         false
     }
     /// Refuses the gateway whether or not another one is running.
-    fn may_join(&self, _lun: &D) -> Result<()> {
+    fn may_join(&self, _lun: &D, _is_rejoin: bool) -> Result<()> {
         Ok(())
     }
     /// The first setting that differs from the group's.
@@ -45,7 +45,7 @@ pub(crate) async fn join<R: Rados>(
     let mut dead: BTreeSet<u64> = previous.into_iter().collect();
     for _ in 0..ATTEMPTS_MAX {
         let mut state = rados.read_state().await?;
-        config.may_join(&state.lun)?;
+        config.may_join(&state.lun, previous.is_some())?;
         let expected = state.version;
         state.version += 1;
         dead.iter().for_each(|id| state.evict(*id));

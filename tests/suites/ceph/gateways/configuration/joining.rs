@@ -111,7 +111,8 @@ fn paused_gateway_outside_the_group_does_not_rejoin_after_a_revocation() {
     a.wait_for_log("belongs to the gateway group");
     assert!(!a.log().contains("has joined again"));
     PROGRAMS.target(ungroup).expect_success();
-    a.wait_for_log("has joined again");
+    a.wait_for_log("settings have changed");
+    Target::start(site.command(PROGRAMS.target, "c", &text)).stop();
 }
 
 #[test]
@@ -121,4 +122,33 @@ fn restore_without_targets_needs_force() {
     let restore = ["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf(), "--force"];
     assert!(PROGRAMS.target(&restore[..5]).expect_failure().contains("has no [[target]]"));
     PROGRAMS.target(restore).expect_success();
+}
+
+#[test]
+fn image_stays_in_the_group_after_its_removal_and_a_state_restore() {
+    let Some(site) = Site::new() else { return };
+    let (text, image, export) = (site.target(""), site.pool.image("d0"), site.folder.name("export"));
+    let offline = |verb| {
+        PROGRAMS
+            .target(["image", "state", verb, &image, &export, "--ceph-conf", &site.pool.conf()])
+            .expect_success()
+    };
+    let assert_restricted = || {
+        let said = run(&mut site.command(PROGRAMS.target, "b", &text), PATIENCE).expect_failure();
+        assert!(said.contains("belongs to the gateway group"), "{said}");
+    };
+    let _a = site.start("a", &text);
+    offline("export");
+    site.ctl("a", &["--save", "lun", "remove", "0"]).expect_success();
+    assert_restricted();
+
+    let objects = rados(&site, &["ls"]);
+    let object = objects.lines().find(|name| name.starts_with("lunkeep.lun.")).unwrap();
+    assert_eq!(
+        rados(&site, &["getxattr", &object.replace(".lun.", ".claims."), "group"]).trim(),
+        site.pool.image("site")
+    );
+    rados(&site, &["truncate", object, "10"]);
+    offline("restore");
+    assert_restricted();
 }
