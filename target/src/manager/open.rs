@@ -51,7 +51,7 @@ impl Manager {
         {
             opened.give_up();
             return Err(Refusal::conflict(format!(
-                "{} exists already; serve it without `from`",
+                "{} exists already; serve it without `from`, for example with `ctl lun add`",
                 image.path.display()
             )));
         }

@@ -31,6 +31,8 @@ const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a standby waits to see a new size.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than the timeout for joining a LUN, which gives a more specific error.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(35);
 
 impl Named {
     /// Refuses a command that works on files only.
@@ -75,7 +77,11 @@ impl Manager {
             }
             Ok(OpenLun::New(Arc::new(lun), None))
         });
-        opening.await.map_err(|error| Refusal::failed(error.to_string()))?
+        // Later changes to the group wait for this one. A LUN that opens too late is closed again.
+        let Ok(opened) = tokio::time::timeout(OPEN_TIMEOUT, opening).await else {
+            return Err(Refusal::failed(format!("{place}: Ceph or the state directory does not respond")));
+        };
+        opened.map_err(|error| Refusal::failed(error.to_string()))?
     }
 
     /// Reverts those of `luns` that are RBD images and have the snapshot `name`, and returns their numbers.

@@ -25,7 +25,9 @@ pub(crate) enum GatewayError {
     New,
     #[error("{0}")]
     Refused(String),
-    #[error("the LUN's state changes too often to be updated; try again")]
+    #[error(
+        "the LUN's state changes too often to be updated; try again. If it was overwritten with `rados put`, use `lunkeep-target image state restore`"
+    )]
     Contended,
     #[error(
         "Ceph does not answer; check `ceph -s` for OSDs that are down and placement groups that are inactive"

@@ -1,5 +1,6 @@
 //! Changes to the group while a gateway starts, rejoins or cannot open a LUN, and the loss of the group's objects.
 
+use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::Daemon;
 use serde_json::{Value, json};
 
@@ -151,4 +152,20 @@ fn image_stays_in_the_group_after_its_removal_and_a_state_restore() {
     rados(&site, &["truncate", object, "10"]);
     offline("restore");
     assert_restricted();
+}
+
+#[test]
+fn hung_state_directory_does_not_block_later_revocations() {
+    if !full() {
+        return skip("", "waits for a timeout: tests/run --full");
+    }
+    let Some(site) = Site::new() else { return };
+    let Some(host) = Mount::ext4(&site.folder, &site.folder.name("device")) else { return };
+    // A gateway's state directory has its name, which here is that of the mount point.
+    let (_a, hung) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("ext4", ""));
+    let _frozen = host.freeze();
+    site.ctl("a", &["lun", "add", &format!("{},size=4M", site.pool.image("d1"))]).expect_failure();
+    hung.wait_for_log("state directory does not respond");
+    site.ctl("a", &["access", "revoke", TWO]).expect_failure();
+    assert!(site.login(&hung, TWO, None).is_none());
 }
