@@ -23,8 +23,7 @@ pub(crate) struct ViewState {
     pub(crate) inventory: Vec<Lun>,
     /// The session is closing, so no further unit is attached.
     ended: bool,
-    /// The disks that an earlier session of this nexus saw under LUN numbers that now have a different disk,
-    /// or none.
+    /// The disks that this nexus last used under LUN numbers that now have a different disk, or none.
     former: Disks,
     /// The initiator's progress in scanning each LUN whose number is in `former`.
     scans: BTreeMap<u16, Scan>,
@@ -134,8 +133,17 @@ impl View {
         let kept: Vec<_> = units.values().map(Arc::as_ptr).collect();
         let gone = seen.units.iter().filter(|(_, unit)| !kept.contains(&Arc::as_ptr(unit)));
         let mut leaving: Vec<_> = gone.map(|(number, unit)| (*number, unit.clone())).collect();
-        let (former, scans, mut removed) = (seen.former.clone(), seen.scans.clone(), seen.removed.clone());
+        let (mut former, mut scans, mut removed) =
+            (seen.former.clone(), seen.scans.clone(), seen.removed.clone());
         removed.extend(leaving.iter().map(|(number, unit)| (*number, disk_of(unit))));
+        // A gateway's LUN number may have been reused with `--force` through another gateway, which could not
+        // warn about this session. So the initiator must attach the new disk, as after a new login.
+        for (&number, unit) in units.iter().filter(|(_, unit)| unit.config.reservations.store.is_shared()) {
+            if let Some(old) = removed.remove(&number).filter(|old| *old != disk_of(unit)) {
+                former.entry(number).or_insert(old);
+                scans.remove(&number);
+            }
+        }
         leaving.extend(seen.leaving.iter().cloned());
         *seen = Arc::new(ViewState { leaving, former, scans, removed, ..ViewState::new(units) });
     }

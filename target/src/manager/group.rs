@@ -88,6 +88,15 @@ pub(crate) struct ApplyGroup {
     pub(crate) force: bool,
 }
 
+/// Progress in blocklisting the gateways that have an outdated configuration, ordered from best to worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Fencing {
+    Done,
+    Pending,
+    /// Retrying will not help, for the given reason.
+    Impossible(String),
+}
+
 impl Manager {
     fn own_group(&self) -> Result<&Group, Refusal> {
         let none = || Refusal::conflict("this server has its own configuration; set `group` to share one");
@@ -301,9 +310,13 @@ impl Manager {
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Whether every gateway that could still write under a configuration older than `version` is
-    /// blocklisted. LUNs served here are fenced by their coordinators.
-    async fn are_shut_out(&self, reports: &BTreeMap<String, Report>, version: u64) -> Result<bool, Refusal> {
+    /// Blocklists every gateway that could still write under a configuration older than `version`. LUNs served
+    /// here are fenced by their coordinators.
+    async fn fence_outdated(
+        &self,
+        reports: &BTreeMap<String, Report>,
+        version: u64,
+    ) -> Result<Fencing, Refusal> {
         let updated = reports.iter().filter(|(_, report)| report.applied >= version);
         let updated: BTreeSet<_> = updated.map(|(name, _)| name.clone()).collect();
         let are_all_updated = updated.len() == reports.len();
@@ -327,7 +340,7 @@ impl Manager {
         };
         for (place, is_limited) in blocking(move || Ok(parallel_map(served, check))).await? {
             match is_limited {
-                Ok(false) => return Ok(false),
+                Ok(false) => return Ok(Fencing::Pending),
                 Ok(true) => drop(luns.remove(&place)),
                 // This gateway is not in the LUN's gateway group at present, so leave the LUN to
                 // `offline::shut_out` below.
@@ -337,24 +350,30 @@ impl Manager {
         let client = self.configuration.active().ceph.client.clone();
         let name =
             self.configuration.active().ceph.group.as_ref().filter(|_| version > 1).map(ToString::to_string);
-        let shut_out = move |(target, number, place): LunPlace| {
-            let (Ok(target), Ok(place)) = (IscsiName::foreign(&target), place.parse()) else {
-                return Ok(true);
+        let shut_out = move |lun: LunPlace| {
+            let (Ok(target), Ok(place)) = (IscsiName::foreign(&lun.0), lun.2.parse()) else {
+                return Ok(Fencing::Done);
             };
-            match offline::shut_out(&client, &place, (&target, number), &updated, name.as_deref()) {
-                // Ignore the error: every gateway has reported the LUN closed, and an unusable LUN must stay
-                // removable.
-                Err(error) if are_all_updated && error.is_permanent() => Ok(true),
-                result => result,
+            match offline::shut_out(&client, &place, (&target, lun.1), &updated, name.as_deref()) {
+                Err(error) if error.is_permanent() && current.contains(&lun) => {
+                    Ok(Fencing::Impossible(format!(
+                        "cannot check which gateways serve {place}: {error}; repeat the command through a \
+                         gateway that can open this LUN, or remove the LUN"
+                    )))
+                }
+                // Every gateway has reported the LUN closed, and an unusable LUN must stay removable.
+                Err(error) if error.is_permanent() && are_all_updated => Ok(Fencing::Done),
+                result => result.map(|is_done| if is_done { Fencing::Done } else { Fencing::Pending }),
             }
         };
         group
             .call(move |store| {
-                let results = parallel_map(luns.into_iter().collect(), shut_out);
-                let is_done = !results.into_iter().collect::<Result<Vec<_>, _>>()?.contains(&false);
-                let earlier = lists.keys().filter(|(own, _)| is_done && *own < version);
+                let mut results = parallel_map(luns.into_iter().collect(), shut_out).into_iter();
+                let worst =
+                    results.try_fold(Fencing::Done, |worst, result| result.map(|it| worst.max(it)))?;
+                let earlier = lists.keys().filter(|(own, _)| worst == Fencing::Done && *own < version);
                 earlier.for_each(|(_, attribute)| store.remove_lun_list(attribute));
-                Ok(is_done)
+                Ok(worst)
             })
             .await
     }
@@ -382,16 +401,17 @@ impl Manager {
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the change
                 // is reported as complete.
-                let is_done = self.are_shut_out(&reports, version).await;
-                if !matches!(is_done, Ok(true)) {
-                    if since.elapsed() > APPLY_TIMEOUT {
+                match self.fence_outdated(&reports, version).await {
+                    Ok(Fencing::Done) => {}
+                    Ok(Fencing::Impossible(cause)) => return Err(incomplete(cause)),
+                    _ if since.elapsed() <= APPLY_TIMEOUT => continue,
+                    result => {
                         let cause =
-                            is_done.err().map(|error| format!(": {}", error.reason)).unwrap_or_default();
+                            result.err().map(|error| format!(": {}", error.reason)).unwrap_or_default();
                         return Err(incomplete(format!(
                             "a gateway that does not respond, or lacks `group`, is not blocklisted{cause}"
                         )));
                     }
-                    continue;
                 }
                 let note = |(name, _): (&String, _)| {
                     format!("gateway {name} is down or paused; it applies the change when it returns")

@@ -1,8 +1,7 @@
 //! Shares the record of which disk each initiator last saw under each LUN number with the [other
 //! gateways](crate::gateway::known).
 //!
-//! Gateways with a group configuration skip this, since they reuse a LUN number for another disk only when
-//! forced. As with the server's local record, a failure is only logged.
+//! As with the server's local record, a failure is only logged.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -27,11 +26,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct KnownRecords(BTreeMap<IscsiName, KnownRecord>);
 
-/// This gateway's name, or `None` if the server is not a gateway or uses a group's configuration.
-fn gateway(spec: &ServeSpec) -> Option<String> {
-    spec.ceph.gateway.clone().filter(|_| spec.ceph.group.is_none())
-}
-
 /// `None` without an RBD LUN.
 fn places<'a>(luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>) -> Option<Places> {
     let luns = Vec::from_iter(luns.into_iter().filter_map(|lun| gateway_of(lun)));
@@ -39,7 +33,7 @@ fn places<'a>(luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>) -> Option<Pl
 }
 
 async fn read(spec: &ServeSpec, target: &IscsiName, places: Option<Places>) -> Option<KnownRecord> {
-    let (gateway, places, name) = (gateway(spec)?, places?, target.clone());
+    let (gateway, places, name) = (spec.ceph.gateway.clone()?, places?, target.clone());
     let record = blocking(move || KnownRecord::read(&name, gateway, &places)).await;
     record.inspect_err(|refusal| warn(target, &refusal.reason)).ok()
 }
@@ -64,7 +58,7 @@ impl KnownRecords {
 
     /// Keeps exchanging the records with other gateways in the background.
     pub(crate) fn keep(mut self, manager: &Arc<Manager>) {
-        let Some(gateway) = gateway(&manager.configuration.active()) else { return };
+        let Some(gateway) = manager.configuration.active().ceph.gateway.clone() else { return };
         let (logins, manager) = (manager.server.known_disks_savers().add(), Arc::downgrade(manager));
         let work = move || {
             let mut errors = BTreeMap::new();

@@ -26,15 +26,48 @@ fn starting_gateway_does_not_admit_a_revoked_initiator() {
 }
 
 #[test]
-fn unreadable_optional_lun_does_not_fail_changes() {
+fn revocation_fails_on_a_gateway_that_cannot_read_a_lun() {
     let (Some(site), Some(other)) = (Site::new(), Pool::shared()) else { return };
     let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
     // This user cannot read the other pool.
     let site = site.with_key_store();
     let b = site.start("b", "");
     site.ctl("a", &["lun", "add", &format!("{},size=4M,optional", other.image("d1"))]).expect_success();
-    site.ctl("b", &["access", "revoke", TWO]).expect_success();
     assert_eq!([&a, &b].map(lun_count), [2, 1]);
+
+    // Gateway b cannot rule out that a gateway without `group` serves d1 with the old rules.
+    let revoke = |gateway| site.ctl(gateway, &["access", "revoke", TWO]);
+    let said = revoke("b").expect_failure();
+    assert!(said.contains(&format!("cannot check which gateways serve {}", other.image("d1"))), "{said}");
+    assert!(site.login(&b, TWO, None).is_none());
+    assert!(revoke("b").expect_failure().contains("cannot check"));
+    assert!(revoke("a").expect_failure().contains("there is no entry"));
+    site.apply("b", &site.target(&initiators(&[ONE]))).expect_success();
+    assert!(revoke("b").expect_failure().contains("there is no entry"));
+}
+
+#[test]
+fn forced_reuse_of_a_lun_number_rejects_writes_until_initiators_rescan() {
+    let Some(site) = Site::new() else { return };
+    let limits = "[limits]\nping_interval = 300";
+    let (a, b) = (site.start("a", &site.target(limits)), site.start("b", limits));
+    let ((_, mut staying), (_, leaving)) = (resumes(&site, &a, ONE), resumes(&site, &a, TWO));
+    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
+    let record = || site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
+    wait_for("a records the initiator", || record().contains(TWO).then_some(()));
+    drop(leaving);
+
+    let file = site.folder.write("new.toml", site.target("").replace("/d0", "/new"));
+    site.ctl("b", &["group", "apply", "--force", file.to_str().unwrap()]).expect_success();
+    site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
+    assert!(!resumes(&site, &b, TWO).0);
+    site.ctl("b", &["gateway", "move", "0", "a"]).expect_success();
+    wait_for("the LUN is ready", || staying.is_ready(0).then_some(()));
+    assert_eq!(staying.write16(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
+    assert_eq!(site.pool.export("new")[0], 0);
+
+    assert_eq!(staying.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    assert_eq!(staying.write16(0, 0, &[7; 512], 512).status, 0);
 }
 
 fn rados(site: &Site, words: &[&str]) -> String {
