@@ -1,4 +1,4 @@
-//! Passes a request to a provider's task.
+//! Sends an I/O request to the task that implements a block device.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -7,8 +7,8 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::{Answer, Cause, IoError, Outcome};
 use crate::iscsi::engine::Pending;
 
-/// Sends `message` for the request named `request`. It is sent immediately if the queue has space, to
-/// keep the order of the calls, and otherwise when the future is polled.
+/// Sends `message` to `queue`; `request` is the I/O request's name. If the queue has space, the message is
+/// sent immediately, which preserves the order of calls. Otherwise it is sent when the future is polled.
 pub(crate) fn submit<A, F>(
     queue: &mpsc::Sender<A>,
     request: &'static str,

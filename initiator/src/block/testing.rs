@@ -20,7 +20,7 @@ pub(crate) struct MemoryDevice {
 
 struct Shared {
     state: Mutex<State>,
-    /// Has no permits while requests are held back.
+    /// Each request waits for a permit. `hold` removes all permits, and `release` adds some.
     gate: Semaphore,
     events: broadcast::Sender<Event>,
 }
@@ -97,12 +97,12 @@ impl MemoryDevice {
         self.shared.gate.add_permits(requests);
     }
 
-    /// The next request fails.
+    /// Makes the next request fail.
     pub(crate) fn fail(&self, outcome: Outcome, cause: Cause) {
         self.state(|state| state.failures.push_back((outcome, cause)));
     }
 
-    /// The next flush fails.
+    /// Makes the next flush fail.
     pub(crate) fn fail_flush(&self, cause: Cause) {
         self.state(|state| state.flush_failure = Some(cause));
     }

@@ -66,7 +66,7 @@ struct FlushTracker {
     changes: Arc<Changes>,
 }
 
-/// The number of writes that have ended, and the number that the last successful flush covers.
+/// Counts the writes that have completed or been cancelled, and how many of them have been flushed.
 #[derive(Default)]
 struct Changes {
     ended: AtomicU64,
@@ -176,8 +176,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
     let result = serve(arguments, &first, &more, socket, &place, &mut signals).await;
     drop(place);
-    // An error from `serve` takes precedence over one from `end`. A failed logout after a successful flush
-    // loses no data.
+    // Flush and log out even if `serve` failed, but prefer the error from `serve`. A failed logout after a
+    // successful flush loses no data.
     let ended = end(more.into_iter().chain([first]), &mut signals).await;
     let code = result?;
     ended.map(|()| code)
@@ -306,7 +306,8 @@ fn report(event: &Event, device: &Arc<dyn BlockDevice>, lun: &str) {
     }
 }
 
-/// Reports the events of an additional LUN. Path events are left to the first LUN, which shares the session.
+/// Reports the events of an additional LUN. Skips path events, because they are already reported for the
+/// first LUN, which uses the same session.
 async fn listen(number: String, device: Arc<dyn BlockDevice>) {
     let mut events = device.events();
     loop {
@@ -325,7 +326,7 @@ fn announce(arguments: &Arguments, first: &Attached, more: &[Attached], place: &
     let geometry = opened.device.geometry();
     let paths = opened.paths();
     if arguments.connection.json {
-        // One line, so that a script can wait for it.
+        // Print the JSON on one line, so that a script can read a line to wait until the export is ready.
         output::line(json!({
             "socket": path.display().to_string(),
             "uri": uri,
@@ -407,7 +408,7 @@ mod tests {
         assert!(!is_flushed());
         tracker.submit(Io::Flush).await.unwrap();
         assert!(is_flushed());
-        // A cancelled write may still have executed.
+        // A cancelled write counts as unflushed, because it may still have executed.
         drop(write());
         assert!(!is_flushed());
     }

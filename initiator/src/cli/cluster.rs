@@ -148,8 +148,8 @@ async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), F
     Err(failure.while_doing(format_args!("the command was accepted, but is {what}{when}")))
 }
 
-/// Watches the status, and stores in `last` why the command is not yet in effect. Returns `true` once it is,
-/// and `false` when a blocked group makes further waiting pointless.
+/// Watches the cluster status until the admin command takes effect (`true`), or a blocked resource group
+/// makes waiting pointless (`false`). Stores the latest reason for waiting in `last`.
 async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<bool, Failure> {
     let mut client = ask(path, &Request::Watch).await?;
     let mut is_noted = false;
@@ -166,7 +166,7 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
                     ));
                 }
             }
-            // Other nodes are still stopping the group.
+            // Keep waiting, because other nodes are still stopping the group.
             (AdminCommand::Stop { .. }, Some(group)) if group.state != BLOCKED => {}
             (_, Some(_)) => return Ok(false),
             (_, None) => {}
@@ -175,7 +175,8 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
     Err(silent(path))
 }
 
-/// Why a command is not yet known to be in effect. [`Exit::Lost`] means that the outcome is unknown.
+/// Returns `None` if `status` shows that the admin command has taken effect, and otherwise the reason as an
+/// error. [`Exit::Lost`] means that the outcome is unknown.
 fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
     if !status.quorate {
         let message = format!("{} has lost quorum and knows only its own state", status.node);
@@ -197,7 +198,7 @@ fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
     Some(Failure { exit: Exit::Lost, message })
 }
 
-/// A group that is not yet in the commanded state.
+/// Finds a resource group that has not yet reached the state that the admin command requests.
 fn unsettled<'a>(order: &AdminCommand, status: &'a Status) -> Option<&'a GroupStatus> {
     let is = |name: &str, state: &str, node: Option<&str>| {
         let there = |group: &GroupStatus| node.is_none_or(|node| group.node.as_deref() == Some(node));
@@ -351,7 +352,7 @@ impl Client {
         }
     }
 
-    /// Reads a response that a healthy daemon sends at once.
+    /// Reads a response with a timeout. Use it for requests that a healthy daemon answers immediately.
     async fn prompt<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Failure> {
         let answer = timeout(2 * CONTROL_LIMIT, self.answer()).await;
         answer.unwrap_or_else(|_| Err(stuck(&self.path)))

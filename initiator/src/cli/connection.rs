@@ -82,7 +82,7 @@ impl Digest {
     }
 }
 
-/// An initiator, and the path slot that it holds.
+/// An initiator, and the path slot that reserves its ISID.
 pub(super) struct Node {
     pub(super) initiator: Initiator,
     pub(super) slot: Slot,
@@ -90,7 +90,7 @@ pub(super) struct Node {
 }
 
 impl ConnectionArguments {
-    /// The settings that these arguments give.
+    /// Converts the arguments to login settings.
     pub(super) fn login(&self) -> Login {
         Login {
             initiator_name: self.initiator_name.clone(),
@@ -119,7 +119,7 @@ impl ConnectionArguments {
         Ok(Node { initiator, slot, name })
     }
 
-    /// An initiator of any identity; `digests` requires both digests.
+    /// Creates an initiator with `identity`. If `digests` is set, header and data digests are required.
     pub(super) fn initiator(
         &self,
         identity: Identity,
@@ -154,7 +154,7 @@ impl ConnectionArguments {
     }
 }
 
-/// Names the flag that fixes the error.
+/// Converts a login error to a message that names the missing command-line flag, if any.
 impl From<LoginError> for Failure {
     fn from(error: LoginError) -> Self {
         match error {

@@ -109,7 +109,7 @@ impl From<Error> for Failure {
             Error::Login { .. } if error.is_transient() => Exit::Unreachable,
             Error::Login { .. } | Error::Redirects { .. } => Exit::Refused,
             Error::Command { .. } | Error::Task { .. } | Error::Text { .. } => Exit::Device,
-            // `Ending`: the target had requested a logout.
+            // `SubmitError::Ending` counts as a lost session: the target has requested a logout.
             Error::Lost { .. } | Error::Listing { .. } | Error::Submit(SubmitError::Ending) => Exit::Lost,
             Error::LoginConfig(_) => Exit::Usage,
             Error::Random(_) | Error::Submit(_) => Exit::Failure,

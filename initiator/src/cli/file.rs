@@ -61,7 +61,7 @@ pub(super) fn open(path: &Path) -> Result<File, Failure> {
         return OpenOptions::new().write(true).open(path).map_err(|error| failed(&error));
     }
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
-    // The file may be writable but not readable.
+    // Fall back to write-only, because the file may be writable but not readable.
     let file =
         opened.or_else(|_| OpenOptions::new().write(true).open(path)).map_err(|error| failed(&error))?;
     let is_locked = match file.try_lock() {

@@ -18,7 +18,7 @@ use crate::limits::LOCK_COMMAND_LIMIT;
 use crate::supervisor::command::{self, Event, Program, Supervised};
 use crate::supervisor::{Lease, Request, Status, now};
 
-/// The longest pause between two renewals of the lease.
+/// The longest interval between lease renewals. The supervisor process stops COMMAND if the lease expires.
 const RENEWAL: Duration = Duration::from_millis(250);
 /// timeout(1) signals its child and then its process group. Signals this close together count as one.
 const SAME_SIGNAL: Duration = Duration::from_millis(100);
@@ -44,7 +44,7 @@ pub(super) struct JobArguments {
 /// The conditions under which the supervisor stops COMMAND on its own, even if this process hangs.
 #[derive(Default)]
 pub(super) struct Limits {
-    /// How long this process may be stopped or hung.
+    /// How long this process may be suspended or hung before the supervisor stops COMMAND.
     pub(super) stall: Option<Duration>,
     pub(super) self_fence: Option<SelfFence>,
 }
@@ -53,19 +53,21 @@ pub(super) struct Limits {
 pub(super) struct SelfFence {
     /// The shortest timeout of any standby.
     pub(super) timeout: Duration,
-    /// The send time of the last heartbeat that the target confirmed. A standby's timeout starts later.
+    /// The send time of the last heartbeat that the target confirmed. A standby's takeover timeout cannot
+    /// have started before this time.
     pub(super) heartbeat: watch::Receiver<Option<Instant>>,
 }
 
 impl SelfFence {
-    /// The time until COMMAND is killed. A tenth of the timeout is left for the kill, and for clock drift.
+    /// The time left until COMMAND must be killed. A tenth of the timeout is kept as a margin for the kill
+    /// and for clock drift.
     fn remaining(&self) -> Duration {
         let age = self.heartbeat.borrow().map_or(Duration::MAX, |sent| sent.elapsed());
         (self.timeout - self.timeout / 10).saturating_sub(age)
     }
 
-    /// Waits for a confirmed heartbeat that is recent enough to leave time to start COMMAND. There may be
-    /// none yet when the claim is granted.
+    /// Waits until the last confirmed heartbeat is less than half the timeout old, so that COMMAND is not
+    /// killed as soon as it starts. A newly granted claim may have no confirmed heartbeat yet.
     async fn ready(&mut self, patience: Duration) -> Result<(), Failure> {
         let limit = self.timeout / 2;
         let recent = self.heartbeat.wait_for(|sent| sent.is_some_and(|sent| sent.elapsed() < limit));
@@ -80,7 +82,7 @@ impl SelfFence {
 impl Limits {
     fn lease(&self, grace: Duration) -> Lease {
         let now = now();
-        // Add `RENEWAL`, because this process may run until just before the next renewal and only then hang.
+        // Add `RENEWAL`, because a stall may begin up to one renewal interval from now.
         let terminate_at = self.stall.map_or(Duration::MAX, |stall| now + stall + RENEWAL);
         let fence_at =
             self.self_fence.as_ref().map_or(Duration::MAX, |fence| now.saturating_add(fence.remaining()));
@@ -104,7 +106,7 @@ impl Limits {
 pub(super) enum Outcome {
     /// COMMAND and its descendants have exited, or there is no COMMAND and a signal came.
     Finished,
-    /// The supervisor is stopping COMMAND for this reason.
+    /// The lease has expired for the given reason, and the supervisor is stopping COMMAND.
     Expired(String),
     /// Killed processes have not exited, and the user sent a further signal.
     Abandoned,
@@ -127,12 +129,12 @@ pub(super) struct Job {
     limits: Limits,
     renewals: Interval,
     last_signal: Option<Instant>,
-    /// Why the lease has expired, if it has.
+    /// The reason why the supervisor's lease expired, or `None` if it has not expired.
     expiry: Option<String>,
 }
 
 impl Job {
-    /// Starts `words`, if there are any, with `variables` added to the environment.
+    /// Starts the command line `words`, unless it is empty, with `variables` added to the environment.
     pub(super) async fn start(
         words: &[OsString],
         variables: Vec<(&str, OsString)>,
@@ -223,7 +225,7 @@ impl Job {
         }
     }
 
-    /// Stops whatever still runs, and waits for it.
+    /// Terminates COMMAND and its descendants if they are still running, and waits for them to exit.
     pub(super) async fn stop(&mut self, signals: &mut Signals) {
         self.terminate();
         while self.has_command() && matches!(self.wait(signals).await, Outcome::Expired(_)) {}

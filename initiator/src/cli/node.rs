@@ -73,7 +73,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     tokio::spawn(async move {
         loop {
             signals.next().await;
-            // The daemon has exited.
+            // Stop forwarding signals once the daemon has exited.
             if end.send(()).await.is_err() {
                 return;
             }

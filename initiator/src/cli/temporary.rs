@@ -1,7 +1,7 @@
-//! Per-process temporary directories. One left by a killed process is removed by the next process.
+//! Per-process temporary directories. A killed process's directory is removed by the next process.
 //!
-//! A process holds a lock on a file in its directory while it lives. The file is renamed into place only
-//! after it is locked, so a directory without it is still being created.
+//! Each running process holds a lock file in its directory. The file is renamed into place only after it is
+//! locked, so a directory without a lock file is still being created.
 
 use std::fs::{self, File};
 use std::io;

@@ -65,7 +65,7 @@ struct Processor {
 }
 
 impl Report {
-    /// `used` has this program's CPU usage first, then that of `--pid`.
+    /// Builds the report. `used` holds the CPU usage of this process, then of the `--pid` process if any.
     pub(super) fn new(arguments: &Arguments, plan: &Plan, all_stats: &[Stats], used: Vec<CpuUsage>) -> Self {
         let seconds = arguments.time.as_secs_f64();
         let mut all = Stats::new(plan.block_size());

@@ -52,7 +52,7 @@ fn only_fuawrite_sets_the_fua_bit() {
 }
 
 #[test]
-fn invalid_arguments_name_the_flag() {
+fn error_for_invalid_argument_names_the_flag() {
     for (flags, culprit) in [
         ("--request-size 1000", "--request-size 1000"),
         ("--request-size 0", "--request-size 0"),
@@ -74,7 +74,7 @@ fn invalid_arguments_name_the_flag() {
 }
 
 #[test]
-fn sessions_partition_the_span() {
+fn sequential_sessions_cover_the_span_without_overlap() {
     let plan = plan("--pattern seqread --sessions 3 --span 100K").unwrap();
     let mut seen = Vec::new();
     for session in 0..3 {

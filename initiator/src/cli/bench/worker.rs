@@ -78,7 +78,8 @@ impl Worker {
         }
     }
 
-    /// Fails the run on any error, because a failed command would count as a fast one.
+    /// Checks a command's result. Any error fails the benchmark, since failed commands would inflate the
+    /// IOPS.
     fn check(&self, direction: Direction, result: Result<Completion, TaskFailure>) -> Result<(), Failure> {
         let (name, expected) = match direction {
             Direction::Read => ("READ(16)", self.share.len()),

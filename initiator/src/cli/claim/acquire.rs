@@ -1,5 +1,5 @@
-//! Gets the claim for `claim`: at once, by waiting, as a standby or by force. Explains why a LUN is not
-//! available.
+//! Claims the LUN for the `claim` subcommand: immediately, after waiting, as a standby or by force. Also
+//! builds the error messages for a LUN that is in use.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::cluster::claim::{self, ClaimKey, Departure, Evidence, Holder, KeyKind
 
 /// The pause between two attempts on a LUN in use.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The shorter pause with `--early`, when COMMAND's requests are waiting.
+/// Replaces `PAUSE` with `--early`, because COMMAND is already running and its I/O is waiting for the claim.
 const SHORT_PAUSE: Duration = Duration::from_millis(10);
 /// The minimum time for one attempt, however short `--wait` is.
 const ATTEMPT: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const FAILURES_MAX: u32 = 8;
 /// The maximum number of nodes listed in a message.
 const NAMED_MAX: usize = 8;
 
-/// Claims the LUN as the arguments say, and returns the epoch.
+/// Claims the LUN, honouring `--standby`, `--wait`, `--force` and `--migrate`. Returns the claim's epoch.
 pub(super) async fn acquire(
     arguments: &Arguments,
     lun: &Claimed,
@@ -90,14 +90,14 @@ pub(super) async fn acquire(
     }
 }
 
-/// The failure for an attempt that was abandoned and may still succeed.
+/// Builds the error for a claim attempt that got no response from the target and may still succeed.
 pub(super) fn unanswered(why: &str) -> Failure {
     let message =
         format!("{why}; the LUN may now be reserved for this node, whose next claim resumes from there");
     Failure { exit: Exit::Lost, message }
 }
 
-/// The failure for a LUN in use. It names the holder and suggests what to do.
+/// Builds the error for a LUN that is in use. The message names the holder and suggests what to do.
 async fn held(lun: &Claimed, holder: Option<Key>) -> Failure {
     let view = lun.look().await.ok();
     let claim = |key| claim_of(view.as_ref(), key);
@@ -138,7 +138,7 @@ pub(super) fn is_parked(claim: Option<ClaimKey>) -> bool {
     claim.is_some_and(|known| known.kind == KeyKind::Parked)
 }
 
-/// What the user can do about the holder of `key`.
+/// Returns advice for the user on how to get the LUN from the holder of `key`.
 pub(super) fn advice(key: Key, holder: Option<ClaimKey>) -> String {
     match holder {
         Some(ClaimKey { cluster, .. }) if is_parked(holder) => format!(

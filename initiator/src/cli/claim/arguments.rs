@@ -181,7 +181,7 @@ impl Arguments {
             ));
         }
         let layout = match self.layout {
-            // The claim that precedes a release must write nothing to the disk.
+            // `--release` claims the LUN first. Use the whole-disk layout, which writes nothing to the disk.
             _ if self.release => DiskLayout::WholeDisk,
             LayoutArgument::Auto => DiskLayout::Auto,
             LayoutArgument::WholeDisk => DiskLayout::WholeDisk,

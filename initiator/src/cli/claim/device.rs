@@ -20,7 +20,7 @@ pub(super) struct Device {
     aborting: Option<Helper>,
 }
 
-/// Checks for common mistakes before any node is fenced.
+/// Checks for common mistakes with `--device`. Call it before claiming the LUN, which may fence another node.
 pub(super) fn check(link: &Path) -> Result<(), Failure> {
     local::check(link).map_err(|error| failure(link, error))
 }
@@ -37,7 +37,7 @@ impl Device {
         let mut device = Self { link, socket: socket.to_owned(), process: None, aborting: None };
         device.process = Some(device.helper("run", &["--timeout", &silence.to_string()])?);
         let link = device.link.clone();
-        // No timeout is needed here, because the helper process has one for each step.
+        // Poll without a timeout, because each step of the helper process has its own timeout.
         let ready = async {
             while local::status(&link, Some(socket)).await.is_err() {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;

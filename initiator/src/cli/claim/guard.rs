@@ -21,7 +21,7 @@ use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Phase};
 use crate::nbd::{Export, Server};
 
-/// An attempt at the claim that continues while COMMAND runs (`--early`).
+/// A claim attempt that is still in progress when COMMAND starts (`--early`).
 pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
 
 /// Runs the command, then parks the claim.
@@ -99,7 +99,8 @@ pub(super) async fn run(
         () = signals.second() => if !lost { return Err(hurried()) },
     }
     if writes_lost.is_cancelled() {
-        // `result` does not report the lost writes if only the final flush of the device detected them.
+        // Reuse the error in `result` if it reports the end of the claim. Otherwise report the lost writes
+        // now, because they may have been detected only by the device's final flush.
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
         // Park, so that any node can claim the LUN and recover it.
@@ -165,7 +166,7 @@ pub(super) async fn leave(
         let phase =
             status.wait_for(|status| status.phase != Phase::Claiming).await.map(|status| status.phase);
         let left = if phase.is_ok_and(|phase| matches!(phase, Phase::Owned | Phase::Verifying)) {
-            // The flush reports writes that a restart of the target has lost.
+            // Flush before parking, to detect writes that were lost in a target restart.
             let flushed = lun.submit(Io::Flush).await;
             let parked = lun.park().await;
             let failure = |error: IoError| match error.cause {
@@ -176,7 +177,7 @@ pub(super) async fn leave(
         } else {
             Ok(())
         };
-        // A loss of the claim may have gone unnoticed until the command had ended.
+        // Check the phase again, because a lost claim may be detected only after COMMAND has exited.
         if lun.status().borrow().phase == Phase::Lost { Err(unflushed(reporter)) } else { left }
     };
     tokio::select! {
@@ -245,7 +246,8 @@ impl Disk<'_> {
             self.device.iter_mut().for_each(|device| device.abort());
         }
         job.stop(signals).await;
-        // Suspending this process both times out the device and expires the lease. Report the expired lease.
+        // If this process was suspended, the block device times out and the supervisor's lease expires too.
+        // Report the expired lease instead of the device failure.
         if let Some(reason) = job.expiry().filter(|_| device_failed) {
             (failure, parks) = (Some(lost(reason)), true);
         }
@@ -260,16 +262,16 @@ impl Disk<'_> {
         failure.map_or(code, Err)
     }
 
-    /// Reports the claim's events, and returns when the disk becomes unusable. Every such reason to stop
-    /// COMMAND is detected here.
+    /// Reports the claim's events until the disk becomes unusable, and returns the reason. All disk failures
+    /// that require stopping COMMAND are detected here.
     async fn ended(&mut self, granted: impl Fn(u32)) -> End {
         let patience = self.arguments.patience();
         let mut unconfirmed = pin!(unconfirmed(self.lun, patience));
         let mut device_events = self.lun.events();
         loop {
             tokio::select! {
-                // Poll in order, so that the reason for a dead session is seen before `unconfirmed`
-                // completes.
+                // Poll in order: if the session dies, report the reason from `DeviceEvent::Dead` rather than
+                // the generic message for `unconfirmed`.
                 biased;
                 () = self.writes_lost.cancelled() => return End::WritesLost,
                 failure = failed(&mut self.device) => return End::Device(failure),

@@ -33,7 +33,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
 }
 
 async fn release(arguments: &Arguments, lun: &Claimed, reporter: &Reporter) -> Result<(), Failure> {
-    // If the LUN cannot be inspected, the claim reports why, or recovers it with --force.
+    // If the reservation cannot be read, try to claim the LUN anyway. `acquire` then reports the error or,
+    // with --force, replaces the lost reservation.
     let free = lun.look().await.is_ok_and(|view| view.holder == Holder::None && view.keys.is_empty());
     if !free {
         acquire(arguments, lun, reporter).await?;

@@ -62,7 +62,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
         Some(Err(failure)) => {
             if failure.exit == Exit::Lost {
-                // The unanswered attempt may still get the claim. If so, park it, since nothing will use it.
+                // The claim attempt got no response but may still succeed. If it does, park the unused claim.
                 drop(timeout(ENDING, guard::leave(arguments, &lun, &reporter, &mut signals)).await);
             }
             Err(failure)

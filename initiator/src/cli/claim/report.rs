@@ -99,7 +99,7 @@ impl Reporter {
         self.say(&json!({ "event": "migrated", "epoch": epoch, "size": size }), Some(note));
     }
 
-    /// Reports the granted claim. `loud` also prints a note, for a claim without a command.
+    /// Reports that the claim was granted. If `loud` is set (there is no COMMAND), also prints a note.
     pub(super) fn claimed(
         &self,
         epoch: u32,

@@ -78,7 +78,7 @@ pub(super) async fn run(url: &Url, connection: &ConnectionArguments) -> Result<(
     Ok(())
 }
 
-/// The key that shows the claim's layout. On a shared LUN, an unparked key is preferred.
+/// Picks the key whose flags determine the LUN's disk layout. On a shared LUN, prefers an unparked key.
 fn deciding_key(view: &View) -> Option<Key> {
     let is_claim = |key: &Key| view.claim(*key).is_some();
     match view.holder {
@@ -107,7 +107,7 @@ fn each(status: &Registrations) -> Vec<(Key, Option<String>)> {
     }
 }
 
-/// The description of a LUN.
+/// A LUN's reservation state in words, with advice for the user.
 #[derive(Debug, PartialEq, Eq)]
 struct Shown {
     state: &'static str,

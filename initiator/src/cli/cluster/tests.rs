@@ -6,7 +6,7 @@ use tokio::net::UnixListener;
 use super::*;
 use crate::node_daemon::status::ShareStatus;
 
-/// The status of a cluster with one group, in this state on its only node.
+/// Builds a cluster status with one resource group, which is in `state` on its only node.
 fn told(quorate: bool, state: &str) -> Status {
     let share = ShareStatus {
         name: "a".into(),
@@ -27,8 +27,8 @@ fn told(quorate: bool, state: &str) -> Status {
     Status { node: "b".into(), quorate, groups: vec![group], ..Status::default() }
 }
 
-/// Runs `command` against a fake daemon that sends each client one of `answers`, and then closes (`ends`) or
-/// hangs.
+/// Runs `command` against a fake daemon that sends each client the next of `answers`. The daemon then closes
+/// the connections if `ends` is set, and hangs otherwise.
 async fn ask_node(command: Command, answers: Vec<String>, ends: bool) -> Result<(), Failure> {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("control.sock");

@@ -186,7 +186,8 @@ fn line(case: &CaseReport) -> String {
 /// Formats the report: the cases that did not pass, a line per group, and the totals.
 fn text(report: &Report) -> String {
     let mut lines = vec![format!("{} of {}", report.suite, report.target.device)];
-    // A missing feature usually affects every type and role, so merge those cases into one line.
+    // Merge cases that differ only in reservation type and initiator role into one line, because a missing
+    // feature usually affects all of them.
     for verdict in [Verdict::NotRun, Verdict::NotSupported] {
         let mut folded: Vec<(String, &CaseReport, usize)> = Vec::new();
         for case in report.cases.iter().filter(|case| case.verdict == verdict) {

@@ -81,7 +81,7 @@ fn markdown(columns: &[Column]) -> String {
         lines.push(String::new());
         lines.push("| case | requirement | found |".to_owned());
         lines.push(rule(3));
-        // A case usually fails the same way for every type, so print it once with the first reason.
+        // A case usually fails the same way for every reservation type, so print only its first failure.
         for name in groups(std::slice::from_ref(column), case_of) {
             let of: Vec<&&Entry> = missed.iter().filter(|case| case_of(&case.name) == name).collect();
             let Some(first) = of.first() else { continue };
@@ -109,7 +109,8 @@ fn groups(columns: &[Column], of: impl Fn(&str) -> String) -> Vec<String> {
     all
 }
 
-/// A case's row in the table: its command for matrix cases, otherwise its group.
+/// The table row that counts a test case: the SCSI command for `matrix/` cases, otherwise the first component
+/// of the case's name.
 fn family(name: &str) -> String {
     let mut parts = name.split('/');
     match (parts.next(), parts.next()) {
@@ -119,7 +120,7 @@ fn family(name: &str) -> String {
     }
 }
 
-/// A case's name without the type and role.
+/// Strips the reservation type and initiator role from a test case's name.
 pub(super) fn case_of(name: &str) -> String {
     name.split("/type-").next().unwrap_or(name).to_owned()
 }
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn table_merges_failures_across_types() {
+    fn table_merges_failures_across_reservation_types() {
         let text = markdown(&[
             column(
                 "ours",

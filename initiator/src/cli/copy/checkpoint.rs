@@ -140,7 +140,7 @@ mod tests {
     use crate::block::testing::MemoryDevice;
 
     #[test]
-    fn checkpoint_resumes_only_same_copy() {
+    fn checkpoint_is_rejected_if_devices_or_range_differ() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let geometry = |identity: &str, blocks| {

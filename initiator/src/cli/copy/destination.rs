@@ -72,7 +72,7 @@ impl DestinationFile {
     /// Removes the file if it was created for this copy and is still empty.
     pub(super) fn abandon(&self) {
         if self.is_new && self.path.metadata().is_ok_and(|found| found.len() == 0) {
-            // A leftover empty file is harmless.
+            // Ignore errors, because a leftover empty file is harmless.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn abandon_removes_only_new_empty_file() {
+    fn abandoned_destination_is_removed_only_if_new_and_empty() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.raw");
         let open = || DestinationFile::open(&path, 512, Content::Replace).unwrap();

@@ -324,7 +324,7 @@ async fn prepare_offload(
 struct Copy {
     ends: Ends,
     part: Part,
-    /// The offloaded copy, unless it is disabled or was refused.
+    /// The EXTENDED COPY state. `None` if offloading is disabled or not possible.
     offload: Option<Offload>,
     checkpoint: Option<Checkpoint>,
     counts: ByteCounts,
@@ -389,8 +389,8 @@ impl Copy {
                     ));
                     self.offload = None;
                 }
-                // Unlike EXTENDED COPY, reads and writes are resent after a disconnect, and give more precise
-                // errors.
+                // Copy this part through the host instead. Unlike EXTENDED COPY, reads and writes are resent
+                // after a disconnect, and give more precise errors.
                 Err(OffloadError::Failed(failure)) if when == When::Auto => {
                     output::note(format_args!(
                         "the offloaded copy failed ({failure}); copying this part through this host"
@@ -442,7 +442,7 @@ fn has_restarted(events: &mut broadcast::Receiver<Event>) -> bool {
             Ok(Event::UnitAttention { asc }) => restarted |= is_restart(asc),
             Ok(Event::WriteLost { .. }) => restarted = true,
             Ok(_) => {}
-            // A missed event may have been a restart.
+            // Events were dropped, so assume that one of them reported a restart.
             Err(TryRecvError::Lagged(_)) => restarted = true,
             Err(TryRecvError::Empty | TryRecvError::Closed) => return restarted,
         }
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn modified_source_deletes_checkpoint() {
+    fn checkpoint_is_deleted_if_source_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let (state, path) = (dir.path().join("state"), dir.path().join("source"));
         std::fs::write(&path, [7; 512]).unwrap();

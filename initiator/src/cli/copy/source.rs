@@ -17,7 +17,7 @@ pub(super) struct SourceFile {
     fingerprint: Fingerprint,
 }
 
-/// A fingerprint for detecting changes. The identity includes the modification time.
+/// Detects changes to the source file. `identity` combines its device, inode and modification time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Fingerprint {
     identity: String,

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn error_names_the_failed_side() {
+    async fn error_shows_whether_source_or_destination_failed() {
         use crate::block::{Cause, Outcome};
         let (source, destination) = (MemoryDevice::new(512, 64), MemoryDevice::new(512, 64));
         let part = Part { from: 0, to: 0, len: 512 };

@@ -39,7 +39,7 @@ const CLUSTER: NonZeroU16 = NonZeroU16::MAX;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// The heartbeat timeout.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(200);
-/// Heartbeat bytes: the node is alive, or it has released the LUN.
+/// A heartbeat is one byte: `ALIVE`, or `LEFT` once the node has released the LUN.
 const ALIVE: u8 = 1;
 const LEFT: u8 = 2;
 /// The delay between writes.
@@ -169,7 +169,7 @@ async fn claim(lun: &Claimed, folder: &Path) -> Result<u32, Failure> {
                 departure = watch_holder(folder, holder).await;
                 print_event(format_args!("notices"));
             }
-            // Other nodes are claiming the LUN.
+            // Other nodes are claiming the LUN at the same time, so retry after a pause.
             Err(ClaimError::Failed(ClaimFailure::Busy { .. } | ClaimFailure::LostRace { .. })) => {
                 sleep(PAUSE).await;
             }

@@ -87,7 +87,7 @@ impl Process {
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
                 let line = Line::read(&line);
-                // The receiver is dropped when the demo ends.
+                // Stop if the send fails, which means that the demo has ended.
                 if line.is_some() && output.send(NodeOutput { node: number, line }).is_err() {
                     return;
                 }

@@ -28,7 +28,7 @@ impl Fault {
     const ALL: [(Self, &'static str); 3] =
         [(Self::Killed, "killed"), (Self::Frozen, "frozen"), (Self::Asked, "asked")];
 
-    /// The faults are used in rotation.
+    /// The fault to inject in `round`. The three faults are used in rotation.
     pub(super) const fn of_round(round: u32) -> Self {
         match round % 3 {
             0 => Self::Killed,
@@ -74,8 +74,8 @@ pub(super) fn step(text: &str) -> Option<(&'static str, u64)> {
 }
 
 impl Takeover {
-    /// `times` has the timestamps of the fault, its detection, the claim and the first write, in
-    /// microseconds.
+    /// Builds a takeover's timeline. `times` holds the timestamps of the fault, its detection, the new claim
+    /// and the first write, in microseconds.
     pub(super) fn new(
         fault: Fault,
         from: u8,

@@ -167,10 +167,12 @@ impl Arguments {
     ) -> Result<Claimed, Failure> {
         let claimant = login::Claimant { cluster: self.cluster, node: self.node };
         let (mut lun, node) = self.connection.login().claim_session(url, slot, claimant).await?;
-        // A lock holder polls the target several times a second, so a second of silence suggests a failure.
+        // Send a NOP-Out ping after one second without traffic, because a lock holder polls the target
+        // several times a second.
         lun.engine.timing.silence = Duration::from_secs(1);
         if !self.portals.is_empty() {
-            // Fail over from a silent path before the --holder-timeout of other nodes expires.
+            // Use short timeouts, so that path failover completes before other nodes' --holder-timeout
+            // expires.
             lun.engine.timing = Timing { command: lun.engine.timing.command, ..Timing::tight() };
         }
         lun.limits.path = Duration::from_secs(self.path_timeout);
@@ -220,7 +222,7 @@ async fn share(lun: &Claimed) -> Result<(), Failure> {
     let mut tries = 0;
     loop {
         match lun.acquire().await {
-            // Another node joined at the same time; nobody was fenced.
+            // Retry: this node only lost a race with another joining node, and was not fenced.
             Err(ClaimError::Failed(ClaimFailure::LostRace { .. })) if tries < SHARED_CLAIM_TRIES => {
                 tries += 1
             }
@@ -276,7 +278,8 @@ async fn wait(
 enum Held {
     /// The command has exited with this code.
     Released(ExitCode),
-    /// A write may still be in flight, so other nodes must fence this one before they get the lock.
+    /// The lock was not released, because a write may still be in flight. Other nodes must fence this node to
+    /// get the lock.
     Kept(Failure),
 }
 
@@ -341,7 +344,7 @@ async fn hold(
         std::mem::forget(lock);
         return Ok(Held::Kept(failure.unwrap_or_else(hurried)));
     };
-    // `leave` waits for the release.
+    // Release the lock in the background. `leave` later waits for the release to complete.
     drop(lock);
     if writes_lost.is_cancelled() {
         let message = format!("the target has lost unflushed writes while this node held {name}");

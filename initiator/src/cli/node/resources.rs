@@ -10,18 +10,19 @@ use crate::node_daemon::agent::{Agent, OCF_ERR_ARGS, OCF_ERR_CONFIGURED, OCF_ERR
 use crate::node_daemon::ocf::{self, Output};
 use crate::node_daemon::settings::{ClusterSettings, ResourceSettings};
 
-/// Parameters that the agents' shell library reads, and that no metadata lists.
+/// Parameters that the OCF shell library reads. They are valid although an agent's metadata omits them.
 const IMPLICIT: [&str; 4] = ["trace_ra", "trace_file", "trace_dir", "OCF_CHECK_LEVEL"];
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// Problems that keep a resource from starting.
     pub(super) errors: Vec<String>,
-    /// Warnings, such as a validation that may fail only because the storage is not attached.
+    /// Warnings, for example that an agent's validation failed, perhaps only because its storage is not
+    /// attached.
     pub(super) notes: Vec<String>,
 }
 
-/// Checks the resources that `node` may run. Blocks while agents run.
+/// Checks the resources that `node` may run. Runs their OCF agents synchronously.
 pub(super) fn check(cluster: &ClusterSettings, node: NodeId) -> Findings {
     let mut all = Findings::default();
     // Only check access, because opening the watchdog would arm it.

@@ -1,8 +1,8 @@
 //! The proof that an owner has left the cluster, which permits a takeover.
 //!
-//! This is the interface between claims and membership. Data safety does not depend on it, since a needless
-//! takeover only costs the owner its claim. It keeps partitioned nodes from taking LUNs from each other in
-//! turn.
+//! This is the interface between claims and membership. Requiring a proof keeps partitioned nodes from
+//! repeatedly taking LUNs from each other. Data safety does not depend on the proof, since a needless
+//! takeover only costs the owner its claim.
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -21,8 +21,8 @@ pub enum Evidence {
         /// The total number of coordinators.
         of: u16,
     },
-    /// The node that registered the key has declared that it no longer uses it. Or the LUN belongs to a
-    /// resource group whose first LUN the claiming node already holds.
+    /// The key is considered unused. For example, its node has said so, or the claiming node already holds
+    /// the first LUN of the same resource group.
     Cluster {
         /// The reason, for the log.
         reason: String,
@@ -49,8 +49,8 @@ impl Departure {
         Self { victim, evidence, directly: false }
     }
 
-    /// Requires the new claim to follow the victim's directly. The takeover fails if another node has held
-    /// the LUN since, even if that node has parked it.
+    /// Makes the takeover fail if another node has held the LUN after the departed owner, even if that node
+    /// has since parked the LUN.
     #[must_use]
     pub fn directly(self) -> Self {
         Self { directly: true, ..self }

@@ -12,8 +12,8 @@ pub use lunkeep_common::claim_format::{ClaimKey, KeyFlags, KeyKind, NodeId, name
 pub(crate) use peers::is_handed_over;
 pub use peers::{Origin, Peers};
 
-/// Whether two keys belong to the same claim. A key rebuilt from a node and an epoch lacks the flags of the
-/// registered one.
+/// Whether two keys belong to the same claim. Ignores flag bits, because a key rebuilt from a node number and
+/// an epoch lacks the registered key's flags.
 pub(crate) fn same_claim(a: Key, b: Key) -> bool {
     a == b || ClaimKey::of(a).is_some_and(|known| Some(known) == ClaimKey::of(b))
 }

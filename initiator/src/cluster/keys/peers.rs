@@ -50,7 +50,7 @@ pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
     claim.kind == KeyKind::Parked && claim.node == NodeId::of_name(name)
 }
 
-/// The known origins of a cluster's nodes. Clones share their content.
+/// The initiator port fingerprints (`Origin`) of a cluster's nodes. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Peers(Arc<Mutex<Origins>>);
 
@@ -61,12 +61,14 @@ struct Origins {
 }
 
 impl Peers {
-    /// Replaces the current origins. `None` is for a node too old to report one, and matches any port.
+    /// Replaces the nodes' current fingerprints. `None` matches any port, and is used for a node whose
+    /// release is too old to report a fingerprint.
     pub fn learn(&self, known: BTreeMap<NodeId, Option<Origin>>) {
         self.lock().current = known;
     }
 
-    /// Sets the origins that nodes had before they were reinstalled. Their claims may still hold LUNs.
+    /// Sets the fingerprints that nodes had before they were reinstalled, because their old ports may still
+    /// hold reservations.
     pub fn set_former(&self, former: impl IntoIterator<Item = (NodeId, Origin)>) {
         self.lock().former = former.into_iter().collect();
     }

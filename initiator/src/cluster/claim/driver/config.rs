@@ -13,9 +13,10 @@ use crate::limits::REPLAY_BUFFER;
 /// Options for [`Claimed::open`](super::Claimed::open).
 #[derive(Debug)]
 pub struct ClaimedConfig {
-    /// The LUN. Its ISID must be unique to this claim and stable across restarts of the node. Its policy is
-    /// replaced. The command timeout (`engine.timing.command`) also applies to a fence, which the target may
-    /// delay for as long as its storage takes. On timeout, a new login terminates the command.
+    /// The LUN's configuration. The ISID must be unique to this claim and stable across restarts of the node.
+    /// The claim replaces the configured `Policy` with its own. The command timeout (`engine.timing.command`)
+    /// also applies to PREEMPT AND ABORT, which the target may delay while it waits for its storage. On
+    /// timeout, a new login terminates the command.
     pub lun: LunConfig,
     /// The cluster's tag.
     pub cluster: NonZeroU16,
@@ -45,16 +46,16 @@ impl ClaimedConfig {
 pub struct ClaimOptions {
     /// Whether the claim exposes the whole LUN.
     pub layout: DiskLayout,
-    /// Announce heartbeats, so that a standby may take over when they stop.
+    /// Send heartbeats and flag this in the reservation key, so that a standby may take over when they stop.
     pub heartbeat: bool,
     /// How long the first login is retried while the target is unavailable.
     pub wait_for_target: Duration,
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
-    /// Set with `--self-fence`, where the owner may need a standby's whole timeout to stop its command.
-    /// Parking would let a standby start at once, so the claim is not parked when it ends because the LUN's
-    /// content was replaced.
+    /// Do not park the claim when it ends because the LUN's content was replaced. Set by `--self-fence`:
+    /// parking would let a standby start at once, but the owner may need the full standby timeout to stop its
+    /// COMMAND.
     pub(crate) self_fences: bool,
 }
 
@@ -88,9 +89,9 @@ impl Status {
 /// A command of the latest claim attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Its purpose: `look`, `register`, `fence` or `record`.
+    /// The command's purpose: `look`, `register`, `fence` or `record`.
     pub what: &'static str,
-    /// Its latency.
+    /// The command's latency.
     pub took: Duration,
 }
 

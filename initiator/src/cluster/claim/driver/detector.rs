@@ -13,8 +13,8 @@ const OUTAGE: Duration = Duration::from_millis(500);
 /// Extra time for the owner after an outage: up to 1 s until its next connection attempt, and 1 s for the
 /// login.
 const RECONNECTION: Duration = Duration::from_secs(2);
-/// Generation changes needed to consider the owner connected. One is not enough, because a stalled target
-/// still has old heartbeats to process.
+/// How many PRGENERATION changes after an outage show that the owner is connected. One is not enough, because
+/// a target that stalled may still be processing old heartbeats.
 const CHANGES_WHEN_CONNECTED: u8 = 3;
 
 /// Watches one owner over one session. A new detector assumes that the target has just restarted.
@@ -23,7 +23,7 @@ pub(super) struct FailureDetector {
     timeout: Duration,
     last: Option<(u32, Instant)>,
     silence: Duration,
-    /// Changes of the generation since the last outage.
+    /// The number of PRGENERATION changes seen since the last target outage.
     changes: u8,
 }
 
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_heartbeats_do_not_prove_reconnection() {
+    fn timeout_stays_extended_until_third_heartbeat_after_outage() {
         for (beats, verdict) in [(1, 3000), (2, 3000), (3, 1000)] {
             let mut run = Run::connected();
             assert!(!run.after(5000));

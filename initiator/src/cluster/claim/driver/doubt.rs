@@ -53,13 +53,14 @@ impl Suspensions {
                 Occasion::Attention(asc) => SuspendCause::Attention(asc),
             };
             let number = latest.fetch_add(1, Ordering::AcqRel) + 1;
-            // If the claim's task has exited, I/O must stay suspended anyway.
+            // Ignore a send error: the claim's task has exited, and I/O must then stay suspended anyway.
             let _ = notice.send(Suspension { number, what });
             Reaction::Hold
         })
     }
 
-    /// An I/O gate that is open while `permit` is live and there is no suspension after number `last_seen`.
+    /// Returns a predicate that allows I/O while `permit` is live and `last_seen` is still the sequence
+    /// number of the latest suspension.
     pub(super) fn io_gate(&self, permit: Option<Permit>, last_seen: u64) -> Leave {
         let latest = self.latest.clone();
         Box::new(move || {
@@ -74,7 +75,7 @@ mod tests {
     use crate::cluster::claim::PermitGate;
 
     #[test]
-    fn io_needs_permit_and_unsuspended_claim() {
+    fn io_is_blocked_without_a_permit_or_after_a_suspension() {
         let (suspensions, mut received) = Suspensions::new();
         let mut policy = suspensions.policy();
         let gate = PermitGate::default();

@@ -18,7 +18,7 @@ use crate::limits::CLAIM_SILENCE;
 /// The context for executing one command.
 pub(super) struct Run {
     pub(super) lun: Lun,
-    /// The target port for which the machine chose the command.
+    /// The LUN's paths, and the relative target port through which the command must be sent.
     pub(super) path: (Roaming, Option<u16>),
     pub(super) metadata: Arc<Metadata>,
     pub(super) site: RecordSite,
@@ -63,8 +63,8 @@ impl Run {
     async fn send(&self, command: &Command) -> Result<Option<Answer>, Error> {
         Ok(Some(match command {
             Command::ReadFullStatus => {
-                // Check the content identifier last. A replacement after the check raises a new unit
-                // attention.
+                // Check for replaced LUN content after reading the registrations. If the content is replaced
+                // later still, the target raises a new unit attention.
                 let status = registrations::read(&self.lun).await?;
                 if self.verifying && self.metadata.content_replaced().await? {
                     return Ok(None);
@@ -86,9 +86,9 @@ impl Run {
     }
 }
 
-/// Returns when the device was reset or another node cleared our commands. Outstanding commands may then
-/// never get a status (TAS = 0 on most devices). This happens when nodes start sharing a LUN simultaneously,
-/// because the first one resets it.
+/// Waits until the LUN is reset or another node clears our commands. Outstanding commands may then never get
+/// a status (TAS = 0 on most devices). This happens when nodes start sharing a LUN simultaneously, because
+/// the first node resets the LUN.
 async fn reset(lun: &Lun) {
     // Watch the events too: a unit attention is reported only once, and a heartbeat may consume it.
     let mut events = lun.events();
@@ -105,11 +105,12 @@ async fn reset(lun: &Lun) {
     }
 }
 
-/// A command without a status has an unknown outcome. The next login guarantees that it has ended.
+/// Maps an error to the state machine's input. A command that got no status has an unknown outcome, and is
+/// certain to have terminated only after the next login.
 fn failed(lun: &Lun, error: &Error) -> Answer {
     match error {
         Error::Lost { .. } => Answer::Unknown,
-        // Another node's reset may have ended the command without a status.
+        // Log in again, because another node's reset may have aborted the command without a status.
         Error::Task { .. } => {
             lun.renew();
             Answer::Unknown

@@ -20,14 +20,14 @@ use crate::iscsi::commands::PersistentReserveOut;
 
 /// The heartbeat interval. It is the same for all owners, so that standbys can choose their timeouts.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Responses may wait behind read data for many seconds, and each unanswered heartbeat takes a slot of the
-/// command window. With [`BACKLOG`] heartbeats unanswered, only every [`SLOWDOWN`]th is sent, and with
-/// [`OUTSTANDING_MAX`] none.
+/// Throttles heartbeats: with [`BACKLOG`] unanswered, only one in [`SLOWDOWN`] is sent, and at
+/// [`OUTSTANDING_MAX`] sending stops. Responses may queue behind read data for many seconds, and each
+/// unanswered heartbeat occupies a slot in the command window.
 const BACKLOG: usize = 8;
 const SLOWDOWN: u64 = 5;
 const OUTSTANDING_MAX: usize = 64;
-/// A heartbeat is aborted at this age if a later one was answered, since a reset can end a command without a
-/// response.
+/// An unanswered heartbeat is aborted after this time if a later heartbeat was answered, because a reset can
+/// terminate a command without a response.
 const LOST_AFTER: Duration = Duration::from_secs(2);
 
 /// Sends heartbeats while the claim's key has the heartbeat flag. Returns when the claim's task has ended.

@@ -1,9 +1,9 @@
 //! Recognises claims that this node made from initiator ports other than the current session's.
 //!
-//! A restarted claim normally gets the same port, and with it its registration. It gets a different port if
-//! the earlier claim used a path slot or another URL, ran beside a second one, or is still logging out. The
-//! state directory's file locks distinguish such an abandoned claim from a running one, which is never
-//! fenced.
+//! A restarted claim normally gets the same initiator port, and so inherits the earlier registration. The
+//! port differs if the earlier claim used a path slot or another URL, ran concurrently with another claim, or
+//! is still logging out. File locks in the state directory show whether the earlier claim is abandoned or
+//! still running. A running claim is never fenced.
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
@@ -38,8 +38,8 @@ impl LocalNode {
 }
 
 impl Claimed {
-    /// Returns a handle that does not hold the `ClaimGuard`, which marks the claim as running. Keeping this
-    /// handle does not prevent a later claim of this node from fencing this claim as abandoned.
+    /// Returns a handle without the `ClaimGuard` that marks the claim as running. If only observer handles
+    /// remain, this node's next claim may treat the claim as abandoned and fence it.
     pub(crate) fn observer(&self) -> Self {
         Self { local: None, ..self.clone() }
     }
@@ -63,15 +63,15 @@ impl Claimed {
         result
     }
 
-    /// Whether `key` is that of an unparked claim with this node's number.
+    /// Whether `key` is an unparked claim key with this node's cluster tag and node number.
     fn is_own(&self, key: Key) -> bool {
         ClaimKey::of(key).zip(self.local.as_ref()).is_some_and(|(claim, local)| {
             claim.cluster == self.cluster && claim.node == local.number && claim.kind != KeyKind::Parked
         })
     }
 
-    /// The keys of this node's claims that no longer run. The keys are read before the ports' file locks are
-    /// tested. A claim that starts later has a different key, so it is never included.
+    /// Returns the keys that this node's abandoned claims left registered. The keys are read before the
+    /// ports' file locks are tested, so a claim that starts in between, with a new key, is never included.
     async fn abandoned_keys(&self) -> Vec<Key> {
         let Some(local) = &self.local else { return Vec::new() };
         let claims = claim_registrations(&self.lun).await;
@@ -101,10 +101,10 @@ async fn claim_registrations(lun: &Lun) -> Vec<(Key, Option<InitiatorPort>)> {
     with_port.collect()
 }
 
-/// The ISIDs of those `ports` that a claim has registered with the LUN.
+/// Returns the ISID of each port in `ports` that is registered on the LUN with a claim key.
 ///
-/// A key from `pr register` can look like a claim's, so its cluster tag must also be the default or be in the
-/// claim record.
+/// A key from `pr register` can look like a claim key, so a key counts only if its cluster tag is the default
+/// tag or matches the claim record.
 pub(crate) async fn registered_by_claims(lun: &Lun, ports: &[InitiatorPort]) -> Vec<Isid> {
     let mut found = Vec::new();
     for (key, port) in claim_registrations(lun).await {

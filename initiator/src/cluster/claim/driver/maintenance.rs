@@ -58,8 +58,8 @@ impl Claimed {
         Ok(epoch)
     }
 
-    /// Moves the locks from the last MiB to the metadata area, since their dead holders may still need
-    /// recovery. Zeroes the old metadata blocks, and leaves other blocks alone.
+    /// Moves the locks from the LUN's last MiB to the target's metadata area, and zeroes only the old
+    /// metadata blocks. The locks are preserved because dead holders may still need recovery.
     async fn vacate_last_mib(&self) -> Result<(), IoError> {
         let geometry = self.geometry();
         let block_len = u64::from(geometry.block_len);
@@ -92,7 +92,7 @@ impl Claimed {
         self.submit(Io::Flush).await.map(drop)
     }
 
-    /// Empties lock blocks in the metadata area that have a wrong checksum. No node holds a lock while the
+    /// Zeroes corrupt lock blocks in the metadata area. This is safe because no node holds a lock while the
     /// LUN is claimed exclusively.
     async fn reset_damaged_locks(&self) -> Result<(), IoError> {
         let locks = self.locks();

@@ -16,7 +16,7 @@ use crate::iscsi::commands::{
 };
 use crate::iscsi::engine::Error;
 
-/// How many times a node that joins a shared LUN waits for the first sharer to write its record.
+/// How many times a node that joins a shared LUN polls for the claim record, which the first node writes.
 const MARK_WAITS: u32 = 20;
 const MARK_PAUSE: Duration = Duration::from_millis(100);
 
@@ -72,7 +72,7 @@ impl Metadata {
         self.found().content_id
     }
 
-    /// The target's support for claims; `None` on targets other than Lunkeep.
+    /// Reads the `ClaimSupport` VPD page. Returns `None` on targets other than Lunkeep.
     pub(super) async fn support(&self) -> Result<Option<ClaimSupport>, Error> {
         match self.lun.run(&VitalProductData(ClaimSupport::PAGE)).await {
             Ok(body) => Ok(ClaimSupport::decode(&body)),
@@ -87,8 +87,8 @@ impl Metadata {
         Ok(self.support().await?.is_some_and(|now| now.content_id != before))
     }
 
-    /// The last MiB of the LUN as it is now. The size at login may be out of date, and would put the record
-    /// into user data.
+    /// Reads the current capacity to locate the LUN's last MiB. The size from login may be stale, and using
+    /// it could place the claim record in user data.
     async fn last_mib(&self) -> Result<Result<Layout, String>, Error> {
         let capacity = match self.lun.run(&ReadCapacity16).await {
             Err(Error::Command { error, .. }) if is_missing(&error) => self.lun.run(&ReadCapacity10).await?,
@@ -101,7 +101,7 @@ impl Metadata {
         Ok(Layout::new(blocks, capacity.block_len).map_err(|error| error.to_string()))
     }
 
-    /// Runs [`Command::ReadRecord`]. Of several copies it returns the one with the highest epoch.
+    /// Runs [`Command::ReadRecord`]. Returns the copy of the claim record with the highest epoch.
     pub(super) async fn read_record(&self, site: RecordSite) -> Result<Answer, Error> {
         let support = self.support().await?;
         let last_mib = self.last_mib().await?;
@@ -145,7 +145,7 @@ impl Metadata {
         Ok(Answer::Block(block))
     }
 
-    /// Reads the record in the last MiB, or returns the answer that explains why that space cannot be used.
+    /// Reads the claim record from the last MiB. The inner error says why the last MiB cannot be used.
     async fn read_last_mib(
         &self,
         layout: Layout,
@@ -165,7 +165,8 @@ impl Metadata {
 
     /// Runs [`Command::WriteRecord`] on every copy that the last read found.
     pub(super) async fn write_record(&self, new: &[u8]) -> Result<Answer, Error> {
-        // The block size may have been unknown until the reservation was won.
+        // Resize the record to one block, because the block size may have been unknown until we reserved the
+        // LUN.
         let mut new = new.to_vec();
         new.resize(self.lun.geometry().block_len as usize, 0);
         let (new, copies) = (new.as_slice(), self.found().copies.clone());

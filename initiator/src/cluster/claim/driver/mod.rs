@@ -76,7 +76,7 @@ pub struct Claimed {
     lun: Lun,
     cluster: NonZeroU16,
     shared: bool,
-    /// `None` without a state directory.
+    /// Identifies this node's abandoned claims. `None` without a state directory, and in observer handles.
     local: Option<Arc<LocalNode>>,
     space: watch::Receiver<Space>,
     messages: mpsc::Sender<Message>,
@@ -295,7 +295,8 @@ impl BlockDevice for Claimed {
         let (space, mut geometry) = (*self.space.borrow(), self.lun.geometry());
         let last_mib = geometry.size.saturating_sub(Layout::RESERVED_LEN);
         if !space.held && space::reaches(&io, last_mib) {
-            // Whether the last MiB holds data or metadata is known only once the claim is granted.
+            // Defer the request until the claim is granted. Only then is it known whether the last MiB holds
+            // user data or claim metadata.
             let this = self.clone();
             return Box::pin(async move {
                 Space::held(&this.lun, &this.space, io.name()).await?;

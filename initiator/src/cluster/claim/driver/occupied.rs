@@ -12,7 +12,7 @@ use lunkeep_common::compare::is_zero;
 use crate::cluster::claim::{ClaimRecord, LastMib, Layout, RecordError};
 use crate::cluster::lock::{Bucket, BucketError};
 
-/// All known formats have their superblocks within this many bytes. Btrfs has its own at 64 KiB.
+/// Bytes to read from the start of the LUN. Covers all known superblocks, including that of Btrfs at 64 KiB.
 const HEAD_LEN: u64 = 128 << 10;
 
 /// Whether `block` is a claim record, even a damaged one.
@@ -113,16 +113,16 @@ impl Head {
         1_u64.checked_shl(u32::try_from(self.little(at, 1)?).ok()?)
     }
 
-    /// A GPT keeps its backup in the last blocks of the disk that it was made for (UEFI 2.10 §5.3.2:
-    /// AlternateLBA, LastUsableLBA).
+    /// The end of a GPT disk, including the backup table in its last blocks (UEFI 2.10 §5.3.2: AlternateLBA,
+    /// LastUsableLBA).
     fn gpt(&self) -> Option<u64> {
         let at = usize::try_from(self.block_len).ok().filter(|&at| self.has(at, b"EFI PART"))?;
         let last = self.little(at + 32, 8)?.max(self.little(at + 48, 8)?);
         Some(last.saturating_add(1).saturating_mul(self.block_len))
     }
 
-    /// The end of an MBR's last partition. A file system's boot sector has the same signature, but code in
-    /// place of the table.
+    /// The end of an MBR's last partition. Ignores a file system's boot sector, which has the same signature
+    /// but holds boot code in place of the partition table.
     fn mbr(&self) -> Option<u64> {
         let file_system = [Self::ntfs, Self::exfat, Self::fat].iter().any(|of| of(self).is_some());
         if file_system || !self.has(510, &[0x55, 0xaa]) {
@@ -163,11 +163,11 @@ impl Head {
 
     fn btrfs(&self) -> Option<u64> {
         const SUPERBLOCK: usize = 64 << 10;
-        // The size of this device, since the file system may span several.
+        // Read the size of this device, not of the file system, which may span several devices.
         self.has(SUPERBLOCK + 0x40, b"_BHRfS_M").then(|| self.little(SUPERBLOCK + 0xd1, 8))?
     }
 
-    /// NTFS keeps a backup boot sector after its last sector.
+    /// The end of an NTFS volume, including the backup boot sector after its last sector.
     fn ntfs(&self) -> Option<u64> {
         let sectors = self.has(3, b"NTFS    ").then(|| self.little(0x28, 8))??;
         Some(sectors.saturating_add(1).saturating_mul(self.little(11, 2)?))
@@ -188,13 +188,14 @@ impl Head {
         Some(sectors * self.little(11, 2)?)
     }
 
-    /// The LVM label is in one of the first four sectors.
+    /// The end of an LVM physical volume, read from the label in one of its first four sectors.
     fn lvm(&self) -> Option<u64> {
         let label = |at: &usize| self.has(*at, b"LABELONE") && self.has(at + 24, b"LVM2 001");
         self.little((0..2048).step_by(512).find(label)? + 64, 8)
     }
 
-    /// md superblock versions 1.1 and 1.2. The other versions are stored at the end of the device.
+    /// The end of an md RAID member with superblock version 1.1 or 1.2. Other versions store the superblock
+    /// at the end of the device.
     fn raid(&self) -> Option<u64> {
         let superblock = |at: &usize| self.little(*at, 8) == Some(1 << 32 | 0xa92b_4efc);
         let at = [0, 4096].into_iter().find(superblock)?;
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_mib_check_tells_claim_metadata_from_user_data() {
+    async fn claim_metadata_in_last_mib_is_distinguished_from_user_data() {
         let locks = Bucket { version: 1, entries: Vec::new() }.encode(512).unwrap();
         let record = ClaimRecord { key: lunkeep_common::scsi::persistent::Key(1), epoch: 1 }.encode(512);
         assert_eq!(examined(&[]).await, (true, false, None));

@@ -9,8 +9,8 @@ use crate::cluster::lock::Bucket;
 const REREADS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Reads `count` blocks from `first` on with `read(block, count)`, then reads each invalid one again. Damage
-/// that persists is returned as it is.
+/// Reads `count` lock blocks starting at `first`, using `read(block, count)`, and rereads any that fail to
+/// decode. Blocks that remain invalid are returned as read.
 pub(crate) async fn read_settled<E, F>(
     first: u64,
     count: u32,

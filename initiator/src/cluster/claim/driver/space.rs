@@ -20,8 +20,8 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// The layout that a claim would get now. Changes nothing on the LUN, and guesses where the target does
-    /// not answer.
+    /// Predicts the layout that a claim would get now, without modifying the LUN. Falls back to a guess if a
+    /// query fails.
     pub(super) async fn expected(lun: &Lun, wanted: DiskLayout, cluster: NonZeroU16) -> Self {
         let metadata = Metadata::new(lun.clone());
         let site = look(lun).await.ok().and_then(|view| wanted.site(&view, cluster, None, false).ok());
@@ -30,7 +30,7 @@ impl Space {
             RecordSite::Outside { .. } => false,
             RecordSite::LastMib(_) => match metadata.read_record(site).await {
                 Ok(answer) => matches!(answer, Answer::Block(_)) || wanted == DiskLayout::LastMib,
-                // An exclusive owner's reservation blocks reads.
+                // Guess without the claim record, because an exclusive owner's reservation may block reads.
                 Err(_) => site.is_last_mib_for_sure(),
             },
         };
@@ -45,7 +45,8 @@ impl Space {
         Self { location, held: false, content_id: None }
     }
 
-    /// The layout of the current claim. Without a claim, this waits or fails as `request` would.
+    /// Returns the layout of the current claim. If no claim is held, waits or fails like any other I/O.
+    /// `request` is the request name for errors.
     pub(super) async fn held(
         lun: &Lun,
         space: &watch::Receiver<Self>,

@@ -16,7 +16,7 @@ use super::{ClaimError, Claimed};
 use crate::cluster::claim::{ClaimKey, Departure, Evidence, Failure, KeyKind};
 use crate::iscsi::commands::PersistentReadReservation;
 
-/// The pause between two attempts while there are no heartbeats to watch.
+/// The delay between claim attempts when there is no owner whose heartbeats can be monitored.
 const RETRY: Duration = Duration::from_millis(100);
 /// Polls need a timeout, because another node's reset can end a command without a response.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +80,8 @@ impl Claimed {
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
         let (mut dead, mut reported, mut failures) = (None, None, 0);
-        // Yield to a competing standby only once per holder, since that standby may have died.
+        // Let a competing standby claim first, but only once per holder: the competitor may have died after
+        // registering.
         let mut defers = true;
         loop {
             let departure = dead.take().map(|owner| {
@@ -126,15 +127,16 @@ impl Claimed {
         KeyFlags::of(key).heartbeat && ClaimKey::of(key).is_some_and(|claim| claim.cluster == self.cluster)
     }
 
-    /// Watches the heartbeats of `owner`. Returns false if it is not the owner any more, or if a poll fails:
-    /// the target may have restarted.
+    /// Returns true once the heartbeats of `owner` stop. Returns false if `owner` no longer holds the
+    /// reservation, or if a poll fails, since the target may then have restarted.
     async fn falls_silent(&self, owner: Key, limit: Duration) -> bool {
         use ReservationType::{ExclusiveAccess, WriteExclusive};
         let mut detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));
         loop {
             sleep(detector.interval()).await;
             let Some(read) = self.poll().await else { return false };
-            // Exclusive claims use only these two types. With any other, the key belongs to other software.
+            // Ignore other reservation types: exclusive claims never use them, so the holder is other
+            // software.
             let held = read.held.filter(|held| matches!(held.kind, ExclusiveAccess | WriteExclusive));
             if held.is_none_or(|held| held.key != owner) {
                 return false;
@@ -145,13 +147,15 @@ impl Claimed {
         }
     }
 
-    /// If the LUN is free or parked, waits until a random delay has passed without another node's attempt.
+    /// If the LUN is free or parked, waits until PRGENERATION stays unchanged for a random delay, to avoid
+    /// racing with other standbys.
     async fn back_off(&self, limit: Duration) {
         let is_parked = |key| ClaimKey::of(key).is_some_and(|claim| claim.kind == KeyKind::Parked);
         let mut last = None;
         for _ in 0..BACKOFF_ROUNDS {
             let Some(read) = self.poll().await else { return };
-            // An all-registrants reservation reports key zero, whether or not all registrants have parked.
+            // Back off under an all-registrants reservation too. It always reports key zero, so the LUN may
+            // be parked.
             let in_use =
                 read.held.is_some_and(|held| !held.kind.is_all_registrants() && !is_parked(held.key));
             if in_use || last.replace(read.generation) == Some(read.generation) {

@@ -69,7 +69,8 @@ pub(super) struct Task {
     claiming: Option<(Attempt, Reply<u32>)>,
     /// Whether there was an earlier attempt, in which case a shared claim needs a new incarnation.
     claimed_before: bool,
-    /// Requests are queued for the first claim, and none has been sent.
+    /// I/O requests are being queued until the first claim is granted (`ClaimedConfig::early`). None has been
+    /// sent yet.
     early: bool,
     leaving: Option<(Option<Successor>, Reply<()>)>,
     fences: VecDeque<(Departure, Reply<()>)>,
@@ -110,7 +111,7 @@ impl Task {
         }
     }
 
-    /// The shared list of the latest attempt's commands.
+    /// Returns a shared handle to the list of commands that the latest claim attempt sent.
     pub(super) fn steps(&self) -> Arc<Mutex<Vec<Step>>> {
         self.steps.clone()
     }
@@ -215,7 +216,8 @@ impl Task {
         self.last_seen = number;
         match what {
             SuspendCause::Disconnect => self.machine.disconnected(),
-            // Wait for the running command, whose result shows whether it used the old session.
+            // Defer handling the new session until the command in flight completes. Its result shows whether
+            // it was sent on the old session.
             SuspendCause::Session if self.running.is_some() => self.renewed = true,
             SuspendCause::Session => self.reconnected(),
             SuspendCause::Attention(asc) => self.machine.attention(asc),
@@ -264,7 +266,7 @@ impl Task {
         }
     }
 
-    /// Starts draining the outstanding requests. Later ones wait.
+    /// Starts draining the outstanding I/O requests. New requests are queued.
     fn start_drain(&mut self) {
         let (lun, early) = (self.lun.clone(), self.early);
         self.draining = Some(Box::pin(async move {
@@ -299,7 +301,7 @@ impl Task {
                         self.machine.defer_to_contenders();
                     }
                     self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
-                    // Without a permit, requests stay queued.
+                    // Accept I/O requests during the attempt, but keep them queued by passing no permit.
                     self.lun.go_on_while(self.suspensions.io_gate(None, self.last_seen)).await;
                     self.lun.admit().await;
                 }

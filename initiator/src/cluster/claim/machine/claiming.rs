@@ -74,7 +74,8 @@ impl Machine {
             (Step::StillLeft, Answer::Status(_)) => self.another_round(),
 
             (Step::Win, Answer::Good) => self.won(),
-            // Another node made the shared reservation first. Every registrant holds it too.
+            // Another node created the all-registrants reservation first. Our registration makes us a holder
+            // too, so continue as a joining node.
             (Step::Win, Answer::Conflict) if matches!(self.config.mode, Mode::Shared { .. }) => {
                 (self.attempt.taken, self.attempt.inherited) = (None, Some(Key(0)));
                 self.another_round();
@@ -89,7 +90,8 @@ impl Machine {
             (Step::Reset, Answer::NotSupported) => self.unfit("it has no LOGICAL UNIT RESET"),
 
             (Step::Survey, Answer::Status(status)) => self.survey(&self.view(&status)),
-            // A conflict means that the victim's key or ours is gone. The final check finds out which.
+            // Continue after a conflict, which means that either the victim's key or ours is gone.
+            // `Step::Confirm` checks our key later.
             (Step::Purge, Answer::Good | Answer::Conflict) => self.purge(),
             (Step::ReadRecord, Answer::Block(block)) => self.choose_epoch(block),
             // Read the keys again: nodes with a different disk layout may have joined while our key changed.
@@ -98,7 +100,8 @@ impl Machine {
             }
             (Step::ChangeEpoch, Answer::Good) => self.write_record(self.epoch),
             (Step::WriteRecord, Answer::Good) => self.send(Step::Confirm, Command::ReadFullStatus),
-            // Another sharing node has written the record first, or the LUN is write-protected.
+            // A shared claim continues even if the claim record cannot be written. Another node may have
+            // written it first, or the LUN may be write-protected.
             (Step::WriteRecord, Answer::Miscompare | Answer::Failed(_) | Answer::NotSupported)
                 if self.is_shared() =>
             {
@@ -135,7 +138,7 @@ impl Machine {
     fn replace_lost(&mut self) {
         let (kind, epoch) = match self.config.mode {
             Mode::Shared { incarnation } => (KeyKind::Shared, incarnation),
-            // The epoch is corrected from the claim record later.
+            // Start with epoch 1. `choose_epoch` corrects it after reading the claim record.
             Mode::Exclusive { .. } => (KeyKind::Exclusive, 1),
         };
         self.set_site(self.wanted_layout().first_site());
@@ -180,7 +183,8 @@ impl Machine {
     fn decide(&mut self, view: &View) {
         let joined = self.attempt.inherited.is_some() && matches!(self.config.mode, Mode::Shared { .. });
         if self.holds(view) {
-            // A response was lost, but the command succeeded.
+            // We already hold the reservation, for example because a command succeeded but its response was
+            // lost.
             return if joined { self.clean_shared_keys(view) } else { self.won() };
         }
         self.attempt.was_unreserved = view.holder == Holder::None;
@@ -200,18 +204,18 @@ impl Machine {
         let stranger = self.blocking_foreign_key(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
-            // With `Departure::directly`, the takeover must fail if another node has used the LUN since the
-            // departed owner. A shared reservation shows that one has, although shared claims have no epoch
-            // to compare.
+            // With `Departure::directly`, the takeover must fail if another node has used the LUN after the
+            // departed owner. Shared claims have no epoch to compare, but the all-registrants reservation
+            // itself proves that the LUN was used.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }
-            // Shared, but with another reservation type than ours.
+            // The LUN has an all-registrants reservation, but this claim needs a different type.
             Holder::AllRegistrants { kind: held } if held != kind => self.challenge_all(view, held),
             _ if stranger.is_some() => self.withdraw(Failure::Busy { holder: stranger }),
             Holder::None => self.send(Step::ReadEpoch, Command::ReadRecord),
             Holder::AllRegistrants { .. } => {
-                // Registering is enough to become a holder.
+                // Join the existing reservation by registering, since every registrant is a holder.
                 self.attempt.inherited = Some(Key(0));
                 self.register(0);
             }
@@ -228,7 +232,7 @@ impl Machine {
 
     /// The unparked registrations of other clusters and other software, which do not coordinate with us.
     fn strangers(&self, view: &View) -> impl Iterator<Item = Key> {
-        // A forced claim removes parked keys too, since a foreign key may only happen to look parked.
+        // Include parked keys if the claim is forced, because a foreign key may look parked by coincidence.
         let left =
             |key| !self.is_forced() && view.claim(key).is_some_and(|known| known.kind == KeyKind::Parked);
         view.keys.iter().copied().filter(move |&key| self.config.known(key).is_none() && !left(key))
@@ -239,9 +243,9 @@ impl Machine {
         self.attempt.proof.is_some_and(|victim| self.config.known(victim).is_none())
     }
 
-    /// The key of another cluster or other software that blocks this attempt, if any. Such keys do not block
-    /// a forced attempt. Nor do they block a takeover, since the previous holder's reservation already denied
-    /// them access.
+    /// Returns a key of another cluster or other software that blocks this claim attempt. Foreign keys do not
+    /// block a forced attempt. Nor do they block a takeover, because the previous holder's reservation
+    /// already denied their initiators access.
     fn blocking_foreign_key(&self, view: &View) -> Option<Key> {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
@@ -302,7 +306,7 @@ impl Machine {
 
     fn may_take(&self, view: &View, key: Key) -> bool {
         let Attempt { proof, directly, .. } = self.attempt;
-        // An earlier run or attempt of this node holds the reservation through another target port.
+        // Always allow preempting a reservation that this node made earlier through another target port.
         if view.is_held_elsewhere()
             && self.known(view, key).is_some_and(|known| known.node == self.config.node)
         {
@@ -347,8 +351,8 @@ impl Machine {
     fn registered(&mut self) {
         match (self.attempt.inherited, self.attempt.taken, self.key) {
             (Some(_), _, _) => self.send(Step::Inherit, Command::ReadFullStatus),
-            // Key zero preempts all registrants, so first check that none has joined since the LUN was
-            // inspected.
+            // Preempting key zero removes all other registrants, so first check that no node has joined since
+            // the registrations were read.
             (None, Some(Key(0)), _) if self.attempt.proof != Some(Key(0)) => {
                 self.send(Step::StillLeft, Command::ReadFullStatus);
             }
@@ -360,8 +364,8 @@ impl Machine {
         }
     }
 
-    /// Checks whether the existing reservation has carried over to our new key. It has only if this nexus is
-    /// a holder, rather than another nexus of this node.
+    /// Checks whether the existing reservation has carried over to our new key. That happens only if this
+    /// nexus is a holder, not if another nexus of this node is.
     fn inherit(&mut self, view: &View) {
         let exclusive = matches!(self.config.mode, Mode::Exclusive { .. });
         if self.holds(view) {
@@ -376,8 +380,8 @@ impl Machine {
         }
     }
 
-    /// Whether an earlier claim of another mode holds the LUN on this nexus. A holder that preempts itself
-    /// changes the type (SPC-4 §5.13.11.2.3).
+    /// Whether this nexus still holds the reservation of an earlier claim in a different mode. The caller
+    /// then preempts its own key to change the reservation type (SPC-4 §5.13.11.2.3).
     fn has_other_type(&self, view: &View) -> bool {
         view.is_ours() && view.holder_key() == self.key
     }
@@ -429,7 +433,7 @@ impl Machine {
         if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
             return self.withdraw(Failure::LostRace { now: None });
         }
-        // After a reconnection the attempt continues as one of the holders.
+        // Record that we have joined the reservation, so that the attempt resumes here after a reconnect.
         self.attempt.inherited = Some(Key(0));
         let parked = view.keys.iter().copied().filter(|&key| self.is_parked(key));
         let own = self.left_elsewhere(view).filter(|&key| !self.is_parked(key));
@@ -438,8 +442,8 @@ impl Machine {
         if self.attempt.strangers.is_empty() && self.layout.is_none() { self.own() } else { self.purge() }
     }
 
-    /// Keys that earlier runs or attempts of this node left at other target ports. Our login has not aborted
-    /// their commands.
+    /// The keys that earlier runs or attempts of this node left registered at other target ports. Commands
+    /// may still be running on those nexuses, because our login did not abort them.
     fn left_elsewhere(&self, view: &View) -> impl Iterator<Item = Key> {
         let is_own = |&key: &Key| self.config.known(key).is_some_and(|known| known.node == self.config.node);
         view.elsewhere().map(|(_, key)| key).filter(is_own)
@@ -461,7 +465,8 @@ impl Machine {
         }
     }
 
-    /// Chooses the epoch from the claim record, which no other node can write now.
+    /// Chooses the claim's epoch based on the claim record in `block`. For an exclusive claim, our
+    /// reservation now keeps other nodes from writing the record.
     fn choose_epoch(&mut self, block: Vec<u8>) {
         let last = match ClaimRecord::decode(&block) {
             Ok(record) => record,
@@ -572,7 +577,7 @@ impl Machine {
     }
 }
 
-/// The failure for a LUN that is in use.
+/// Builds the error for a LUN that is in use.
 fn busy(view: &View) -> Failure {
     let busy = Failure::Busy { holder: view.holder_key() };
     view.namesake().cloned().map_or(busy, Failure::Namesake)

@@ -11,7 +11,7 @@ use crate::cluster::keys::{ClaimKey, KeyKind, who};
 pub enum Event {
     /// This node owns the LUN, and permits are available.
     Owned {
-        /// Epoch, or for a shared claim the incarnation.
+        /// The epoch of an exclusive claim, or the node's incarnation for a shared claim.
         epoch: u32,
     },
     /// The attempt failed, and left this node without a claim.
@@ -57,7 +57,8 @@ pub enum Failure {
     /// The LUN is in use.
     #[error("{}", holder.map_or_else(|| "it is held by all registrants".to_owned(), held))]
     Busy {
-        /// The key of its holder or of a foreign registrant. `None` if all registrants hold it.
+        /// The key of the reservation holder or of a foreign registrant. `None` if all registrants hold the
+        /// reservation.
         holder: Option<Key>,
     },
     /// Another cluster with the same tag holds the LUN.

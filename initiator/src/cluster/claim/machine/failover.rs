@@ -61,7 +61,7 @@ impl Machine {
         self.path.moved |= changed;
     }
 
-    /// The port of [`Machine::set_target_port`].
+    /// The relative target port last passed to [`Machine::set_target_port`].
     #[must_use]
     pub const fn target_port(&self) -> Option<u16> {
         self.path.port
@@ -99,7 +99,7 @@ impl Machine {
                     self.resume_on_session();
                 }
             },
-            // After a conflict the next read shows what has changed.
+            // Read the registrations again, also after a conflict, to decide on the next step.
             (Step::Failover, Answer::Good | Answer::Conflict) => {
                 self.send(Step::FailoverLook, Command::ReadFullStatus);
             }
@@ -114,8 +114,8 @@ impl Machine {
         let unverified = &mut self.path.unverified;
         let mut elsewhere = view.elsewhere().filter(|&(_, other)| other == key).map(|(at, _)| at).peekable();
         let is_elsewhere = elsewhere.peek().is_some();
-        // If this nexus is the single holder of the reservation, its registration is verified. A REGISTER
-        // that arrived after this node was fenced could not have made it the holder.
+        // Also treat this nexus's registration as verified if the nexus is the sole reservation holder. A
+        // REGISTER that arrived after this node was fenced could not have made it the holder.
         let verified_here = here == Some(key)
             && (!unverified.contains(&port) || view.is_ours() && view.holder_key() == Some(key));
         let alive = verified_here || elsewhere.any(|at| !unverified.contains(&at));

@@ -28,12 +28,13 @@ pub enum DiskLayout {
 /// Where the claim record is read and written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordSite {
-    /// In the target's metadata area. Without one, reads return a blank block and writes do nothing.
+    /// In the target's metadata area. If the target has none, reads return zeroes and writes do nothing.
     Outside {
-        /// The previous claim may have used the last MiB, so the epoch of a record there counts too.
+        /// Also consider the epoch of any claim record in the last MiB, which the previous claim may have
+        /// used.
         check_last_mib: bool,
     },
-    /// In the last MiB, if [`LastMib::usable`] agrees. Otherwise the read ends with
+    /// In the LUN's last MiB. If [`LastMib::usable`] fails, reading the record yields
     /// [`Answer::Occupied`](super::Answer::Occupied).
     LastMib(Basis),
 }
@@ -43,11 +44,11 @@ pub enum RecordSite {
 pub enum Basis {
     /// The caller requested [`DiskLayout::LastMib`].
     Requested,
-    /// This cluster has held the LUN until now, with keys that indicate the last-MiB layout.
+    /// The LUN is still reserved by this cluster, with keys that indicate the last-MiB layout.
     OwnKeys,
     /// Other nodes of this cluster still share the LUN, with keys that indicate the last-MiB layout.
     Sharers,
-    /// A key that looks like another cluster's last-MiB claim holds the LUN.
+    /// The holder's key appears to belong to another cluster, and indicates the last-MiB layout.
     OtherKeys,
     /// No evidence: anything may have been written since the last claim.
     None,
@@ -104,8 +105,8 @@ struct Holders {
 }
 
 impl Holders {
-    /// Summarises the holders' keys in `view`. `own`, the current attempt's key, is no evidence of the
-    /// layout.
+    /// Summarises the holders' keys in `view`. On a shared LUN, skips `own`, the current attempt's key,
+    /// because it does not show the existing layout.
     fn of(view: &View, cluster: NonZeroU16, own: Option<Key>) -> Option<Self> {
         let of_kind = |kind| -> Vec<Key> {
             let keys = view.keys.iter().copied().filter(|&key| Some(key) != own);
@@ -128,7 +129,7 @@ impl Holders {
 }
 
 impl DiskLayout {
-    /// Where a claim looks for its record when no keys are known.
+    /// Where to look for the claim record if no holder's key indicates the LUN's layout.
     pub(crate) const fn first_site(self) -> RecordSite {
         match self {
             Self::Auto => RecordSite::LastMib(Basis::None),
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn new_lun_prefers_metadata_area() {
+    fn free_last_mib_is_used_only_if_target_has_no_metadata_area() {
         for (content_fits, metadata_area) in [(false, false), (false, true), (true, false), (true, true)] {
             let found = LastMib { content_fits, metadata_area, ..LastMib::default() };
             for basis in [Basis::None, Basis::OtherKeys] {

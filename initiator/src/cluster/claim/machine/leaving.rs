@@ -20,8 +20,8 @@ impl Machine {
             }
             (Step::ParkLook, Answer::Status(status)) => {
                 let view = self.view(&status);
-                // Check whether we still hold the LUN before looking for our parked key. A command that was
-                // delayed on another path may have parked the key of that path's nexus only.
+                // Check first whether we still hold the LUN. Finding our parked key does not prove that
+                // parking succeeded: a command delayed on another path may have changed only that path's key.
                 if self.holds(&view) {
                     self.send(Step::Flush, Command::Flush);
                 } else if self.parked_key().is_some_and(|key| view.has(key)) {

@@ -20,7 +20,8 @@ use crate::limits::CLAIM_ATTENTIONS_MAX;
 /// Whether a LUN is claimed exclusively or shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// One node, over one session. Another session of the same node is a different nexus, and is rejected.
+    /// One node owns the LUN, over one session. Even the same node's other sessions are denied access,
+    /// because each is a different nexus.
     Exclusive {
         /// Also block other nodes' reads (type 3). Otherwise (type 1), a node that lost the LUN can read what
         /// its successor writes.
@@ -44,7 +45,7 @@ impl Mode {
         }
     }
 
-    /// Whether claims of any mode reserve with this type.
+    /// Whether any claim mode uses the reservation type `kind`.
     pub(super) fn has(kind: ReservationType) -> bool {
         use ReservationType::{ExclusiveAccess, WriteExclusive, WriteExclusiveAllRegistrants};
         matches!(kind, ExclusiveAccess | WriteExclusive | WriteExclusiveAllRegistrants)
@@ -137,7 +138,8 @@ pub(super) struct Attempt {
     pub(super) defers: bool,
     /// The holder to preempt: its key, zero for all registrants, or `None` if there is none.
     pub(super) taken: Option<Key>,
-    /// A reservation that an earlier run of this node may have left on this nexus.
+    /// The key of an existing reservation that this nexus may hold just by registering: the key left by an
+    /// earlier run of this node, or zero for an all-registrants reservation.
     pub(super) inherited: Option<Key>,
     /// The LUN had no reservation when it was last inspected.
     pub(super) was_unreserved: bool,
@@ -145,7 +147,7 @@ pub(super) struct Attempt {
     pub(super) registered: bool,
     /// The block of the claim record as it was read.
     pub(super) block: Vec<u8>,
-    /// The key that this attempt wrote, or may have written, to the record.
+    /// The key that this attempt wrote, or may have written, to the claim record.
     pub(super) recorded: Option<Key>,
     /// Registrations that remain to be removed.
     pub(super) strangers: Vec<Key>,
@@ -193,7 +195,7 @@ pub struct Machine {
     pub(super) successor: Option<Successor>,
     /// The key to fence from a shared claim.
     pub(super) victim: Option<Key>,
-    /// The registered form of `victim`, whose flag bits may differ.
+    /// The victim's key as registered on the LUN. Its flag bits may differ from those of `victim`.
     victim_registered: Option<Key>,
     connected: bool,
     queued: Option<Command>,
@@ -244,8 +246,8 @@ impl Machine {
         self
     }
 
-    /// Sets the cluster's nodes. A claim of another cluster with the same tag is then never mistaken for one
-    /// of this cluster.
+    /// Sets the initiator ports of the cluster's nodes, which distinguish this cluster's claims from those of
+    /// another cluster with the same tag.
     #[must_use]
     pub fn among(self, peers: Option<Peers>) -> Self {
         Self { peers, ..self }
@@ -257,7 +259,7 @@ impl Machine {
         self.layout = Some(layout);
     }
 
-    /// Announces heartbeats in the keys of this machine ([`KeyFlags::heartbeat`]). The caller must send them.
+    /// Sets [`KeyFlags::heartbeat`] in this claim's reservation keys. The caller must send the heartbeats.
     #[must_use]
     pub const fn with_heartbeat(mut self, heartbeat: bool) -> Self {
         self.flags.heartbeat = heartbeat;
@@ -275,8 +277,8 @@ impl Machine {
         ClaimKey { cluster: self.config.cluster, node: self.config.node, kind, epoch }.key_with(self.flags)
     }
 
-    /// Ends a claim whose LUN now has other content. The key is parked so that any node can claim the LUN;
-    /// [`Event::Lost`] follows.
+    /// Ends the claim because the LUN's content was replaced. The key is parked so that any node can claim
+    /// the LUN; [`Event::Lost`] follows.
     pub fn content_replaced(&mut self) {
         let (Phase::Owned | Phase::Verifying, Some(own)) = (self.phase, self.key) else { return };
         if self.phase == Phase::Owned {
@@ -332,8 +334,8 @@ impl Machine {
         self.begin(None, false)
     }
 
-    /// Like [`Machine::acquire`], but also preempts the key that `departure` names. Key zero means all
-    /// sharers, or all former users if the target has lost its reservations.
+    /// Like [`Machine::acquire`], but also preempts the key in `departure`. Key zero fences all nodes that
+    /// share the LUN or, if the target has lost its reservations, all former users.
     ///
     /// # Errors
     /// Returns the current phase if there is already a claim.
@@ -631,7 +633,7 @@ impl Machine {
         self.events.push_back(event);
     }
 
-    /// Starts issuing new permits.
+    /// Starts issuing write permits, with a new serial number.
     pub(super) fn open(&mut self) {
         self.serial += 1;
         self.gate.open(self.serial);

@@ -41,7 +41,7 @@ fn holder(node: u16, kind: ReservationType) -> (Option<u16>, ReservationType) {
 #[derive(Default)]
 struct Unit {
     registered: BTreeMap<u16, Key>,
-    /// `None` as the holder stands for all registrants.
+    /// The reservation's holder and type. A holder of `None` means all registrants.
     held: Option<(Option<u16>, ReservationType)>,
     block: Vec<u8>,
     /// The unit has lost its reservation state.
@@ -361,7 +361,7 @@ fn capacity_change_does_not_suspend_the_claim() {
 }
 
 #[test]
-fn suspended_claim_resumes_or_is_lost() {
+fn claim_resumes_after_reconnect_unless_it_was_preempted() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.disconnected();
@@ -498,7 +498,7 @@ fn target_without_fencing_is_rejected() {
 }
 
 #[test]
-fn repeated_session_loss_fails_attempt() {
+fn claim_attempt_fails_after_too_many_lost_sessions() {
     let mut machine = machine(1);
     machine.acquire().unwrap();
     for _ in 0..=crate::limits::CLAIM_SESSIONS_MAX {
@@ -549,7 +549,7 @@ fn shared_claim_fences_dead_node() {
 }
 
 #[test]
-fn parked_shared_lun_becomes_exclusive() {
+fn parked_shared_lun_can_be_claimed_exclusively() {
     let mut bench = Bench::new();
     for node in [1, 2] {
         let mut shared = of_mode(node, Mode::Shared { incarnation: 1 });
@@ -610,7 +610,7 @@ fn node_fenced_while_removing_parked_keys_fails_to_join() {
 }
 
 #[test]
-fn takeover_removes_all_dead_sharers() {
+fn exclusive_takeover_of_shared_lun_removes_all_other_keys() {
     let mut bench = Bench::new();
     for node in [1, 2] {
         let mut shared = of_mode(node, Mode::Shared { incarnation: 1 });
@@ -672,7 +672,7 @@ fn stale_response_is_ignored() {
 }
 
 #[test]
-fn parked_exclusive_lun_becomes_shared() {
+fn parked_exclusive_lun_can_be_claimed_in_shared_mode() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();
@@ -707,8 +707,8 @@ fn exclusive_owner_blocks_sharing() {
     assert_eq!(bench.run(&mut shared), [Event::Failed(Failure::Busy { holder })]);
 }
 
-/// Races two machines with the same node number, and so the same key, at two ports. The first reserves first.
-/// Returns the second one's events and the number of resets.
+/// Races two machines on different initiator ports that have the same node number, and so the same key. The
+/// first machine wins. Returns the second machine's events and the number of LUN resets.
 fn twins(knows_port: bool) -> (Vec<Event>, u32) {
     let mut bench = Bench::new();
     let number = |at: u16| if knows_port { machine(7).at(port(at)) } else { machine(7) };
@@ -732,14 +732,14 @@ fn twins(knows_port: bool) -> (Vec<Event>, u32) {
 }
 
 #[test]
-fn duplicate_node_number_cannot_adopt_reservation() {
+fn reservation_with_same_key_on_another_port_is_not_treated_as_ours() {
     let (events, resets) = twins(true);
     assert!(matches!(events[..], [Event::Failed(_)]) && resets == 1, "{events:?}");
     assert_eq!(twins(false).1, 2, "control: without the port the second goes on as if it had won");
 }
 
 #[test]
-fn fenced_joiner_does_not_reregister() {
+fn node_fenced_while_joining_does_not_register_again() {
     for fenced in [false, true] {
         let mut bench = Bench::new();
         let mut first = of_mode(1, Mode::Shared { incarnation: 10 });

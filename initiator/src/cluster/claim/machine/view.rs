@@ -23,7 +23,7 @@ pub enum Registrations {
     All {
         /// Type of the reservation.
         kind: ReservationType,
-        /// Their keys.
+        /// The registered keys.
         keys: Vec<Key>,
     },
 }
@@ -43,14 +43,14 @@ impl Registrations {
 pub enum Holder {
     /// The LUN is not reserved.
     None,
-    /// One nexus.
+    /// A single nexus holds the reservation.
     One {
-        /// Its key.
+        /// The holder's key.
         key: Key,
         /// Type of the reservation.
         kind: ReservationType,
     },
-    /// All registrants.
+    /// Every registrant holds the reservation.
     AllRegistrants {
         /// Type of the reservation.
         kind: ReservationType,
@@ -70,7 +70,7 @@ pub struct View {
     namesake: Option<Namesake>,
     /// See [`View::is_offered`].
     offered: bool,
-    /// Set if the target's report distinguishes the local port's nexuses.
+    /// The local initiator port's registrations by target port, if READ FULL STATUS identifies them.
     own: Option<OwnNexuses>,
 }
 
@@ -88,9 +88,9 @@ struct OwnNexuses {
 /// A holder that has this cluster's tag but is not one of its nodes: another cluster uses the same tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namesake {
-    /// Its key.
+    /// The holder's key.
     pub key: Key,
-    /// Its initiator port.
+    /// The holder's initiator port.
     pub port: String,
 }
 
@@ -139,7 +139,8 @@ impl View {
         Self { holder, keys, ours, namesake: None, offered: false, own: None }
     }
 
-    /// Narrows the local port to its nexus with `target_port`. Does nothing if the target omits ISIDs.
+    /// Separates the registration of `port` at `target_port` from its registrations at other target ports,
+    /// which no longer count as ours. Does nothing if the target omits ISIDs.
     pub(super) fn locate(&mut self, status: &Registrations, port: &InitiatorPort, target_port: u16) {
         let Registrations::Each(status) = status else { return };
         let mut own = OwnNexuses::default();
@@ -172,15 +173,15 @@ impl View {
         self.own.iter().flat_map(|own| own.elsewhere.iter().copied())
     }
 
-    /// Whether one of [`View::elsewhere`] is the single holder.
+    /// Whether the local initiator port is the sole reservation holder, but through another target port.
     pub(super) fn is_held_elsewhere(&self) -> bool {
         self.own.as_ref().is_some_and(|own| own.holds_elsewhere)
     }
 
-    /// Looks for a [`Namesake`] of `cluster`, whose nodes are `peers`.
+    /// Detects a [`Namesake`]: a holder that has the tag `cluster` but is not one of `peers`.
     ///
-    /// Other programs join a shared LUN from their own ports. They are accepted if a node of the cluster is
-    /// registered too.
+    /// Other programs may join a shared LUN from their own initiator ports, so an unknown port is accepted if
+    /// one of `peers` is registered too.
     pub(super) fn among(self, status: &Registrations, cluster: NonZeroU16, peers: &Peers) -> Self {
         let Registrations::Each(status) = status else { return self };
         let holders = status.registrants.iter().filter(|one| one.holds.is_some_and(Mode::has));
@@ -205,8 +206,8 @@ impl View {
         self.offered
     }
 
-    /// The holder, if it belongs to another cluster with the same tag. Needs the ports of this cluster's
-    /// nodes.
+    /// The holder, if it belongs to another cluster with the same tag. Always `None` unless the initiator
+    /// ports of this cluster's nodes were supplied.
     #[must_use]
     pub const fn namesake(&self) -> Option<&Namesake> {
         self.namesake.as_ref()
@@ -218,9 +219,9 @@ impl View {
         self.keys.contains(&key)
     }
 
-    /// The claim that `key` stands for. Keys of other software can look like claims, so there is none if the
-    /// reservation has a type that claims do not use, or if the key is a [`Namesake`]'s. A key counts as
-    /// parked only on a reserved LUN, because parking keeps the reservation.
+    /// Decodes `key` as a claim key. Foreign keys can look like claim keys, so this returns `None` if claims
+    /// never use the reservation's type, or if the key belongs to a [`Namesake`]. It also returns `None` for
+    /// a parked key on an unreserved LUN, because parking keeps the reservation.
     #[must_use]
     pub fn claim(&self, key: Key) -> Option<ClaimKey> {
         let is_namesakes = self.namesake.as_ref().is_some_and(|namesake| namesake.key == key);

@@ -22,8 +22,8 @@ pub struct LockLun {
 }
 
 impl LockLun {
-    /// Keeps the locks for `data` on `locks`. Returns `None` if `data` has a lock area of its own, which
-    /// other nodes would use.
+    /// Stores the locks for the LUN `data` on the LUN `locks`. Returns `None` if `data` has its own lock
+    /// area, because other nodes would use that area instead.
     #[must_use]
     pub fn new(data: Claimed, locks: Claimed) -> Option<Self> {
         (data.locks().blocks() == 0).then_some(Self { data, locks })
@@ -48,7 +48,8 @@ impl LockSpace for LockLun {
         self.locks.compare_and_write(block, expected, new)
     }
 
-    /// A holder is gone only when it is registered on neither LUN.
+    /// Returns the keys of both LUNs, so that a lock holder counts as dead only when it is registered on
+    /// neither.
     fn keys(&self) -> Asked<'_> {
         Box::pin(async move {
             let mut keys = match LockSpace::keys(&self.locks).await {

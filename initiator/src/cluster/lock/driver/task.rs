@@ -107,7 +107,7 @@ impl Task {
             }
             if self.machine.is_idle() {
                 for reply in self.leaving.drain(..) {
-                    // The caller may have stopped waiting.
+                    // Ignore a send error, because the caller may have stopped waiting.
                     let _ = reply.send(());
                 }
                 if !open {
@@ -146,7 +146,7 @@ impl Task {
                 }
             }
             Message::Release(id, reply) => {
-                // After `Lock::release`, the guard's `Drop` sends a second message, which finds no user.
+                // Ignore a duplicate release. The guard's `Drop` sends one after `Lock::release`.
                 if self.users.remove(&id).is_some() {
                     self.releasing.extend(reply.map(|reply| (id, reply)));
                     self.machine.release(id);

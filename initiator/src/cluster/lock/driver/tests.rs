@@ -114,7 +114,7 @@ async fn attempt(locks: &Locks, name: &str, mode: Mode) -> Result<Lock, AcquireE
 }
 
 #[tokio::test]
-async fn holder_sees_waiter_and_changes_lock_mode() {
+async fn holder_can_downgrade_for_a_waiter_and_upgrade_afterwards() {
     let lun = Arc::new(FakeLun::default());
     let (one, two) = (node(&lun, 1, LocksConfig::default()), node(&lun, 2, LocksConfig::default()));
     let held = get(&one, "a", Mode::Exclusive).await;
@@ -175,7 +175,7 @@ async fn dropping_a_request_or_guard_frees_the_lock() {
 }
 
 #[tokio::test]
-async fn recovery_precedes_grant_after_fence() {
+async fn recovery_callback_runs_before_fenced_nodes_lock_is_granted() {
     let lun = Arc::new(FakeLun::default());
     let one = node(&lun, 1, LocksConfig::default());
     let lock = get(&one, "a", Mode::Exclusive).await;

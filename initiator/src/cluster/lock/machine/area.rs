@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recovery_doorbell_and_lock_blocks_do_not_overlap() {
+    fn recovery_lock_and_doorbells_and_buckets_use_separate_blocks() {
         assert_eq!((Area::new(5, 512), Area::new(1 << 33, 512)), (None, None));
         let area = Area::new(9, 512).unwrap();
         let mut seen = std::collections::BTreeSet::new();

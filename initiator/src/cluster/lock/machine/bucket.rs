@@ -290,8 +290,8 @@ mod tests {
             (block.len(), &block[..8], &block[8..20]),
             (512, &b"LKLOCKS1"[..], &[0, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 5][..])
         );
-        // Exclusive, probed, three acknowledgements; the one-byte name `a`; then an entry that reuses the
-        // name.
+        // The first entry has flags 0xcc (exclusive, probed, three acknowledgements) and the one-byte name
+        // `a`. The second entry reuses that name (length 255).
         assert_eq!(block[24..38], [0xcc, 1, b'a', 0, 0, 0, 0, 0, 0, 0, 1, 1, 255, 0]);
         assert_eq!(Bucket::decode(&block), Ok(bucket()));
         assert_eq!(Bucket::decode(&[0; 512]), Ok(Bucket::default()));

@@ -56,11 +56,13 @@ pub(super) struct BucketState {
     pause: Duration,
     /// Time of the next liveness probe.
     ask: Duration,
-    /// Owners with an unacknowledged probe: the probed entry, and for how long it was seen unchanged.
+    /// For each holder that has not acknowledged a liveness probe: its entry, and how long that entry has
+    /// been seen unchanged.
     asked: BTreeMap<Key, (Entry, Duration)>,
     /// When the probes were last checked.
     last_check: Duration,
-    /// Set while only other waiters block us: the block's version, and when it was first seen.
+    /// The block's version and when it was first seen, if only earlier waiters block us. Used to detect
+    /// waiters that fail to take a free lock.
     stalled: Option<(u64, Duration)>,
     /// The block must be read again, even if it is cached.
     needs_read: bool,
@@ -68,7 +70,7 @@ pub(super) struct BucketState {
     blockers: BTreeSet<Key>,
     /// Blockers whose registrations need checking.
     pub(super) suspects: BTreeSet<Key>,
-    /// Probed blockers whose doorbells need ringing.
+    /// Holders that must be notified of a liveness probe through their doorbell blocks.
     pub(super) rings: BTreeSet<Key>,
 }
 
@@ -193,7 +195,7 @@ impl BucketState {
                 // Fail even a blocking request: holders are never asked to free space in a full block.
                 Some(Obstacle::Full(_)) => (Some(0), None),
                 Some(Obstacle::Others(by)) => (impatient, Some(by.clone())),
-                // The conflict is with a local user.
+                // Nothing on the LUN blocks the request, so report a conflict with a user on this node.
                 None => (impatient, Some(vec![context.own])),
             };
             let Some(Request { id, .. }) = at.and_then(|at| lease.queue.remove(at)) else { continue };
@@ -333,7 +335,7 @@ struct Plan<'a> {
     context: &'a Context,
     /// Whether to probe the blocking holders.
     ask: bool,
-    /// Overtake earlier waiters if the block still has this version, because they missed their turn.
+    /// If the block still has this version, skip earlier waiters: they have not taken the free lock in time.
     overtake: Option<u64>,
 }
 
@@ -383,7 +385,8 @@ impl Plan<'_> {
         }
         let overtake = self.overtake == Some(bucket.version);
         let place = bucket.entries.iter().position(ours).unwrap_or(bucket.entries.len());
-        // An upgrading holder goes ahead of waiters.
+        // Holders always take precedence. Earlier waiters do too, unless we are upgrading or they have
+        // stalled.
         let before_us =
             |at: usize, entry: &Entry| entry.held().is_some() || (held.is_none() && !overtake && at < place);
         let blockers =

@@ -1,8 +1,8 @@
 //! Read-modify-write of one block with COMPARE AND WRITE.
 //!
 //! A COMPARE AND WRITE without a response may have executed, or may still execute. Block contents never
-//! repeat, so it is harmless once the block's version has changed. While the version is unchanged, the editor
-//! writes the block again, if only to bump the version.
+//! repeat, so that command can no longer succeed once the block's version has changed. While the version is
+//! unchanged, the editor writes the block again, even if only to increment the version.
 
 use super::bucket::{Bucket, BucketError};
 use super::command::{Answer, Command};
@@ -34,7 +34,7 @@ pub(super) enum Edit {
     Change(Bucket),
     /// No change is needed.
     Nothing,
-    /// A conflict prevents the change. A stale cached block is read again first.
+    /// A lock conflict prevents the change. If the cached block is stale, the editor rereads it.
     Blocked,
 }
 
@@ -61,7 +61,7 @@ impl Editor {
         self.reading || self.writing.is_some()
     }
 
-    /// Whether this node's cached entries are accurate, because no outstanding write can change them.
+    /// Whether the block is cached and no outstanding write can still change this node's entries in it.
     pub(super) const fn is_certain(&self) -> bool {
         self.writing.is_none() && self.unresolved.is_none() && self.cached.is_some()
     }
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_write_is_resolved_by_a_version_bump() {
+    fn block_version_is_bumped_after_write_with_unknown_outcome() {
         let mut editor = Editor::new(7, 512);
         editor.step(wanted);
         editor.answer(&block(&Bucket { version: 4, entries: vec![] })).unwrap();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_in_stale_cached_block_causes_a_reread() {
+    fn stale_cached_block_is_reread_on_a_lock_conflict() {
         let mut editor = Editor::with(7, 512, with(1).encode(512).unwrap(), with(1));
         assert_eq!(editor.step(|_| Edit::Blocked), READ);
         editor.answer(&block(&with(1))).unwrap();

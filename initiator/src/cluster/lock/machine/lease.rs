@@ -1,7 +1,7 @@
-//! One node's hold on one resource, and its local users.
+//! One node's lock on one resource, and the local requests that use or wait for it.
 //!
-//! The LUN records only the node. Within the node, the lock passes from request to request without a command
-//! while no other node is waiting.
+//! The LUN records only which node holds the lock. While no other node is waiting, the lock is handed from
+//! one local request to the next without a SCSI command.
 
 use std::collections::VecDeque;
 
@@ -35,8 +35,8 @@ pub(super) struct Lease {
     pub(super) upgrade: Option<RequestId>,
     /// The strongest conflicting mode that another lease or node is waiting for.
     pub(super) wanted: Option<Mode>,
-    /// The lock was just acquired on the LUN. Queued local requests get one turn with it even if other nodes
-    /// are waiting.
+    /// The lock was just acquired on the LUN, so grant it to queued local requests once before yielding to
+    /// waiting nodes.
     pub(super) just_acquired: bool,
     /// The LUN has a waiter entry for this lease.
     pub(super) waits: bool,
@@ -71,7 +71,8 @@ impl Lease {
         !used && self.held.is_none() && !self.waits
     }
 
-    /// The mode that the LUN should record. With `keep`, an unused lock is cached until others want it.
+    /// The mode in which this node should hold the lock on the LUN, or `None` to release it. With `keep`, an
+    /// unused lock stays cached until a conflicting request arrives.
     pub(super) fn want(&self, keep: bool) -> Option<Mode> {
         let keep = keep && !self.resource.is_recovery();
         if let Some(mode) = self.users.iter().map(|(_, mode)| *mode).max() {

@@ -25,10 +25,10 @@ enum Stage {
     Checking,
     /// Running the recovery callback.
     InOrder,
-    /// Writing the marker.
+    /// Writing the `Standing::Recovered` marker, which keeps other nodes from repeating the callback.
     Noting,
     Freeing,
-    /// Removing the marker.
+    /// Removing the `Standing::Recovered` marker.
     Closing,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Recovery {
     found: Vec<(u64, Vec<u8>, Bucket)>,
     dead: VecDeque<Key>,
     editor: Editor,
-    /// The remaining blocks with entries of the first owner in `dead`.
+    /// The blocks that still have entries of the owner being recovered, which is the first in `dead`.
     blocks: Vec<u64>,
 }
 

@@ -86,10 +86,10 @@ pub struct Machine {
     /// Time of the next poll of our doorbell; `bell_version` is the version last seen.
     bell: Option<Duration>,
     bell_version: Option<u64>,
-    /// Owners whose doorbells need ringing; `ringing` is the update in progress.
+    /// Lock owners to notify by writing to their doorbell blocks. `ringing` is the update in progress.
     rings: BTreeSet<Key>,
     ringing: Option<Editor>,
-    /// Owners whose registrations need checking; `checking` has those covered by the READ KEYS in flight.
+    /// Lock owners whose registrations need checking. They move to `checking` while READ KEYS is in flight.
     suspects: BTreeSet<Key>,
     checking: Option<BTreeSet<Key>>,
     recovery: Option<Recovery>,
@@ -143,7 +143,8 @@ impl Machine {
         self.last_request += 1;
         let id = RequestId(self.last_request);
         if !patient {
-            // Check registrations again, so that a dead holder cannot cause a refusal.
+            // Discard the cached READ KEYS result, so that the request is not refused because of a dead
+            // holder.
             self.context.alive.clear();
         }
         self.enqueue(resource, span, Request { id, mode, patient });
@@ -252,8 +253,8 @@ impl Machine {
             self.requests.remove(&id);
         }
         if matches!(event, Event::Failed { error: LockError::Full, .. }) {
-            // Forget which owners are alive, so that the next request checks whether any of those that fill
-            // the block has died.
+            // Discard the cached READ KEYS result, so that the next request checks the full block for dead
+            // owners.
             self.context.alive.clear();
         }
         Some(event)
@@ -276,8 +277,9 @@ impl Machine {
             }
             Purpose::Bell => self.on_bell(&answer),
             Purpose::Ring => {
-                // Ringing rewrites the bell block to alert other nodes. A miscompare means that another node
-                // rang, which has the same effect. A lost write is repeated with the next probe.
+                // Ringing a doorbell reads the block and writes it back with a new version. Ignore the
+                // write's result: a miscompare means that another node changed the version, which has the
+                // same effect, and a lost write is repeated with the next liveness probe.
                 let read = matches!(answer, Answer::Data(_));
                 let Some(mut editor) = self.ringing.take() else { return };
                 if read && editor.answer(&answer).is_ok() {
@@ -410,8 +412,8 @@ impl Machine {
         }
     }
 
-    /// Sends READ KEYS for the suspects. Their entries were read earlier, so a missing key means a dead
-    /// owner.
+    /// Sends READ KEYS to check the lock owners in `suspects`. Their lock entries were read before this
+    /// command, so an owner whose key is missing is dead.
     fn check_suspects(&mut self) {
         if !self.suspects.is_empty() && self.checking.is_none() {
             self.checking = Some(std::mem::take(&mut self.suspects));

@@ -244,7 +244,7 @@ fn cached_lock_needs_no_commands() {
         }
     });
     assert_eq!(cost, 0);
-    // A shared request only downgrades the cached lock.
+    // Node 1's shared request makes node 0 downgrade its cached lock rather than release it.
     let other = cluster.acquire(1, "a", Shared, true);
     cluster.pass(ALL, &[0, 1]);
     assert!(cluster.granted(1, other));
@@ -300,7 +300,7 @@ fn cached_shared_locks_do_not_deadlock() {
 }
 
 #[test]
-fn silent_owner_is_reported_and_recovered() {
+fn unresponsive_holder_is_reported_and_fencing_frees_its_locks() {
     let mut cluster = Cluster::new(3, false);
     let dead = cluster.acquire(0, "a", Exclusive, true);
     for other in ["b", "c", "d"] {
@@ -334,7 +334,7 @@ fn live_owner_is_never_reported_silent() {
 }
 
 #[test]
-fn try_lock_recovers_unregistered_owner() {
+fn try_lock_succeeds_if_holder_is_no_longer_registered() {
     let mut cluster = Cluster::new(2, false);
     cluster.acquire(0, "a", Exclusive, true);
     cluster.keys.retain(|registered| *registered != key(0));
@@ -344,7 +344,7 @@ fn try_lock_recovers_unregistered_owner() {
 }
 
 #[test]
-fn interrupted_lock_recovery_is_not_repeated() {
+fn recovery_callback_is_not_rerun_once_a_lock_was_freed() {
     for steps in 0..40 {
         let mut cluster = Cluster::new(3, false);
         for lock in ["a", "b", "c", "d", "e"] {
@@ -378,7 +378,7 @@ fn interrupted_lock_recovery_is_not_repeated() {
 }
 
 #[test]
-fn stalled_waiter_is_overtaken() {
+fn lock_goes_to_next_waiter_if_first_waiter_stalls() {
     let mut cluster = Cluster::new(3, false);
     let first = cluster.acquire(0, "a", Exclusive, true);
     cluster.acquire(1, "a", Exclusive, true);
@@ -389,7 +389,7 @@ fn stalled_waiter_is_overtaken() {
 }
 
 #[test]
-fn full_or_foreign_block_fails_request() {
+fn request_fails_if_lock_block_is_full_or_holds_foreign_data() {
     let mut cluster = Cluster::new(1, false);
     let text = |number: u32| format!("{number:064}");
     let ids: Vec<RequestId> =
@@ -445,8 +445,8 @@ fn lock_operations_send_the_expected_number_of_commands() {
 }
 
 #[test]
-fn lost_response_keeps_locks_consistent() {
-    // The write has executed, executes late, or never executes.
+fn locks_stay_consistent_if_a_write_response_is_lost() {
+    // Cover three outcomes of the unanswered write: it has executed, executes late, or never executes.
     for (done, late) in [(true, false), (false, true), (false, false)] {
         for give_up in [false, true] {
             let mut cluster = Cluster::new(2, false);
@@ -499,7 +499,7 @@ fn paused_waiter_does_not_report_owner_silent() {
                 cluster.acquire(node, "a", Exclusive, true);
             }
             cluster.pass(Duration::from_millis(2000 + offset * 50), &all);
-            // Either the waiters are paused, or no node can reach the LUN.
+            // Pause the waiters for 12 s. Unless `owner_runs`, pause the owner too, as in a target outage.
             let end = cluster.now + Duration::from_secs(12);
             if owner_runs {
                 cluster.pass(Duration::from_secs(12), &[0]);
@@ -514,7 +514,7 @@ fn paused_waiter_does_not_report_owner_silent() {
 }
 
 #[test]
-fn slow_poller_detects_silent_owner() {
+fn waiter_that_polls_rarely_still_detects_unresponsive_holder() {
     let mut cluster = Cluster::new(2, false);
     cluster.acquire(0, "a", Exclusive, true);
     cluster.acquire(1, "a", Exclusive, true);
@@ -526,9 +526,9 @@ fn slow_poller_detects_silent_owner() {
 }
 
 #[test]
-fn local_sharers_block_upgrade() {
+fn upgrade_fails_while_another_local_user_shares_the_lock() {
     let mut cluster = Cluster::new(1, true);
-    // The node may have cached the lock in either mode.
+    // Run once for each mode in which the node may have cached the lock.
     for kept in [Shared, Exclusive] {
         let before = cluster.acquire(0, "a", kept, true);
         cluster.release(0, before);
@@ -554,7 +554,7 @@ fn local_sharers_block_upgrade() {
 }
 
 #[test]
-fn full_block_fails_shared_request() {
+fn shared_request_fails_if_lock_block_is_full() {
     let mut cluster = Cluster::new(60, false);
     let shared: Vec<RequestId> = (0..60).map(|node| cluster.acquire(node, "a", Shared, true)).collect();
     let full =

@@ -73,7 +73,7 @@ impl Coordinators {
         }
     }
 
-    /// Runs a [`Race`] for the proposal.
+    /// Runs the tie-break protocol ([`Race`]) for `proposal` on the coordinator LUNs.
     pub(super) async fn ask(self, proposal: Proposal) -> Verdict {
         let count = u8::try_from(self.units.len()).unwrap_or(u8::MAX);
         let mut race = Race::new(self.cluster, proposal, count);
@@ -112,8 +112,8 @@ impl Coordinators {
 }
 
 impl Coordinator {
-    /// Runs a command. The results of both reads and writes decide a tie-break, so a result is returned only
-    /// once the block is durable.
+    /// Runs a read or write of the coordinator's block, and returns only once the block is durable. This
+    /// applies to reads too, because their results also decide tie-breaks.
     async fn run(&self, command: &Command) -> Result<Answer, Error> {
         let link = self.link().await?;
         let answer = self.run_one(&link, command).await?;

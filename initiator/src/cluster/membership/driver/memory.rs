@@ -57,7 +57,7 @@ pub enum MemoryError {
 #[serde(deny_unknown_fields)]
 struct Content {
     version: u32,
-    /// Missing in older files.
+    /// The node's ID. Older state files lack this field.
     #[serde(default)]
     node: Option<u16>,
     incarnation: u32,
@@ -71,7 +71,7 @@ pub struct Memory {
     node: NodeId,
     /// The content when the file was opened.
     pub(super) before: Option<Durable>,
-    /// Closing it releases the lock.
+    /// The open lock file. Closing it releases the lock.
     _lock: File,
 }
 
@@ -136,7 +136,7 @@ mod tests {
     const NODE: NodeId = NodeId::new(2).unwrap();
 
     #[test]
-    fn state_persists_and_is_locked() {
+    fn state_file_persists_and_cannot_be_opened_twice() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/membership.json");
         let memory = Memory::open(&path, NODE).unwrap();

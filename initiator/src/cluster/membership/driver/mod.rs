@@ -5,8 +5,8 @@
 //!    ^──────snapshots, events────┘
 //! ```
 //!
-//! The machine has its own thread, so that a busy program does not look dead. A hung one should; see
-//! [`Member::vouch`].
+//! The state machine has its own thread, so that a busy application does not appear dead to its peers. Use
+//! [`Member::vouch`] to stop the heartbeats if the application hangs.
 
 mod coordinators;
 mod memory;
@@ -65,9 +65,9 @@ pub enum MemberError {
     /// The number of coordinator LUNs does not match the configuration.
     #[error("{units} coordinator units, and the configuration has {coordinators}")]
     Coordinators {
-        /// The number given.
+        /// The number of coordinator LUNs supplied.
         units: usize,
-        /// The number configured.
+        /// The number of coordinators in the configuration.
         coordinators: u8,
     },
     /// A socket cannot be bound.
@@ -163,11 +163,11 @@ impl Member {
         self.incarnation
     }
 
-    /// Waits until the peers have had time to report another machine that runs as this node. Call it before
-    /// logging in to a target, where a clone would close its original's sessions.
+    /// Waits until the peers have had time to report another host with this node's ID. Call it before logging
+    /// in to a target, because a cloned host's login would close the original host's sessions.
     ///
     /// # Errors
-    /// The other machine's incarnation.
+    /// Returns the other host's incarnation if there is a duplicate.
     pub async fn check_unique(&self) -> Result<(), Incarnation> {
         let mut snapshots = self.snapshots.clone();
         let checked = snapshots.wait_for(|snapshot| snapshot.unique.is_some()).await;
@@ -199,9 +199,9 @@ impl Member {
         Ok(())
     }
 
-    /// A keepalive from the application, valid until `until` on the clock of [`now`]. If it is not renewed in
-    /// time, the node stops sending heartbeats until it is. Keepalives are required only after the first
-    /// call.
+    /// Reports that the application is alive. If the next call does not come by `until`, on the clock of
+    /// [`now`], the node pauses its heartbeats until that call. These keepalives are required only after the
+    /// first call.
     pub fn vouch(&self, until: Duration) {
         self.requests.send_if_modified(|requests| {
             let before = requests.keepalive_until.replace(until);

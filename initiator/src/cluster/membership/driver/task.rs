@@ -169,7 +169,7 @@ impl Task {
     }
 
     fn apply(&mut self, requests: Requests) {
-        // `Member::set_state` has checked the length.
+        // Ignore the result, because `Member::set_state` has already checked the state's length.
         let _ = requests.state.is_none_or(|state| self.machine.set_state(now(), state));
         if requests.leaving {
             self.machine.leave(now());
@@ -222,8 +222,8 @@ impl Task {
         }
     }
 
-    /// Updates the snapshot. Watchers are woken only by events, and by the state changes that a caller can
-    /// wait for.
+    /// Updates the published `Snapshot`. Wakes its watchers only if there are new events (`news`), or for the
+    /// changes that `Member::leave` and `Member::check_unique` wait for.
     fn publish(&self, news: bool, peers: bool) {
         self.snapshot.send_if_modified(|snapshot| {
             let until = self.machine.view_until().unwrap_or(Duration::ZERO);
@@ -249,7 +249,8 @@ async fn receive(network: u8, socket: Arc<UdpSocket>, inbox: mpsc::Sender<Receiv
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
     loop {
         let Ok((len, from)) = socket.recv_from(&mut buffer).await else {
-            // An ICMP error for an earlier datagram, or the interface is down.
+            // Retry after a pause. The cause may be an ICMP error for an earlier datagram, or a down
+            // interface.
             sleep(HEARTBEAT_MIN).await;
             continue;
         };

@@ -1,4 +1,4 @@
-//! The protocol by which nodes agree on a view.
+//! The protocol by which nodes agree on a membership view.
 //!
 //! 1. A node that wants a different set of members than the current view proposes that set, by accepting a
 //!    new [`Ballot`] itself.
@@ -7,8 +7,9 @@
 //! 3. The ballot becomes a view once all its members have accepted it, if they have more than half of the
 //!    votes. With exactly half, the proposer must first win the coordinators.
 //!
-//! At most one view therefore has enough support at any time. Two majorities share a node, and the
-//! coordinators pass from one half to another only with a node of the first ([`super::coordinator`]).
+//! At most one view therefore has enough support at any time. Any two majorities share a node, and a half of
+//! the cluster can win the coordinators only if it shares a node with the previous winner
+//! ([`super::coordinator`]).
 //!
 //! An excluded node may not know yet that it has lost support. So before accepting a ballot that excludes a
 //! member, a node withdraws its support, and waits until that member acknowledges this or its lease expires
@@ -138,7 +139,7 @@ impl Machine {
         nodes.into_iter().filter_map(|node| Some((node, self.linked_incarnation(node)?))).collect()
     }
 
-    /// The votes of the incarnations that are in both sets.
+    /// Sums the votes of the nodes that are in both sets with the same incarnation.
     fn common_votes(&self, members: &Members, view: &Members) -> u32 {
         members
             .iter()
@@ -151,7 +152,7 @@ impl Machine {
     fn accept(&mut self) {
         let reports = self.peers.values().filter(|peer| peer.linked).filter_map(|peer| peer.report.as_ref());
         let newer = reports.map(|report| &report.ballot).filter(|ballot| ballot.epoch > self.ballot.epoch);
-        // Most peers report the same ballot.
+        // Deduplicate by epoch, because most peers report the same ballot.
         let distinct: BTreeMap<u64, &Ballot> = newer.map(|ballot| (ballot.epoch, ballot)).collect();
         let named = distinct.into_values().filter(|ballot| {
             ballot.members.contains_key(&self.config.node)
@@ -166,8 +167,9 @@ impl Machine {
         }
         let view = self.latest_members();
         let desired = self.desired_members(&view);
-        // A ballot must keep at least as many votes of current members as our own proposal would, so that a
-        // newcomer never displaces a member. If ours would keep none, compare the total votes instead.
+        // Accept a ballot only if the current members in it have at least as many votes as those in our own
+        // proposal, so that a joining node never displaces a member. If our proposal retains no votes of
+        // current members, compare the total votes instead.
         let kept = self.common_votes(&desired, &view);
         let least = if kept > 0 { 0 } else { self.votes(&desired) };
         named.retain(|ballot| {
@@ -190,8 +192,8 @@ impl Machine {
     /// a lease from this incarnation or the previous one. In that case this function stops renewing the lease
     /// and schedules a retry.
     fn may_leave_ballot(&mut self, members: &Members) -> bool {
-        // Only unlinked peers can still rely on this node's previous incarnation. A linked peer knows that it
-        // has ended.
+        // If an excluded peer has no link to us, wait until any lease granted by our previous incarnation
+        // expires. Peers with a link already know that this node has restarted.
         let mut left_out = self.peers.iter().filter(|(node, _)| !members.contains_key(node));
         if self.predecessor_lease > self.now && left_out.any(|(_, peer)| !peer.linked) {
             self.try_at(self.predecessor_lease);
@@ -275,15 +277,15 @@ impl Machine {
         let Ballot { epoch, members, .. } = self.ballot.clone();
         self.last_view = Some(View { epoch, members, grounds });
         self.desired = None;
-        // Record the view, so that any half of its members can win the coordinators later, even after a
-        // restart. The proposer does so at once, and the others check after a delay.
+        // Schedule writing the view to the coordinator LUNs, so that any half of its members can win a later
+        // tie-break, even after a restart. The proposer writes at once; other members check after a delay.
         let known = matches!(grounds, Grounds::Coordinators { won, of } if won == of);
         let after = if self.is_proposer() { Duration::ZERO } else { self.config.timing.limit() };
         self.record_at = (self.config.coordinators > 0 && !known).then(|| self.now + after);
         self.next_heartbeat = self.now;
     }
 
-    /// Handles the outcome of a race.
+    /// Handles the result of a `Race` on the coordinator LUNs.
     pub(super) fn finish_race(&mut self, verdict: Verdict) {
         self.highest = self.highest.max(verdict.newest);
         if self.racing.take_if(|epoch| *epoch == verdict.epoch).is_none() {
@@ -347,7 +349,8 @@ impl Machine {
         }
     }
 
-    /// Delays a proposal that repeats the current ballot or follows a lost race.
+    /// The earliest time to propose `desired`. A proposal is delayed if it repeats the current ballot or
+    /// follows a lost tie-break.
     fn not_before(&self, desired: &Members) -> Duration {
         let limit = self.config.timing.limit();
         let under_way = self.ballot.status != BallotStatus::Withdrawn && self.ballot.members == *desired;

@@ -51,7 +51,7 @@ fn busy(holder: Option<Key>) -> [Event; 1] {
 }
 
 #[test]
-fn epoch_not_reused_after_foreign_holder() {
+fn epoch_is_not_reused_after_other_software_held_the_lun() {
     let mut bench = Bench::new();
     bench.owner(1);
     bench.unit.registered = BTreeMap::from([(9, Key(0xabc))]);
@@ -75,7 +75,7 @@ fn exclusive_attempt_does_not_fence_new_shared_holder() {
 }
 
 #[test]
-fn one_exclusive_contender_wins() {
+fn only_one_of_two_racing_exclusive_claims_succeeds() {
     let mut bench = Bench::new();
     let mut left = shared(1);
     bench.acquire(&mut left);
@@ -88,7 +88,7 @@ fn one_exclusive_contender_wins() {
 }
 
 #[test]
-fn second_cluster_cannot_share() {
+fn node_cannot_join_another_clusters_shared_claim() {
     let mut bench = Bench::new();
     let mut first = shared(1);
     bench.acquire(&mut first);
@@ -107,7 +107,7 @@ fn second_cluster_cannot_share() {
 }
 
 #[test]
-fn racing_clusters_cannot_share() {
+fn at_most_one_of_two_racing_clusters_gets_a_shared_claim() {
     let mut bench = Bench::new();
     let config = Config { cluster: NonZeroU16::new(8).unwrap(), ..shared(2).config };
     let (mut first, mut second) = (shared(1), Machine::new(config));
@@ -137,7 +137,7 @@ fn failed_claim_does_not_change_whether_lun_is_reserved() {
 }
 
 #[test]
-fn stale_last_mib_key_is_removed_only_by_its_own_node() {
+fn stale_key_with_other_layout_blocks_join_unless_it_is_our_own() {
     let mut whole_disk = KeyFlags::default();
     whole_disk.whole_disk = true;
     let sharer = ClaimKey::of(key(2, KeyKind::Shared, 3)).unwrap().key_with(whole_disk);
@@ -193,7 +193,7 @@ fn shared_takeover_from_exclusive_owner_removes_foreign_keys() {
 }
 
 #[test]
-fn foreign_registration_blocks_unreserved_lun() {
+fn foreign_registration_prevents_claiming_unreserved_lun() {
     for mut machine in [machine(1), shared(1)] {
         let mut bench = Bench::used(&[(9, Key(0xabc))], None);
         assert_eq!(bench.acquire(&mut machine), busy(Some(Key(0xabc))));
@@ -209,7 +209,7 @@ fn foreign_registration_blocks_unreserved_lun() {
 }
 
 #[test]
-fn foreign_key_that_looks_parked_blocks_unreserved_lun() {
+fn foreign_key_that_looks_parked_prevents_claiming_unreserved_lun() {
     let looks =
         ClaimKey { cluster: NonZeroU16::new(8).unwrap(), node: id(9), kind: KeyKind::Parked, epoch: 1 };
     for mut machine in [machine(1), shared(1)] {
@@ -227,7 +227,7 @@ fn foreign_key_that_looks_parked_blocks_unreserved_lun() {
 }
 
 #[test]
-fn direct_takeover_fails_if_lun_was_shared_in_the_meantime() {
+fn direct_takeover_fails_after_an_intervening_shared_claim() {
     let mut bench = Bench::new();
     let over = bench.owner(1).key().unwrap();
     let mut since = shared(2);
@@ -242,8 +242,8 @@ fn direct_takeover_fails_if_lun_was_shared_in_the_meantime() {
 }
 
 #[test]
-fn lookalike_foreign_key_is_not_a_claim() {
-    // The reservation keys of Windows end with the bytes "MSFT".
+fn windows_reservation_key_is_not_mistaken_for_a_claim_key() {
+    // Use a Windows reservation key (ending in "MSFT") that also happens to decode as a claim key.
     for kind in [KeyKind::Parked, KeyKind::Exclusive] {
         let theirs = key(1, kind, u32::from_be_bytes(*b"MSFT"));
         for mut machine in [machine(1), shared(1)] {
@@ -267,7 +267,7 @@ fn occupied_last_mib_is_preserved() {
             assert_eq!((bench.unit.held, bench.unit.resets), (held, 0));
         }
     }
-    // The holder's reservation blocks reads.
+    // Repeat with a reservation that blocks reads, so that the data is found only after the takeover.
     let mut bench = Bench::used(&[(9, Key(0xabc))], Some((Some(9), KIND)));
     bench.unit.occupied = true;
     assert_eq!(bench.take_over(&mut machine(1), Key(0xabc)), occupied);
@@ -334,7 +334,7 @@ fn cloned_cluster_cannot_claim_the_original_clusters_lun() {
 }
 
 #[test]
-fn cluster_claims_lun_parked_by_claim_command() {
+fn cluster_node_can_claim_lun_parked_from_the_cli() {
     let left = ClaimKey {
         node: NodeId::of_name(&port(9).name),
         ..ClaimKey::of(key(9, KeyKind::Parked, 3)).unwrap()
@@ -345,7 +345,7 @@ fn cluster_claims_lun_parked_by_claim_command() {
 }
 
 #[test]
-fn cluster_takes_foreign_lun_only_if_parked_with_default_ids() {
+fn foreign_lun_is_claimable_only_if_parked_with_default_tag_and_node() {
     use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
@@ -367,7 +367,7 @@ fn cluster_takes_foreign_lun_only_if_parked_with_default_ids() {
 }
 
 #[test]
-fn low_priority_attempt_yields_to_contender() {
+fn low_priority_claim_fails_if_another_node_registered_first() {
     let parked = key(1, KeyKind::Parked, 3);
     for (defers, epoch, wins) in [(true, 4, false), (false, 4, true), (true, 3, true)] {
         let mut bench =
@@ -384,7 +384,7 @@ fn low_priority_attempt_yields_to_contender() {
 }
 
 #[test]
-fn duplicate_node_number_does_not_register() {
+fn node_with_same_number_as_holder_fails_without_registering() {
     let theirs = key(7, KeyKind::Exclusive, 3);
     let mut bench = Bench::used(&[(1, theirs)], Some((Some(1), KIND)));
     assert_eq!(bench.acquire(&mut machine(7).at(port(7))), busy(Some(theirs)));
