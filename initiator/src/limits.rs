@@ -16,8 +16,8 @@ pub const REUSED_LEN_MAX: usize = TRANSFER_LEN_MAX as usize;
 /// Text responses per exchange. A full target list in the smallest data segments needs 128.
 pub const TEXT_ROUNDS_MAX: u32 = 1024;
 
-/// Connections dropped over one unanswered request before the session is dropped too. A target that answers
-/// pings on three connections but never the request has lost it.
+/// Connections that may be dropped because the same request timed out on them. One more timeout ends the
+/// session: a target that answers pings on three connections, but never the request, has lost the request.
 pub const CONNECTIONS_GIVEN_UP_MAX: u32 = 2;
 
 /// Delay before a host's next address is tried in parallel, as RFC 8305 §5 recommends.
@@ -83,14 +83,15 @@ pub(crate) const REPLAY_BUFFER: u64 = 64 << 20;
 /// entries.
 pub(crate) const REPLAY_ENTRY_LEN: u64 = 128;
 
-/// Bytes that a replay writes between two flushes. A further loss repeats only the current batch.
+/// Bytes of buffered writes that are replayed between two flushes. If the target loses its cache again, only
+/// the current batch is repeated.
 pub(crate) const REPLAY_BATCH_MAX: u64 = 8 << 20;
 
 /// Flushed blocks that an exclusive claim reads back after an outage, to detect a restored LUN.
 pub(crate) const WITNESSES_MAX: usize = 32;
 
-/// Blocks that one flush adds to the set that is read back. The rest of the set comes from earlier flushes,
-/// in case the newest blocks are overwritten.
+/// Blocks that one flush adds to the sample that is read back after an outage (see `WITNESSES_MAX`). The rest
+/// of the sample comes from earlier flushes, in case the newest blocks are overwritten.
 pub(crate) const WITNESSES_PER_FLUSH: usize = 4;
 
 /// Retries of an aborted or rejected command. Busy statuses are not counted, since they may persist.
@@ -111,7 +112,7 @@ pub const DIALS_MAX: usize = 16;
 /// so that a login interrupted by another outage does not delay the next attempt.
 pub const RELOGIN_LIMIT_MIN: Duration = Duration::from_secs(1);
 
-/// How long a new claim waits for one of its ports to become active, and how often it polls.
+/// How long a new claim waits for one of the LUN's target ports to become active, and how often it polls.
 pub(crate) const ACTIVE_PORT_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const ACTIVE_PORT_POLL: Duration = Duration::from_millis(200);
 
@@ -178,7 +179,8 @@ pub(crate) const FORMER_ORIGINS_MAX: usize = 4;
 /// Networks between nodes. Each heartbeat is sent on all of them.
 pub const NETWORKS_MAX: u8 = 8;
 
-/// Coordinator LUNs. Five tolerate the loss of two, and more would slow the race for them.
+/// Coordinator (tie-breaker) LUNs per cluster. Five tolerate the loss of two, and more would slow down
+/// tie-breaking.
 pub const COORDINATORS_MAX: u8 = 5;
 
 /// Minimum heartbeat interval. Below this, scheduling delays on an idle machine look like failures.
@@ -212,8 +214,8 @@ pub const LUNS_OF_GROUP_MAX: usize = 16;
 /// Resources per group.
 pub const RESOURCES_MAX: usize = 64;
 
-/// Minimum time without a lease before resources are killed. A loaded machine can stall for a good part of
-/// this.
+/// Minimum time without a lease before resources are killed. A shorter time would be too close to the stalls
+/// of a heavily loaded machine.
 pub const SELF_FENCE_MIN: Duration = Duration::from_millis(500);
 
 /// Time allowed for killed processes to exit before another node assumes that they have.
@@ -236,24 +238,25 @@ pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// Bytes per line of resource output. Longer lines are split.
 pub const OUTPUT_LINE_MAX: usize = 4096;
 
-/// Output lines and replies that a guard queues for its daemon. Further lines are dropped, and a daemon that
-/// reads no replies is considered dead.
+/// Output lines and replies that a group's watchdog process queues for the node daemon. Further lines are
+/// dropped, and a daemon that reads no replies is considered dead.
 pub const GUARD_LINES_MAX: usize = 1024;
 
 /// Minimum `monitor` timeout of an OCF agent or systemd unit, the value that most agents' metadata suggests.
 #[cfg(feature = "node")]
 pub(crate) const AGENT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 
-/// The longest timeout taken from the metadata of an OCF agent: the longest that can be configured.
+/// Upper bound for timeouts taken from an OCF agent's metadata, equal to the longest configurable timeout.
 #[cfg(feature = "node")]
 pub(crate) const ADVERTISED_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a failed `monitor` waits to learn whether I/O is paused: well above the 3 s in which a session
-/// notices a silent target.
+/// After a `monitor` command fails, how long the daemon waits to learn whether the group's I/O was paused.
+/// Well above the 3 s in which a session detects an unresponsive target.
 #[cfg(feature = "node")]
 pub(crate) const PAUSE_DETECTION_MAX: Duration = Duration::from_secs(10);
 
-/// How long a guard has to begin exiting before the daemon kills it. Less than [`FENCE_SLACK`].
+/// How long a group's watchdog process has to begin exiting before the daemon kills it. Less than
+/// [`FENCE_SLACK`].
 #[cfg(feature = "node")]
 pub(crate) const GUARD_GRACE: Duration = Duration::from_millis(300);
 
@@ -309,7 +312,7 @@ pub const PATH_LOOKS: u32 = 2;
 /// concurrently.
 pub const CONTINUE_TRIES: u32 = 3;
 
-/// Owners that may use one node as a proxy at a time.
+/// Concurrent connections that a proxy node accepts from LUN owners that redirect I/O through it.
 pub const HELPED_MAX: usize = 64;
 
 /// Bytes of the proxy request that precedes the NBD handshake.
@@ -333,14 +336,14 @@ pub const OUTPUT_LINES_MAX: u32 = 200;
 /// The window of [`OUTPUT_LINES_MAX`].
 pub const OUTPUT_WINDOW: Duration = Duration::from_secs(60);
 
-/// Lease length of an idle guard. It is renewed at half of this.
+/// Lease duration of an idle watchdog process. The lease is renewed when half of it has elapsed.
 pub const GUARD_REST: Duration = Duration::from_secs(60);
 
-/// Delay before a spare guard is started after one exits, so that it does not compete with a group's
-/// handover.
+/// Delay before an idle watchdog process is started to replace one that exited, so that starting it does not
+/// slow down the group's handover.
 pub const GUARD_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long to wait for a member's state before groups are claimed without it.
+/// How long to wait for a member to publish its state before groups are claimed without that information.
 pub const REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// How long a node that is shutting down waits for other leaving nodes to stop their groups.
@@ -379,7 +382,7 @@ pub const DATAGRAM_LEN_MAX: usize = 2048;
 pub const DATAGRAMS_WAITING_MAX: usize = 1024;
 
 /// Minimum interval between warnings about nodes with a different secret. Their heartbeats are frequent, and
-/// anyone can send some.
+/// anyone can send datagrams that trigger the warning.
 pub const FOREIGN_NOTE_PAUSE: Duration = Duration::from_secs(60);
 
 /// Delay between attempts to write the membership state file.

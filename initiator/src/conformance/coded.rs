@@ -299,8 +299,8 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
     check(keys.len() == usize::from(COUNT), || format!("{} keys are listed", keys.len()))?;
     let Some(first) = ports.first_mut() else { return Ok(()) };
     good(first, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
-    // Half of the ports share the sender's key. Self-preemption removes those ports, and a second command
-    // removes the others.
+    // Half of the ports share the sender's key. Preempt that key first, which unregisters all of them except
+    // the sender, and then the key of the other half.
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A)).await?;
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A + 1)).await?;
     let (_, keys) = lab.keys().await?;
@@ -396,7 +396,8 @@ async fn fence_under_load(lab: &mut Lab) -> Result<(), Stop> {
     drop(a.log_out().await);
     drop(c.log_out().await);
     answered?;
-    // Cluster software gives a disk's owner three seconds to defend its reservation.
+    // Require a response within three seconds, the time that cluster software gives a disk's owner to defend
+    // its reservation.
     check(elapsed < Duration::from_secs(3), || format!("the answer took {:.1} s", elapsed.as_secs_f64()))
 }
 
@@ -406,8 +407,8 @@ const ABORTED_WRITES: usize = 64;
 /// How long to wait before counting a command as unanswered.
 const SILENCE: Duration = Duration::from_millis(700);
 
-/// Checks that the victim learns of its aborted commands. It runs several rounds, because the target may
-/// finish all writes before the preemption.
+/// Checks that a preempted initiator is notified that its commands were aborted. It runs several rounds,
+/// because the target may finish all writes before the preemption.
 async fn aborts_reported(lab: &mut Lab) -> Result<(), Stop> {
     for _ in 0..FENCE_ROUNDS {
         lab.clear().await?;

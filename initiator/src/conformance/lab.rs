@@ -31,7 +31,7 @@ const RESTART_LIMIT: Duration = Duration::from_secs(60);
 const CONTROL_KEY: u64 = 0x6a61_6e69_746f_7221;
 /// ISIDs reserved for each case, more than any case uses.
 const PORTS_MAX: u16 = 64;
-/// Number of cases whose ISIDs fit in the 16-bit qualifier. After that the random field is changed.
+/// Number of cases whose ISIDs fit in the 16-bit qualifier. Later cases change the ISID's random field.
 const CASES_PER_SEED: u16 = 1000;
 
 /// The address of a logical unit through one target port.
@@ -278,7 +278,7 @@ impl Lab {
             // An SPC-2 reservation blocks all PERSISTENT RESERVE commands. A reset releases it.
             drop(self.control.manage(TaskManagementFunction::LogicalUnitReset).await);
         }
-        // If READ KEYS is unsupported, every case reports "not supported" from here.
+        // If READ KEYS is unsupported, this call ends every case with the verdict "not supported".
         let (_, keys) = self.keys().await?;
         if keys.is_empty() {
             return Ok(());

@@ -39,7 +39,7 @@ impl Answer {
             Ok(Completion { status: Status::Good, data, .. }) => Self::Good(data),
             Ok(Completion { status: Status::ReservationConflict, .. }) => Self::Conflict,
             Ok(Completion { status: Status::CheckCondition, sense, .. }) => match Sense::decode(&sense) {
-                // A deferred error says nothing about the command under test.
+                // Treat a deferred error as no status, because it belongs to an earlier command.
                 Some(sense) if sense.deferred => Self::None(sense.to_string()),
                 Some(sense) => Self::Check(sense.key, sense.asc),
                 None => Self::None("CHECK CONDITION without sense data that can be read".into()),

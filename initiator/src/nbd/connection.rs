@@ -192,7 +192,7 @@ where
     let mut jobs = JoinSet::new();
     let result = loop {
         let taken = tokio::select! {
-            // Cancellation discards a partly received request.
+            // `take` is not cancel-safe: a shutdown discards a partly received request.
             taken = take(&mut reader, export, &requests, &bytes) => taken,
             () = end.cancelled() => break Ok(()),
         };
@@ -201,7 +201,8 @@ where
             Ok(None) => break Ok(()),
             Err(error) => break Err(error),
         };
-        // Writes left in a dead client's socket could overwrite what the next client has written since.
+        // Stop executing requests once replies cannot be sent. Writes left in a dead client's socket could
+        // overwrite the next client's newer data.
         if reply.is_closed() {
             break Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         }
@@ -216,7 +217,7 @@ where
     };
     drop(reply);
     while jobs.join_next().await.is_some() {}
-    // A client that does not read its replies must not block shutdown.
+    // Limit the wait, so that a client that does not read its replies cannot block shutdown.
     let stop = writing.abort_handle();
     if timeout(reply_timeout, writing).await.is_err() {
         stop.abort();
@@ -233,7 +234,8 @@ async fn write_replies<W: AsyncWrite + Unpin>(mut writer: W, mut replies: mpsc::
         };
         if let Err(error) = written.await {
             debug!(%error, "an NBD client is not reading its replies");
-            // Close before this reply's permits are released, so that no further request is accepted.
+            // Close the channel before this reply's permits are released, so that no further request is
+            // accepted.
             replies.close();
             return;
         }
@@ -400,7 +402,8 @@ impl Job {
             )));
         }
         if offset.checked_add(len).is_none_or(|end| end > geometry.size) {
-            // "Error values" prescribes ENOSPC for writes, and EINVAL for reads and trims.
+            // The NBD specification ("Error values") prescribes ENOSPC for writes, and EINVAL for reads and
+            // trims.
             let errno = if writes && kind != Command::Trim { errno::ENOSPC } else { errno::EINVAL };
             return Err(RequestError(errno, format!("the LUN ends at {}", geometry.size)));
         }

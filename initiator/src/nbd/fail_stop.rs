@@ -38,7 +38,8 @@ struct State {
     /// has shown to be harmless.
     warnings: AtomicU64,
     cleared: AtomicU64,
-    /// Counts of non-durable changes: submitted, ended, and covered by a successful flush.
+    /// Counts of the modifying requests that need a flush to become durable: submitted, ended, and covered by
+    /// a successful flush.
     submitted: AtomicU64,
     ended: AtomicU64,
     flushed: AtomicU64,
@@ -54,7 +55,8 @@ fn is_warning(event: &Event) -> bool {
     }
 }
 
-/// Whether storage failed a request, as opposed to refusing it. Linux drops the pages of a failed `fsync`.
+/// Whether the storage failed a request, as opposed to refusing it. Such a failure can lose data, because
+/// Linux drops the dirty pages after a failed `fsync`.
 fn is_storage_error(cause: &Cause) -> bool {
     match cause {
         Cause::Device { sense: Some(sense), .. } => {
@@ -105,7 +107,8 @@ impl State {
                 Ok(_) => {
                     self.flushed.fetch_max(covers, SeqCst);
                     self.cleared.fetch_max(warnings, SeqCst);
-                    // The content may have been replaced while the flush waited for a session.
+                    // Check the device's events again, because the LUN's content may have been replaced while
+                    // the flush waited for a session.
                     self.count_warnings();
                     self.check("flush", Outcome::Unknown)?;
                 }
@@ -118,7 +121,8 @@ impl State {
     }
 }
 
-/// A non-durable change, which ends on drop.
+/// Tracks a modifying request that needs a flush to become durable. Dropping this guard counts the request as
+/// ended.
 struct Change(Arc<State>);
 
 impl Drop for Change {
@@ -128,7 +132,7 @@ impl Drop for Change {
 }
 
 impl FailStop {
-    /// `lost` is cancelled at a loss. Exports that share it stop together.
+    /// Wraps `device`, and cancels `lost` when writes are lost. Exports that share the token stop together.
     pub(super) fn new(device: Arc<dyn BlockDevice>, lost: CancellationToken) -> Self {
         let state = State {
             events: Mutex::new(device.events()),
@@ -143,7 +147,7 @@ impl FailStop {
         Self { state: Arc::new(state), flushes: Arc::default() }
     }
 
-    /// Detects a loss while no client sends requests. Returns when the device is closed.
+    /// Detects lost writes even while no client sends requests. Returns when the device is closed.
     pub(super) async fn monitor(self) {
         let mut events = self.events();
         loop {
@@ -168,8 +172,8 @@ impl FailStop {
             // lost too.
             if let Err(IoError { cause, .. }) = self.flush().await
                 && state.is_dirty()
-                // A device reports a loss without sending the flush to the target. So if the target refused
-                // the flush, there was no loss.
+                // Ignore a flush that the target refused. If writes had been lost, the block device would
+                // have failed the flush without sending it to the target.
                 && !matches!(cause, Cause::ReservationConflict | Cause::ReadOnly | Cause::NotSupported)
             {
                 return Err(IoError { request, outcome: Outcome::Unknown, cause });

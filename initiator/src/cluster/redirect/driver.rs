@@ -42,7 +42,7 @@ struct State {
     geometry: Geometry,
     /// The device behind the current route.
     device: Option<Arc<dyn BlockDevice>>,
-    /// The events of `device`, until they are forwarded.
+    /// Receives the events of `device`, which are forwarded to subscribers.
     device_events: Option<broadcast::Receiver<Event>>,
     /// Cancelled when the route is abandoned, to drop its outstanding requests.
     route_cancelled: CancellationToken,
@@ -60,7 +60,7 @@ impl Redirected {
         device: Arc<dyn BlockDevice>,
     ) -> (Self, mpsc::UnboundedReceiver<Action>) {
         let (actions, wanted) = mpsc::unbounded_channel();
-        // Users of COMPARE AND WRITE must use the claim directly.
+        // Do not advertise COMPARE AND WRITE. Callers that need it must use the claimed LUN directly.
         let geometry = Geometry { compare_and_write_len_max: 0, ..device.geometry() };
         let state = State {
             owner: Owner::new(me, claim),
@@ -93,12 +93,12 @@ impl Redirected {
         self.shared.with(|owner, _| owner.redirect(helper));
     }
 
-    /// See [`Owner::asked`]. The device is the route through the helper.
+    /// See [`Owner::asked`]. On success, `result` includes the device that forwards I/O through the helper.
     pub fn asked(&self, result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>) {
         self.shared.change(result, Owner::asked);
     }
 
-    /// See [`Owner::claimed`]. The device is the LUN itself.
+    /// See [`Owner::claimed`]. On success, `result` includes the device that accesses the LUN directly.
     pub fn claimed(&self, result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>) {
         self.shared.change(result, Owner::claimed);
     }
@@ -116,8 +116,8 @@ impl Redirected {
     /// See [`Owner::path_is_back`].
     pub fn path_is_back(&self) {
         if matches!(self.way(), Way::Through(_)) {
-            // Flush the writes that the helper replayed after an earlier restart, so that the restart does
-            // not count as a loss when I/O returns to the direct path.
+            // Flush any writes that the helper replayed after a target restart. Otherwise they would be
+            // reported as lost when I/O returns to the direct path.
             drop(self.submit(Io::Flush));
         }
         self.shared.with(|owner, _| owner.path_is_back());

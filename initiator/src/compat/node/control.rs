@@ -15,11 +15,11 @@ use crate::node_daemon::status::Status;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Question {
-    /// The status.
+    /// Get the current status.
     Status,
-    /// The status, and again after each change.
+    /// Get the current status, and an update after each change.
     Watch,
-    /// This node's recent events, and with `follow` also new ones.
+    /// Get this node's recent events and, with `follow`, new events as they occur.
     Events {
         /// Also send new events.
         follow: bool,

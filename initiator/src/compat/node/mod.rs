@@ -40,7 +40,7 @@ pub mod relay {
     /// The helper's response to a [`Plea`].
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
     pub enum Reply {
-        /// The helper holds the LUN, and NBD follows.
+        /// The helper has claimed the LUN, and the connection now switches to NBD.
         Granted {
             /// The key of the helper's claim.
             key: u64,
@@ -150,7 +150,7 @@ pub mod daemon {
     }
 }
 
-/// Checks before a node starts.
+/// Preflight checks that run before a node starts.
 pub mod needs {
     use std::net::SocketAddr;
     use std::path::Path;
@@ -159,8 +159,8 @@ pub mod needs {
     use crate::cluster::keys::NodeId;
     use crate::node_daemon::daemon::EndError;
 
-    /// Checks the node's state directory and addresses, and returns the addresses whose port is in use. With
-    /// `elsewhere` they need not exist on this machine.
+    /// Checks the node's state directory and addresses, and returns the addresses whose port is in use. If
+    /// `elsewhere` is set, the addresses need not exist on this machine.
     ///
     /// # Errors
     /// [`EndError::Local`] if a later start may succeed, and [`EndError::Wrong`] otherwise.
@@ -294,7 +294,7 @@ pub mod storage {
         pub node: NodeId,
         /// Holds this node's initiator name and ISIDs.
         pub state: StateFolder,
-        /// Overrides that initiator name.
+        /// Overrides the initiator name in `state`.
         pub initiator: Option<IscsiName>,
         /// The directory for sockets.
         pub sockets: PathBuf,

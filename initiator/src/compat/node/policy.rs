@@ -73,7 +73,7 @@ impl Failures {
         self.record(now, &group.settings())
     }
 
-    /// Bans the group from this node, and returns until when.
+    /// Bans the group from this node, and returns the time at which the ban expires.
     pub fn give_up(&mut self, now: Moment, group: &GroupSpec) -> Moment {
         self.ban(now, &group.settings())
     }
@@ -173,7 +173,7 @@ impl Group {
     }
 }
 
-/// For the cluster simulation, which runs clean-ups in place of the daemon.
+/// Methods that let the cluster simulation take the daemon's role in cleaning up resources.
 impl Group {
     forward! {
         &mut Self;

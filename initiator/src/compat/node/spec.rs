@@ -105,7 +105,8 @@ pub struct GroupSpec {
     pub path_wait: Duration,
     /// What happens when `path_wait` has passed.
     pub path_lost: PathLost,
-    /// The group's LUNs. They are claimed in this order, and the owner of the first takes the others.
+    /// The group's LUNs, in the order in which they are claimed. The node that owns the first LUN claims the
+    /// rest.
     pub luns: Vec<LunSpec>,
     /// The group's resources, each after its dependencies.
     pub resources: Vec<ResourceSpec>,
@@ -122,7 +123,7 @@ impl GroupSpec {
 /// A LUN of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LunSpec {
-    /// Its name in the environment of resources.
+    /// The LUN's name in the environment variables passed to resources.
     pub name: String,
     /// The LUN's URL.
     pub url: Url,

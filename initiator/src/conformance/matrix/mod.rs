@@ -39,7 +39,7 @@ enum Expected {
     Either,
 }
 
-/// One command, type and role.
+/// One cell of the test matrix: a command, a reservation type and the sender's role.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cell {
     row: &'static Row,
@@ -117,7 +117,7 @@ impl Row {
     }
 }
 
-/// Every cell.
+/// Returns a test case for each applicable cell of the matrix.
 pub(super) fn cases() -> Vec<Case> {
     let mut all = Vec::new();
     for row in ROWS {
@@ -133,7 +133,7 @@ pub(super) fn cases() -> Vec<Case> {
     all
 }
 
-/// Runs a cell.
+/// Runs the test case for one cell of the matrix.
 pub(super) async fn run(lab: &mut Lab, cell: Cell) -> Result<(), Stop> {
     let block_length = lab.facts.block_length;
     let command = cell.row.command(block_length, cell);
@@ -262,7 +262,7 @@ impl Row {
                 Transfer::Out(wire::basic_list(own, action_key, ListFlags::default(), None).into())
             }
             Data::ListOfNewKey => {
-                // The sender's current key and a new one, so that the registration is always valid.
+                // Replace the sender's current key with a new key, so that the registration is always valid.
                 Transfer::Out(wire::basic_list(own, REGISTRANT_KEY ^ 0xf0, ListFlags::default(), None).into())
             }
         };
@@ -283,9 +283,10 @@ mod tests {
                 row.cdb[0] == info.opcode
                     && info.service_action.is_none_or(|action| row.cdb[1] & 0x1f == action)
             });
-            // REGISTER AND MOVE and REPLACE LOST RESERVATION have their own scripted cases.
+            // Exempt REGISTER AND MOVE and REPLACE LOST RESERVATION, which have their own scripted cases.
             let handover = info.opcode == 0x5f && matches!(info.service_action, Some(0x07 | 0x08));
-            // Without a preceding copy, these status queries fail just like unsupported commands.
+            // Exempt the copy status queries: without a preceding copy, they fail just like unsupported
+            // commands.
             let copy_status = info.opcode == 0x84 && matches!(info.service_action, Some(0x00 | 0x04 | 0x07));
             let elsewhere = handover || copy_status;
             assert!(found || elsewhere, "{} has no row in the matrix", info.name);

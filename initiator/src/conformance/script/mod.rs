@@ -131,7 +131,7 @@ impl Case {
     }
 }
 
-/// A different type, which is an all registrants type exactly if `kind` is.
+/// Returns a reservation type other than `kind`. Either both are all registrants types, or neither is.
 const fn other_type(kind: u8) -> u8 {
     match kind {
         1 => 5,

@@ -152,7 +152,8 @@ impl Interpreter<'_> {
         } else {
             port.send(&command).await
         };
-        // SPC-4 §5.15.2.4.4: a standby port must handle reservations, but need not write.
+        // Report "not supported" if a standby port rejects a write. Such a port must support reservations,
+        // but need not support writes (SPC-4 §5.15.2.4.4).
         if let (PortAction::Write(_), Answer::Check(SenseKey::NotReady, Asc::TARGET_PORT_IN_STANDBY_STATE)) =
             (verb, &answer)
         {
@@ -223,8 +224,8 @@ impl Interpreter<'_> {
                     && (listed.all || !one.all_target_ports)
             };
             match missing.iter().position(fits) {
-                // A registration for all target ports may be listed once, or once for each and without
-                // ALL_TG_PT (SPC-4 §6.15.5).
+                // An ALL_TG_PT registration may be listed once, or once per target port with ALL_TG_PT clear
+                // (SPC-4 §6.15.5). Accept both forms.
                 Some(_) if listed.all => missing.retain(|one| !fits(one)),
                 Some(at) => drop(missing.remove(at)),
                 None => {

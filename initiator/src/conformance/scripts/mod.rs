@@ -34,7 +34,7 @@ pub fn all() -> impl Iterator<Item = &'static Script> {
         .flatten()
 }
 
-/// A single case.
+/// A script that expands to a single case.
 const fn one(
     name: &'static str,
     clause: &'static str,
@@ -44,7 +44,7 @@ const fn one(
     Script { name, clause, requirement, types: &[], needs: &[], steps }
 }
 
-/// A case for each type.
+/// A script that expands to one case for each reservation type in `types`.
 const fn each(
     name: &'static str,
     types: &'static [u8],

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn names_match_the_standard() {
+    fn service_action_names_and_codes_match_the_standard() {
         for action in OutAction::ALL {
             let list = BasicList::default;
             let kind = ReservationType::WriteExclusive;

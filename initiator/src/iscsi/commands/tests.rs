@@ -11,7 +11,7 @@ fn good(data: impl Into<Bytes>) -> Completion {
 }
 
 #[test]
-fn read_requires_all_blocks() {
+fn short_read_is_an_error() {
     let read = Read { lba: 0x1_0000_0001, blocks: 4, block_len: 512, force_unit_access: true };
     let request = read.request().unwrap();
     assert_eq!(request.cdb, [0x88, 0x08, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 4, 0, 0]);
@@ -24,7 +24,7 @@ fn read_requires_all_blocks() {
 }
 
 #[test]
-fn write_requires_complete_transfer() {
+fn write_fails_on_underflow_or_partial_block() {
     let write = Write { lba: 9, data: vec![1; 1024].into(), block_len: 512, force_unit_access: false };
     let request = write.request().unwrap();
     assert_eq!(request.cdb, [0x8a, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 2, 0, 0]);
@@ -37,7 +37,7 @@ fn write_requires_complete_transfer() {
 }
 
 #[test]
-fn bad_status_carries_sense() {
+fn status_error_identifies_unit_attention_and_busy() {
     let sense = Sense::new(SenseKey::UnitAttention, Asc { code: 0x29, qualifier: 0 });
     for format in [SenseFormat::Fixed, SenseFormat::Descriptor] {
         let completion = Completion {

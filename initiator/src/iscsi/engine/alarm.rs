@@ -17,7 +17,7 @@ pub(crate) struct Alarm {
 }
 
 impl Alarm {
-    /// Schedules it to fire no later than `at`. `None` changes nothing.
+    /// Schedules the timer to fire no later than `at`. `None` changes nothing.
     pub(crate) fn set(&mut self, at: Option<Instant>) {
         let Some(at) = at.map(tokio::time::Instant::from_std) else { return };
         match &mut self.sleep {
@@ -28,7 +28,7 @@ impl Alarm {
         self.armed = true;
     }
 
-    /// Waits until it fires, once per `set`. Cancel-safe.
+    /// Waits until the timer fires. It does not fire again until the next `set`. Cancel-safe.
     pub(crate) async fn fired(&mut self) {
         match &mut self.sleep {
             Some(sleep) if self.armed => sleep.await,

@@ -25,7 +25,7 @@ async fn connect(config: &Config, portal: &TargetAddress) -> Result<TcpStream, E
     let addresses = lookup_host((portal.host.as_str(), portal.port)).await.map_err(resolve)?;
     let connected = async {
         let stream = first_of(addresses.collect()).await?;
-        // Small commands must not wait for the acknowledgement of earlier ones.
+        // Disable Nagle's algorithm, so that small commands do not wait for earlier data to be acknowledged.
         stream.set_nodelay(true)?;
         if let Some(limit) = config.unacknowledged_limit {
             socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(limit))?;

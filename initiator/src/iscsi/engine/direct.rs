@@ -168,8 +168,8 @@ impl Direct {
     pub(super) async fn step(&mut self, until: Option<std::time::Instant>) -> Result<(), LostCause> {
         self.joiner.start_due_login(&self.machine, self.links.len(), now)?;
         self.fill()?;
-        // Choose receive buffers only now: the caller may have dropped its last read, whose memory is still
-        // in the CPU cache.
+        // Choose receive buffers as late as possible. By now the caller may have dropped the data of its last
+        // read, so that buffer can be reused while it is still in the CPU cache.
         for link in &mut self.links {
             link.receiver.place(|bhs| self.machine.place(bhs));
         }

@@ -97,7 +97,7 @@ impl Driver {
 
 fn take(machine: &mut FullFeature, waiting: &mut FxHashMap<Ticket, Waiting>, message: Message) {
     let (ticket, waiter) = match message {
-        // The caller has already dropped the command.
+        // Skip a command whose caller has already dropped its future.
         Message::Command { reply, .. } if reply.is_closed() => return,
         Message::Command { id, lun, request, reply } => match machine.submit(lun, request, now()) {
             Ok(ticket) => (ticket, Waiting::Command(id, reply)),
@@ -116,7 +116,7 @@ fn take(machine: &mut FullFeature, waiting: &mut FxHashMap<Ticket, Waiting>, mes
     waiting.insert(ticket, waiter);
 }
 
-/// Aborts the command with the handle's `id`.
+/// Aborts the command that a session handle submitted under `id`.
 fn abort(direct: &mut Direct, waiting: &FxHashMap<Ticket, Waiting>, id: u64) {
     let is_it = |waiting: &Waiting| matches!(waiting, Waiting::Command(own, _) if *own == id);
     if let Some((&ticket, _)) = waiting.iter().find(|(_, waiting)| is_it(waiting)) {

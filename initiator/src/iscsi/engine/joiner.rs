@@ -42,7 +42,7 @@ pub(super) struct Joiner {
 }
 
 impl Joiner {
-    /// For a session whose first connection, with the CID `first`, is logged in at `portal`.
+    /// Creates a joiner for a session whose first connection, with the CID `first`, is logged in at `portal`.
     pub(super) fn new(
         config: Arc<Config>,
         portal: TargetAddress,
@@ -77,8 +77,8 @@ impl Joiner {
         (cid, log_in(&self.config, &self.portal, &self.session, place).await)
     }
 
-    /// Chooses an unused CID. If no connection is left, it reuses the lost one's, which the login then logs
-    /// out implicitly (RFC 7143 §6.3.4).
+    /// Chooses the IDs for the next login, normally with an unused CID. If no connection is left, the lost
+    /// connection's CID is reused, so that the login implicitly logs that connection out (RFC 7143 §6.3.4).
     fn place(&mut self, machine: &FullFeature, links: usize) -> LoginIds {
         let again = self.lost_cid.take().filter(|&cid| links == 0 && machine.is_free(cid));
         let cid = again.unwrap_or_else(|| {
@@ -137,7 +137,8 @@ impl Joiner {
         );
         let cause = LostCause::Rejoin(Arc::new(error));
         if gone && machine.connection_count() == 0 {
-            // The logout succeeded, but its response was lost with the connection.
+            // If a logout was in progress, the missing session means that the logout succeeded and only its
+            // response was lost.
             let over = || LostCause::Session(SessionError::LoggedOut);
             return Err(if machine.is_logging_out() { over() } else { cause });
         }
@@ -149,7 +150,7 @@ impl Joiner {
 
     /// Whether a connection must be replaced, and no login is in progress.
     fn needs_connection(&self, machine: &FullFeature, links: usize) -> bool {
-        // A logout needs only one connection, for its response.
+        // During a logout, one connection is enough to receive the Logout Response.
         let wanted = if machine.is_logging_out() { 1 } else { self.wanted };
         machine.keeps_tasks() && links < wanted && self.login.is_empty()
     }
@@ -160,7 +161,8 @@ impl Joiner {
         at.into_iter().chain(self.until).min()
     }
 
-    /// Starts the login of a missing connection if it is due. `now` is lazy, because usually none is missing.
+    /// Starts the login of a missing connection if it is due. `now` is a closure to avoid reading the clock
+    /// in the usual case, where no connection is missing.
     ///
     /// # Errors
     /// Returns the cause of the loss once no connection is left and Time2Retain has expired.

@@ -23,7 +23,7 @@ use crate::limits::REDIRECTS_MAX;
 /// The session and connection that a login is for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LoginIds {
-    /// 0 for a new session.
+    /// The session's TSIH, or 0 for a new session.
     pub(super) tsih: Tsih,
     pub(super) cid: Cid,
     /// CmdSN of the session's next command.

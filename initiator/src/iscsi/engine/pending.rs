@@ -21,7 +21,8 @@ pub(crate) async fn yield_to_ready() {
         if std::mem::replace(&mut passed, true) {
             return Poll::Ready(());
         }
-        // Not `tokio::task::yield_now`, which makes the runtime poll the operating system first.
+        // Wake this task directly, because `tokio::task::yield_now` would make the runtime poll for I/O
+        // first.
         context.waker().wake_by_ref();
         Poll::Pending
     })
@@ -53,7 +54,7 @@ impl<T, F: FnOnce() + Unpin> Future for Pending<T, F> {
 impl<T, F: FnOnce()> Drop for Pending<T, F> {
     fn drop(&mut self) {
         if let Some(abandon) = self.abandon.take() {
-            // Close first, so that the task skips the request if it has not started it.
+            // Close the reply channel first, so that the task skips the request if it has not started it.
             self.answer.close();
             abandon();
         }
@@ -93,7 +94,8 @@ mod tests {
             tokio::task::yield_now().await;
             place.send(reply);
             ended.await.unwrap();
-            // The run without draining is the control. If it fails, tokio no longer needs this workaround.
+            // The run without draining is a negative control. If the assertion fails in that run, tokio no
+            // longer needs the `close_and_drain` workaround.
             assert_eq!(answer.try_recv() == Err(oneshot::error::TryRecvError::Closed), lets_go);
         }
     }

@@ -14,7 +14,8 @@ use crate::limits::UNIT_ATTENTIONS_MAX;
 /// Delay before retrying on a busy device.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Runs a command until it was processed, a bounded number of times.
+/// Runs a command, with a limited number of retries after a unit attention, a deferred error or a busy
+/// status.
 pub(crate) async fn until_processed<T, F>(mut command: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,

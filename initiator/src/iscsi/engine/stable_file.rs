@@ -27,18 +27,19 @@ fn replace_by(
     let mut temporary = NamedTempFile::new_in(folder)?;
     temporary.write_all(content)?;
     temporary.as_file().sync_all()?;
-    // Unlike `stat`, `open` revalidates with the server of a network file system.
+    // Test for existence with `open`, which, unlike `stat`, revalidates with the server of a network file
+    // system.
     match File::open(path).map(drop) {
         Ok(()) => {
             remove_if_present(&backup)?;
-            // Not every file system has hard links.
+            // Fall back to a rename, because not every file system has hard links.
             fs::hard_link(path, &backup).or_else(|_| fs::rename(path, &backup))?;
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
     rename(temporary)?;
-    // A leftover backup is harmless, because the new file takes precedence.
+    // Ignore errors: a leftover backup is harmless, because the new file takes precedence.
     drop(fs::remove_file(&backup));
     File::open(folder)?.sync_all()
 }

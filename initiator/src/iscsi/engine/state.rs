@@ -137,7 +137,7 @@ impl StateFolder {
         }
         let file = identity_file(path);
         create(path, &file)?;
-        // Another process may have created it first.
+        // Read the identity back from the file, because another process may have created the file first.
         Self::find(path)?.ok_or_else(|| io_error(&file, io::ErrorKind::NotFound.into()))
     }
 
@@ -196,12 +196,14 @@ impl StateFolder {
         self.lock_first(slots.filter(|(_, isid)| !skipped.contains(isid)))
     }
 
-    /// Takes a port that only claims with the same `purpose` use. Concurrent ones get different ports.
+    /// Locks an initiator port whose ISID is derived from `purpose`, for use by a claim. Concurrent claims
+    /// with the same purpose get different ports.
     pub(crate) fn take_claim_port(&self, purpose: &[u8]) -> Result<Slot, StateError> {
         let [a, b, c, d] = crc32c::crc32c_append(crc32c::crc32c(&self.seed), purpose).to_be_bytes();
         let ports = (0..=u8::MAX).map(|index| (index.into(), Isid([0x80, a, b, c, d, index])));
         let port = self.lock_first(ports)?;
-        // The lock file proves that the port belongs to this node, so it must survive a power failure.
+        // Sync the directory: the lock file proves that the port belongs to this node, so it must survive a
+        // power failure.
         let synced = File::open(&self.path).and_then(|directory| directory.sync_all());
         synced.map(|()| port).map_err(|source| io_error(&self.path, source))
     }
@@ -211,7 +213,7 @@ impl StateFolder {
         matches!(is_locked(&self.file(isid, "lock")), Ok(false)) || self.is_idle(isid)
     }
 
-    /// Whether the process that holds a port has declared that it has no claim on it.
+    /// Whether the process that has locked this initiator port has marked it as not used by any claim.
     fn is_idle(&self, isid: Isid) -> bool {
         matches!(is_locked(&self.file(isid, "idle")), Ok(true))
     }
@@ -299,8 +301,8 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Checks the lock by taking it shared, so that concurrent checks do not see each other as holders. A missing
-/// file is an error.
+/// Whether the file is locked exclusively. The test takes a shared lock, so that concurrent tests do not
+/// conflict. A missing file is an error.
 fn is_locked(path: &Path) -> io::Result<bool> {
     match File::open(path)?.try_lock_shared() {
         Ok(()) => Ok(false),
@@ -309,7 +311,7 @@ fn is_locked(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Type 10b "random": 24 random bits and the slot as qualifier (RFC 7143 §11.12.5).
+/// Builds an ISID of type 10b, "random": 24 random bits, and the slot as qualifier (RFC 7143 §11.12.5).
 fn isid([a, b, c]: [u8; 3], slot: u16) -> Isid {
     let [high, low] = slot.to_be_bytes();
     Isid([0x80, a, b, c, high, low])
@@ -358,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identity_is_stable() {
+    fn initiator_name_and_isid_survive_reopening() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/state");
         let first = StateFolder::open(&path).unwrap().take_slot(None).unwrap().identity().clone();
@@ -392,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_get_the_same_isids_in_any_opening_order() {
+    fn claim_isids_do_not_depend_on_allocation_order() {
         let directory = tempfile::tempdir().unwrap();
         let state = fixed(directory.path());
         let take = |purposes: [&[u8]; 3]| {
@@ -405,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn only_own_ports_without_a_claim_are_abandoned() {
+    fn port_counts_as_abandoned_only_if_local_and_not_used_by_a_claim() {
         let directory = tempfile::tempdir().unwrap();
         let state = fixed(directory.path());
         assert!(!state.is_abandoned(Isid([0x80, 9, 9, 9, 0, 0])), "another node's");

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_are_rejected_rather_than_dropped() {
+    fn url_with_query_arguments_is_rejected() {
         assert_eq!(parse("iscsi://me%a/b@host,1/iqn.PC79/300").unwrap().lun.number(), Some(300));
         assert!(parse("iscsi://host/iqn.PC79/0?target_user=t").unwrap_err().contains("not supported"));
     }

@@ -44,11 +44,12 @@ pub(super) struct Sender {
     len: usize,
 }
 
-/// PDUs in one write: three slices each, far below the operating system's limit of 1024.
+/// Maximum PDUs per vectored write. At three slices each, this is far below the operating system's limit of
+/// 1024 slices.
 const PDUS_PER_WRITE: usize = 32;
 
-/// Minimum number of outstanding bytes for receiving a data segment in place. Copying fewer is cheaper than
-/// an extra receive call.
+/// A data segment is received directly into its destination buffer only if at least this many of its bytes
+/// are still to arrive. Copying fewer bytes is cheaper than an extra receive call.
 const PLACED_LEN_MIN: usize = 16 * 1024;
 
 pub(super) fn split(stream: TcpStream) -> (Receiver, Sender) {
@@ -81,8 +82,8 @@ impl Receiver {
         }
     }
 
-    /// Lets `memory` provide the final buffer for a long, partly received PDU. Call it once
-    /// [`Receiver::take`] returns `None`.
+    /// If a long PDU is partly received, calls `memory` for the destination buffer of its data. Call this
+    /// after [`Receiver::take`] has returned `None`.
     pub(super) fn place(&mut self, memory: impl FnOnce(&Bhs) -> Option<BytesMut>) {
         self.framer.place(PLACED_LEN_MIN, memory);
     }

@@ -15,7 +15,7 @@ use super::memory::Memory;
 /// The data segment of one Data-In PDU.
 #[derive(Debug)]
 pub(super) enum Segment {
-    /// A part of a receive buffer.
+    /// A slice of the connection's receive buffer.
     Apart(Bytes),
     /// The filled buffer from [`DataInBuffer::place`].
     InPlace(BytesMut),
@@ -36,7 +36,7 @@ pub(super) struct DataInBuffer {
     next_sn: DataSn,
     /// The data of the first PDU, while it is the only one.
     first: Bytes,
-    /// The reassembled data otherwise.
+    /// The reassembled data, unless `first` holds all data received so far.
     all: BytesMut,
     /// Segments received after a gap, by DataSN.
     early: BTreeMap<u32, (u32, Segment)>,
@@ -78,7 +78,7 @@ impl DataInBuffer {
         if self.all.is_empty() && self.all.capacity() < limit {
             self.all = memory.take(limit);
         }
-        // This allocates only if a placed buffer was dropped with a lost PDU.
+        // This allocates only if a buffer from `place` was dropped because its PDU was lost.
         self.all.reserve(limit.saturating_sub(self.all.len()));
         self.all.extend_from_slice(&std::mem::take(&mut self.first));
         &mut self.all
@@ -105,7 +105,8 @@ impl DataInBuffer {
         Ok(())
     }
 
-    /// The first DataSN and the length of the gap before a received segment, or before `end`.
+    /// The first DataSN and the length of the first run of missing PDUs. The run ends at the next PDU that
+    /// was received, or else at `end`.
     pub(super) fn missing(&self, end: Option<DataSn>) -> Option<(DataSn, u32)> {
         let known = self.early.first_key_value().map(|(&number, _)| DataSn(number));
         let until = known.or(end.filter(|&end| end > self.next_sn))?;

@@ -185,13 +185,13 @@ pub enum R2tFault {
 /// Why a command has no SCSI status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TaskFailure {
-    /// The target could not process it (RFC 7143 §11.4.3).
+    /// The target could not process the command (RFC 7143 §11.4.3).
     #[error("the target failed to process the command (iSCSI response {response:#04x})")]
     Target {
         /// Response code.
         response: u8,
     },
-    /// The target rejected its PDU.
+    /// The target rejected the command's PDU.
     #[error("the target rejected the command: {reason:?}")]
     Rejected {
         /// The reason.
@@ -209,7 +209,7 @@ pub enum TaskFailure {
     /// The command timed out, and was aborted or never sent.
     #[error("the command timed out{}", if *sent { " and was aborted" } else { " before it could be sent" })]
     TimedOut {
-        /// Whether it was sent: only then may it have had an effect.
+        /// Whether the command was sent. If not, it has had no effect.
         sent: bool,
     },
     /// The response's sense data is malformed.

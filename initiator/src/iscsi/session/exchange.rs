@@ -25,7 +25,7 @@ use super::{Event, FullFeature, Phase, SessionError, SubmitError, TaskFailure, T
 pub(super) struct Exchange {
     pub(super) deadline: Instant,
     pub(super) kind: Kind,
-    /// The connection that it was sent on.
+    /// The connection that the request was sent on.
     pub(super) cid: Cid,
     /// The PDU and its last send time, kept for retransmission above error recovery level 0.
     pub(super) request: Option<(InitiatorPdu, Instant)>,
@@ -248,8 +248,8 @@ impl FullFeature {
                         return Err(SessionError::NotAborted { result });
                     }
                     (R::TaskDoesNotExist, AbortCause::Caller) if recovers => {}
-                    // The status would have preceded this response on the same connection, so the task is
-                    // gone.
+                    // End the task as aborted. If it had completed, its status would have arrived on the same
+                    // connection before this response.
                     (R::FunctionComplete | R::TaskDoesNotExist, _) => {
                         self.end_task(tag, Err(failure(cause, true)));
                     }
@@ -276,7 +276,8 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Ends the tasks that a completed function aborted, since they get no status (RFC 7143 §4.2.3.3).
+    /// Ends the tasks that a task management function has aborted, since the target sends no status for them
+    /// (RFC 7143 §4.2.3.3).
     fn end_tasks_of(&mut self, function: TaskManagementFunction, lun: Lun, before: CmdSn) {
         use TaskManagementFunction as F;
         let ends = |task_lun: Lun| match function {

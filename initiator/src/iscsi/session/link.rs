@@ -17,7 +17,7 @@ pub(super) struct Link {
     pub(super) exp_stat_sn: StatSn,
     /// StatSNs received after a gap.
     early: BTreeSet<u32>,
-    /// One after the last status that the target is known to have sent.
+    /// The highest StatSN that the target is known to have sent, plus one.
     known: StatSn,
     /// Immediate requests and replies. Their sequence numbers are set when they are sent.
     pub(super) urgent: VecDeque<InitiatorPdu>,

@@ -28,7 +28,7 @@ impl Memory {
     pub(super) fn take(&mut self, len: usize) -> BytesMut {
         // Avoid a much larger buffer, since the caller may keep it for a long time.
         let fits = |data: &Bytes| (len..=len.saturating_mul(2)).contains(&data.len()) && data.is_unique();
-        // The newest buffer is the most likely to be in the CPU cache.
+        // Search from the newest buffer, which is the most likely to be in the CPU cache.
         let found = if len < LONG { None } else { self.given.iter().rposition(fits) };
         let taken = found.and_then(|at| self.given.remove(at)).and_then(|data| {
             self.len -= data.len();
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_is_bounded_and_size_matched() {
+    fn pool_is_bounded_and_does_not_reuse_oversized_buffers() {
         let mut memory = Memory::default();
         let kept: Vec<Bytes> = (0..100).map(|_| filled(&mut memory, 1 << 20)).collect();
         assert_eq!((memory.len, memory.given.len()), (REUSED_LEN_MAX, REUSED_LEN_MAX >> 20));

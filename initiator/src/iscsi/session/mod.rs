@@ -91,7 +91,7 @@ pub struct Timing {
     pub answer: Duration,
     /// Idle time after which the target is pinged with NOP-Out.
     pub silence: Duration,
-    /// Time to wait for any data after that ping, before the connection is dropped.
+    /// Time to wait for any data after a NOP-Out ping, before the connection is dropped.
     pub ping: Duration,
     /// Above error recovery level 0, the time after which an unanswered PDU counts as lost, and is resent or
     /// requested again.
@@ -140,11 +140,11 @@ pub enum Event {
     Text {
         /// The ticket from [`FullFeature::text`].
         ticket: Ticket,
-        /// All keys of the target, in order.
+        /// All key-value pairs of the target's response, in order.
         result: Result<Pairs, TextFailure>,
     },
-    /// An asynchronous message. The session follows requests to log out or negotiate by itself, except as set
-    /// by [`FullFeature::leave_last_word`].
+    /// An asynchronous message. The session handles the target's logout and negotiation requests
+    /// automatically, but see [`FullFeature::leave_last_word`].
     Message {
         /// The message.
         message: AsyncMessage,
@@ -172,8 +172,8 @@ pub struct FullFeature {
     parameters: SessionParameters,
     tsih: Tsih,
     links: Vec<Link>,
-    /// Lost connections whose removal for recovery has not been requested yet, with the earliest time for it:
-    /// Time2Wait after the loss (RFC 7143 §13.15).
+    /// Lost connections that still need a Logout Request with the reason "remove the connection for
+    /// recovery". Each has the earliest time to send it, Time2Wait after the loss (RFC 7143 §13.15).
     lost: Vec<(Cid, Instant)>,
     /// Lost connections that the target was asked to remove.
     removed: HashSet<Cid>,
@@ -184,7 +184,7 @@ pub struct FullFeature {
     exp_cmd_sn: CmdSn,
     max_cmd_sn: CmdSn,
     next_ticket: Ticket,
-    // A fast hash is enough: we choose the tags.
+    // A non-cryptographic hash is safe here, because the initiator chooses the tags.
     tasks: FxHashMap<InitiatorTaskTag, Task>,
     exchanges: FxHashMap<InitiatorTaskTag, Exchange>,
     memory: Memory,

@@ -15,14 +15,15 @@ use crate::iscsi::commands::{Request, Transfer};
 
 /// The initial and smallest window in bytes: 100 ms at 20 Mbit/s.
 const WINDOW_MIN: u64 = 256 << 10;
-/// Shorter transfers are parameter data, which does not reach the storage.
+/// The shortest transfer that is used to measure storage latency. Shorter transfers are parameter data, which
+/// does not reach the storage.
 const BLOCK_LEN_MIN: u64 = 512;
 /// The queueing delay above which the window shrinks.
 const DELAY_MAX: Duration = Duration::from_millis(100);
 /// The pause between a probe's response and the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
-/// Bytes added to a full window for each probe that is answered promptly, so that a stalled command does not
-/// block the others. With [`PROBE_INTERVAL`] this is 20 Mbit/s.
+/// Bytes added to a full window for each NOP-Out probe that is answered promptly, so that a stalled command
+/// does not block other commands. At one probe per [`PROBE_INTERVAL`], this allows 20 Mbit/s.
 const PROBE_GROWTH: u64 = 64 << 10;
 /// After this time without load the link may have changed, and the window returns to its initial size (RFC
 /// 5681 §4.1).
@@ -39,7 +40,8 @@ pub(super) struct Pacer {
     /// When the outstanding probe was sent.
     probe: Option<Instant>,
     next_probe: Instant,
-    /// The last times at which the link was congested, the window was full, and [`WINDOW_MIN`] was in flight.
+    /// This field and the next two record when the link was last congested, when the window was last full,
+    /// and when at least [`WINDOW_MIN`] bytes were last in flight.
     congested_at: Option<Instant>,
     full_at: Option<Instant>,
     loaded_at: Instant,
@@ -72,7 +74,8 @@ impl Pacer {
         self.note_load(now);
     }
 
-    /// Doubles the window per round trip while it is the bottleneck and the link shows no queue.
+    /// Records a command's completion. The window doubles per round trip while it is the bottleneck and the
+    /// link is not congested.
     pub(super) fn ended(&mut self, bytes: u64, sent: Instant, now: Instant) {
         self.note_load(now);
         self.in_flight = self.in_flight.saturating_sub(bytes);
@@ -162,7 +165,7 @@ impl FullFeature {
         }
     }
 
-    /// Every ping on the main connection serves as a probe.
+    /// Returns the pacer if `cid` is the main connection, where every ping also measures the round-trip time.
     fn pacer_of(&mut self, cid: Cid) -> Option<&mut Pacer> {
         let is_main = cid == self.main_cid();
         self.pacer.as_mut().filter(|_| is_main)
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn window_restarts_after_idle_time() {
+    fn window_is_reset_after_an_idle_period() {
         let mut link = Link::new(125_000, 100);
         link.load(MIB, true);
         assert!(link.pacer.window > 4 * MIB);

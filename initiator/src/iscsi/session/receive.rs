@@ -327,8 +327,8 @@ impl FullFeature {
                 if let Some(link) = self.link_mut(cid) {
                     link.logout_requested = true;
                 }
-                // The request applies to this connection, and to the session only if there is no other (RFC
-                // 7143 §11.9.1).
+                // The request applies to this connection. Log out the whole session only if the target has
+                // requested a logout on every connection (RFC 7143 §11.9.1).
                 if self.links.iter().all(|link| link.logout_requested) {
                     if self.last_word {
                         // Keep using the connections until the caller logs out.
@@ -358,7 +358,7 @@ impl FullFeature {
                 let itt = self.begin(Kind::Renegotiation, now);
                 self.send_text(itt, Lun(0), TargetTransferTag::RESERVED, Bytes::new());
             }
-            // The unit's tasks have ended, and the target needs an acknowledgement (RFC 7143 §11.9.1).
+            // The target has terminated the LUN's tasks. Acknowledge that with a NOP-Out (RFC 7143 §11.9.1).
             AsyncEvent::TasksTerminated if self.parameters.task_reporting == TaskReporting::FastAbort => {
                 self.tasks_terminated(cid, message.lun);
                 let known = nop(message.lun, InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED);
@@ -396,7 +396,8 @@ impl FullFeature {
                 self.end_task(command.itt, Err(TaskFailure::Rejected { reason }));
                 Ok(())
             }
-            // The task ends with a status of its own (RFC 7143 §7.8).
+            // Keep the task after a rejected Data-Out, because the target still sends its status
+            // (RFC 7143 §7.8).
             InitiatorHeader::DataOut(_) => Ok(()),
             InitiatorHeader::TextRequest(request) => match self.exchanges.remove(&request.itt) {
                 Some(Exchange { kind: Kind::Text { ticket, .. }, .. }) => {

@@ -33,7 +33,7 @@ impl FullFeature {
         self.parameters.error_recovery_level >= 1
     }
 
-    /// Whether the target keeps the tasks of a lost connection for another one.
+    /// Whether the target keeps the tasks of a lost connection, so that they can be reassigned.
     #[must_use]
     pub const fn keeps_tasks(&self) -> bool {
         self.parameters.error_recovery_level >= 2 && self.parameters.default_time2retain > 0
@@ -78,8 +78,9 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Whether a new connection may use this CID. One that was removed for recovery is never reused, because
-    /// a repeated removal request may still be in flight and would remove the new connection.
+    /// Whether a new connection may use this CID. The CID of a connection that was removed for recovery is
+    /// never reused, because a repeated removal request may still be in flight and would remove the new
+    /// connection.
     #[must_use]
     pub fn is_free(&self, cid: Cid) -> bool {
         self.link(cid).is_none() && !self.removed.contains(&cid)
@@ -96,14 +97,15 @@ impl FullFeature {
         if login.max_cmd_sn > self.max_cmd_sn {
             self.max_cmd_sn = login.max_cmd_sn;
         }
-        // A login with its CID logs a lost connection out (RFC 7143 §6.3.4).
+        // A login that reuses a lost connection's CID implicitly logs that connection out (RFC 7143 §6.3.4),
+        // so no removal request is needed.
         self.lost.retain(|&(lost, _)| lost != cid);
         self.move_tasks(cid, cid, now);
         self.remove_lost(now);
         self.arm(now);
     }
 
-    /// Reports a lost connection, whose tasks then wait for another. Does nothing if the connection is
+    /// Reports a lost connection, whose tasks then wait to be reassigned. Does nothing if the connection is
     /// unknown or the session has logged out.
     ///
     /// # Errors
@@ -112,13 +114,13 @@ impl FullFeature {
         if self.phase == Phase::Ended || self.link(cid).is_none() {
             return Ok(());
         }
-        // The connection closed before the response to its own logout.
+        // A connection that was already logging out needs no recovery, even without its Logout Response.
         if self.is_leaving(cid) && self.links.len() > 1 {
             self.forget_connection(cid);
             return Ok(());
         }
-        // During a session logout nothing else is outstanding, and the logout also cleans up the lost
-        // connection.
+        // During a session logout, recovery is needed only if this connection carried the Logout Request.
+        // Nothing else is outstanding, and the logout also cleans up the lost connection.
         let asked_here = |exchange: &Exchange| matches!(exchange.kind, Kind::Logout) && exchange.cid == cid;
         let logging_out = self.phase == Phase::LoggingOut;
         let needed = !logging_out || self.exchanges.values().any(asked_here);
@@ -166,7 +168,8 @@ impl FullFeature {
         self.lost.iter().map(|&(_, due)| due).min().filter(|_| !self.links.is_empty())
     }
 
-    /// Requests the removal of lost connections on a live one (RFC 7143 §11.14).
+    /// Sends a Logout Request on a live connection for each lost connection whose removal is due
+    /// (RFC 7143 §11.14).
     pub(super) fn remove_lost(&mut self, now: Instant) {
         let Some(cid) = self.links.first().map(|link| link.cid) else { return };
         self.move_exchanges(cid, now);
@@ -188,8 +191,9 @@ impl FullFeature {
         }
     }
 
-    /// Immediately resends the requests of lost connections on `to`. The target keeps their tasks only for a
-    /// limited time, and connections may flap faster than the retry timer.
+    /// Moves the unanswered non-SCSI requests of lost connections to connection `to`. They are resent at
+    /// once, because the target keeps tasks only for a limited time and connections may flap faster than the
+    /// retry timer.
     fn move_exchanges(&mut self, to: Cid, now: Instant) {
         let (links, answer) = (&self.links, self.timing.answer);
         let orphans = self
@@ -216,7 +220,8 @@ impl FullFeature {
         now: Instant,
     ) -> Result<(), SessionError> {
         match result {
-            // An unknown CID means that its tasks have expired. TASK REASSIGN reports that.
+            // "CID not found" means that the connection's tasks have expired. Continue anyway, because TASK
+            // REASSIGN reports that for each task.
             LogoutResult::Closed | LogoutResult::CidNotFound => {
                 let to = self.main_cid();
                 self.move_tasks(lost, to, now);
@@ -346,9 +351,10 @@ impl FullFeature {
     /// Whether a Reject only means that a PDU must be resent, or was a duplicate.
     pub(super) fn is_recoverable_reject(&mut self, rejected: &InitiatorHeader, reason: RejectReason) -> bool {
         match (rejected, reason) {
-            // The loss is detected later: by our timer for commands and requests, and by the target for data.
+            // Do not resend now. The recovery timer resends commands and requests, and the target detects
+            // missing data itself.
             (_, RejectReason::DataDigestError | RejectReason::TaskInProgress) => {}
-            // The SNACK crossed with the PDU that it requested.
+            // Ignore a rejected SNACK: the PDU that it requested was already on its way.
             (InitiatorHeader::SnackRequest(_), _) => {}
             _ => return false,
         }
@@ -425,8 +431,8 @@ impl FullFeature {
             }
         }
         again.into_iter().for_each(|(cid, pdu)| self.push_urgent(cid, pdu));
-        // The loss of the target's last PDU leaves no gap. The ping's response reveals it through its
-        // sequence numbers.
+        // Ping each connection that has tasks in flight. If the target's last PDU was lost, there is no gap
+        // to detect until the ping's response brings the current sequence numbers.
         for cid in cids {
             if self.tasks.values().any(|task| task.sent.is_some() && task.cid == cid) && !self.is_pinging(cid)
             {

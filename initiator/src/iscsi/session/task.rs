@@ -28,12 +28,12 @@ pub(super) struct Task {
     pub(super) ticket: Ticket,
     pub(super) lun: Lun,
     pub(super) request: Request,
-    /// CmdSN, once it was sent.
+    /// The command's CmdSN, or `None` until the command is sent.
     pub(super) sent: Option<CmdSn>,
     pub(super) deadline: Instant,
     pub(super) abort: Option<AbortCause>,
-    /// The target answered an abort with "task does not exist". The task is kept for one more period, in case
-    /// its status is still to arrive.
+    /// The target answered an abort with "task does not exist". The task is kept for one more response
+    /// timeout, in case its status is still to arrive.
     pub(super) reported_missing: bool,
     /// When the command was last sent.
     pub(super) sent_at: Instant,
@@ -79,7 +79,7 @@ impl Task {
         }
     }
 
-    /// The data to send; empty for other commands.
+    /// The data to send; empty if the command has no Data-Out transfer.
     pub(super) fn data_out(&self) -> Bytes {
         match &self.request.transfer {
             Transfer::Out(data) => data.clone(),
@@ -87,7 +87,7 @@ impl Task {
         }
     }
 
-    /// Bytes to send. Submission bounds them far below 2^32.
+    /// Number of bytes to send. `FullFeature::submit` limits it to far below 2^32.
     pub(super) fn out_len(&self) -> u32 {
         u32::try_from(self.data_out().len()).unwrap_or(u32::MAX)
     }
@@ -116,7 +116,8 @@ impl Task {
                 // RFC 7143 §7.9: a duplicate is dropped.
                 return Ok(false);
             }
-            // Only one R2T is outstanding (§13.19), so any earlier one is superseded or was lost.
+            // Drop the queued bursts. Only one R2T may be outstanding (RFC 7143 §13.19), so any earlier R2T
+            // is superseded or was lost.
             self.bursts.clear();
         }
         if r2t.r2t_sn != self.next_r2t_sn && !recovers {

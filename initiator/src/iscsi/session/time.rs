@@ -64,13 +64,13 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Whether the exchange's connection is open. Without one, it cannot time out.
+    /// Whether the exchange's connection is open. An exchange without a connection cannot time out.
     fn has_connection(&self, exchange: &Exchange) -> bool {
         self.link(exchange.cid).is_some()
     }
 
-    /// Handles requests that have timed out. If tasks are kept, only their connection is dropped, and they
-    /// are resent on another.
+    /// Handles requests that have timed out. If the session supports connection recovery, only the request's
+    /// connection is dropped, and the request is resent on another connection.
     fn give_up_unanswered(&mut self, now: Instant) -> Result<(), SessionError> {
         let timing = self.timing;
         loop {
@@ -109,8 +109,8 @@ impl FullFeature {
     }
 }
 
-/// An exchange's deadline. Any received data extends that of a ping, because its response may be queued
-/// behind much data.
+/// An exchange's deadline. Any received data extends a ping's deadline, because the ping's response may be
+/// queued behind a large amount of data.
 fn due(links: &[Link], timing: &Timing, exchange: &Exchange) -> Instant {
     let heard = links.iter().find(|link| link.cid == exchange.cid).map(|link| link.last_heard + timing.ping);
     match (&exchange.kind, heard) {

@@ -142,7 +142,7 @@ impl FullFeature {
     }
 }
 
-/// The next Data-Out of a task.
+/// A task's next Data-Out PDU, and whether more follow.
 struct DataOutSent {
     pdu: InitiatorPdu,
     /// More PDUs of the same burst follow.

@@ -1,7 +1,7 @@
-//! A loop device on a file of nbdfuse, for kernels without NBD.
+//! A loop device backed by a file that nbdfuse serves, for kernels without NBD.
 //!
-//! The loop driver turns a flush into `fsync` (`lo_req_flush` in Linux), FUA into a write and a flush, and
-//! nbdfuse `fsync` into NBD_CMD_FLUSH.
+//! The loop driver turns a flush into `fsync` (`lo_req_flush` in Linux), and FUA into a write and a flush.
+//! nbdfuse then turns `fsync` into NBD_CMD_FLUSH.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, Read as _};
@@ -19,13 +19,13 @@ use super::session::Geometry;
 use super::{POLL_PAUSE, SETUP_LIMIT, program};
 use crate::nbd::zeroing;
 
-/// Bytes of nbdfuse's messages that are kept. It prints a line for each failed request.
+/// Bytes of nbdfuse's error output that are kept. nbdfuse prints a line for each failed request.
 const MESSAGES_LEN_MAX: u64 = 300;
 
-/// A running nbdfuse. Dropping it kills it, which fails all I/O of the loop device.
+/// A running nbdfuse process. It is killed on drop, which fails all I/O of the loop device.
 pub(super) struct Nbdfuse {
     child: Child,
-    /// Completes when it has exited.
+    /// Yields nbdfuse's error output once the process has exited.
     messages: JoinHandle<String>,
 }
 
@@ -92,7 +92,8 @@ pub(super) async fn attach(link: &Link, server: &Path, geometry: Geometry) -> io
     if fs::read_to_string(direct)?.trim() != "1" {
         return Err(io::Error::other("the loop driver cannot use direct I/O on a FUSE file"));
     }
-    // The loop device keeps the file system alive, and no mount is left if this process is killed.
+    // Unmount lazily now, so that no mount is left behind if this process is killed. The loop device keeps
+    // the file system alive.
     unmount(link)?;
     Ok((device, nbdfuse))
 }

@@ -26,9 +26,10 @@ const SOCK_FD: u16 = 1;
 
 const RELAY_BUFFER_LEN: usize = 256 * 1024;
 
-/// `None` if the kernel has no NBD, or does not offer it in this network namespace.
+/// Returns NBD's netlink family, or `None` if the kernel has no usable NBD in this network namespace.
 pub(super) fn family() -> Option<Family> {
-    // Earlier kernels lack ATTR_BACKEND_IDENTIFIER, without which a device cannot be found again.
+    // Require Linux 5.14. Earlier kernels lack `ATTR_BACKEND_IDENTIFIER`, which is needed to find the device
+    // again.
     let system = rustix::system::uname();
     let release = system.release().to_string_lossy();
     let version: Vec<u32> = release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
@@ -41,8 +42,8 @@ pub(super) fn family() -> Option<Family> {
     })
 }
 
-/// Connects a free device. Its I/O makes progress while the returned future is polled, and new requests fail
-/// once that is dropped.
+/// Connects an unused NBD device. Its I/O makes progress while the returned future is polled, and new
+/// requests fail once the future is dropped.
 pub(super) fn attach(
     family: &Family,
     id: &str,
@@ -52,7 +53,7 @@ pub(super) fn attach(
     ours.set_nonblocking(true)?;
     let mut ours = tokio::net::UnixStream::from_std(ours)?;
     let socket = attribute(SOCK_FD, &kernels.as_raw_fd().to_ne_bytes());
-    // Without a timeout attribute, requests wait for as long as the server does.
+    // Set no timeout attribute, so that requests wait for as long as the server takes.
     let attributes = [
         attribute(ATTR_SIZE_BYTES, &geometry.size.to_ne_bytes()),
         attribute(ATTR_BLOCK_SIZE_BYTES, &u64::from(geometry.block_len).to_ne_bytes()),

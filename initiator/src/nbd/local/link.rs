@@ -52,7 +52,7 @@ impl Link {
         Self::open(path)?.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// `None` if the link's directory does not exist.
+    /// Opens the link's directory. Returns `None` if the directory does not exist.
     pub(super) fn open(path: &Path) -> io::Result<Option<Self>> {
         let (parent, name) = split(path)?;
         let folder = match File::open(&parent) {
@@ -71,7 +71,8 @@ impl Link {
         &self.id
     }
 
-    /// The control socket, by a path that is short enough for any directory.
+    /// The control socket's path. It goes through `/proc/self/fd`, so that it fits in a socket address
+    /// however long the directory's path is.
     pub(super) fn control(&self) -> PathBuf {
         format!("/proc/self/fd/{}/.{}", self.folder.as_raw_fd(), self.name_sum("sock")).into()
     }
@@ -88,7 +89,7 @@ impl Link {
         format!("lunkeep-{}.{suffix}", HEXLOWER.encode(&sum[..8]))
     }
 
-    /// Binds the control socket, which excludes all other processes from the link.
+    /// Binds the control socket, which also acts as a lock that keeps other processes from using the link.
     pub(super) fn lock(&self) -> Result<Socket, String> {
         Socket::bind(&self.control()).map_err(|error| match error {
             SocketError::InUse(_) => "another process provides this device".into(),

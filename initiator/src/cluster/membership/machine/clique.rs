@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::keys::NodeId;
 
-/// A node's priority for staying in the set. The first field weighs most.
+/// A node's priority for staying in the proposed set of members. The fields are compared in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Priority {
     /// Whether the node is in the current view. A partly connected newcomer must not displace a member.
     pub(super) member: bool,
-    /// Whether the node was heard recently. This ranks a failing node low even before it is suspected.
+    /// Whether the node was heard from recently. This lowers a failing node's priority even before its
+    /// failure timeout expires.
     pub(super) recent_contact: bool,
 }
 
@@ -56,8 +57,8 @@ mod tests {
         NodeId::new(number).unwrap()
     }
 
-    /// The set that node `me` of `count` chooses if the links in `cut` are down and `strangers` are in no
-    /// view.
+    /// Returns the members that node `me` proposes in a cluster of `count` nodes. The links in `cut` are
+    /// down, and the nodes in `strangers` are not in the current view.
     fn wish(me: u16, count: u16, cut: &[(u16, u16)], strangers: &[u16]) -> Vec<u16> {
         let has = |a: NodeId, b: NodeId| cut.contains(&(a.number(), b.number()));
         let nodes = (1..=count).map(node).filter(|&to| !has(node(me), to) && !has(to, node(me))).collect();
@@ -70,9 +71,10 @@ mod tests {
     #[test]
     fn nodes_choose_the_same_clique() {
         assert_eq!(wish(1, 3, &[], &[]), [1, 2, 3]);
-        // Only node 2 reaches both 1 and 3.
+        // The link between nodes 1 and 3 is down. Node 2 reaches both, and must choose the same set as node
+        // 1.
         assert_eq!((wish(1, 3, &[(1, 3)], &[]), wish(2, 3, &[(3, 1)], &[])), (vec![1, 2], vec![1, 2]));
-        // Only node 4 reaches node 1.
+        // Node 1 is linked only to node 4, so even node 4 must exclude it.
         let cut = [(1, 2), (1, 3), (1, 5)];
         assert_eq!((wish(2, 5, &cut, &[]), wish(4, 5, &cut, &[])), (vec![2, 3, 4, 5], vec![2, 3, 4, 5]));
     }

@@ -29,8 +29,9 @@ impl Timing {
         self.interval.saturating_mul(self.misses)
     }
 
-    /// How long an acknowledgement counts as support. It is one interval less than the failure timeout, so
-    /// that an isolated node's view expires before the others form a new one.
+    /// How long an acknowledged heartbeat counts towards this node's lease on its view. It is one interval
+    /// less than the failure timeout, so that an isolated node's view expires before its peers form a new
+    /// view.
     pub(super) fn lease(self) -> Duration {
         self.limit().saturating_sub(self.interval)
     }
@@ -117,7 +118,7 @@ impl Config {
         Ok(())
     }
 
-    /// Covers the settings that must match for votes and leases to be valid.
+    /// A checksum of the settings that must match on all nodes for votes and leases to be valid.
     pub(super) fn checksum(&self) -> u32 {
         let Self { cluster, nodes, coordinators, timing, .. } = self;
         let nodes = nodes.iter().flat_map(|(node, votes)| [node.number(), *votes]);
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn release_time_covers_clock_drift() {
+    fn wait_for_peer_lease_expiry_allows_for_clock_drift() {
         for interval in [HEARTBEAT_MIN, Timing::AGGRESSIVE.interval, Timing::DEFAULT.interval, HEARTBEAT_MAX]
         {
             for misses in 2..=MISSES_MAX {

@@ -44,7 +44,7 @@ const LEN: usize = 24 + 2 * NODES_MAX;
 pub struct Record {
     /// The cluster's tag.
     pub cluster: NonZeroU16,
-    /// The epoch of their view or proposal.
+    /// The epoch of the view or proposal that won the coordinator.
     pub epoch: u64,
     /// The voting nodes.
     pub nodes: BTreeSet<NodeId>,
@@ -129,7 +129,8 @@ pub enum Ask {
         /// The block to write.
         new: Vec<u8>,
     },
-    /// The other half is ahead. Wait for one failure timeout, so that it can win all coordinators.
+    /// The other half of the split cluster won this coordinator first. Wait for one failure timeout, so that
+    /// it can win the remaining coordinators too.
     Yield,
     /// The race has ended.
     Done(Verdict),
@@ -185,7 +186,8 @@ impl Race {
     /// Returns the next step, which stays the same until [`Race::answer`] is called.
     #[must_use]
     pub fn poll(&self) -> Ask {
-        // Stop once a majority is out of reach, to leave the remaining coordinators to the other half.
+        // Stop once a majority is won or out of reach. In the latter case, this leaves the remaining
+        // coordinators to the other half of the split cluster.
         let (of, lost) = (u16::from(self.coordinators), u16::from(self.at).saturating_sub(self.verdict.won));
         let decided = !self.proposal.agreed && (2 * self.verdict.won > of || 2 * lost > of);
         if decided || self.at >= self.coordinators {
@@ -235,7 +237,8 @@ impl Race {
                 last_view.as_ref().filter(|(view, of)| *view > record.epoch && !record.nodes.is_disjoint(of));
             let holders = later.map_or(&record.nodes, |(_, nodes)| nodes);
             if record.epoch >= *epoch || holders.is_disjoint(nodes) {
-                // The other half may be about to take the next coordinator.
+                // This coordinator is lost. Pause once per race, because the other half of the split cluster
+                // may be about to take the next coordinator.
                 self.yielding = !std::mem::replace(&mut self.yielded, true);
                 if !self.yielding {
                     self.next(false);
@@ -269,7 +272,8 @@ mod tests {
         Proposal { epoch, nodes: nodes(numbers), agreed, last_view: None }
     }
 
-    /// Runs a race on these blocks. An empty one is an unreachable coordinator.
+    /// Runs a `Race` against coordinators whose first blocks are `blocks`, and also returns the number of
+    /// times that it yielded. An empty block simulates an unreachable coordinator.
     fn run(blocks: &mut [Vec<u8>], proposal: Proposal) -> (Verdict, u32) {
         let mut race = Race::new(CLUSTER, proposal, u8::try_from(blocks.len()).unwrap());
         let mut waits = 0;
@@ -326,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_view_supersedes_stale_record() {
+    fn newer_overlapping_view_overrides_a_stale_coordinator_record() {
         let after = |view: u64, of: &[u16], epoch: u64, numbers: &[u16]| Proposal {
             last_view: Some((view, nodes(of))),
             ..proposal(epoch, numbers, false)
@@ -354,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_or_unreachable_coordinators_give_no_tie_break_vote() {
+    fn coordinator_is_not_won_if_unreachable_or_holding_foreign_data() {
         let foreign = Record { cluster: NonZeroU16::MAX, epoch: 1, nodes: nodes(&[1]) }.encode(512);
         let mut blocks = vec![vec![7; 512], Vec::new(), foreign.clone()];
         assert_eq!(run(&mut blocks, proposal(5, &[1], false)).0.won, 0);

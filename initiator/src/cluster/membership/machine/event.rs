@@ -13,7 +13,8 @@ pub struct PeerState {
     pub node: NodeId,
     /// Its incarnation.
     pub incarnation: Incarnation,
-    /// The state. Rapid changes may be skipped, but the last one always arrives.
+    /// The published state. After rapid changes, intermediate states may be skipped, but the latest always
+    /// arrives.
     pub payload: Bytes,
 }
 
@@ -47,7 +48,7 @@ pub enum Event {
 pub enum Why {
     /// Too few members are reachable.
     Lonely,
-    /// This node has accepted another ballot, or was excluded from one.
+    /// A view change is in progress: this node has accepted another proposed view, or was excluded from one.
     Changing,
     /// This node is leaving.
     Leaving,

@@ -28,16 +28,18 @@ use super::view::Incarnation;
 use super::wire::Heard;
 use crate::cluster::keys::NodeId;
 
-/// The epoch of the read-only proposal that asks whether the coordinators are unused. No ballot has it.
+/// The epoch of the read-only proposal that checks whether the coordinators are unused. No real proposal uses
+/// this epoch.
 pub(super) const SURVEY_EPOCH: u64 = 0;
 
-/// Progress of the check of one peer's record of this node.
+/// Progress of the identity check against one peer. The check uses the peer's record of this node to detect a
+/// lost state file or a running clone.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Check {
     /// Nothing has been received from the peer.
     #[default]
     Pending,
-    /// The record is recent, so the process that it describes may still be running.
+    /// The peer has recently heard from another process with this node's ID, which may still be running.
     Watching(Watch),
     /// The check has passed, so this node sends the peer heartbeats instead of probes.
     Passed,
@@ -56,7 +58,7 @@ impl Check {
         matches!(self, Self::Passed)
     }
 
-    /// The watch in progress, unless the peer has been silent for the failure timeout.
+    /// Returns the data of the `Watching` state, unless the peer has been silent for the failure timeout.
     fn watch(self, now: Duration, timing: Timing) -> Option<Watch> {
         match self {
             Self::Watching(watch) if now < watch.received + timing.limit() => Some(watch),
@@ -66,7 +68,7 @@ impl Check {
 }
 
 impl Config {
-    /// Whether this node's votes can be part of a tie that the coordinators break.
+    /// Whether this node's votes can be part of an even split of the cluster, which the coordinators decide.
     pub(super) fn can_tie(&self) -> bool {
         let own = self.nodes.get(&self.node).copied().map_or(0, u32::from);
         self.coordinators > 0 && self.votes().is_multiple_of(2) && (1..=self.votes() / 2).contains(&own)
@@ -74,7 +76,8 @@ impl Config {
 }
 
 impl Machine {
-    /// Examines `from`'s record of this node. Returns whether the check has passed.
+    /// Advances the identity check against peer `from`. `record` is the entry for this node in that peer's
+    /// heartbeat or probe. Returns whether the check has passed.
     pub(super) fn check_record(&mut self, from: NodeId, record: Option<Heard>) -> bool {
         let (now, timing) = (self.now, self.config.timing);
         let Some(check) = self.checks.get_mut(&from) else { return false };
@@ -86,8 +89,9 @@ impl Machine {
             return false;
         }
         let watch = check.watch(now, timing);
-        // A higher incarnation after a passed check means that another process has just displaced this one.
-        // Watch that record even if the peer has no link to the process yet.
+        // If the check had passed and the peer now reports a higher incarnation, another process has just
+        // taken over this node's ID. Watch the peer's record even if the peer has no link to that process
+        // yet.
         if let Some(heard) = record.filter(|heard| heard.linked || watch.is_some() || check.has_passed()) {
             let record = (heard.incarnation, heard.echo);
             let started = watch.map_or(now, |watch| watch.started);
@@ -105,7 +109,8 @@ impl Machine {
             Some(known) => self.reincarnate(known),
             None => {
                 self.checks.insert(from, Check::Passed);
-                // Delay the heartbeat: in a large cluster many checks pass together, and can then share one.
+                // Send the heartbeat after a short delay: in a large cluster many checks pass at about the
+                // same time, and one round of heartbeats then covers them all.
                 self.next_heartbeat = self.next_heartbeat.min(now + timing.interval / 4);
                 return true;
             }
@@ -153,8 +158,8 @@ impl Machine {
         false
     }
 
-    /// Ends the recovery of epochs if a majority of the coordinators is unused, and otherwise schedules
-    /// another survey. In a survey, `verdict.won` counts the unused coordinators.
+    /// Handles the result of the query for unused coordinators, which `verdict.won` counts. If a majority is
+    /// unused, this node may vote. Otherwise the query is repeated later.
     pub(super) fn surveyed(&mut self, verdict: Verdict) {
         if 2 * verdict.won > u16::from(self.config.coordinators) {
             self.finish_recovery();

@@ -68,7 +68,8 @@ mod tests {
 
     use super::*;
 
-    /// Nodes of different releases must agree. The value is from Python's `hmac` module.
+    /// Nodes of different releases must compute the same MAC. The expected value is from Python's `hmac`
+    /// module.
     #[test]
     fn datagram_mac_is_stable() {
         let mut datagram = b"hello".to_vec();

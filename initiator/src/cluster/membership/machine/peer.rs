@@ -13,22 +13,22 @@ use crate::cluster::keys::NodeId;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     pub(super) incarnation: Incarnation,
-    /// The stamp of its newest heartbeat.
+    /// The timestamp of the peer's newest heartbeat.
     stamp: u64,
-    /// The send time of our newest heartbeat that it has acknowledged.
+    /// The send time of our newest heartbeat that the peer has acknowledged.
     pub(super) confirmed: Option<Duration>,
     pub(super) linked: bool,
     pub(super) report: Option<Heartbeat>,
-    /// The arrival time of its last datagram on each network.
+    /// The arrival time of the peer's last datagram on each network.
     pub(super) networks: BTreeMap<u8, Duration>,
-    /// The number of its newest complete state.
+    /// The sequence number of the newest published state that was received from the peer in full.
     state: u32,
     fragments: Fragments,
-    /// Its configuration differs from ours, so it is never linked.
+    /// The peer's configuration differs from ours, so its link never counts as up.
     pub(super) differs: bool,
     /// When our state was last sent to the peer.
     pub(super) state_sent_at: Option<Duration>,
-    /// When a probe from it was last answered.
+    /// When this node last replied to a probe from the peer.
     pub(super) replied: Option<Duration>,
 }
 
@@ -52,8 +52,8 @@ impl Peer {
         true
     }
 
-    /// Stores a heartbeat unless it is out of order. `confirmed` is the send time of the heartbeat that it
-    /// acknowledges. Returns whether its ballot, links or leaving flag have changed.
+    /// Stores the peer's heartbeat unless it is out of order. `confirmed` is the send time of our heartbeat
+    /// that it acknowledges. Returns whether the peer's ballot, links or leaving flag have changed.
     pub(super) fn report(&mut self, stamp: u64, confirmed: Option<Duration>, report: Heartbeat) -> bool {
         if stamp <= self.stamp {
             return false;
@@ -69,8 +69,8 @@ impl Peer {
                 && before.ballot == report.ballot
                 && links(before) == links(&report)
         });
-        // A reinstalled peer of release 0.1.1 may reuse its incarnation and its state numbers, so forget its
-        // state.
+        // Forget the peer's published state if it lists fewer nodes than before: a reinstalled peer running
+        // release 0.1.1 may reuse its incarnation and its state sequence numbers.
         if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
             (self.state, self.fragments) = (0, Fragments::default());
         }
@@ -112,15 +112,15 @@ impl Peer {
         self.report.is_some()
     }
 
-    /// The epoch of the ballot that the peer supports, if that includes the given incarnation of `node`. The
-    /// epoch alone is ambiguous, because a proposer that lost its state may reuse it.
+    /// The epoch of the ballot that the peer supports, if that ballot includes the given incarnation of
+    /// `node`. The members are checked because a proposer that lost its state file may reuse an epoch.
     pub(super) fn supports(&self, node: NodeId, incarnation: Incarnation) -> Option<u64> {
         let ballot = &self.report.as_ref()?.ballot;
         let includes = ballot.members.get(&node) == Some(&incarnation);
         (includes && ballot.status != BallotStatus::Withdrawn).then_some(ballot.epoch)
     }
 
-    /// The arrival time of its last datagram on any network.
+    /// The arrival time of the peer's last datagram on any network.
     pub(super) fn heard_at(&self) -> Duration {
         self.networks.values().copied().max().unwrap_or_default()
     }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_newer_incarnation_resets_the_record() {
+    fn peer_is_reset_only_by_a_newer_incarnation() {
         let mut peer = Peer::default();
         assert!(peer.heard(Incarnation(5), 0, Duration::ZERO));
         peer.linked = true;

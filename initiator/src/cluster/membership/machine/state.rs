@@ -45,8 +45,8 @@ pub struct Proposal {
     pub epoch: u64,
     /// The voting members.
     pub nodes: BTreeSet<NodeId>,
-    /// Whether the view has quorum already. If so, the coordinators only record it; otherwise they break
-    /// the tie.
+    /// Whether the view has quorum already. If so, the coordinators only record it; otherwise they break the
+    /// tie between two halves of the cluster.
     pub agreed: bool,
     /// The epoch and voting members of the proposer's last view, which some coordinators may have missed.
     pub last_view: Option<(u64, BTreeSet<NodeId>)>,
@@ -55,15 +55,16 @@ pub struct Proposal {
 /// A peer's link status, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Its incarnation, or `None` before its first heartbeat.
+    /// The peer's incarnation, or `None` before its first heartbeat.
     pub incarnation: Option<Incarnation>,
     /// Heartbeats pass in both directions.
     pub linked: bool,
-    /// Its nodes, votes, coordinators or timers differ from ours, so it cannot be a member.
+    /// The peer's configuration (nodes, votes, coordinators or timers) differs from ours, so it cannot be a
+    /// member.
     pub differs: bool,
     /// Whether the peer has announced that it is leaving.
     pub leaving: bool,
-    /// The time since its last datagram on each network.
+    /// The time since the peer's last datagram on each network.
     pub heard: Vec<Option<Duration>>,
 }
 
@@ -90,7 +91,7 @@ pub struct Machine {
     pub(super) now: Duration,
     pub(super) stamp: u64,
     pub(super) next_heartbeat: Duration,
-    /// A datagram has changed something that `evaluate` must look at.
+    /// A received datagram has made a call to `evaluate` necessary.
     dirty: bool,
     /// The content of the state file, once this incarnation has written it.
     pub(super) stored: Option<Durable>,
@@ -99,7 +100,7 @@ pub struct Machine {
     /// Whether a write is in progress. Writes must not overlap, or an older record could overwrite a newer
     /// one.
     storing: bool,
-    /// Since when agreement has been waiting for the state file.
+    /// When view agreement became blocked on a write of the state file.
     store_needed_since: Option<Duration>,
     /// See [`Machine::vouch`].
     keepalive_until: Option<Duration>,
@@ -121,9 +122,9 @@ pub struct Machine {
     pub(super) races: VecDeque<Proposal>,
     pub(super) racing: Option<u64>,
     pub(super) lost_race: Option<Duration>,
-    /// When to write the view to the coordinators that lack it.
+    /// When to write the current view to the coordinators that have not recorded it yet.
     pub(super) record_at: Option<Duration>,
-    /// The result of [`Machine::lease`], which is needed far more often than it changes.
+    /// The cached result of [`Machine::lease`], which is read far more often than it changes.
     lease_until: Option<Duration>,
     announced: Option<u64>,
     lapsed_at: Option<Duration>,
@@ -151,13 +152,14 @@ impl Machine {
     }
 
     fn start(config: Config, secret: Secret, before: Durable, now: Duration) -> Self {
-        // Even a node without stored state may have had an earlier incarnation, whose lease must expire
-        // first.
+        // Wait for the previous incarnation's lease to expire even if there is no stored state, because the
+        // node may have run before and lost its state file.
         let predecessor_lease = now + config.timing.release();
         let survey_at = (before.rounds == 0 && config.can_tie()).then_some(predecessor_lease);
         let rounds = if survey_at.is_some() { 0 } else { before.rounds + EPOCHS_AHEAD };
         let incarnation = before.incarnation.saturating_add(1);
-        // Earlier incarnations may have accepted any epoch up to the stored round, so start above those.
+        // Earlier incarnations may have accepted any epoch up to the stored round, so treat all of those
+        // epochs as used.
         let ballot = Ballot {
             epoch: epoch(before.rounds, NodeId::MAX),
             members: Members::new(),
@@ -220,7 +222,8 @@ impl Machine {
         (self.state, self.events, self.highest) = (state, events, highest.max(self.highest));
     }
 
-    /// This node's incarnation. It rises while the machine runs if peers turn out to know a higher one.
+    /// This node's incarnation. It can increase at run time, if a peer reports that the number was already
+    /// used.
     #[must_use]
     pub const fn incarnation(&self) -> Incarnation {
         self.incarnation
@@ -279,7 +282,8 @@ impl Machine {
         true
     }
 
-    /// Gives up the view and announces it, so that peers drop this node without waiting for a timeout.
+    /// Gives up the view and announces that this node is leaving, so that peers drop it without waiting for a
+    /// timeout.
     pub fn leave(&mut self, now: Duration) {
         self.now = now;
         self.leaving = true;
@@ -287,7 +291,7 @@ impl Machine {
         self.evaluate();
     }
 
-    /// Whether the node is leaving and no linked peer's ballot includes it any more.
+    /// Whether this node is leaving, and all connected peers have accepted a proposed view without it.
     #[must_use]
     pub fn has_left(&self) -> bool {
         let counts = |peer: &Peer| {
@@ -311,20 +315,21 @@ impl Machine {
         if self.is_silent() {
             self.next_heartbeat = now;
         }
-        // The write may have begun before a reincarnation.
+        // Ignore a write that began before `reincarnate`, because it stored the old incarnation.
         let current = (durable.incarnation == self.incarnation.0).then_some(durable);
         (self.stored, self.storing, self.store_needed_since) = (current, false, None);
         self.evaluate();
     }
 
-    /// Keeps the stored rounds well ahead of `round`, so that agreement rarely waits for the disk.
+    /// Reserves rounds well beyond `round` in the state file, so that a view change rarely waits for the
+    /// disk.
     pub(super) const fn reserve_rounds(&mut self, round: u64) {
         if self.to_store.rounds < round + EPOCHS_AHEAD / 2 {
             self.to_store.rounds = round + EPOCHS_AHEAD;
         }
     }
 
-    /// Whether `round` is already reserved in the state file. If not, this requests the write.
+    /// Whether `round` is already reserved in the state file. If not, this schedules a write to reserve it.
     pub(super) fn may_use(&mut self, round: u64) -> bool {
         self.reserve_rounds(round);
         let may = self.stored.is_some_and(|stored| round <= stored.rounds);
@@ -334,8 +339,8 @@ impl Machine {
         may
     }
 
-    /// Sets the deadline of the application's keepalive, or `None` for no deadline. After it the node stops
-    /// sending heartbeats, and its peers drop it.
+    /// Sets the deadline of the application's keepalive, or `None` for no deadline. After the deadline the
+    /// node stops sending heartbeats, and its peers drop it.
     pub fn vouch(&mut self, until: Option<Duration>) {
         self.keepalive_until = until;
     }
@@ -377,7 +382,7 @@ impl Machine {
         };
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         if matches!(body, Body::Probe(_)) {
-            // Rate-limited, because anyone can replay a probe from any address.
+            // Rate-limit the replies, because anyone can replay a probe from any address.
             if passed && peer.replied.is_none_or(|at| now >= at + self.config.timing.interval / 2) {
                 (peer.replied, self.reply_due) = (Some(now), true);
             }
@@ -403,7 +408,8 @@ impl Machine {
                 let confirmed = of_me.filter(|heard| passed && heard.incarnation == self.incarnation);
                 self.highest = self.highest.max(heartbeat.ballot.epoch);
                 let dirty = peer.report(stamp, confirmed.and_then(|heard| sent(own, heard.echo)), heartbeat);
-                // Most heartbeats change nothing, and a large cluster has many.
+                // Schedule `evaluate` only when necessary, because a large cluster has many heartbeats and
+                // most of them change nothing.
                 let lapsed = self.announced.is_none() || self.lapsed_at.is_some();
                 let agreed = matches!(self.ballot.status, BallotStatus::Agreed(_));
                 let waits = (lapsed && agreed) || self.withdrawn.is_some();
@@ -414,8 +420,8 @@ impl Machine {
         false
     }
 
-    /// The response to the datagram just handled, to be sent to its source address. It lets a clone at an
-    /// address that the cluster does not know find out that its original is running.
+    /// The response to the datagram just handled, to be sent to its source address. This lets a cloned node
+    /// detect that the original is running, even if the clone's address is not configured.
     pub(crate) fn poll_reply(&mut self) -> Option<Bytes> {
         let due = std::mem::take(&mut self.reply_due) && !self.is_silent();
         due.then(|| self.datagram(Body::Heartbeat(self.heartbeat())))
@@ -517,7 +523,7 @@ impl Machine {
             }
             (None, Some(epoch)) => {
                 let since = *self.lapsed_at.get_or_insert(self.now);
-                // A new view usually follows, so delay the event.
+                // Delay `NoView` during a view change, because a new view usually follows.
                 let changing = (self.ballot.epoch != epoch || self.ballot.status == BallotStatus::Withdrawn)
                     && !self.leaving
                     && !self.usurped;
@@ -560,7 +566,7 @@ impl Machine {
         Heartbeat { leaving: self.leaving, ballot: self.ballot.clone(), heard }
     }
 
-    /// Sends each peer a heartbeat, or a probe until its check has passed.
+    /// Sends each peer a heartbeat, or a probe if the identity check against that peer has not passed yet.
     fn send_heartbeats(&mut self) {
         self.next_heartbeat = self.now + self.config.timing.interval;
         for (passed, body) in [(true, Body::Heartbeat as fn(_) -> _), (false, Body::Probe)] {

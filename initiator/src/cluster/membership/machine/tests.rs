@@ -13,7 +13,7 @@ const NODES: u16 = 8;
 const MS: Duration = Duration::from_millis(1);
 /// The network's latency.
 const LATENCY: Duration = Duration::from_micros(100);
-/// The duration of one `handle_timeout`. A heartbeat arrives every 28 ms.
+/// The simulated duration of one `handle_timeout` call. For comparison, a heartbeat arrives every 28 ms.
 const EVALUATION: Duration = Duration::from_millis(100);
 
 struct Node {
@@ -21,7 +21,7 @@ struct Node {
     busy_until: Duration,
     /// A received datagram has made `handle_timeout` due.
     looks: bool,
-    /// The size of its view.
+    /// The number of members in the node's latest view.
     view: usize,
 }
 
@@ -31,7 +31,7 @@ struct Cluster {
     /// Datagrams in flight, by arrival time.
     in_flight: BTreeMap<(Duration, u64), (usize, Bytes)>,
     sent: u64,
-    /// Nodes handle all queued datagrams before the next timeout.
+    /// Whether nodes handle all queued datagrams before they call `handle_timeout`.
     batches: bool,
 }
 
@@ -60,7 +60,7 @@ impl Cluster {
         cluster
     }
 
-    /// Carries out a node's outputs.
+    /// Processes a node's pending state file writes, outgoing datagrams and events.
     fn pump(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         while let Some(durable) = node.machine.poll_store() {
@@ -115,7 +115,7 @@ impl Cluster {
 }
 
 #[test]
-fn slow_nodes_converge_only_with_batching() {
+fn slow_nodes_agree_on_a_view_only_if_datagrams_are_batched() {
     for batches in [true, false] {
         let mut cluster = Cluster::start(batches);
         cluster.run(4000 * MS);
@@ -145,7 +145,7 @@ fn transmits(machine: &mut Machine, at: Duration) -> bool {
 }
 
 #[test]
-fn expired_keepalive_stops_heartbeats() {
+fn heartbeats_stop_when_the_application_keepalive_expires() {
     let mut machine = machine(ids().next().unwrap());
     let first = machine.poll_store().unwrap();
     machine.stored(MS, first);

@@ -32,7 +32,7 @@ pub enum Grounds {
     },
 }
 
-/// A set of nodes that has quorum and was accepted by all of them.
+/// An agreed cluster membership: a set of nodes that has quorum and that every member has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct View {
     /// The view's number. Later views have higher epochs, with gaps. An epoch can repeat only after a node
@@ -51,7 +51,8 @@ impl View {
         self.members.contains_key(&node)
     }
 
-    /// Returns evidence that this incarnation has left, if its node is no member or has restarted since.
+    /// Returns evidence that `incarnation` of `node` has left the cluster, if the node is not a member or has
+    /// a higher incarnation in this view.
     #[must_use]
     pub fn gone(&self, node: NodeId, incarnation: Incarnation) -> Option<Evidence> {
         let there = self.members.get(&node).is_some_and(|&there| there <= incarnation);

@@ -31,7 +31,8 @@ const VERSION: u8 = 1;
 const HEARTBEAT: u8 = 1;
 const FRAGMENT: u8 = 2;
 const PROBE: u8 = 3;
-/// A flag in the node number of a `Heard` entry: heartbeats pass in both directions.
+/// A flag in the encoded node number of a `Heard` entry, set if the link to that node works in both
+/// directions.
 const LINKED: u16 = 1 << 15;
 const LEAVING: u8 = 1;
 const AGREED: u8 = 2;
@@ -47,7 +48,7 @@ pub(super) enum BallotStatus {
     Accepted,
     /// The ballot has become a view.
     Agreed(Grounds),
-    /// No longer supported; the sender is about to accept another ballot.
+    /// The sender has withdrawn its vote for this ballot, and is about to accept another ballot.
     Withdrawn,
 }
 
@@ -63,10 +64,11 @@ pub(super) struct Ballot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Heard {
     pub(super) incarnation: Incarnation,
-    /// The low half of the peer's newest stamp.
+    /// The low 32 bits of the newest heartbeat timestamp received from the peer.
     pub(super) echo: u32,
     pub(super) linked: bool,
-    /// The low half of the number of the peer's newest complete state.
+    /// Acknowledges the peer's published state: the low 16 bits of the newest sequence number received in
+    /// full.
     pub(super) state: u16,
 }
 
@@ -221,7 +223,8 @@ impl Fragment {
     }
 }
 
-/// `Config::check` limits all lists to [`NODES_MAX`] entries.
+/// Encodes a list length in one byte. It fits, because `Config::check` limits all lists to [`NODES_MAX`]
+/// entries.
 fn count(len: usize) -> u8 {
     const { assert!(NODES_MAX <= 255) };
     u8::try_from(len).unwrap_or(u8::MAX)
@@ -295,7 +298,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoding_authenticated_garbage_is_safe(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..4) {
+        fn garbage_with_a_valid_mac_is_rejected_or_round_trips(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..4) {
             let mut whole = [&b"LKNODE\x01"[..], &[kind]].concat();
             whole.append(&mut bytes);
             secret().seal(&mut whole);

@@ -10,7 +10,7 @@ use super::queue::{Dispatch, Moment, Queue, RequestId, WayId};
 use crate::block::io::{Cause, Io, IoError};
 use crate::cluster::keys::{ClaimKey, NodeId};
 
-/// How often to retry an unreachable helper whose response was lost, when another node appears to hold the
+/// Number of retries for an unreachable helper whose response was lost, when another node appears to hold the
 /// LUN. Retries are at least a second apart, so that they outlast a short outage.
 const HELPER_RETRIES: u32 = 3;
 
@@ -34,7 +34,7 @@ pub enum Action {
     },
 }
 
-/// A claim that has taken over directly from the previous one.
+/// A new claim that replaced the previous claim, with no other holder in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Continued {
     /// The new claim's key.
@@ -56,8 +56,9 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Classifies a failed attempt to take over the claim `over`, which found the LUN held by `holder`. If
-    /// the holder has only parked that claim (same node and epoch), the failure is transient.
+    /// Classifies a failed attempt to take over the claim `over`. `holder` is the key that was found to hold
+    /// the LUN. The failure is transient if there is no holder, or if `over` was only parked (same node and
+    /// epoch).
     #[must_use]
     pub fn of(over: Key, holder: Option<Key>, reason: String) -> Self {
         let same = |holder: Key| match (ClaimKey::of(over), ClaimKey::of(holder)) {
@@ -71,13 +72,13 @@ impl Refusal {
 /// The route of a LUN's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Directly, under this node's own claim.
+    /// Requests go directly to the target, under this node's own claim.
     Direct,
     /// Waiting for a helper's response. New requests wait, but direct ones in flight may still complete.
     Asking(NodeId),
-    /// Through a helper, which holds the LUN on this node's behalf.
+    /// Requests go through a helper node, which holds the LUN on this node's behalf.
     Through(NodeId),
-    /// The path is back. Requests through the helper are finishing, and new ones wait.
+    /// The direct path works again. Requests through the helper are finishing, and new requests wait.
     Draining(NodeId),
     /// This node is claiming the LUN back. Requests wait.
     Returning,
@@ -188,7 +189,7 @@ impl Owner {
                 if let Refusal::Unheard(_) = refusal {
                     self.unheard.insert(helper, HELPER_RETRIES);
                 }
-                // This node's own claim may still be valid.
+                // Fall back to the direct route if this node's own claim may still be valid.
                 if self.is_own() && !self.preempted {
                     self.way = Way::Direct;
                     self.queue.admit();
@@ -206,7 +207,7 @@ impl Owner {
                 self.queue.hold();
                 self.way = Way::None;
             }
-            // No need to finish draining: claiming the LUN directly aborts the other node's commands.
+            // No need to finish draining: claiming the LUN directly aborts the helper's commands.
             Way::Draining(_) => self.claim_directly(),
             _ => {}
         }
@@ -260,8 +261,8 @@ impl Owner {
         ClaimKey::of(self.claim).is_some_and(|claim| claim.node == self.me)
     }
 
-    /// Whether `next` is a claim of `node` that directly follows the current one. Epochs only grow and are
-    /// never reused, so no other node held the LUN in between.
+    /// Whether `next` is a claim of `node` whose epoch is one above the current claim's. If so, no other node
+    /// held the LUN in between, because epochs only grow and are never reused.
     fn continues(&self, next: Key, node: NodeId) -> bool {
         match (ClaimKey::of(self.claim), ClaimKey::of(next)) {
             (Some(last), Some(next)) => next.node == node && Some(next.epoch) == last.epoch.checked_add(1),

@@ -48,7 +48,7 @@ fn redirected(owner: &mut Owner, helper: u16, epoch: u32, quiet: Duration, now: 
 }
 
 #[test]
-fn target_restart_between_routes_fails_the_next_flush() {
+fn next_flush_fails_if_the_target_restarted_during_a_route_change() {
     // Seconds since the device restarted, whether the write was flushed, and whether the next flush fails.
     for (quiet, flushes, lost) in [(3, false, true), (30, false, false), (3, true, false)] {
         let mut owner = Owner::new(node(1), key(1, 1));
@@ -70,7 +70,7 @@ fn target_restart_between_routes_fails_the_next_flush() {
 }
 
 #[test]
-fn undelivered_flush_error_is_repeated() {
+fn undelivered_cache_loss_error_fails_the_next_flush() {
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.submit(write(0), at(10));
     done(&mut owner, at(10));
@@ -95,7 +95,7 @@ fn unfinished_writes_are_resent_in_order_after_redirection() {
     assert!(owner.poll_answer().is_none());
     let after = sent(&mut owner);
     assert_eq!(after.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [first, other]);
-    // An error that reports the end of a route does not complete the request.
+    // `ClaimLost` only means that the route has failed, so the request must stay queued.
     let cause = Cause::ClaimLost("taken".into());
     owner.answered(
         after[1].1,
@@ -110,7 +110,7 @@ fn unfinished_writes_are_resent_in_order_after_redirection() {
 }
 
 #[test]
-fn refused_redirect_keeps_claim_unless_preempted() {
+fn owner_resumes_direct_io_after_refusal_unless_preempted() {
     let refused = || Refusal::Unreachable("busy".into());
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.redirect(node(2));
@@ -119,7 +119,8 @@ fn refused_redirect_keeps_claim_unless_preempted() {
     owner.asked(Err(refused()), at(2));
     assert_eq!((owner.way(), done(&mut owner, at(2))), (Way::Direct, 1));
 
-    // The owner was preempted, and knows of no helper that holds the LUN for it.
+    // After a preemption, a refused redirect leaves the owner without a route. It then loses the LUN, because
+    // the holder is not one of its helpers.
     owner.redirect(node(2));
     owner.preempted("taken");
     owner.asked(Err(refused()), at(3));
@@ -165,7 +166,7 @@ fn helper_is_asked_again_after_its_response_was_lost() {
         owner.asked(Ok(Continued { key: key(2, 6), quiet: LONG }), at(3));
         assert_eq!((owner.way(), done(&mut owner, at(3))), (Way::Through(node(2)), 1));
     }
-    // Each lost response renews the retries, because the helper may hold the LUN.
+    // Each lost response resets the retry count, because the helper may hold the LUN.
     let mut owner = Owner::new(node(1), key(1, 5));
     owner.redirect(node(2));
     for _ in 0..20 {

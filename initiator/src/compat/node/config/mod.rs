@@ -37,7 +37,7 @@ pub fn load_with_portals(
     Ok((ClusterSpec::of(&cluster), node, cluster.portals))
 }
 
-/// Parses `text` without reading any file. Errors call it `name`.
+/// Parses `text` without reading any file. `name` is the file name shown in error messages.
 ///
 /// # Errors
 /// Lists every problem found.
@@ -46,7 +46,8 @@ pub fn parse(name: &str, text: &str, folder: &Path) -> Result<ClusterSpec, Confi
     settings::parse(name, text, folder).map(|cluster| ClusterSpec::of(&cluster))
 }
 
-/// Leaves syntax errors and misspelt keys to the current parser.
+/// Rejects keys that were added after release 0.1.1. Syntax errors and misspelt keys are left for the current
+/// parser to report.
 fn reject_later_keys(name: &str, text: &str) -> Result<(), ConfigError> {
     let mut problems = Vec::new();
     if let Ok(document) = DeTable::parse(text) {

@@ -1,4 +1,4 @@
-//! Data in both directions.
+//! Tests of Data-In, Data-Out and R2T handling.
 
 use lunkeep_common::pdu::Bhs;
 use lunkeep_common::pdu::snack::SnackKind;
@@ -28,7 +28,7 @@ fn arriving(header: &DataIn) -> Bhs {
 }
 
 #[test]
-fn data_is_received_in_place_and_survives_a_lost_pdu() {
+fn in_place_receive_returns_correct_data_even_after_a_lost_pdu() {
     for lost in [None, Some(0), Some(1), Some(2)] {
         let mut peer = Peer::new();
         let ticket = peer.submit(Transfer::In(1500));
@@ -253,7 +253,7 @@ fn large_writes_interleave_with_commands() {
 }
 
 #[test]
-fn early_r2t_keeps_round_robin_fair() {
+fn data_out_stays_round_robin_after_r2t_during_unsolicited_data() {
     let unsolicited = SessionParameters { immediate_data: false, first_burst_length: 2048, ..parameters() };
     let mut peer = Peer::with(unsolicited);
     peer.submit(Transfer::Out(pattern(4096)));
@@ -280,7 +280,7 @@ fn unsolicited_data_precedes_next_command() {
 }
 
 #[test]
-fn early_status_drops_unsent_data() {
+fn unsent_write_data_is_dropped_when_status_arrives() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::Out(pattern(4000)));
     let itt = peer.command().header.itt;

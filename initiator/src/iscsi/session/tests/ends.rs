@@ -1,4 +1,4 @@
-//! Timeouts, logouts and other ends of a session.
+//! Tests of timeouts, logouts and the other ways in which a session ends.
 
 use lunkeep_common::login::ConnectionState;
 use lunkeep_common::pdu::async_message::{AsyncEvent, AsyncMessage};
@@ -23,7 +23,7 @@ fn timeout_aborts_command() {
 }
 
 #[test]
-fn queued_command_times_out_unsent() {
+fn queued_command_times_out_while_the_window_is_closed() {
     let mut peer = Peer::new();
     peer.window = u32::MAX; // MaxCmdSN is ExpCmdSN-1: closed
     for _ in 0..32 {
@@ -122,7 +122,7 @@ fn logged_out(itt: InitiatorTaskTag, response: LogoutResult) -> LogoutResponse {
 }
 
 #[test]
-fn logout_drains_and_rejects_commands() {
+fn logout_waits_for_outstanding_commands_and_rejects_new_ones() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let itt = peer.command().header.itt;
@@ -147,7 +147,7 @@ fn connection_logout_keeps_session() {
     let itt = peer.command().header.itt;
     peer.send(message(AsyncEvent::LogoutRequested), Bytes::new()).unwrap();
     assert_eq!(peer.session.connection_state(Cid(0)), ConnectionState::LogoutRequested);
-    // New commands use the other connection, and the logout waits for the outstanding one.
+    // New commands use connection 1. The logout of connection 0 waits for its outstanding command.
     let other = peer.submit(Transfer::None);
     assert_eq!(peer.pdu(), None);
     let moved = peer.session.poll_pdu(Cid(1)).expect("a command on the other connection");
@@ -216,7 +216,7 @@ fn session_logs_out_when_the_target_requests_it() {
 }
 
 #[test]
-fn dropped_session_reports_wait_times() {
+fn session_dropped_by_target_reports_time2wait_and_time2retain() {
     for event in [AsyncEvent::ConnectionDropped, AsyncEvent::SessionDropped] {
         let end = Peer::new().send(message(event), Bytes::new());
         assert_eq!(end, Err(SessionError::Dropped { event, time2wait: 3, time2retain: 20 }));
@@ -224,7 +224,7 @@ fn dropped_session_reports_wait_times() {
 }
 
 #[test]
-fn requested_negotiation_sends_empty_text() {
+fn negotiation_request_is_answered_with_an_empty_text_request() {
     let mut peer = Peer::new();
     peer.send(message(AsyncEvent::NegotiationRequested), Bytes::new()).unwrap();
     let pdu = peer.pdu().unwrap();
@@ -288,7 +288,7 @@ fn login_response_in_full_feature_phase_ends_session() {
 }
 
 #[test]
-fn unknown_task_response_is_ignored() {
+fn response_for_an_unknown_task_is_ignored() {
     let mut peer = Peer::new();
     peer.respond(InitiatorTaskTag(77), Status::Good, &[]);
     peer.send(data_in(InitiatorTaskTag(77), 0, 0, None), pattern(8)).unwrap();
@@ -327,7 +327,7 @@ fn logout_on(peer: &mut Peer, cid: Cid) -> LogoutRequest {
 }
 
 #[test]
-fn logout_tolerates_closed_connections() {
+fn logout_succeeds_if_another_connection_closes() {
     for level in [0, 2] {
         let mut peer = with_two_connections(level);
         peer.session.logout(peer.now);

@@ -36,7 +36,7 @@ const STATES: [&str; 8] = [
 struct Case {
     peer: Peer,
     from: Cid,
-    /// Tag of the logout, or of the removal of the lost connection.
+    /// Task tag of the Logout Request, whether it closes the session or removes the lost connection.
     logout: InitiatorTaskTag,
 }
 
@@ -124,7 +124,8 @@ enum Input {
 /// An event other than a PDU.
 type Act = fn(&mut Case) -> Result<(), SessionError>;
 
-/// Stops compiling when a PDU, message or result is added. Add it to [`events`] too.
+/// Numbers each PDU type and its variants. The matches are exhaustive, so a new PDU, message or result causes
+/// a compile error here. Add the new variant to [`events`] too.
 fn ordinal(header: &TargetHeader) -> (u8, u8) {
     match header {
         TargetHeader::NopIn(_) => (0, 0),
@@ -349,7 +350,7 @@ fn play(case: &mut Case, what: Input) -> String {
         });
     }
     if let Err(error) = taken {
-        // Queued PDUs are not sent after an error.
+        // Do not list the queued PDUs, because they are not sent after an error.
         out.push(format!("the session ends: {error}"));
         return out.join(", ");
     }
@@ -394,7 +395,7 @@ fn every_state_answers_every_event() {
 }
 
 #[test]
-fn matrix_is_exhaustive() {
+fn matrix_covers_every_pdu_and_state() {
     let have: BTreeSet<_> = events(&state(STATES[0]))
         .iter()
         .filter_map(|(_, what)| match what {

@@ -25,7 +25,7 @@ fn reservation_commands_overtake_simple_tasks_only() {
 }
 
 #[test]
-fn last_slot_kept_for_reservations() {
+fn last_window_slot_is_kept_for_reservation_commands() {
     let mut peer = Peer::new();
     submit(&mut peer, RESERVE_IN, TaskAttribute::Simple);
     (0..40).for_each(|_| submit(&mut peer, WRITE, TaskAttribute::Simple));
@@ -37,7 +37,7 @@ fn last_slot_kept_for_reservations() {
 }
 
 #[test]
-fn single_slot_window_carries_io() {
+fn writes_are_sent_when_the_command_window_has_one_slot() {
     let mut peer = Peer::new();
     peer.window = 0;
     submit(&mut peer, RESERVE_IN, TaskAttribute::Simple);

@@ -41,7 +41,7 @@ fn inconsistent_window_is_ignored() {
         peer.command();
     }
     peer.submit(Transfer::None);
-    // ExpCmdSN is 202, MaxCmdSN 200: one less than a closed window.
+    // ExpCmdSN 202 with MaxCmdSN 200 is invalid: even a closed window has MaxCmdSN = ExpCmdSN - 1.
     (peer.exp_cmd_sn, peer.window) = (CmdSn(202), u32::MAX - 1);
     peer.send(nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED), Bytes::new()).unwrap();
     assert_eq!(peer.pdu(), None);
@@ -82,7 +82,7 @@ fn unsent_command_aborts_immediately() {
 }
 
 #[test]
-fn abort_waits_for_confirmation() {
+fn aborted_command_ends_only_after_the_target_confirms() {
     for result in [TaskManagementResult::FunctionComplete, TaskManagementResult::TaskDoesNotExist] {
         let mut peer = Peer::new();
         let ticket = peer.submit(Transfer::Out(pattern(10)));
@@ -178,7 +178,7 @@ fn send_targets(peer: &mut Peer) -> (Ticket, InitiatorTaskTag) {
 }
 
 #[test]
-fn continued_text_is_reassembled() {
+fn multi_pdu_text_response_is_reassembled() {
     let mut peer = Peer::new();
     let (ticket, itt) = send_targets(&mut peer);
     peer.send(text_response(itt, TargetTransferTag(5), true), &b"TargetName=iqn.2026-11.org:"[..]).unwrap();
@@ -195,7 +195,7 @@ fn continued_text_is_reassembled() {
 }
 
 #[test]
-fn endless_text_ends_session() {
+fn too_many_text_continuations_end_the_session() {
     let mut peer = Peer::new();
     let (_, itt) = send_targets(&mut peer);
     let end = (0..=crate::limits::TEXT_ROUNDS_MAX)
@@ -219,7 +219,7 @@ fn reject(peer: &mut Peer, reason: RejectReason, rejected: &InitiatorHeader) -> 
 }
 
 #[test]
-fn reject_ends_session_only_with_a_cmd_sn_gap() {
+fn rejected_command_ends_session_only_if_it_leaves_a_cmd_sn_gap() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::None);
     let header = peer.command().header.into();
@@ -247,7 +247,7 @@ fn rejected_text_fails_only_its_request() {
 }
 
 #[test]
-fn target_failure_and_bad_sense_fail_command() {
+fn command_fails_on_target_failure_or_malformed_sense() {
     let mut peer = Peer::new();
     let (a, b) = (peer.submit(Transfer::None), peer.submit(Transfer::None));
     let (first, second) = (peer.command().header.itt, peer.command().header.itt);

@@ -17,14 +17,15 @@ struct Host {
     refused: bool,
 }
 
-/// A cluster of three nodes. Several hosts may run as the same node, and each receives its datagrams.
+/// A cluster of three nodes. Several hosts may use the same node ID, and all of them receive the datagrams
+/// sent to that node.
 struct Cluster {
     now: Duration,
     hosts: Vec<Host>,
 }
 
 impl Cluster {
-    /// Node 1 is the last host, and has started `starts` times.
+    /// Returns a running cluster in which node 1 has been started `starts` times. Node 1 is last in `hosts`.
     fn running(starts: u32) -> Self {
         let mut cluster = Self { now: Duration::ZERO, hosts: Vec::new() };
         cluster.boot(2, None, "");
@@ -86,7 +87,7 @@ impl Cluster {
 }
 
 #[test]
-fn lost_state_gets_a_higher_incarnation() {
+fn node_that_lost_its_state_rejoins_with_a_higher_incarnation() {
     let restored = Some(Durable { incarnation: 2, rounds: 128 });
     for (starts, durable) in [(1, None), (5, None), (3, restored), (5, restored)] {
         for downtime in [0, 2000] {
@@ -101,9 +102,9 @@ fn lost_state_gets_a_higher_incarnation() {
     }
 }
 
-/// Without the check the node behaves as in 0.1.1. It is the control for the test above.
+/// Negative control for the test above: skips the identity check at startup, which release 0.1.1 lacks.
 #[test]
-fn incarnation_is_reused_without_startup_check() {
+fn incarnation_is_reused_if_the_identity_check_is_skipped() {
     let mut cluster = Cluster::running(1);
     cluster.hosts.pop();
     cluster.boot(1, None, "new");
@@ -113,7 +114,7 @@ fn incarnation_is_reused_without_startup_check() {
 }
 
 #[test]
-fn clone_is_refused_and_the_original_keeps_its_view() {
+fn cloned_node_is_refused_and_the_original_stays_a_member() {
     for copies_state in [true, false] {
         let mut cluster = Cluster::running(3);
         let view = cluster.hosts[2].machine.view(cluster.now).cloned();
@@ -128,7 +129,7 @@ fn clone_is_refused_and_the_original_keeps_its_view() {
     }
 }
 
-/// A clone of release 0.1.1 does not probe, so it displaces the original.
+/// A clone that runs release 0.1.1 skips the identity check, so it displaces the original node.
 #[test]
 fn node_displaced_by_its_clone_does_not_rejoin() {
     let mut cluster = Cluster::running(3);
