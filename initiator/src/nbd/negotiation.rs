@@ -185,7 +185,7 @@ impl<'a> Negotiation<'a> {
     fn contexts(&mut self, number: u32, data: &[u8], out: &mut BytesMut) -> Step<'a> {
         let sets = number == option::SET_META_CONTEXT;
         if sets {
-            // A failed selection leaves none selected.
+            // Clear the previous selection first, so that no context stays selected if this option fails.
             self.allocation_of = None;
         }
         let Some((name, queries)) = read_contexts(data).filter(|_| self.structured || !sets) else {

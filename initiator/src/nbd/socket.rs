@@ -58,7 +58,8 @@ impl Socket {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     fs::remove_file(path).map_err(failed)?;
                 }
-                // For example, a busy server's backlog is full. The socket may be live, so do not remove it.
+                // Keep the socket after any other error: it may belong to a live server, for example with a
+                // full backlog.
                 Err(source) => return Err(failed(source)),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -125,7 +126,7 @@ fn id(path: &Path) -> io::Result<(u64, u64)> {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // Another server may have replaced the socket.
+        // Remove the file only if it is still this socket, since another server may have replaced it.
         if id(&self.path).is_ok_and(|found| found == self.id) {
             drop(fs::remove_file(&self.path));
         }

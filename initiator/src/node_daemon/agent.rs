@@ -14,16 +14,17 @@ const OCF_ERR_INSTALLED: i32 = 5;
 pub(crate) const OCF_ERR_CONFIGURED: i32 = 6;
 const OCF_NOT_RUNNING: i32 = 7;
 const OCF_DEGRADED: i32 = 190;
-/// From `systemctl stop` for a unit that is not loaded (LSB "program is not installed").
+/// The exit code of `systemctl stop` for a unit that is not loaded (LSB "program is not installed").
 const SYSTEMD_NOT_LOADED: i32 = 5;
 
 /// A shell's exit codes for a command that it could not run (POSIX Shell Command Language §2.8.2).
 pub(crate) const NOT_EXECUTABLE: i32 = 126;
 pub(crate) const NOT_FOUND: i32 = 127;
-/// A shell reports a command that a signal has killed as 128 plus the signal's number.
+/// The highest exit code that indicates a signal. A shell reports a killed command as 128 plus the signal
+/// number.
 pub(crate) const LAST_SIGNAL: i32 = 128 + 64;
 
-/// What implements a resource.
+/// The mechanism that starts, stops and monitors a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Agent {
@@ -57,7 +58,7 @@ pub(crate) enum Operation {
     Monitor,
     /// `monitor` of a resource that is expected to be stopped.
     Probe,
-    /// `meta-data` and `validate-all`.
+    /// The OCF actions `meta-data` and `validate-all`.
     Check,
 }
 

@@ -22,7 +22,8 @@ pub(super) fn directory(folder: &Path) -> PathBuf {
     folder.join("started")
 }
 
-/// The record of the resource at `place`, not yet marked as started. `None` if it has no `stop`.
+/// Builds the stop record for the resource at index `place`, not yet marked as started. Returns `None` if the
+/// resource has no `stop` command.
 pub(super) fn record(
     group: &GroupSettings,
     place: usize,
@@ -78,8 +79,8 @@ impl Cleanup {
             Ok(outcome) => return outcome,
             Err(error) => error,
         };
-        // A node that merely cannot write its probe records, for example on a full disk, must not keep other
-        // nodes from running the group.
+        // If the stop records show no resource started in this boot, ban the group from this node only.
+        // Failing to write the records for probes, for example on a full disk, must not block other nodes.
         let records = spawn_blocking(move || Record::list(&directory)).await;
         let is_idle =
             matches!(records, Ok(Ok(records)) if !records.iter().any(|(_, record)| record.is_current()));
@@ -166,11 +167,12 @@ fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> i
 fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     match (record.agent, record.is_current()) {
         _ if record.process || is_abandoned => Consequence::None,
-        // A plain `monitor` may see another node's service, and a plain `stop` may fail for a resource that
-        // is not running.
+        // Ignore the failure for plain commands if the resource was not started in this boot: `monitor` may
+        // have seen another node's service, and `stop` may fail for a resource that is not running.
         (Agent::Commands, false) => Consequence::None,
         (_, true) => Consequence::Reset,
-        // The resource was not started in this boot, so a reset would repeat after every boot.
+        // Do not reset the node for a resource that was not started in this boot, as that would cause a
+        // reboot loop.
         (_, false) => Consequence::Block,
     }
 }
@@ -187,8 +189,8 @@ pub(super) async fn former_groups(
     for entry in std::fs::read_dir(directory(folder)).into_iter().flatten().flatten() {
         let group = entry.file_name().to_string_lossy().into_owned();
         if !is_current(&group) {
-            // This daemon does not retry failed stops of former groups. Only the records of OCF agents and
-            // systemd units are kept for its next start.
+            // Failed stops of these groups are not retried until the daemon restarts, and then only for OCF
+            // agents and systemd units. Abandon the resources with plain commands.
             let records =
                 Record::list(&entry.path()).unwrap_or_default().into_iter().map(|(_, record)| record);
             let plain = records.filter(|record| record.agent == Agent::Commands);

@@ -21,7 +21,7 @@ use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT, CONTROL_LINE_MAX};
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Request {
     Status,
-    /// The status, and again after each change.
+    /// Send the status now and after each change.
     Watch,
     /// This node's recent events, and with `follow` also new ones.
     Events {
@@ -136,7 +136,7 @@ impl ControlServer {
             return told.unwrap_or_else(|| Err("this node is shutting down".into()));
         }
         answer.close();
-        // The daemon may have accepted the command just now.
+        // Check for a reply once more, in case the daemon accepted the command just as the timeout expired.
         let stuck =
             |_| Err("this node is not responding, and the command was not accepted; try another node".into());
         answer.try_recv().unwrap_or_else(stuck)
@@ -223,7 +223,8 @@ async fn confirm(kept: Kept, end: Instant) -> Reply {
     ))
 }
 
-/// Whether a client has closed its socket. A half-closed one still listens. Tokio would notice too late.
+/// Whether a client has fully closed its socket; a half-closed client can still receive the reply. Polls the
+/// socket directly, because Tokio would report the close too late.
 fn is_disconnected(client: &impl AsFd) -> bool {
     let mut pending = [PollFd::new(client, PollFlags::empty())];
     let looked = poll(&mut pending, Some(&Timespec::default()));

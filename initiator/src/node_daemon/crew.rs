@@ -28,14 +28,14 @@ use super::settings::{GroupSettings, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
 
-/// An event of a resource, by its index.
+/// An event from a group's resources. Each `usize` is a resource's index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// Its start has finished.
+    /// An attempt to start the resource has finished.
     Started(usize, Result<(), String>),
     /// The resource has exited, or its monitor has failed.
     Broke(usize, String),
-    /// Its stop has finished.
+    /// An attempt to stop the resource has finished.
     Stopped(usize, Result<(), String>),
     /// All processes of the group are dead.
     Killed,
@@ -71,7 +71,7 @@ pub struct Crew {
     cleaned: (UnboundedSender<Vec<Cleaned>>, UnboundedReceiver<Vec<Cleaned>>),
     io: watch::Sender<IoState>,
     lease: Moment,
-    /// The earliest time at which another idle guard is started.
+    /// The earliest time at which `rest` may start another idle guard process.
     rests_from: Moment,
     life: u32,
     /// Asks each resource's task to stop it.
@@ -195,7 +195,7 @@ impl Crew {
 
     /// Starts a guard, if there is none, in parallel with the claim.
     pub fn prepare(&mut self) {
-        // An error is reported when a resource needs the guard.
+        // Ignore an error here. It is reported later, when a resource needs the guard.
         drop(self.guard());
     }
 
@@ -324,7 +324,7 @@ impl Crew {
     }
 
     fn tell(&self, news: News) {
-        // The receiver is gone during shutdown.
+        // Ignore a failed send: the receiver is dropped during shutdown.
         drop(self.teller.send((self.group, self.life, news)));
     }
 }
@@ -394,7 +394,7 @@ impl ResourceTask {
             Start::Command(words) => {
                 self.is_starting = true;
                 let started = self.command(Operation::Start, &words).await;
-                // A `start` that timed out may not be dead yet.
+                // Leave the flag set if `start` timed out, because its process may still be alive.
                 self.is_starting = self.helper.is_some();
                 started
             }
@@ -449,8 +449,8 @@ impl ResourceTask {
         }
     }
 
-    /// Whether I/O was paused at any time since `began`, which excuses a failed `monitor`. A pause is noticed late,
-    /// so this waits for the next confirmation of the claim.
+    /// Whether I/O was paused at any time since `began`, in which case a failed `monitor` is ignored. Pauses
+    /// are detected with a delay, so this first waits for the target to confirm the claim again.
     async fn was_paused_since(&mut self, began: Moment) -> bool {
         let failed = now();
         let is_known = self.io.wait_for(|io| io.confirmed.is_none_or(|at| at > failed));
@@ -508,7 +508,7 @@ impl ResourceTask {
         }
         let is_permanent = match exit {
             Exit::Code(code) => agent.is_permanent(code),
-            // The agent is not installed.
+            // An agent that cannot be executed for `start` is not installed, so a retry would fail too.
             Exit::NotStarted(_) => agent != Agent::Commands && operation == Operation::Start,
             _ => false,
         };
@@ -521,7 +521,8 @@ impl ResourceTask {
     fn launch(&self, operation: Operation, words: &[String]) -> Run {
         let launch = self.spec.launch(operation, words, &self.environment);
         let record = self.record.clone().filter(|_| matches!(operation, Operation::Run | Operation::Start));
-        // Processes that `start` leaves behind are the resource, and must survive it.
+        // Kill a command's leftover processes, except after `start`, whose background processes are the
+        // resource itself.
         self.guard.launch(operation.label(&self.spec.name), launch, operation != Operation::Start, record)
     }
 }

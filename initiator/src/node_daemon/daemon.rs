@@ -120,9 +120,9 @@ struct Daemon {
     member: Member,
     snapshots: watch::Receiver<Snapshot>,
     view: Option<Arc<View>>,
-    /// The last state of each node, and the report in it if this version can parse that.
+    /// The last `PeerState` received from each node, and its decoded report if this version can parse it.
     reports: BTreeMap<NodeId, (PeerState, Option<Report>)>,
-    /// When each member's report was first missed.
+    /// The time since which each member's report has been missing.
     silent: BTreeMap<NodeId, Moment>,
     absent: Absent,
     standing: Standing,
@@ -186,8 +186,8 @@ pub(crate) async fn serve(
     let (member, mut events) =
         Member::start(member_config(&cluster, node, place.secret.clone(), memory, coordinators))
             .map_err(|error| local(&error))?;
-    // A cloned node would close the original's sessions, and on the same host kill the processes in the
-    // original's cgroups.
+    // Check first that no other daemon runs as this node. A duplicate would close the original's sessions
+    // and, on the same host, kill the processes in the original's cgroups.
     member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
     // Kills the processes that an earlier daemon has left, before anything starts.
     let cgroups = Cgroups::open(&folder);
@@ -346,7 +346,8 @@ impl Daemon {
         let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
         reports.any(|(node, report)| {
             let mut held = report.groups.iter().filter(|(_, share)| share.phase.holds());
-            // A node that was told to shut down at the same time may not have reported `Leaving` yet.
+            // Also wait briefly for nodes that do not report `Leaving`, since they may have begun to shut
+            // down at the same time as this node.
             let limit =
                 if report.standing == Standing::Leaving { LEAVE_WAIT } else { 2 * self.cluster.heartbeat };
             waited < limit && held.any(|(group, _)| self.wishes.block(group, node) != Block::Active)
@@ -429,7 +430,8 @@ impl Daemon {
             }
             let mut report = Report::of(&state.payload);
             if let Some(report) = &mut report {
-                // A node with another configuration would restore the entries that were pruned here.
+                // Prune before merging, or a node with a different configuration would bring back the entries
+                // that this node has pruned.
                 report.wishes.prune(&self.cluster);
             }
             let name = self.cluster.name_of(node);
@@ -444,14 +446,14 @@ impl Daemon {
                 self.journal.record(EventKind::Differs, None, None, format!("{name} {what}"));
             }
             if report.as_ref().is_some_and(|report| self.wishes.merge(&report.wishes)) {
-                // Restore this node's own origin: the merged state may hold that of another machine that had
-                // the same node number.
+                // Set this node's initiator port again: the merge may have replaced it with the port of
+                // another machine that had the same node number.
                 self.wishes.set_origin(self.me, self.origin);
                 self.keeper.keep(&self.wishes, None);
             }
             self.reports.insert(node, (state, report));
         }
-        // A node with a valid report but no origin runs an older version.
+        // Include nodes that send a valid report but publish no initiator port. They run an older version.
         let older =
             self.reports.iter().filter(|(_, (_, report))| report.is_some()).map(|(node, _)| (*node, None));
         let known = self.wishes.origins().map(|(node, origin)| (node, Some(origin)));
@@ -625,7 +627,8 @@ impl Daemon {
                 }
             }
             if crew.is_stuck(now) {
-                // An idle guard, which has started nothing.
+                // A guard that is still stuck here is idle and has started no resources, so just shut it
+                // down.
                 tokio::spawn(crew.end());
             }
         }
@@ -660,7 +663,7 @@ impl Daemon {
             return;
         }
         let told = self.member.set_state(report.bytes().into());
-        // Error texts can make the report too long. The states matter more.
+        // If the report is too long, retry with a short form that keeps the states but omits the error texts.
         let shortened = || {
             let mut short = report.in_short();
             short.wishes.drop_cleared_blocks(self.me);

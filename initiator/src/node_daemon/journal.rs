@@ -33,7 +33,8 @@ pub(crate) struct Entry {
     pub(crate) detail: String,
 }
 
-/// Readers written for 0.1.1 reject an unknown `event`, so a later kind goes into `subtype`.
+/// Serializes event kinds added after 0.1.1 in the `subtype` field, because readers written for 0.1.1 reject
+/// an unknown `event`.
 mod kind_fields {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -90,8 +91,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Counts `record`, and returns whether it only repeats the last refusal. Claims are retried several
-    /// times a second.
+    /// Counts the event, and returns whether it reports a refused claim with the same reason as the previous
+    /// refusal. Repeats are common, since claims are retried several times a second.
     fn note(&mut self, record: &Entry) -> bool {
         let Some(group) = &record.group else { return false };
         *self.counts.entry((record.event, group.clone(), record.resource.clone())).or_default() += 1;
@@ -193,7 +194,7 @@ impl Journal {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).recent.iter().cloned().collect()
     }
 
-    /// The number of such events since the daemon started.
+    /// The number of events with this kind, group and resource since the daemon started.
     pub(super) fn count(&self, event: EventKind, group: &str, resource: Option<&str>) -> u64 {
         let key = (event, group.to_owned(), resource.map(str::to_owned));
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).counts.get(&key).copied().unwrap_or(0)
@@ -298,7 +299,7 @@ fn is_torn(path: &Path) -> bool {
         file.seek(SeekFrom::End(-1))?;
         file.read_exact(&mut last)
     });
-    // An empty file has no last byte.
+    // The seek fails on an empty file, which does not count as torn.
     read.is_ok() && last != [b'\n']
 }
 
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_refusals_are_detected() {
+    fn claim_refusal_with_unchanged_reason_counts_as_a_repeat() {
         let mut inner = Inner::default();
         let (refused, claimed) = (EventKind::Refused, EventKind::Claimed);
         let events = [(refused, "x"), (refused, "x"), (refused, "y"), (claimed, ""), (refused, "y")];
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn blocked_file_does_not_block_the_daemon() {
+    fn stalled_log_file_does_not_block_the_daemon() {
         let folder = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
         let (_unread, pipe) = io::pipe().unwrap();

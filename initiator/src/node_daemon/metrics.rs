@@ -46,7 +46,7 @@ const GROUP_EVENTS: [EventKind; 8] = [
     EventKind::Blocked,
 ];
 
-/// Where the values come from.
+/// The data sources of the metrics.
 #[derive(Clone)]
 struct Metrics {
     status: watch::Receiver<Status>,
@@ -193,7 +193,8 @@ fn groups(text: &mut Text, status: &Status) {
     }
 }
 
-/// Every counter exists from the start: Prometheus sees no increase in a series that begins with 1.
+/// Writes all counters, even if they are zero, because Prometheus sees no increase in a series that begins
+/// with 1.
 fn counters(text: &mut Text, status: &Status, journal: &Journal) {
     text.head("group_events_total", "counter", "Events of the group on this node.");
     for group in &status.groups {

@@ -45,7 +45,7 @@ pub(crate) fn check(
         )));
     }
     if UnixStream::connect(control_socket(folder)).is_ok() {
-        // The node is running, so its addresses are in use.
+        // Skip the address checks, because the node's own daemon is running and has bound the addresses.
         return Ok(Vec::new());
     }
     let mut in_use = Vec::new();
@@ -68,7 +68,7 @@ pub(crate) fn check(
     Ok(in_use)
 }
 
-/// As [`check`], for the `metrics` address. Returns it if its port is in use.
+/// Like [`check`], but for the `metrics` address. Returns the address if its port is in use.
 #[cfg(feature = "cli")]
 pub(crate) fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Option<SocketAddr>, EndError> {
     match TcpListener::bind(address) {
@@ -81,14 +81,14 @@ pub(crate) fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Opti
 
 /// Checks that the directory is writable or can be created.
 fn writable(folder: &Path) -> Result<(), EndError> {
-    // The last ancestor of a relative path is empty.
+    // Find the nearest existing ancestor. The last ancestor of a relative path is empty, so use `.` instead.
     let above = folder.ancestors().filter(|above| *above != Path::new("")).chain([Path::new(".")]);
     let mut asked = above.map(|above| (above, access(above, Access::WRITE_OK | Access::EXEC_OK)));
     match asked.find(|(_, answer)| *answer != Err(Errno::NOENT)) {
         Some((above, Err(error))) => {
             let here = above.display();
             let told = format!("{here}: the node's state directory cannot be written: {error}");
-            // Other errors may be temporary, and end with a remount for example.
+            // Treat only EACCES as permanent. Other errors may go away, for example after a remount.
             Err(EndError::of(&told, error == Errno::ACCESS))
         }
         _ => Ok(()),

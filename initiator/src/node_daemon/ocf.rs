@@ -36,7 +36,8 @@ pub(super) fn load_timeouts(cluster: &mut ClusterSettings, node: NodeId) {
 
 /// Returns the output of `meta-data`.
 pub(crate) fn metadata(resource: &ResourceSettings) -> Result<String, String> {
-    // The directory may be on the group's storage, and any user may read the metadata.
+    // Ignore the resource's `directory`, which may be on the group's storage, and its `user`, since any user
+    // may read the metadata.
     let launch = Launch { user: None, directory: None, ..launch(resource, "meta-data") };
     let output = run(&launch, resource.timeout(Operation::Check))
         .map_err(|error| format!("cannot run its agent: {error}"))?;
@@ -54,7 +55,8 @@ pub(crate) fn parse(metadata: &str) -> Result<Document<'_>, String> {
         .map_err(|error| format!("its agent's metadata is not valid XML: {error}"))
 }
 
-/// If an action is listed several times, for several roles or depths, its longest timeout counts.
+/// Reads the timeouts from an agent's metadata. If an action is listed for several roles or depths, its
+/// longest timeout is used.
 pub(crate) fn timeouts(metadata: &Document<'_>) -> Timeouts {
     let of = |name| {
         let actions = metadata.descendants().filter(|node| node.has_tag_name("action"));
@@ -64,7 +66,7 @@ pub(crate) fn timeouts(metadata: &Document<'_>) -> Timeouts {
     Timeouts { start: of("start"), stop: of("stop"), monitor: of("monitor") }
 }
 
-/// A number of seconds, or a number with a unit.
+/// Parses an OCF timeout: a number with an optional unit, by default seconds.
 fn duration(text: &str) -> Option<Duration> {
     let text = text.trim();
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));

@@ -44,7 +44,7 @@ impl Sockets {
             let path = path.to_owned();
             |source| SocketsError::Io { path, source }
         };
-        // Resources may have another working directory.
+        // Use absolute paths, because resources may run in a different working directory.
         let state = std::path::absolute(state).map_err(at(state))?;
         let temporary = std::path::absolute(temporary).map_err(at(temporary))?;
         let name = Sha256::digest(state.as_os_str().as_bytes());
@@ -71,7 +71,7 @@ impl Sockets {
 
 impl Drop for Sockets {
     fn drop(&mut self) {
-        // The next daemon removes anything that is left.
+        // Ignore errors: the next daemon removes anything that is left.
         drop(fs::remove_dir_all(&self.path));
     }
 }
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_directory_path_fits_sockets() {
+    fn socket_binds_in_directory_of_maximum_path_length() {
         let folder = tempfile::tempdir().unwrap();
         let len = SOCKETS_PATH_MAX - folder.path().as_os_str().len() - "//nbd".len();
         let state = folder.path().join("x".repeat(len));

@@ -10,18 +10,18 @@ use crate::cluster::keys::NodeId;
 /// The state of a group that may be on a node that is unreachable, or has not yet received a command.
 pub const UNKNOWN: &str = "unknown";
 
-/// The state of a group that no node starts because a resource could not be stopped, and of the node
-/// concerned.
+/// The state of a group that cannot start anywhere because a resource could not be stopped. Also shown for
+/// the node on which the stop failed.
 pub(crate) const BLOCKED: &str = "blocked";
 
-/// The cluster.
+/// The status of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its name.
+    /// The cluster's name.
     pub cluster: String,
     /// The reporting node.
     pub node: String,
-    /// Whether that node has quorum. Without it, only its own state is known.
+    /// Whether the reporting node has quorum. A node without quorum knows only its own state.
     pub quorate: bool,
     /// Number of the view that the majority has agreed on.
     pub view: Option<u64>,
@@ -34,15 +34,15 @@ pub struct Status {
 /// A node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its number.
+    /// The node's number.
     pub id: u16,
     /// `member`, `leaving` or `absent`.
     pub state: String,
-    /// An operator has drained it.
+    /// Whether an operator has drained the node.
     pub drained: bool,
-    /// Its configuration matches that of the reporting node.
+    /// Whether the node has the same configuration as the reporting node.
     pub same_configuration: bool,
     /// Whether the node keeps the resources of each group in a cgroup.
     pub cgroups: bool,
@@ -51,7 +51,7 @@ pub struct NodeStatus {
 /// A group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
-    /// Its name.
+    /// The group's name.
     pub name: String,
     /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` after `cluster stop`, or
     /// [`UNKNOWN`].
@@ -74,7 +74,7 @@ pub struct GroupStatus {
 /// A resource on the group's node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceStatus {
-    /// Its name.
+    /// The resource's name.
     pub name: String,
     /// `running`, `starting`, `stopping`, `broken`, `stopped` or [`UNKNOWN`].
     pub state: String,
@@ -144,7 +144,7 @@ impl GroupStatus {
         self.nodes.iter().filter(there).map(|share| share.name.as_str())
     }
 
-    /// The nodes on which its state is unknown.
+    /// The nodes on which the group's state is unknown.
     pub fn doubtful(&self) -> impl Iterator<Item = &str> {
         self.nodes.iter().filter(|share| share.state == UNKNOWN).map(|share| share.name.as_str())
     }
@@ -169,23 +169,25 @@ impl GroupStatus {
         let share = |node: &NodeId| -> Option<&Share> {
             situation.members.get(node).and_then(|report: &Report| report.groups.get(&group.name))
         };
-        // A node that still has the claim is running the stop a second time, which may yet succeed.
+        // Do not show a node as blocked while it still has the claim: it is retrying the stop, which may yet
+        // succeed.
         let is_blocked = |node: NodeId| {
             situation.wishes.block(&group.name, node) == Block::Active
                 && share(&node).is_none_or(|share| share.epoch.is_none())
         };
-        // A node that reports stopping the group after a takeover is up to date, so its report is not stale.
+        // A report is stale if another node has since taken over the group, unless the report already shows
+        // the group as stopping.
         let is_stale = |node: NodeId| {
             absent.is_superseded(&group.name, node)
                 && share(&node).is_some_and(|share| share.phase != Phase::Stopping)
         };
         let blocker = group.nodes.iter().copied().find(|node| is_blocked(*node));
-        // Of two nodes that report the group, the later claim counts.
+        // If several nodes report the group, show the node with the newest claim.
         let shares = group.nodes.iter().filter_map(|node| Some((*node, share(node)?)));
         let shares = shares.filter(|(node, _)| !is_blocked(*node) && !is_stale(*node));
         let there = shares.filter(|(_, share)| share.phase != Phase::Away).max_by_key(|(node, share)| {
             let rank = [Phase::Claiming, Phase::Stopping, Phase::Starting, Phase::Online];
-            // The epochs of a shared group are unordered.
+            // Ignore the epochs of a shared group, because they do not order its nodes' claims.
             let epoch = share.epoch.filter(|_| !group.is_shared());
             (epoch, rank.iter().position(|phase| *phase == share.phase), std::cmp::Reverse(*node))
         });

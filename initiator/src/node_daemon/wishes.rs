@@ -84,7 +84,7 @@ async fn write(path: PathBuf, mut asked: UnboundedReceiver<Asked>) {
         };
         let Some((mut wishes, first)) = next else { return };
         let (mut waiting, is_last) = (vec![first], asked.is_closed());
-        // The latest state includes all earlier ones.
+        // Write only the newest queued state, since it includes all earlier changes.
         while let Ok((later, done)) = asked.try_recv() {
             wishes = later;
             waiting.push(done);

@@ -84,7 +84,8 @@ impl Cgroups {
     }
 }
 
-/// Whether this is a whole prefix. A truncated one could match the cgroups of other daemons.
+/// Whether `prefix` is a complete cgroup name prefix. A truncated prefix could match the cgroups of other
+/// daemons.
 fn is_prefix(prefix: &str) -> bool {
     let name =
         Path::new(prefix).file_name().and_then(OsStr::to_str).and_then(|name| name.strip_prefix("lunkeep-"));
@@ -142,7 +143,7 @@ impl Cgroup {
             reap(|_, _| {});
             thread::sleep(pause);
             pause = (pause * 2).min(Duration::from_millis(50));
-            // Processes may have been moved in since.
+            // Kill again, in case processes have been moved into the cgroup meanwhile.
             self.kill();
         }
         remove(&self.path);
@@ -166,7 +167,8 @@ impl Cgroup {
                 kind.trim_end()
             ));
         }
-        // Moving a process needs this file of the common ancestor (cgroup-v2.rst, "Delegation Containment").
+        // Moving a process requires write access to `cgroup.procs` of the common ancestor (cgroup-v2.rst,
+        // "Delegation Containment").
         let procs = above.join("cgroup.procs");
         let opened = OpenOptions::new().write(true).open(&procs);
         opened.map(drop).map_err(|error| format!("{}: {error}", procs.display()))
@@ -187,10 +189,11 @@ fn remove(path: &Path) {
     }
 }
 
-/// The folder of the cgroup of this process, from `/proc/self/cgroup` (cgroups(7)) and `/proc/self/mountinfo` (proc_pid_mountinfo(5)).
+/// The directory of this process's cgroup, from `/proc/self/cgroup` (cgroups(7)) and `/proc/self/mountinfo`
+/// (proc_pid_mountinfo(5)).
 fn own(cgroups: &ProcessCGroups, mounts: &MountInfos) -> Option<PathBuf> {
     let own = Path::new(unified(cgroups)?);
-    // Mount points with octal escapes, which procfs does not decode, are not used for cgroups.
+    // Skip mount points that contain octal escapes, which the `procfs` crate does not decode.
     let mut usual = mounts
         .iter()
         .filter(|mount| mount.fs_type == "cgroup2" && !mount.mount_point.to_string_lossy().contains('\\'));

@@ -103,13 +103,14 @@ pub(crate) struct Supervised {
 }
 
 impl Supervised {
-    /// Returns when the program runs. Descendants that outlive it get `grace`.
+    /// Starts `program` under a supervisor, and returns once it is running. Descendants that outlive it get
+    /// `grace` between SIGTERM and SIGKILL.
     pub(crate) async fn start(program: Program, grace: Duration, lease: Lease) -> io::Result<Self> {
         let foreground = program.foreground;
         let (supervisor, socket) = spawn_supervisor(foreground)
             .map_err(|error| io::Error::other(format!("cannot start the supervisor process: {error}")))?;
         let (reader, mut writer) = socket.into_split();
-        // If the supervisor has died, the first read shows it.
+        // Ignore a failed send: if the supervisor has died, the first read detects it.
         drop(send(&mut writer, &Start { program, leftovers: Some(grace), lease }).await);
         let (requests, queue) = mpsc::unbounded_channel();
         tokio::spawn(forward(writer, queue));
@@ -118,7 +119,8 @@ impl Supervised {
         let reply = loop {
             match timeout(RESUME_INTERVAL, this.receive()).await {
                 Ok(reply) => break reply,
-                // The program already runs, and may have stopped the supervisor before it could reply.
+                // Resume the supervisor, in case the program has started and sent it a stop signal before it
+                // could reply.
                 Err(_) => this.resume(),
             }
         };
@@ -175,7 +177,7 @@ impl Supervised {
 }
 
 fn spawn_supervisor(foreground: bool) -> io::Result<(Pid, UnixStream)> {
-    // The IDs in the /proc of another PID namespace would name unrelated processes.
+    // Check that /proc belongs to this PID namespace. Otherwise its PIDs would refer to unrelated processes.
     if !std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == &*std::process::id().to_string())
     {
         return Err(io::Error::other("/proc is not mounted for this PID namespace"));
@@ -199,7 +201,8 @@ fn spawn_supervisor(foreground: bool) -> io::Result<(Pid, UnixStream)> {
 struct Backstop(Child);
 
 impl Backstop {
-    /// `victim` is a process, or a process group if negative. Without a shell there is no backstop.
+    /// Starts the shell, or returns `None` if that fails. `victim` is the PID to kill, or a process group if
+    /// negative.
     fn start(victim: i32) -> Option<Self> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", "trap '' HUP INT TERM; read -r _ || kill -s KILL -- \"$0\"", &victim.to_string()]);

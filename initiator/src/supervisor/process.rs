@@ -103,7 +103,7 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
     }
 }
 
-/// `None` when the owner is gone.
+/// Reads the owner's next message. Returns `None` if the owner has disconnected or the message is invalid.
 async fn receive<T: DeserializeOwned>(lines: &mut Lines<impl AsyncBufRead + Unpin>) -> Option<T> {
     serde_json::from_str(&lines.next_line().await.ok()??).ok()
 }
@@ -157,7 +157,8 @@ impl Schedule {
         }
     }
 
-    /// A grace time that is already running is not cut short: a wrapper script often exits before its worker.
+    /// Schedules the termination of the program's remaining descendants. A stop in progress keeps its full
+    /// grace period, because a wrapper script often exits before its worker.
     fn program_exited(&mut self, now: Duration, grace: Duration) {
         if !self.is_stopping() {
             let terminate_at = now + LINGER.min(grace);
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_valid_lease_is_renewed() {
+    fn expired_lease_cannot_be_renewed() {
         for (renewed_at, expected) in
             [(9, [(20, Terminate), (25, Kill)]), (10, [(10, Terminate), (15, Kill)])]
         {

@@ -58,7 +58,8 @@ pub(crate) fn kill_below(root: Pid) {
 pub(crate) fn kill_children() {
     while has_children() {
         kill_below(getpid());
-        // A process that is hidden from this user (`hidepid`, proc(5)) can only be waited for.
+        // Wait for any remaining children. Processes hidden from this user (`hidepid`, proc(5)) cannot be
+        // found and killed.
         if has_children() {
             thread::sleep(Duration::from_millis(50));
         }
@@ -79,8 +80,8 @@ pub(crate) fn kill_children_within(limit: Duration) -> bool {
     true
 }
 
-/// Kills the processes that `find` returns until there are none. A process that waits for storage dies only when
-/// its request ends, so this can block for as long.
+/// Kills the processes that `find` returns until there are none. This can block for a long time, because a
+/// process that waits for storage dies only when its I/O completes.
 pub(crate) fn kill_all(find: impl Fn() -> io::Result<Vec<Pid>>) {
     let (mut pause, mut has_warned) = (Duration::from_millis(1), false);
     loop {
@@ -163,7 +164,8 @@ mod tests {
 
     #[test]
     fn finds_process_with_invalid_utf8_name() {
-        // A name has 15 bytes (proc_pid_comm(5)).
+        // Simulate a process name that the 15-byte limit has cut in the middle of a character
+        // (proc_pid_comm(5)).
         let name = "printf '\\303' >/proc/$$/comm; echo; read end";
         let mut child = Command::new("sh")
             .args(["-c", name])

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn longer_delay_skips_more_attempts() {
+    fn slower_call_causes_more_attempts_to_be_skipped() {
         let backoff = Backoff::new(Duration::from_secs(60));
         for (seconds, skips) in [(59, 0), (60, 16), (600, 160), (1 << 40, 1024)] {
             backoff.record(Duration::from_secs(seconds));

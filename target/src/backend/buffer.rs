@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::limits::BUFFERS_KEPT_MAX;
 
-/// Lengths that are reused. The allocator caches shorter ones itself.
+/// Buffers with a length in this range are pooled. The allocator already caches smaller allocations.
 const REUSED: RangeInclusive<usize> = 64 << 10..=1 << 20;
 
 /// Alignment of reused buffers; enough for direct I/O on any device.

@@ -50,8 +50,8 @@ pub(crate) async fn run(
     interrupted: impl Future<Output = ()>,
 ) -> io::Result<()> {
     check(path)?;
-    // Memory reclaim must not make this process and its children wait for the device. Needs CAP_SYS_RESOURCE
-    // and Linux 5.6.
+    // Mark this process and its children as I/O flushers, so that memory reclaim never makes them wait for
+    // the device that they serve. Needs CAP_SYS_RESOURCE and Linux 5.6.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let link = Link::create(path)?;
     let mut control = link.lock().map_err(io::Error::other)?;
@@ -123,8 +123,8 @@ enum Provider {
     Ready(BufReader<UnixStream>),
 }
 
-/// Waits for a device that is being set up. Connection errors that `is_early` accepts are retried for a
-/// moment.
+/// Queries the process that provides the device, waiting if the device is still being set up. Connection
+/// errors that match `is_early` are retried for up to `START_LIMIT`.
 async fn provider(
     link: &Link,
     server: Option<&Path>,
@@ -167,7 +167,7 @@ pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::R
         Provider::Nobody => {}
         Provider::Ready(mut control) => {
             flushed = flush(path);
-            // The process may have exited since.
+            // Ask the process to exit. Ignore errors, since it may have exited already.
             drop(control.write_u8(0).await);
         }
     }
@@ -178,7 +178,8 @@ pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::R
 /// Writes back the device, and a file system that is still mounted on it.
 fn flush(path: &Path) -> io::Result<()> {
     let device = File::open(path)?;
-    // Only syncfs(2) reports the file system's errors, and only BLKFLSBUF reaches other mount namespaces.
+    // Use both syncfs(2) and BLKFLSBUF: only syncfs reports the file system's errors, and only BLKFLSBUF
+    // reaches mounts in other namespaces.
     let mount = program("findmnt").args(["-nfo", "TARGET", "--source"]).arg(path.canonicalize()?).output();
     let mount =
         mount.ok().and_then(|found| File::open(OsStr::from_bytes(found.stdout.strip_suffix(b"\n")?)).ok());

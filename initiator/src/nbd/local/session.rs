@@ -52,7 +52,7 @@ impl Session {
         }
         let mut geometry = Geometry::default();
         loop {
-            // The magic number and the option.
+            // Skip the reply's magic number and option code.
             stream.read_exact(&mut [0; 12]).await?;
             let (reply, len) = (stream.read_u32().await?, stream.read_u32().await?);
             if reply == OptionReply::Ack as u32 {
@@ -76,8 +76,8 @@ impl Session {
 
     /// Returns when the server has closed the connection, or has not responded for `silence` seconds.
     pub(super) async fn watch(mut self, silence: Option<u64>) -> io::Error {
-        // The server rejects an empty read without contacting the target, so a slow target does not count as
-        // silence.
+        // Ping with a zero-length read. The server rejects it without contacting the target, so a slow target
+        // does not cause a timeout.
         let ping = Request { flags: 0, command: Command::Read, cookie: 0, offset: 0, len: 0 }.encode();
         while timeout(SECOND, self.stream.read_u8()).await.is_err() {
             let Some(silence) = silence else { continue };

@@ -95,7 +95,7 @@ async fn bad_options_get_specific_errors() {
 }
 
 #[tokio::test]
-async fn allocation_context_follows_device_support() {
+async fn base_allocation_is_offered_only_if_device_reports_extents() {
     let device = MemoryDevice::new(512, 64);
     let context = |id: u32| [&id.to_be_bytes()[..], b"base:allocation"].concat();
     let mut client = Client::greeted(export(&device), 3).await;

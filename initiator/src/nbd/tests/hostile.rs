@@ -97,7 +97,7 @@ async fn request_limit_applies_backpressure() {
 }
 
 #[tokio::test]
-async fn stalled_reader_is_bounded_and_stoppable() {
+async fn client_that_stops_reading_is_throttled_and_cannot_block_shutdown() {
     let device = MemoryDevice::new(512, 1 << 16);
     let timeouts = Timeouts { handshake: Duration::from_secs(60), replies: Duration::from_millis(10) };
     let mut client = Client::with_timeouts(export(&device), timeouts).greet(3).await;

@@ -225,7 +225,7 @@ async fn shutdown_completes_accepted_requests() {
 }
 
 #[tokio::test]
-async fn disconnect_drops_only_partial_write() {
+async fn disconnect_keeps_complete_write_and_discards_partial_write() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), false).await;
     client.request(0, WRITE, 1, 0, 512, &[9; 512]).await;

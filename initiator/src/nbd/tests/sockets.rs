@@ -9,7 +9,7 @@ use crate::limits::NBD_CLIENTS_MAX;
 use crate::nbd::{Server, Socket, SocketError};
 
 #[test]
-fn socket_is_private_and_removed() {
+fn socket_has_mode_0600_and_is_removed_on_drop() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nbd.sock");
     let socket = Socket::bind(&path).unwrap();

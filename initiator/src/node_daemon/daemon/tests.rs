@@ -4,7 +4,7 @@ use super::*;
 use crate::node_daemon::settings;
 
 #[tokio::test]
-async fn second_daemon_is_refused_without_a_control_socket() {
+async fn second_daemon_is_refused_even_if_control_socket_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path();
     let text = "cluster = \"lab\"\nnode = [{ name = \"a\", addresses = [\"127.0.0.1:1\"] }]\n";

@@ -25,7 +25,8 @@ const TEXT_MAX: usize = 500;
 /// How long to wait for the last output of a command that has exited.
 const OUTPUT_WAIT: Duration = Duration::from_millis(100);
 
-/// Stops the resources with these records, which are in one directory, and removes the records of those that are gone.
+/// Stops the resources described by the stop records at `paths`, which share one directory. Removes the
+/// record of each resource that has stopped.
 pub(super) fn stop(paths: &BTreeMap<PathBuf, Option<Record>>) {
     if let Err(error) = try_stop(paths) {
         tracing::error!(%error, "cannot stop resources");
@@ -47,7 +48,8 @@ fn try_stop(paths: &BTreeMap<PathBuf, Option<Record>>) -> io::Result<()> {
         }
         Some(lock)
     } else {
-        // The state directory was moved or removed, so any resource that was started may still be active.
+        // The state directory was moved or removed. Use the in-memory copies of the records, since any
+        // resource that was started may still be active.
         records.extend(paths.iter().filter_map(|(path, copy)| Some((path.clone(), copy.clone()?))));
         None
     };
@@ -57,8 +59,8 @@ fn try_stop(paths: &BTreeMap<PathBuf, Option<Record>>) -> io::Result<()> {
     result
 }
 
-/// Independent resources stop concurrently, so that a slow unmount does not delay the removal of an address.
-/// A failed stop does not hold up the others.
+/// Stops each resource before its dependencies, and continues after a failed stop. Independent resources stop
+/// concurrently, so that a slow unmount does not delay the removal of an IP address.
 async fn stop_in_order(mut records: BTreeMap<PathBuf, Record>) -> io::Result<()> {
     for record in records.values().filter(|record| record.is_current()) {
         if let Some(abort) = &record.abort {
@@ -84,7 +86,8 @@ async fn stop_in_order(mut records: BTreeMap<PathBuf, Record>) -> io::Result<()>
 }
 
 async fn settle(path: PathBuf, record: Record) -> PathBuf {
-    // `systemctl is-active` misses a unit that is still starting, and `systemctl stop` is cheap.
+    // Stop systemd units without probing first: `systemctl is-active` misses a unit that is still starting,
+    // and `systemctl stop` is cheap.
     let probes = !record.is_current() && record.agent != Agent::Systemd;
     let result = if probes && is_stopped(&record).await { None } else { stop_one(&record).await };
     let removed = if matches!(result, Some(Err(_))) { Ok(()) } else { Record::remove(&path) };
@@ -101,7 +104,8 @@ async fn stop_one(record: &Record) -> Option<Result<(), String>> {
         Ok(exit) => exit.judge(record.agent, Operation::Stop),
         Err(reason) => Err(reason),
     };
-    // Unlike an agent, a plain `stop` may fail merely because the kill has already ended the resource.
+    // Ignore a failed plain `stop` command if a probe finds the resource stopped. Unlike an agent, the
+    // command may fail merely because the resource was already killed.
     if result.is_err() && record.agent == Agent::Commands && is_stopped(record).await {
         return Some(Ok(()));
     }

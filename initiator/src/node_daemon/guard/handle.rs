@@ -77,7 +77,7 @@ impl Shared {
     }
 }
 
-/// All guards of this process, which starts no other children. Clones share their state.
+/// Tracks the daemon's guard processes, which are its only children. Clones share their state.
 #[derive(Clone)]
 pub struct Guards {
     cgroups: Option<Cgroups>,
@@ -217,7 +217,7 @@ impl Guard {
         self.stops().await
     }
 
-    /// Makes an idle guard stop the resources with these records.
+    /// Makes an idle guard stop the resources described by the given stop record files.
     pub(crate) async fn adopt(self, records: Vec<PathBuf>) -> Stops {
         self.ask(GuardRequest::Adopt(records));
         self.stops().await

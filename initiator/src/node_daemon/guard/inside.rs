@@ -44,7 +44,7 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // The guard is started as /proc/self/exe, and would otherwise be listed as `exe`.
     set_name(c"lunkeep-guard")?;
     let cgroup = cgroup.map(Cgroup::at);
-    // Children must inherit the cgroup.
+    // Enter the cgroup before starting any children, so that they inherit it.
     cgroup.as_ref().map_or(Ok(()), Cgroup::enter)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     become_subreaper()?;
@@ -125,7 +125,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                         let warden = std::mem::replace(&mut next, spawn_blocking(warden::start));
                         wardens.spawn(watch(run, warden, asked, says.clone(), output.clone()));
                     }
-                    // Ignored for a program that has ended.
+                    // Forward the request to the program's task, unless the program has already exited.
                     GuardRequest::Terminate(run) | GuardRequest::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),
                 }
             }
@@ -136,7 +136,8 @@ async fn guard(records: &mut Records) -> io::Result<()> {
             }
             // Reap orphans.
             _ = children.recv() => drop(reap(|_, _| {})),
-            // Unlike the lease's clock, this timer stops while the machine is suspended.
+            // Limit the sleep, because this timer stops during a system suspend while the lease's clock keeps
+            // running.
             () = tokio::time::sleep(left.min(PAUSE_MAX)) => {}
         }
     }

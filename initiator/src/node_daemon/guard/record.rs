@@ -104,7 +104,7 @@ fn at(path: &Path, error: &io::Error) -> io::Error {
 mod tests {
     use super::*;
 
-    /// A daemon reads the records of the release that ran before it.
+    /// A stop record in the original format, which a daemon must still be able to read after an upgrade.
     const FIRST_FORMAT: &str = r#"{"resource":"address","after":["files"],"agent":"ocf","process":false,"boot":"b",
         "stop":{"launch":{"words":["agent","stop"],"environment":[["A","1"]],"user":"u","directory":"/"},"timeout":{"secs":20,"nanos":0}},
         "probe":null}"#;

@@ -18,7 +18,7 @@ use crate::supervisor;
 /// A warden's control socket, and the output of its program.
 pub(super) type Warden = (Socket, PipeReader);
 
-/// What a warden starts.
+/// The program for a warden to start, and the stop record to write first.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Program {
     pub(super) launch: Launch,
@@ -36,7 +36,8 @@ pub(super) fn start() -> io::Result<Warden> {
     Ok((ours, reader))
 }
 
-/// Whether the warden is alive and has no program yet. It sends nothing until then.
+/// Whether the warden is alive and still waiting for a program, in which case its socket is open but has no
+/// data.
 pub(super) fn waits((socket, _): &Warden) -> bool {
     matches!((&*socket).read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }

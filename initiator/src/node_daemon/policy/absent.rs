@@ -7,7 +7,7 @@ use super::{Phase, Place, Report, Situation, Standing};
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
 
-/// Conclusions from earlier reports, by group name.
+/// Per-group information about absent nodes and outdated reports, derived from earlier reports.
 #[derive(Clone, Debug, Default)]
 pub struct Absent {
     /// The absent nodes that are known not to run the group.
@@ -35,7 +35,8 @@ impl Absent {
         for GroupSettings { name, nodes, nodes_at_once, .. } in &cluster.groups {
             let without = self.without.entry(name.clone()).or_default();
             if !quorate {
-                // The missing nodes may have quorum in the meantime, and may start the group.
+                // Assume that any absent node may run the group: while this node lacks quorum, the absent
+                // nodes may form a majority and start it.
                 without.clear();
                 continue;
             }
@@ -76,9 +77,9 @@ impl Absent {
     #[must_use]
     pub fn may_have(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
         match situation.members.get(&node) {
-            // The node may not have received the latest command yet.
+            // A member may still start the group if it has not received the latest operator command.
             Some(report) => {
-                // A node without this group in its configuration drops the commands for it.
+                // Exclude members that do not have the group configured, because they discard its commands.
                 report.groups.contains_key(group) && !report.wishes.agrees(&situation.wishes, group, node)
             }
             None => !self.without.get(group).is_some_and(|without| without.contains(&node)),

@@ -33,9 +33,10 @@ pub(super) struct RedirectState {
 }
 
 impl RedirectState {
-    /// Call when this node has not reached the group's LUNs since `since`, but another node does.
+    /// Decides whether to wait, redirect I/O or move the group. Call this while another node can reach the
+    /// LUNs and this node cannot; `since` is when that began.
     pub(super) fn next(&mut self, now: Moment, since: Moment, group: &GroupSettings) -> Next {
-        // A node that is redirected already knows that its own path is down.
+        // Skip `path_wait` if I/O is already redirected, because the direct path is known to be down.
         let patience = if self.through.is_some() { Duration::ZERO } else { group.path_wait };
         if now.saturating_sub(since) < patience {
             return Next::Wait;
@@ -57,12 +58,12 @@ impl RedirectState {
         self.confirmed();
     }
 
-    /// The node that was asked could not help.
+    /// Records that a redirection request has failed, and delays the next request.
     pub(super) fn refused(&mut self, now: Moment) {
         (self.asked, self.again) = (false, now + HELP_PAUSE);
     }
 
-    /// I/O works again, so the next loss starts a new search.
+    /// Resets the search for a helper node, because I/O works again.
     pub(super) fn confirmed(&mut self) {
         (self.began, self.asked) = (None, false);
     }
@@ -71,7 +72,7 @@ impl RedirectState {
         (self.lent, self.recalled) = (to, false);
     }
 
-    /// Returns true once, when forwarding is no longer needed.
+    /// Whether to stop forwarding another node's I/O now. Returns true only once per redirection.
     pub(super) fn recall(&mut self, needed: bool) -> bool {
         self.lent.is_some() && !needed && !std::mem::replace(&mut self.recalled, true)
     }

@@ -21,7 +21,7 @@ pub enum Verdict {
 #[derive(Clone, Debug, Default)]
 pub struct Failures {
     recent: VecDeque<Moment>,
-    /// Bans since the group last ran well.
+    /// The number of bans since the group last stayed online for `restart_window`.
     given_up: u32,
     until: Option<Moment>,
 }

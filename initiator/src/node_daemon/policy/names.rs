@@ -26,13 +26,14 @@ impl Names {
         self.nodes.get(&node).map_or_else(|| format!("node {node}"), |name| format!("node {name}"))
     }
 
-    /// `node beta, epoch 3`
+    /// Describes a claim, as in `node beta, epoch 3`.
     pub(super) fn claim(&self, claim: ClaimKey) -> String {
         claim.to_string().replacen(&format!("node {}", claim.node), &self.node(claim.node), 1)
     }
 
-    /// Replaces what [`who`] wrote about this cluster's keys. Errors arrive as text, some of them from other
-    /// nodes. Foreign keys stay, because they are all that identifies their owner.
+    /// Replaces each [`who`] description of this cluster's keys in `message` with the node's name and epoch.
+    /// This works on text because errors arrive as text, some from other nodes. Foreign keys are left
+    /// unchanged, since nothing else identifies their owner.
     pub(super) fn substitute(&self, message: &str) -> String {
         let keys = message.split("0x").filter_map(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
         keys.map(Key).fold(message.to_owned(), |message, key| match ClaimKey::of(key) {
@@ -51,7 +52,7 @@ mod tests {
     use crate::cluster::keys::KeyKind;
 
     #[test]
-    fn only_keys_of_configured_nodes_are_replaced() {
+    fn only_keys_of_configured_nodes_are_replaced_by_node_names() {
         let (tag, node) = (NonZeroU16::new(0xabcd).unwrap(), NodeId::new(2).unwrap());
         let names = Names { tag, nodes: [(node, "beta".to_owned())].into() };
         let claim = ClaimKey { cluster: tag, node, kind: KeyKind::Exclusive, epoch: 2 };

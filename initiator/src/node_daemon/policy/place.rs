@@ -8,7 +8,7 @@ use super::wishes::{Place, Wishes};
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::GroupSettings;
 
-/// What a node knows of the cluster.
+/// The cluster's state as seen by this node.
 #[derive(Clone, Debug, Default)]
 pub struct Situation {
     /// Whether this node has quorum.
@@ -17,20 +17,20 @@ pub struct Situation {
     pub complete: bool,
     /// The members' reports.
     pub members: BTreeMap<NodeId, Report>,
-    /// Operators' commands and blocks.
+    /// The replicated state: operators' commands, and groups blocked by failed stops.
     pub wishes: Wishes,
     /// The disks that this node's groups are using or claiming, by the checksums of their identities.
     pub in_use: BTreeSet<u32>,
 }
 
-/// Where a group belongs.
+/// The result of the placement rule for one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The node that should run it.
+    /// The node that should run the group.
     pub owner: Option<NodeId>,
     /// The node that would be chosen if the group were not running anywhere.
     pub best: Option<NodeId>,
-    /// The node that holds it now.
+    /// The node that currently holds the group.
     pub holder: Option<NodeId>,
 }
 
@@ -60,8 +60,8 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
     };
     let able = |node: NodeId| fit(node) && !wishes.drained(node);
     let holds = |node: NodeId| known(node).is_some_and(|(_, share)| share.phase.holds());
-    // If two nodes report the group, only the target knows which is right, so neither yields to the other's
-    // report.
+    // If this node and another both report holding the group, prefer this node. Only the target can decide
+    // which claim is valid.
     let holder =
         Some(me).filter(|me| holds(*me)).or_else(|| group.nodes.iter().copied().find(|node| holds(*node)));
     let wanted = match wishes.place(&group.name) {
@@ -79,7 +79,8 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
         let running = chosen.iter().filter(|node| holds(**node)).count();
         let last = chosen.is_empty() && holds(me) && fit(me);
         let best = chosen.first().copied();
-        // A node that is still stopping may yet block the group, so its replacement must wait.
+        // Count nodes that are still stopping towards `nodes_at_once`, because a stop may yet fail and block
+        // the group.
         let may_block = group.resources.iter().any(can_block);
         let is_occupying = |node: &&NodeId| blockers.contains(node) || (may_block && holds(**node));
         let occupied = group.nodes.iter().filter(|node| !chosen.contains(node)).filter(is_occupying).count();

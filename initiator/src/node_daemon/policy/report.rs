@@ -12,19 +12,20 @@ use crate::cluster::keys::ClaimKey;
 /// A node's state. It is sent in UDP datagrams, so its keys are short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Whether it accepts groups.
+    /// Whether the node accepts groups.
     #[serde(rename = "s")]
     pub standing: Standing,
     /// Checksum of the settings that must match on all nodes.
     #[serde(rename = "c")]
     pub config: u32,
-    /// Whether it keeps the resources of each group in a cgroup.
+    /// Whether the node keeps the resources of each group in a cgroup.
     #[serde(rename = "k", default, skip_serializing_if = "std::ops::Not::not")]
     pub cgroups: bool,
-    /// The groups that it may run, by name, and others for which it disowns a claim.
+    /// The state of each group that the node may run, by name. Also lists any other group in which the node
+    /// offers an unused claim for preemption (`Share::disowns`).
     #[serde(rename = "g")]
     pub groups: BTreeMap<String, Share>,
-    /// Its copy of the replicated state.
+    /// The node's copy of the replicated state.
     #[serde(rename = "w")]
     pub wishes: Wishes,
 }
@@ -70,7 +71,7 @@ pub struct Share {
     /// The group's phase on the node.
     #[serde(rename = "p")]
     pub phase: Phase,
-    /// Whether the node could run it.
+    /// Whether the node is eligible to run the group.
     #[serde(rename = "f")]
     pub fitness: Fitness,
     /// Epoch of the claim, while it is held.
@@ -82,10 +83,10 @@ pub struct Share {
     /// A claim that this node no longer uses, published in response to another node's `wants`.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub disowns: Option<Held>,
-    /// Each resource, while the claim is held.
+    /// The state of each resource, while the claim is held.
     #[serde(rename = "r", default, skip_serializing_if = "Vec::is_empty")]
     pub resources: Vec<ResourceState>,
-    /// The node through which it reaches the LUNs, if it does not reach them directly.
+    /// The helper node that forwards this node's I/O, if I/O is redirected.
     #[serde(rename = "t", default, skip_serializing_if = "Option::is_none")]
     pub through: Option<u16>,
     /// The last error.
@@ -116,7 +117,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// Decodes the key; `None` if it is not a cluster's.
+    /// Decodes the reservation key; `None` if it is not in the format of a `ClaimKey`.
     #[must_use]
     pub fn claim(&self) -> Option<ClaimKey> {
         ClaimKey::of(Key(self.key))
@@ -130,7 +131,7 @@ pub enum Phase {
     #[default]
     #[serde(rename = "-")]
     Away,
-    /// The node tries to claim it.
+    /// The node is trying to claim the group's LUNs.
     #[serde(rename = "c")]
     Claiming,
     /// Claimed; resources are starting.
@@ -174,7 +175,7 @@ pub enum Fitness {
     /// The node cannot reach the LUN.
     #[serde(rename = "p")]
     NoPath,
-    /// The group failed there, and is banned for a time.
+    /// The group has failed on the node, and is temporarily banned from it.
     #[serde(rename = "f")]
     Failed,
 }

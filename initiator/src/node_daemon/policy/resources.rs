@@ -19,7 +19,7 @@ pub enum ResourceState {
     /// Running.
     #[serde(rename = "r")]
     Running,
-    /// The resource has failed, and its remains have not been stopped yet.
+    /// The resource has failed, and still has to be stopped.
     #[serde(rename = "b")]
     Broken,
     /// Its stop is in progress.
@@ -54,7 +54,7 @@ struct Slot {
     not_before: Moment,
 }
 
-/// What resources with `needs_quorum` may do.
+/// Whether resources with `needs_quorum` may start, may only keep running, or must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gate {
     Start,
@@ -102,8 +102,8 @@ impl Resources {
         self.slots.iter().all(|slot| slot.state == state)
     }
 
-    /// Begins the next step towards all resources running (`up`) or stopped. Nothing starts unless the claim
-    /// is `sure`.
+    /// Picks the next resource to start or stop. The goal is to run all resources if `up`, and otherwise to
+    /// stop them all. Nothing starts unless the claim is confirmed (`sure`).
     pub(super) fn next(
         &mut self,
         specs: &[ResourceSettings],

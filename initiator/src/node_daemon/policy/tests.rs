@@ -187,7 +187,7 @@ fn latest_command_wins_in_any_merge_order() {
 }
 
 #[test]
-fn command_from_later_view_overrides_isolated_node() {
+fn majority_command_overrides_commands_of_an_isolated_node() {
     let [before, after] = [7, 8].map(|round| (round << 12) | 1);
     let mut others = Wishes::default();
     others.set_place("g", Place::On(1), Voice { node: node(1), view: before });
@@ -198,7 +198,8 @@ fn command_from_later_view_overrides_isolated_node() {
     others.set_place("g", Place::Nowhere, Voice { node: node(1), view: after });
     assert!(!others.merge(&cut_off) && cut_off.merge(&others));
     assert_eq!(cut_off.place("g"), Place::Nowhere);
-    // View numbers restart when all nodes have lost their state. A command from such a view must still apply.
+    // View numbers restart when all nodes have lost their state. A new command must take effect despite its
+    // lower view number.
     cut_off.set_place("g", Place::On(2), Voice { node: node(3), view: 1 });
     assert!(others.merge(&cut_off));
 }
@@ -219,7 +220,7 @@ fn commands_for_unconfigured_groups_and_nodes_are_pruned() {
 }
 
 #[test]
-fn each_ban_of_a_failing_group_lasts_twice_as_long() {
+fn retry_delay_of_a_repeatedly_failing_group_doubles() {
     let cluster = cluster("restarts = 2\nretry_after = \"10s\"");
     let group = &cluster.groups[0];
     let mut failures = Failures::default();
@@ -367,7 +368,7 @@ fn killed_to_start_again(now: Duration) -> Group {
 }
 
 #[test]
-fn kill_blocked_on_a_lun_moves_the_group() {
+fn group_moves_if_its_lun_is_unreachable_during_a_kill() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     group.suspended();
@@ -378,7 +379,7 @@ fn kill_blocked_on_a_lun_moves_the_group() {
 }
 
 #[test]
-fn stop_during_a_kill_cancels_the_restart() {
+fn stopping_a_group_while_it_is_being_killed_cancels_its_restart() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     let mut stopped = situation("o..");
@@ -388,7 +389,7 @@ fn stop_during_a_kill_cancels_the_restart() {
 }
 
 #[test]
-fn restart_waits_for_a_hung_guard() {
+fn resources_restart_only_after_hung_watchdog_is_killed() {
     let cluster = cluster(r#"resource = [{ name = "a", run = "x" }, { name = "b", run = "x" }]"#);
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -427,7 +428,7 @@ fn claim_is_preempted_only_if_its_node_left_or_gave_it_up() {
     group.plan(now, &situation("..."));
     assert_eq!(actions(&mut group), []);
     assert_eq!(group.share(now).wants, Some(held(theirs)));
-    // Disowning the same key on another disk has no effect. Disowning it on this disk allows the preemption.
+    // The key may be preempted only if its node disowns it for this disk (7), not for another disk (8).
     for (disk, expected) in [(8, None), (7, Some(Action::Claim { over: Some(theirs) }))] {
         let mut answered = situation("...");
         let share = answered.members.get_mut(&node(2)).unwrap().groups.get_mut("g").unwrap();
@@ -448,7 +449,7 @@ fn claim_is_preempted_only_if_its_node_left_or_gave_it_up() {
 }
 
 #[test]
-fn lost_reservations_error_gives_cluster_tag_and_lun_url() {
+fn error_for_lost_reservations_suggests_a_recovery_command() {
     let (cluster, now) = (cluster(""), Duration::from_secs(5));
     let mut group = planned(&cluster, now);
     group.refused(now, &Refusal::Forgotten);
@@ -458,7 +459,7 @@ fn lost_reservations_error_gives_cluster_tag_and_lun_url() {
 }
 
 #[test]
-fn node_gives_up_a_requested_claim_only_if_its_disk_is_unused() {
+fn node_allows_preemption_of_its_claim_only_if_the_disk_is_unused() {
     let (cluster, now) = (cluster(""), Duration::from_secs(100));
     let kind = crate::cluster::keys::KeyKind::Exclusive;
     let key = crate::cluster::keys::ClaimKey { cluster: cluster.tag, node: node(2), kind, epoch: 1 }.key().0;
@@ -486,7 +487,7 @@ fn status_shows_the_higher_epoch_if_two_nodes_report_a_group() {
 }
 
 #[test]
-fn claim_loss_is_not_a_resource_failure() {
+fn resource_failure_caused_by_claim_loss_is_not_counted() {
     let cluster = cluster("restarts = 0\nresource = [{ name = \"server\", run = \"x\" }]");
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -539,7 +540,7 @@ fn new_node_waits_for_preferred_nodes() {
 }
 
 #[test]
-fn group_is_unknown_while_a_node_may_hold_it() {
+fn group_status_is_unknown_while_an_absent_node_may_run_it() {
     let cluster = cluster("");
     let share = |phase, epoch| Share { phase, epoch, ..Share::default() };
     let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
@@ -566,7 +567,8 @@ fn group_is_unknown_while_a_node_may_hold_it() {
         assert_eq!(state(&mut absent, &had, &succeeded), "online");
         assert_eq!(state(&mut absent, &had, &situation(".-.")), expected, "after epoch {epoch}");
     }
-    // While this node lacked quorum, the absent node may have been in a majority.
+    // After a loss of quorum the state is unknown again, because the absent node may have joined a majority
+    // and started the group.
     state(&mut absent, &had, &Situation { quorate: false, ..situation(".--") });
     assert_eq!(state(&mut absent, &had, &situation(".-.")), "unknown");
 
@@ -578,7 +580,7 @@ fn group_is_unknown_while_a_node_may_hold_it() {
 }
 
 #[test]
-fn superseded_report_is_not_shown_as_online() {
+fn status_is_unknown_if_a_report_predates_a_takeover() {
     let cluster = cluster("");
     let with_epochs = |nodes, epochs: [Option<u32>; 3]| {
         let mut situation = situation(nodes);

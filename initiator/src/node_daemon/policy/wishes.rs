@@ -13,11 +13,11 @@ use crate::node_daemon::settings::ClusterSettings;
 /// A group's placement, as set by an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Place {
-    /// Where the placement rule puts it.
+    /// The placement rule chooses the node.
     #[default]
     #[serde(rename = "a")]
     Anywhere,
-    /// On this node while it is eligible.
+    /// The group runs on the given node while that node is eligible.
     #[serde(rename = "o")]
     On(u16),
     /// Stopped.
@@ -30,19 +30,20 @@ pub enum Place {
 pub(crate) enum Block {
     #[serde(rename = "c")]
     Cleared,
-    /// An operator has lifted the block. The node clears the entry once its resources have stopped.
+    /// An operator has overridden the block with `unblock`. The node clears the entry once its resources have
+    /// stopped.
     #[serde(rename = "w")]
     Waived,
     #[serde(rename = "a")]
     Active,
 }
 
-/// The origin of an update.
+/// The node and membership view in which an update of `Wishes` is made.
 #[derive(Clone, Copy, Debug)]
 pub struct Voice {
-    /// The node.
+    /// The node that makes the update.
     pub node: NodeId,
-    /// Epoch of the view that it has; 0 without one.
+    /// The epoch of the node's membership view, or 0 if it has no view.
     pub view: u64,
 }
 
@@ -53,11 +54,10 @@ impl From<NodeId> for Voice {
 }
 
 impl Voice {
-    /// The lowest version that an update from this origin can have.
+    /// The lowest version for an update made in this membership view.
     ///
-    /// A node that has just been isolated still accepts commands that the others never receive. Commands from
-    /// later views must override those, however many there were, so each view begins with a gap in the
-    /// versions.
+    /// A node that has just been isolated still accepts commands that the other nodes never receive. Each
+    /// view therefore starts 1024 versions higher, so that its commands override those of earlier views.
     fn least_version(self) -> u32 {
         u32::try_from(round(self.view))
             .map_or(u32::MAX / 2, |round| round.saturating_mul(1024).min(u32::MAX / 2))
@@ -75,7 +75,7 @@ struct Versioned<T> {
     value: T,
 }
 
-/// Ordered as [`Versioned`] is.
+/// A versioned `Block`. Conflicts are resolved as for [`Versioned`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct BlockEntry {
     #[serde(rename = "v")]
@@ -84,7 +84,7 @@ struct BlockEntry {
     by: u16,
     #[serde(rename = "t")]
     value: Block,
-    /// Checksum of the ID of the boot in which the node raised the block.
+    /// Checksum of the node's boot ID at the time it blocked the group.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     boot: Option<u32>,
 }
@@ -103,7 +103,7 @@ pub struct Wishes {
     /// The initiator port from which each node claims LUNs.
     #[serde(rename = "o", skip_serializing_if = "BTreeMap::is_empty")]
     origins: BTreeMap<u16, Versioned<Origin>>,
-    /// By group and node.
+    /// Whether a failed stop blocks a group, by group name and node number.
     #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
     blocks: BTreeMap<String, BTreeMap<u16, BlockEntry>>,
     /// The identifiers of each node's earlier installations, with their versions.
@@ -135,18 +135,18 @@ impl Wishes {
         self.origins.iter().filter_map(|(node, entry)| Some((NodeId::new(*node)?, entry.value)))
     }
 
-    /// The origins that nodes had before they were reinstalled. LUNs may still be claimed from them.
+    /// The initiator ports that nodes used before they were reinstalled. These ports may still hold claims.
     pub(crate) fn former_origins(&self) -> impl Iterator<Item = (NodeId, Origin)> {
         let nodes = self.former_origins.iter().filter_map(|(node, all)| Some((NodeId::new(*node)?, all)));
         nodes.flat_map(|(node, all)| all.iter().map(move |&(_, origin)| (node, origin)))
     }
 
-    /// Drops the former origins, to shorten a report.
+    /// Drops the nodes' former initiator ports, to shorten a report.
     pub(super) fn clear_former_origins(&mut self) {
         self.former_origins.clear();
     }
 
-    /// Records this node's own origin.
+    /// Records the initiator port from which this node claims LUNs.
     pub fn set_origin(&mut self, node: NodeId, origin: Origin) {
         let before = self.origins.get(&node.number()).copied();
         if before.is_none_or(|entry| entry.value != origin) {
@@ -155,7 +155,8 @@ impl Wishes {
         }
     }
 
-    /// Keeps the node's latest origins other than the current one. Returns whether they have changed.
+    /// Adds `more` to the node's former initiator ports, keeping only the newest and omitting the current
+    /// port. Returns whether the set has changed.
     fn add_former_origins(&mut self, node: u16, more: impl IntoIterator<Item = (u32, Origin)>) -> bool {
         let before = self.former_origins.remove(&node).unwrap_or_default();
         let all: BTreeSet<_> = before.iter().copied().chain(more).collect();
@@ -210,13 +211,14 @@ impl Wishes {
         entries.filter(|(_, entry)| entry.value == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
     }
 
-    /// Sets whether `node` blocks the group, and returns whether the entry has changed. The version rises by
-    /// only one, so that an operator's `unblock` cannot override a later block.
+    /// Sets whether `node` blocks the group, and returns whether the entry has changed. The version increases
+    /// by only one, so that a delayed `unblock` cannot override the entry of a later failed stop.
     pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
         self.write_block(group, node, block, by, None)
     }
 
-    /// Raises the block of `me`, and records the current boot. Returns whether the entry has changed.
+    /// Records that a failed stop on node `me` blocks the group, along with the current boot. Returns whether
+    /// the entry has changed.
     pub(crate) fn raise_block(&mut self, group: &str, me: NodeId, boot: u32) -> bool {
         self.write_block(group, me, Block::Active, me, Some(boot))
     }
@@ -238,7 +240,7 @@ impl Wishes {
         differs
     }
 
-    /// The boot in which the node raised its active block.
+    /// If `node` blocks the group, the checksum of the boot ID under which it began to do so.
     pub(crate) fn block_boot(&self, group: &str, node: NodeId) -> Option<u32> {
         self.block_entry(group, node)?.boot
     }
@@ -249,12 +251,13 @@ impl Wishes {
         groups.find_map(|group| Some((group.as_str(), self.blockers(group).next()?)))
     }
 
-    /// Whether `other` has caught up with all block entries of `node`.
+    /// Whether `other` has the same or a newer version of every `Block` entry of `node`.
     pub(crate) fn blocks_known_to(&self, other: &Self, node: NodeId) -> bool {
         self.blocks.keys().all(|group| other.block_entry(group, node) >= self.block_entry(group, node))
     }
 
-    /// Drops the cleared blocks of all nodes but `me`, to shorten a report. Each node still spreads its own.
+    /// Drops other nodes' `Block::Cleared` entries, to shorten a report. Each node still publishes its own
+    /// entries.
     pub(crate) fn drop_cleared_blocks(&mut self, me: NodeId) {
         self.blocks.retain(|_, entries| {
             entries.retain(|node, entry| *node == me.number() || entry.value != Block::Cleared);
@@ -262,7 +265,8 @@ impl Wishes {
         });
     }
 
-    /// Whether both have the same latest commands for the group and the node.
+    /// Whether `self` and `other` have the same placement command for `group` and the same drain command for
+    /// `node`.
     #[must_use]
     pub fn agrees(&self, other: &Self, group: &str, node: NodeId) -> bool {
         let drained = |wishes: &Self| wishes.drained.get(&node.number()).copied();
@@ -291,8 +295,8 @@ impl Wishes {
         });
         let known = |node: &u16| NodeId::new(*node).is_some_and(|node| cluster.nodes.contains_key(&node));
         self.drained.retain(|node, _| known(node));
-        // A node that was removed from the configuration may have died while holding a LUN, so keep its
-        // origin unless there are too many.
+        // Keep the initiator ports of nodes that are no longer configured, unless there are too many entries.
+        // A removed node may have died while holding a LUN.
         if self.origins.len() > NODES_MAX {
             self.origins.retain(|node, _| known(node));
             self.former_origins.retain(|node, _| known(node));

@@ -31,7 +31,7 @@ const NOISE_KEY_LABEL: &str = "relay pre-shared key";
 /// Noise specification, revision 34, §3.
 const NOISE_MESSAGE_LEN_MAX: usize = 65535;
 const NOISE_TAG_LEN: usize = 16;
-/// An ephemeral key and the tag of an empty payload.
+/// The length of a handshake message: an ephemeral key and the authentication tag of an empty payload.
 const NOISE_HANDSHAKE_LEN: usize = 32 + NOISE_TAG_LEN;
 
 /// The part of a greeting after [`MAGIC`].
@@ -172,7 +172,8 @@ fn spawn(stream: TcpStream, cipher: Cipher) -> DuplexStream {
         let (sending, receiving) =
             (send(from_user, to_network, &cipher), receive(from_network, to_user, &cipher));
         tokio::pin!(sending, receiving);
-        // Once one direction has ended, the other only has outstanding replies to deliver.
+        // When one direction closes, give the opposite direction a limited time to deliver outstanding
+        // replies.
         tokio::select! {
             _ = &mut sending => drop(timeout(NBD_REPLY_LIMIT, receiving).await),
             _ = &mut receiving => drop(timeout(NBD_REPLY_LIMIT, sending).await),

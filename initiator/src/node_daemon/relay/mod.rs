@@ -52,7 +52,7 @@ pub(crate) enum Reply {
         key: u64,
         /// [`Continued::quiet`] in milliseconds.
         quiet: u64,
-        /// The content identifier of that claim. Releases 0.1.0 and 0.1.1 neither send nor read it.
+        /// The content identifier of the helper's claim. Releases 0.1.0 and 0.1.1 neither send nor read it.
         content_id: Option<u64>,
     },
     /// [`Refusal::Taken`].
@@ -123,7 +123,7 @@ pub(crate) async fn ask(
         say(&mut stream, plea).await?;
         read_message(&mut stream).await
     };
-    // The helper may have to release an earlier claim first.
+    // Allow twice the claim timeout, because the helper may have to release an earlier claim first.
     match timeout(CLAIM_LIMIT * 2, answer).await {
         Ok(Ok(Reply::Granted { key, quiet, content_id: found })) => {
             let remote = timeout(HELP_SILENCE, Remote::connect(stream, geometry)).await;
@@ -139,8 +139,8 @@ pub(crate) async fn ask(
     }
 }
 
-/// Refuses to continue a claim if the LUN's content was replaced. Consecutive epochs do not rule out a revert
-/// or a restore.
+/// Fails if the LUN's content identifier has changed between two claims. The LUN may have been reverted or
+/// restored even if their epochs are consecutive.
 pub(super) fn check_content(expected: Option<u64>, found: Option<u64>) -> Result<(), Refusal> {
     match expected.zip(found) {
         Some((expected, found)) if expected != found => {

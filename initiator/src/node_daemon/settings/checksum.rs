@@ -142,7 +142,7 @@ fn resource(resource: &ResourceSettings) -> String {
         environment: _,
         // See `later_keys`.
         on_stop_failure: _,
-        // Nodes may have different versions of an agent.
+        // Excluded from the checksum, because nodes may have different versions of an OCF agent.
         advertised: _,
     } = resource;
     let start = match start {
@@ -226,7 +226,8 @@ fn path(path: &Path) -> String {
     text + "\""
 }
 
-/// In the largest unit that gives at least 1, without trailing zeroes: `1.5s`, `250ms`, `0ns`.
+/// Formats `time` in the largest unit in which it is at least 1, without trailing zeroes: `1.5s`, `250ms`,
+/// `0ns`.
 fn duration(time: Duration) -> String {
     let nanos = time.as_nanos();
     let units = [("s", 9), ("ms", 6), ("µs", 3)];
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn advertised_timeouts_leave_the_checksum_alone() {
+    fn ocf_agent_timeouts_do_not_affect_the_checksum() {
         let mut cluster = parse("x", KEYS_0_1_1, Path::new("")).unwrap();
         for resource in &mut cluster.groups[0].resources {
             (resource.advertised.start, resource.advertised.stop) = (Duration::MAX, Duration::MAX);

@@ -42,9 +42,9 @@ pub(crate) struct ClusterSettings {
     /// Bytes of unflushed writes that each exclusive claim keeps.
     pub(crate) replay_buffer: u64,
     pub(crate) nodes: BTreeMap<NodeId, NodeSettings>,
-    /// LUNs that break ties.
+    /// LUNs that act as quorum tie-breakers.
     pub(crate) coordinators: Vec<LunSettings>,
-    /// In the order of the file.
+    /// The groups, in the order of the configuration file.
     pub(crate) groups: Vec<GroupSettings>,
 }
 
@@ -71,7 +71,7 @@ impl ClusterSettings {
 #[derive(Clone, Debug)]
 pub(crate) struct NodeSettings {
     pub(crate) name: String,
-    /// One for each network.
+    /// The node's heartbeat addresses, one for each network.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) votes: u16,
     /// `None` selects the generated name in the state directory.
@@ -97,9 +97,10 @@ pub(crate) struct GroupSettings {
     /// How long the owner may lack a path to a LUN while another node has one.
     pub(crate) path_wait: Duration,
     pub(crate) path_lost: PathLost,
-    /// Claimed in this order; the owner of the first takes the others.
+    /// The LUNs, in the order in which they are claimed. The node that wins the first LUN takes over the
+    /// rest.
     pub(crate) luns: Vec<LunSettings>,
-    /// Each comes after its dependencies.
+    /// The resources, sorted so that each comes after its dependencies.
     pub(crate) resources: Vec<ResourceSettings>,
 }
 
@@ -114,7 +115,7 @@ impl GroupSettings {
 pub enum Failback {
     /// The group stays where it is.
     Never,
-    /// After that node has been eligible for this long.
+    /// The group returns once the preferred node has been eligible for this long.
     After(Duration),
 }
 
@@ -123,16 +124,16 @@ pub enum Failback {
 pub enum Isolated {
     /// The node keeps the group running while the target confirms the claim.
     Run,
-    /// The node stops the group. The successor waits long enough to be sure of that.
+    /// The node stops the group. The next owner delays its takeover until the group must have stopped.
     Stop,
 }
 
 /// What happens to a group whose owner has lost its path to a LUN while another node has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathLost {
-    /// The group moves to that node.
+    /// The group moves to a node that has a path.
     Move,
-    /// I/O goes through that node; the group moves only if that fails.
+    /// I/O is redirected through a node that has a path. The group moves only if redirection fails.
     Redirect,
 }
 
@@ -158,7 +159,7 @@ pub(crate) struct ResourceSettings {
     pub(crate) name: String,
     pub(crate) agent: Agent,
     pub(crate) start: Start,
-    /// Without it, a process gets SIGTERM.
+    /// The stop command. If there is none, a `run` process is stopped with SIGTERM.
     pub(crate) stop: Option<Vec<String>>,
     pub(crate) monitor: Option<Vec<String>>,
     /// Indices of its dependencies in [`GroupSettings::resources`], all lower than its own.
@@ -168,10 +169,10 @@ pub(crate) struct ResourceSettings {
     pub(crate) directory: Option<PathBuf>,
     /// `env`, and the variables of an OCF agent.
     pub(crate) environment: Vec<(String, String)>,
-    /// As configured. [`ResourceSettings::timeout`] applies the defaults.
+    /// The configured timeout, if any. [`ResourceSettings::timeout`] applies the defaults.
     pub(crate) start_timeout: Option<Duration>,
     pub(crate) stop_timeout: Option<Duration>,
-    /// From the metadata of an OCF agent. The daemon fills it in as it starts.
+    /// The timeouts from the OCF agent's metadata, which the daemon loads at startup.
     pub(crate) advertised: Timeouts,
     /// Time between two calls of `monitor`.
     pub(crate) interval: Duration,

@@ -71,7 +71,7 @@ fn defaults_are_as_documented() {
 }
 
 #[test]
-fn groups_without_preferred_nodes_are_spread() {
+fn groups_without_a_node_list_are_spread_across_nodes() {
     let names = (0..40).map(|n| {
         let lun = LUN.replace("lab/0", &format!("lab/{n}"));
         format!("[[group]]\nname = \"g{n}\"\n{lun}\n")
@@ -229,7 +229,7 @@ fn portals_must_be_valid_and_for_a_configured_target() {
 }
 
 #[test]
-fn key_list_matches_the_tables() {
+fn parser_accepts_and_suggests_every_listed_config_key() {
     for (table, keys) in tables::KEYS {
         let header = match table {
             "" => String::new(),

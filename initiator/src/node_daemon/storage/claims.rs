@@ -19,8 +19,8 @@ impl Task {
         for number in 0..self.units.len() {
             let own = match first {
                 None => over.clone(),
-                // The node that has claimed the first LUN may take the others without proof that their holder
-                // has left.
+                // Once this node has the first LUN, it may take the remaining LUNs without proof that their
+                // holder has left.
                 Some(_) => None,
             };
             match self.claim_one(number, own, first.is_some()).await {
@@ -138,7 +138,7 @@ pub(super) async fn continue_claim(claimed: &Claimed, over: Key, reason: &str) -
         if let Interrupted::Taken(_) = last {
             break;
         }
-        // The holder was in the middle of parking, so retry.
+        // Retry, because the holder was in the middle of parking the LUN.
     }
     Err(last)
 }

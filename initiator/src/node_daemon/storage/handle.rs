@@ -54,7 +54,8 @@ pub(crate) enum StorageEvent {
     },
     /// The helper refused the redirection, or was unreachable.
     NotRedirected(String),
-    /// The target did not respond, so this node may still be registered on a shared LUN.
+    /// Fencing failed because the target did not respond. The given node may still be registered on a shared
+    /// LUN.
     NotFenced(NodeId),
     /// The node on whose behalf this one holds a LUN, or `None` if it no longer holds any.
     Lent(Option<NodeId>),

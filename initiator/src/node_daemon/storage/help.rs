@@ -67,7 +67,8 @@ impl Task {
                 Ok(()) => serve_connection(stream, &export, &ends).await.is_ok(),
                 Err(_) => false,
             };
-            // Give the LUN up only after a clean disconnect. After any other, the owner may still reconnect.
+            // Release the LUN only after a clean disconnect. After a connection error, the owner may still
+            // reconnect.
             if over {
                 drop(unit_events.send((number, UnitEvent::Returned(loan))));
             }
@@ -90,7 +91,8 @@ impl Task {
         if let Some(again) = self.existing_proxy_claim(plea) {
             return Ok(again);
         }
-        // An earlier connection of the owner may have requests in flight.
+        // Stop serving the LUN first, because an earlier connection from the owner may have requests in
+        // flight.
         self.leave_unit(plea.lun).await;
         let unit = self.units.get(plea.lun).ok_or_else(|| refused("there is no such LUN"))?;
         let claimed = unit.claimed.clone().filter(|_| unit.up).ok_or_else(|| refused(&unit.trouble))?;
@@ -107,7 +109,7 @@ impl Task {
             self.leave_unit(plea.lun).await;
             return Err(Refusal::Taken("another node has held the LUN since".into()));
         }
-        // The owner's acknowledged writes may still be only in the device's cache.
+        // Flush, because the owner's acknowledged writes may still be only in the device's cache.
         match claimed.submit(Io::Flush).await {
             Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => {}
             Err(error) => {
@@ -119,8 +121,8 @@ impl Task {
         Ok((claimed, key.ok_or_else(|| refused("it has lost the claim again"))?))
     }
 
-    /// Returns the claim that this node already holds for the same request. The owner never received the
-    /// earlier response, or this request would name the new key. So no I/O was sent under that claim.
+    /// If `plea` repeats a request that was already granted, returns the claim made for it. That claim has
+    /// carried no I/O: had the owner received the first response, `plea` would name the new key.
     fn existing_proxy_claim(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
         let unit = self.units.get_mut(plea.lun)?;
         let claimed = unit.claimed.clone()?;

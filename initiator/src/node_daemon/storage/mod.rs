@@ -62,7 +62,7 @@ struct Unit {
     /// The URL's portal comes first.
     portals: Vec<TargetAddress>,
     claimed: Option<Claimed>,
-    /// The identity found at the first login, which the nodes compare.
+    /// The disk's identity at the first login. Nodes use it to check that they refer to the same disk.
     identity: Option<String>,
     /// The designator that later logins must find, since a different disk at the same address may belong to
     /// another group.
@@ -86,7 +86,7 @@ struct Unit {
     loan: Option<help::ProxyClaim>,
     /// The lock manager of a shared LUN.
     locks: Option<Locks>,
-    /// The device's last known restart, and the events that reveal the next one.
+    /// The time of the device's last known restart. `device_events` is used to detect further restarts.
     restarted: Instant,
     device_events: Option<broadcast::Receiver<DeviceEvent>>,
 }
@@ -132,7 +132,7 @@ impl Unit {
         while let Some(device_events) = &mut self.device_events {
             match device_events.try_recv() {
                 Ok(DeviceEvent::UnitAttention { asc }) if !is_restart(asc) => {}
-                // A missed event may have been a restart.
+                // Treat missed events as a restart too, since they may have included one.
                 Ok(DeviceEvent::UnitAttention { .. }) | Err(TryRecvError::Lagged(_)) => {
                     self.restarted = Instant::now();
                 }
@@ -172,7 +172,7 @@ enum UnitEvent {
     Abandoned,
     /// The owner has disconnected cleanly from the redirection with this number.
     Returned(u64),
-    /// Its export has stopped, because acknowledged writes were lost.
+    /// The LUN's NBD export has stopped, because acknowledged writes were lost.
     WritesLost,
 }
 
@@ -274,7 +274,8 @@ impl Task {
     async fn handle_event(&mut self, number: usize, event: UnitEvent) {
         let Some(unit) = self.units.get_mut(number) else { return };
         let name = unit.spec.url.target.clone();
-        // This node's own claim matters to the LUN's users only while they use the direct route.
+        // Determine the I/O route: events of this node's own claim affect the resources only while their I/O
+        // is not redirected.
         let way = unit.device.as_ref().map_or(Way::Direct, Redirected::way);
         let direct = matches!(way, Way::Direct | Way::Asking(_));
         unit.device.iter().for_each(Redirected::forward_events);
@@ -294,13 +295,15 @@ impl Task {
             UnitEvent::Device(DeviceEvent::PathUp { .. }) => unit.up = true,
             UnitEvent::Device(DeviceEvent::PathLost { reason, .. }) => {
                 (unit.up, unit.trouble) = (false, format!("{name}: {reason}"));
-                // No helper can take over until the outcome of this node's attempt to reclaim is known.
+                // If the path fails while this node is reclaiming the LUN, report I/O as suspended: no helper
+                // can take over until the outcome is known.
                 if way == Way::Returning {
                     unit.suspended = true;
                     self.report(StorageEvent::Suspended);
                 }
             }
-            // The group's disk is gone, so its programs must not wait for it.
+            // The disk is gone. Report the claim as lost, so that the group's programs do not wait for the
+            // disk.
             UnitEvent::Device(DeviceEvent::Dead { reason } | DeviceEvent::Replaced { reason }) => {
                 unit.trouble = format!("{name}: {reason}");
                 if self.holds && direct {
@@ -327,7 +330,8 @@ impl Task {
                 });
                 match way {
                     Way::Lost => self.report(StorageEvent::Lost(reason)),
-                    // A helper may hold the LUN, and is being queried.
+                    // Only suspend I/O while a redirection request is pending, because the helper may be the
+                    // node that took the LUN.
                     Way::Asking(_) => {
                         unit.suspended = true;
                         self.report(StorageEvent::Suspended);

@@ -68,7 +68,7 @@ impl Task {
                     drop(unit_events.send((number, UnitEvent::Reclaimed(over, result))));
                 });
             }
-            // The device has already dropped the helper.
+            // Nothing to do: the `Redirected` device has already dropped its route through the helper.
             Action::Leave => {}
         }
     }
@@ -81,7 +81,7 @@ impl Task {
         answer: Result<(Continued, Arc<dyn BlockDevice>), Refusal>,
     ) {
         let Some(unit) = self.units.get_mut(number) else { return };
-        // The group may have been stopped or restarted since the request.
+        // Ignore the response if the group has been stopped or restarted since the request.
         let Some(device) = unit.device.clone().filter(|device| device.claim() == over) else { return };
         let way = answer.as_ref().ok().map(|(_, way)| Arc::clone(way));
         let reason = match &answer {
@@ -99,7 +99,7 @@ impl Task {
                 self.confirm();
             }
             Way::Lost => self.report(StorageEvent::Lost(reason)),
-            // Another helper is being queried, which may already hold the LUN.
+            // Wait for the response of another helper, which may already hold the LUN.
             Way::Asking(_) => {}
             way => {
                 if way == Way::None {
@@ -134,7 +134,8 @@ impl Task {
         }));
         match device.way() {
             Way::Direct => {
-                // The path may have failed again while the claim's events were being ignored.
+                // Read the claim's current phase: the path may have failed again while claim events were
+                // being ignored.
                 let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
                 unit.suspended = phase != Some(Phase::Owned);
                 if unit.suspended {
@@ -237,7 +238,8 @@ async fn reclaim(
     relay::check_content(content_id, claimed.content_id())?;
     history.verify(&claimed).await?;
     match claimed.submit(Io::Flush).await {
-        // The redirection queue tracks which of its writes a restart may have lost.
+        // Ignore `CacheLost`, because the redirection queue itself tracks which writes a target restart may
+        // have lost.
         Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => Ok(epoch),
         Err(error) => Err(Refusal::Taken(error.to_string())),
     }

@@ -28,7 +28,7 @@ impl Task {
         let mut environment = Vec::new();
         (self.dying, self.end) = (false, CancellationToken::new());
         if !self.context.sockets.exists() {
-            // Something has removed the directory since the daemon started.
+            // Recreate the socket directory, which was removed after the daemon started.
             let made = DirBuilder::new().mode(0o700).create(&self.context.sockets);
             made.map_err(|error| format!("{}: {error}", self.context.sockets.display()))?;
         }
@@ -133,12 +133,14 @@ impl Unit {
             (self.claimed.clone(), self.suspended, self.spec.url.target.to_string());
         async move {
             if let Some(device) = device.as_ref().filter(|device| device.way() != Way::Direct) {
-                // The device's requests may be waiting for a route, and their callers are gone.
+                // Fail the redirected requests first: they may be waiting for a route, and their callers have
+                // exited.
                 device.end("this node has released the claim");
             }
             if let Some((end, server)) = server {
                 end.cancel();
-                // The clients are dead. Their outstanding requests end now, or with the session.
+                // Limit the wait, since the NBD clients are dead. Requests that do not complete in time end
+                // when the session closes.
                 drop(timeout(PARK_LIMIT, server).await);
             }
             if let Some(device) = device {
@@ -165,7 +167,8 @@ async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, Stri
     }
     let mut lost = None;
     let leaving = async {
-        // The programs are dead, so only this flush can report writes that a restart of the target has lost.
+        // Flush to detect writes that were lost in a target restart. The group's programs are dead, so
+        // nothing else would report the loss.
         if let Err(error @ IoError { cause: Cause::CacheLost, .. }) = claimed.submit(Io::Flush).await {
             lost = Some(error.to_string());
         }

@@ -10,9 +10,11 @@ use crate::block::{
     Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Outcome, Refreshed,
 };
 
-/// A group's LUNs share `end`, so that a program cannot react to an error on one by writing to another.
-/// Requests in flight at that point may still reach the medium, as after a power failure, until the next
-/// claim aborts them.
+/// A device that fails all requests once `end` is cancelled.
+///
+/// A group's LUNs share `end`, so that a program cannot react to an error on one LUN by writing to another.
+/// Requests already in flight may still reach the medium, as after a power failure, until the next claim
+/// aborts them.
 pub(super) struct Served {
     pub(super) device: Arc<dyn BlockDevice>,
     pub(super) end: CancellationToken,

@@ -23,7 +23,8 @@ struct State {
     witnesses: Witnesses,
     /// Counts the changes that were submitted and the writes that have completed.
     position: u64,
-    /// Changes in flight, and whether each has overlapped another, which leaves its result unknown.
+    /// The ranges of each modifying request in flight, and whether it has overlapped another request. After
+    /// an overlap, the resulting data is unknown.
     changes: BTreeMap<u64, (Vec<Range<u64>>, bool)>,
 }
 
@@ -62,7 +63,7 @@ impl WriteHistory {
     }
 }
 
-/// A change in flight, until it is dropped.
+/// Tracks a modifying request in flight, and removes it from `State::changes` on drop.
 struct Change(WriteHistory, u64);
 
 impl Drop for Change {
@@ -103,7 +104,7 @@ impl BlockDevice for Witnessed {
                 let position = (!is_durable).then_some(state.position);
                 state.witnesses.written(offset, block, position);
             }
-            // Dropping `change` takes the lock.
+            // Unlock first, because dropping `change` takes the same lock.
             drop(state);
             Ok(data)
         })

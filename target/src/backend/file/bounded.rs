@@ -22,7 +22,7 @@ fn overdue() -> MutexGuard<'static, Vec<(PathBuf, Weak<()>)>> {
     calls
 }
 
-/// A call that has been started. Several can wait at the same time.
+/// A file system call that runs in the background with a deadline. Several calls can be pending at once.
 pub(crate) struct Call<T> {
     path: PathBuf,
     deadline: Instant,

@@ -119,7 +119,7 @@ pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// The differencing disks of `format` in `folder`. Missing and inaccessible files are skipped.
 pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(PathBuf, Link)>> {
-    // Initiators control the content of a raw image, which could pose as a child.
+    // Skip raw images, because an initiator could write data that makes one look like a differencing disk.
     let is_wanted = |path: &Path| Format::of_extension(path) != Some(Format::Raw) && !is_temporary(path);
     scan(folder, is_wanted, move |path| link_at(path, format))
 }
@@ -129,12 +129,12 @@ pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Ve
 /// except VHD and VHDX, because libvirt's overlays can have any extension.
 pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let is_wanted = |path: &Path| match DiskFormat::of_extension(path) {
-        // Initiators control the content of a flat extent, which could pose as an overlay.
+        // Skip flat VMDK extents, because an initiator could write data that makes one look like an overlay.
         Some(DiskFormat::Qemu(_)) => !is_flat_extent(path),
         Some(DiskFormat::Builtin(Format::Qcow2)) => true,
         Some(DiskFormat::Builtin(Format::Vhd | Format::Vhdx)) => false,
         _ if !any_name && path.extension().is_none_or(|extension| extension != "img") => false,
-        // A link may lead to a file system that hangs.
+        // Skip symbolic links, which may lead to a hung file system.
         _ => !is_temporary(path) && !path.is_symlink(),
     };
     let parent_name = |path: &Path| {
@@ -195,7 +195,8 @@ fn scan<T: Send + 'static>(
     let mut found = Vec::new();
     for entry in entries {
         let entry = entry?;
-        // The entry's type needs no stat(2), which hangs on the mount point of a hung file system.
+        // Take the file type from the directory entry, because stat(2) blocks on the mount point of a hung
+        // file system.
         let (path, kind) = (entry.path(), entry.file_type().ok());
         if kind.is_some_and(|kind| kind.is_dir()) || !is_wanted(&path) {
             continue;

@@ -39,14 +39,16 @@ mod zeroing;
 /// Maximum number of buffers per system call (`UIO_MAXIOV`).
 const MAX_BUFFERS: usize = 1024;
 
-/// FUSE, CIFS and SMB2 (`linux/magic.h`). io_uring runs their I/O on a few shared kernel threads, which one
-/// hung file would use up. Block devices use no ring either: Proxmox has seen it hang on LVM and krbd.
+/// File systems on which io_uring is not used: FUSE, CIFS and SMB2 (`linux/magic.h`). It runs their I/O on a
+/// few shared kernel threads, which one hung file would use up. Block devices avoid io_uring too, since
+/// Proxmox has seen it hang on LVM and krbd.
 const WITHOUT_RING: [i128; 3] = [0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
 /// Timeout and polling interval for a lock whose process has exited.
 const ORPHANED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const ORPHANED_LOCK_INTERVAL: Duration = Duration::from_millis(10);
-/// The QEMU process of a killed target syncs the image before it exits.
+/// How long to wait for a killed target's QEMU process to release its lock. QEMU syncs the image before it
+/// exits.
 const ORPHANED_QEMU_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a file could not be opened or created.
@@ -139,8 +141,8 @@ pub struct HostFile {
     /// kernel holds it until the request ends.
     has_extents: bool,
     direct: Direct,
-    /// NFS reports a failed writeback to the next write, and then not to the next sync (`nfs_file_write` in
-    /// Linux).
+    /// Whether the file is on NFS, which reports a failed writeback to the next write, and then not to the
+    /// next sync (`nfs_file_write` in Linux).
     is_on_nfs: bool,
     writeback_failed: AtomicBool,
     cache: CacheState,
@@ -166,8 +168,8 @@ impl HostFile {
             options.custom_flags(OFlags::EXCL.bits().cast_signed());
         }
         let file = Self::locked(host_lock::open(&options, path).map_err(io)?, path, access)?;
-        // A process that replaces the file holds its lock until done. The old file may now be a parent, which
-        // must not be written.
+        // Check that the file was not replaced before it was locked; a process that replaces it holds the
+        // lock until done. The old file may now be a parent image, which must not be written.
         if file.is_at(path) { Ok(file) } else { Err(HostFileError::Replaced { path: path.to_owned() }) }
     }
 
@@ -200,7 +202,8 @@ impl HostFile {
         }
         if !is_taken {
             let holder = lock_holder::name(&file);
-            // The last requests of a killed process keep its lock until they have ended.
+            // If no running process holds the lock, retry for a while: a killed process's lock is released
+            // only when its outstanding I/O completes.
             let is_running = holder.is_some() || lock_holder::has_hidden_holder(&file);
             let until = Instant::now() + ORPHANED_LOCK_TIMEOUT;
             while !take()? {
@@ -327,7 +330,7 @@ impl HostFile {
     /// Checks that a child process can hold the file's lock by inheriting this descriptor, while it writes
     /// through a descriptor of its own.
     pub(crate) fn check_lock_inheritance(&self) -> io::Result<()> {
-        // SMB's locks are mandatory, and would shut out the child itself.
+        // Reject SMB, whose mandatory locks would block the child's I/O through its own descriptor.
         if lock_holder::is_locked(&self.file) && !is_smb(fstatfs(&self.file)) {
             return Ok(());
         }
@@ -438,7 +441,7 @@ impl BlockFile for HostFile {
             Err(_) if !create => return Ok(None),
             path => path?,
         };
-        // A reader's sidecar may be on a read-only file system.
+        // Open the sidecar read-only if the image is read-only, since the file system may not be writable.
         let is_writer = create || fcntl_getfl(&self.file)?.contains(OFlags::RDWR);
         match OpenOptions::new()
             .read(true)
@@ -515,8 +518,8 @@ impl BlockFile for HostFile {
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
         self.renew_cache_record();
-        // Zeros read after a discard are not permanent: dm-thin with skip_block_zeroing shows old pool data
-        // once the chunk is written again.
+        // Zero the range if the device supports only discard. A discarded range may not stay zero: dm-thin
+        // with `skip_block_zeroing` shows old pool data once the chunk is written again.
         if crate::image::block_file::only_discards(self) { self.zero(range) } else { self.punch(range) }
     }
 
@@ -537,7 +540,8 @@ impl BlockFile for HostFile {
         if self.device.is_some() || range.is_empty() {
             return Ok(());
         }
-        // Without preallocation support, a full disk only shows when data is written.
+        // Succeed even if preallocation is unsupported. A full disk is then detected only when data is
+        // written.
         self.allocate(&AtomicBool::new(false), FallocateFlags::KEEP_SIZE, &range).map(|_| ())
     }
 

@@ -108,7 +108,7 @@ impl BackingLock {
     /// opened. Fails on a conflict.
     pub(super) fn take(device: &Path, access: Access) -> io::Result<Option<Self>> {
         let Some(Extent { file: Some(path), bytes, .. }) = extent::identify(device) else { return Ok(None) };
-        // SMB's locks are mandatory, and would fail the device's own I/O.
+        // Do not lock on SMB, whose mandatory locks would make the loop device's own I/O fail.
         if is_smb(statfs(&path)) {
             return Ok(None);
         }
@@ -160,7 +160,8 @@ fn qemu_may_write(file: &File) -> bool {
     [WRITE, RESIZE].into_iter().any(|permission| {
         let mut found = to_flock((FlockType::WriteLock, USED + permission, 1));
         let asked = fcntl(file, FcntlArg::F_OFD_GETLK(&mut found));
-        // Over NFS the `flock` of another reader is a lock on all bytes (flock(2)).
+        // Ignore locks that start before QEMU's lock bytes: over NFS, another reader's `flock` appears as a
+        // lock on the whole file (flock(2)).
         asked.is_ok() && found.l_type != FlockType::Unlocked as i16 && found.l_start >= USED
     })
 }

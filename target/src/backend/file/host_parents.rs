@@ -257,7 +257,7 @@ impl HostParents {
         Ok((file, Self { named_folder: named.with_file_name(""), ..parents }))
     }
 
-    /// Records that the image that `parent` belongs to is the parent of the image that `self` belongs to.
+    /// Records that the image file of `parent` is the parent of this resolver's image file.
     pub(crate) fn link(&self, parent: &Self) {
         self.folders.files.link(self.child, parent.child);
     }
@@ -309,7 +309,8 @@ impl ParentSource for HostParents {
 
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a> {
         let files = candidates(&self.folder, &self.allowed, name);
-        // A golden image may have moved since the child was created.
+        // Also try golden images with the same file name, in case the parent has moved since the child was
+        // created.
         let last = name.trim().rsplit(['/', '\\']).next().unwrap_or_default();
         let goldens = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner);
         let moved: Vec<_> = goldens.iter().filter(|golden| golden.ends_with(last)).cloned().map(Ok).collect();
@@ -448,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn record_holds_relative_and_absolute_paths() {
+    fn parent_record_contains_relative_and_absolute_paths() {
         let lab = lab(&["vm/a/parent", "vm/b/x", "odd\\name/p"]);
         let record =
             |parent: &str, folder: &str| record(&lab.root.join(parent), &lab.root.join(folder), Uuid::nil());

@@ -25,9 +25,9 @@ pub(super) fn name(file: &File) -> Option<String> {
     (!names.is_empty()).then(|| names.join(" and "))
 }
 
-/// Whether only the QEMU process of a target that has died holds the lock. It is about to exit.
+/// Whether the lock is held only by QEMU processes that a dead target left behind, which are about to exit.
 pub(super) fn is_orphaned_qemu(file: &File) -> bool {
-    // The command line of a process is empty while it exits.
+    // Accept an empty command line too, which is what /proc shows for an exiting process.
     let is_qemu = |process: &u32| {
         let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
         line.is_empty() || line.starts_with(QEMU_NAME.as_bytes())
@@ -40,7 +40,8 @@ fn holders(file: &File) -> Vec<u32> {
     let Ok(metadata) = file.metadata() else { return Vec::new() };
     let me = std::process::id();
     let mut holders = listed_holders(metadata.ino());
-    // Another file system may have the same inode number.
+    // Keep only processes that have this file open, since a file on another file system may have the same
+    // inode number.
     holders.retain(|process| has_open(*process, &metadata));
     if holders.is_empty() {
         holders = processes().filter(|process| *process != me && has_open(*process, &metadata)).collect();
@@ -56,8 +57,8 @@ pub(super) fn is_locked(file: &File) -> bool {
     info.is_ok_and(|info| info.lines().any(|line| line.starts_with("lock:")))
 }
 
-/// Whether a running process whose descriptors we may not see, and which [`name`] therefore misses, has a
-/// lock on the file's inode number.
+/// Whether the file's inode number is locked by a running process whose descriptors this user cannot list.
+/// [`name`] does not find those processes.
 pub(super) fn has_hidden_holder(file: &File) -> bool {
     let is_hidden = |process: &u32| {
         fs::read_dir(format!("/proc/{process}/fd")).is_err()
@@ -66,8 +67,8 @@ pub(super) fn has_hidden_holder(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| listed_holders(metadata.ino()).iter().any(is_hidden))
 }
 
-/// The list may be incomplete: it omits other hosts and PID namespaces, and skips an entry if an earlier one
-/// is removed between two reads.
+/// The PIDs that `/proc/locks` lists for `inode`. The result may be incomplete: the kernel omits other hosts
+/// and PID namespaces, and skips an entry if an earlier one is removed between two reads.
 fn listed_holders(inode: u64) -> Vec<u32> {
     parse_lock_holders(&fs::read_to_string("/proc/locks").unwrap_or_default(), inode)
 }

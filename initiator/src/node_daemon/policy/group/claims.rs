@@ -23,8 +23,8 @@ impl Group {
             && placement.owner == Some(self.me)
             && placement.holder.is_none()
             && self.detour.lent.is_none()
-            // The last owner may still be running the group, even if a helper node held the claim on its
-            // behalf.
+            // Wait until an absent previous owner counts as gone. It may still be running the group, even if
+            // a helper node held the claim on its behalf.
             && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
             && !self.expects_better(now, situation);
         if !due {
@@ -33,7 +33,7 @@ impl Group {
         match self.wants {
             Some(held) if self.is_free(now, held, situation) => Some(Some(Key(held.key))),
             _ if now < self.claim_at => None,
-            // The last owner is gone, so preempt its key without querying it first.
+            // If the previous owner has left the cluster, preempt its last known key in the first attempt.
             _ => {
                 let gone = self.last.is_some_and(|last| !situation.members.contains_key(&last));
                 Some(self.seen.filter(|_| gone))
@@ -51,15 +51,17 @@ impl Group {
         let mut before_me = self.spec.nodes.iter().take_while(|node| **node != self.me);
         young
             && before_me.any(|node| match situation.members.get(node) {
-                // A node that was a member and has disappeared has failed, so do not wait for it.
+                // Wait for an absent node only if it has not joined yet. If it joined and then left, it has
+                // failed.
                 None => !self.met.contains(node),
-                // A node that has just started has no session yet, so wait for it. A node that has lost its
-                // session has failed.
+                // Wait for a member that has not yet logged in to the LUNs, but not for a member that has
+                // lost its sessions.
                 Some(_) => !self.seen_able.contains(node),
             })
     }
 
-    /// Whether the holder is gone, or has disowned the claim.
+    /// Whether the claim `held` may be preempted: it is this node's own, or its holder is gone or has
+    /// disowned it.
     fn is_free(&self, now: Moment, held: Held, situation: &Situation) -> bool {
         let Some(known) = held.claim().filter(|known| known.cluster == self.cluster) else {
             return false;
@@ -75,7 +77,7 @@ impl Group {
         }
     }
 
-    /// Whether an absent node has been gone for as long as `isolated` requires.
+    /// Whether a node has been absent long enough for a takeover, given the group's `isolated` setting.
     fn is_gone(&self, now: Moment, node: NodeId, situation: &Situation) -> bool {
         let wait = match self.spec.isolated {
             Isolated::Run => Duration::ZERO,

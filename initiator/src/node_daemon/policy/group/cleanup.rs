@@ -24,7 +24,7 @@ use crate::node_daemon::settings::{ResourceSettings, Start, StopFailure};
 /// The result of a clean-up for one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cleaned {
-    /// Its name, which need not be in the configuration any more. `None` stands for all resources.
+    /// The resource's name, which may no longer be configured. `None` means all resources.
     pub(crate) resource: Option<String>,
     pub(crate) result: Result<(), String>,
     pub(crate) consequence: Consequence,
@@ -35,16 +35,16 @@ pub(crate) struct Cleaned {
 pub(crate) enum Consequence {
     /// The failure is only logged.
     None,
-    /// The group stays off this node.
+    /// This node may not start the group.
     Ban,
-    /// The group stays off the other nodes too, unless the resource opts out.
+    /// No other node may start the group either, unless the resource has `on_stop_failure = "move"`.
     Block,
     /// A watchdog device resets the node.
     Reset,
 }
 
 impl Cleaned {
-    /// For the event log.
+    /// The event kind and message with which to log this result.
     pub(crate) fn event(&self) -> (EventKind, String) {
         match &self.result {
             Ok(()) => (EventKind::Leaving, "stopped by the watchdog".to_owned()),
@@ -67,10 +67,10 @@ pub(crate) struct CleanupRequest {
 pub(super) struct Leftovers {
     /// Checksum of the ID of this boot.
     boot: u32,
-    /// Whether this daemon is responsible for the node's block of the group: it has set the block itself, or
-    /// has requested a clean-up for a block that an earlier daemon set.
+    /// Whether this daemon may clear the node's `Block` entry for the group. True if it set the entry itself,
+    /// or has requested a clean-up for an entry that an earlier daemon set.
     owns_block: bool,
-    /// A clean-up is requested or running while the group is away.
+    /// A clean-up is requested or running while this node does not hold the group.
     pub(super) cleaning: bool,
     /// A `stop` has failed once. The group is being killed, which runs that `stop` a second time.
     pub(super) retrying: bool,
@@ -79,9 +79,10 @@ pub(super) struct Leftovers {
     failed: Option<FailedStop>,
     /// Whether the operator has cleared the group's failures since the stop failed.
     pardoned: bool,
-    /// The operator has lifted this node's block. The group still stays off this node.
+    /// An operator has run `unblock` for this node. Other nodes may start the group, but this node still may
+    /// not.
     waived: bool,
-    /// The operator has lifted the block, and the failed stop has not been retried since.
+    /// An operator has run `unblock`, and the failed stop has not been retried since.
     newly_waived: bool,
     /// The nodes that blocked the group at the last check, so that changes can be logged.
     blockers: BTreeSet<NodeId>,
@@ -98,7 +99,7 @@ struct FailedStop {
 }
 
 impl Leftovers {
-    /// Why the group stays off this node.
+    /// The error of the failed stop that prevents this node from starting the group.
     pub(super) fn trouble(&self) -> Option<&String> {
         self.failed.as_ref().map(|failed| &failed.trouble)
     }
@@ -107,7 +108,7 @@ impl Leftovers {
         self.pardoned = self.failed.is_some();
     }
 
-    /// Whether a failed stop keeps the group off the other nodes.
+    /// Whether a failed stop on this node prevents other nodes from starting the group.
     pub(super) fn is_blocking(&self) -> bool {
         self.has_blocking_failure() && !self.waived
     }
@@ -117,8 +118,8 @@ impl Leftovers {
     }
 }
 
-/// Whether a failed stop of this resource can block its group. A `run` process never does: the kill ends it,
-/// and the group stays on the node until then.
+/// Whether a failed stop of this resource can prevent other nodes from starting its group. Never true of a
+/// `run` resource: its process is killed, and the node keeps the group until the process is dead.
 pub(crate) fn can_block(resource: &ResourceSettings) -> bool {
     resource.on_stop_failure == StopFailure::Block && matches!(resource.start, Start::Command(_))
 }
@@ -130,13 +131,13 @@ impl Group {
         self
     }
 
-    /// Requests a clean-up of a group that is not on this node. The group is not claimed before
-    /// [`Group::killed`].
+    /// Requests a clean-up of leftover resources while this node does not hold the group. The group is not
+    /// claimed until [`Group::killed`] is called.
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
         let waived = self.leftovers.waived;
-        // Selects the resources whose `stop` is not retried if it fails again. With plain commands and no
-        // `monitor`, nothing could ever show that the resource is gone, so an operator's `unblock` is enough.
+        // Select the resources whose `stop` is not retried if it fails again. A resource with plain commands
+        // and no `monitor` cannot be checked, so trust an operator's `unblock` that it has stopped.
         let gives_up = |name: &&String| match self.resource_named(name) {
             Some(resource) if resource.agent != Agent::Commands => false,
             Some(resource) => !can_block(resource) || (waived && resource.monitor.is_none()),
@@ -150,12 +151,12 @@ impl Group {
         self.leftovers.cleaning = true;
     }
 
-    /// Returns a clean-up to begin.
+    /// Takes the pending clean-up request, for the daemon to run.
     pub(crate) fn poll_cleanup(&mut self) -> Option<CleanupRequest> {
         self.leftovers.request.take()
     }
 
-    /// Takes the outcome of a clean-up, which covers all resources of the group.
+    /// Records the outcome of a clean-up, which covers all resources of the group.
     pub(crate) fn cleaned(&mut self, now: Moment, outcome: &[Cleaned]) {
         let blocks = |cleaned: &Cleaned| {
             let resource = cleaned.resource.as_ref().and_then(|name| self.resource_named(name));
@@ -186,13 +187,13 @@ impl Group {
         }
     }
 
-    /// Updates this node's entry in `wishes`, and returns whether it has changed. Call it after
-    /// [`Group::plan`].
+    /// Records in `wishes` whether a failed stop on this node blocks the group, and returns whether the entry
+    /// has changed. Call this after [`Group::plan`].
     pub(crate) fn publish_block(&self, wishes: &mut Wishes) -> bool {
         let leftovers = &self.leftovers;
         let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
-        // Leave the entry unchanged during a clean-up: until its first one has finished, a restarted daemon
-        // does not know which resources are active.
+        // Leave the entry unchanged during a clean-up: a restarted daemon does not know which resources are
+        // active until its first clean-up has finished.
         if leftovers.cleaning || (may_be_active && leftovers.waived) {
             return false;
         }
@@ -203,7 +204,7 @@ impl Group {
             && wishes.set_block(&self.spec.name, self.me, Block::Cleared, self.me)
     }
 
-    /// Whether an earlier daemon has raised this node's block since the machine booted.
+    /// Whether the group is blocked by a failed stop of an earlier daemon on this node, in the current boot.
     fn has_inherited_block(&self, wishes: &Wishes) -> bool {
         !self.leftovers.owns_block && wishes.block_boot(&self.spec.name, self.me) == Some(self.leftovers.boot)
     }
@@ -227,7 +228,7 @@ impl Group {
         }
     }
 
-    /// Notices an operator's `unblock`, and logs the blocks of all nodes as they come and go.
+    /// Detects an operator's `unblock`, and logs when any node starts or stops blocking the group.
     pub(super) fn observe_blocks(&mut self, wishes: &Wishes) {
         let waived = wishes.block(&self.spec.name, self.me) == Block::Waived;
         self.leftovers.newly_waived = waived && (self.leftovers.newly_waived || !self.leftovers.waived);
@@ -248,7 +249,8 @@ impl Group {
         }
     }
 
-    /// The states to report, in which a resource that could not be stopped is broken.
+    /// The resource states for this node's report. While the node blocks the group, resources that could not
+    /// be stopped are reported as `Broken`.
     pub(super) fn reported_states(&self) -> Vec<ResourceState> {
         let mut states = self.resources.states();
         if let Some(failed) = self.leftovers.failed.as_ref().filter(|_| self.leftovers.is_blocking()) {
@@ -261,8 +263,8 @@ impl Group {
         states
     }
 
-    /// Whether only a reset of the node can end a resource: its stop has failed, or a kill has outlasted all
-    /// timeouts.
+    /// Whether the node must be reset to stop a resource, because its `stop` has failed or killing the group
+    /// has exceeded all timeouts.
     pub(crate) fn needs_reset(&self, now: Moment) -> bool {
         // Each `stop` can be tried twice, with a `monitor` after it.
         let limits = self.spec.resources.iter().map(|resource| {
@@ -315,7 +317,7 @@ mod tests {
         let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
         group.cleaned(now, &failure);
         group.leftovers.pardon();
-        // A retry that was under way succeeds.
+        // A retry of the stop that was already running succeeds. Then a later stop fails.
         group.cleaned(now, &[]);
         group.cleaned(now, &failure);
         assert!(group.plan_cleanup(now));

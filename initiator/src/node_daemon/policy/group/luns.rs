@@ -11,7 +11,7 @@ use crate::node_daemon::settings::LunSettings;
 use crate::supervisor::quoted;
 
 impl Group {
-    /// Every LUN has a session, or one has failed for this reason.
+    /// Records whether every LUN has a session. An error gives the reason why a LUN has none.
     pub(crate) fn path(&mut self, path: Result<(), String>) {
         let before = std::mem::replace(&mut self.path, path.is_ok());
         if path.is_ok() && !before {
@@ -43,7 +43,7 @@ impl Group {
         }
     }
 
-    /// The claim has failed.
+    /// Handles a failed attempt to claim the LUNs.
     pub(crate) fn refused(&mut self, now: Moment, refusal: &Refusal) {
         if self.stage != Stage::Claiming {
             return;
@@ -51,7 +51,8 @@ impl Group {
         self.stage = Stage::Away;
         self.claim_at = now + CLAIM_PAUSE;
         self.seen = None;
-        // An exclusive claim would also fence the nodes that share the LUN.
+        // For a shared group, the recovery command in the error message must use a shared claim. An exclusive
+        // claim would also fence the nodes that share the LUN.
         let mode = if self.spec.is_shared() { " --mode shared" } else { "" };
         let detail = match refusal {
             Refusal::Held(held) => match held.claim().filter(|known| known.cluster == self.cluster) {
@@ -116,7 +117,7 @@ impl Group {
         trouble
     }
 
-    /// The target has confirmed the claim.
+    /// Records that the target has confirmed the claim.
     pub(crate) fn confirmed(&mut self, now: Moment) {
         self.confirmed = now;
         self.detour.confirmed();
@@ -126,7 +127,7 @@ impl Group {
         }
     }
 
-    /// The LUNs are reached through another node, or directly again.
+    /// Records that I/O now goes through the helper node `through`, or directly to the target if `None`.
     pub(crate) fn redirected(&mut self, through: Option<NodeId>, epoch: Option<u32>) {
         self.epoch = epoch.or(self.epoch);
         self.detour.redirected(through);
@@ -135,13 +136,13 @@ impl Group {
         self.emit(EventKind::Redirected, None, how);
     }
 
-    /// The other node could not forward I/O.
+    /// Records that the helper node could not forward I/O.
     pub(crate) fn not_redirected(&mut self, now: Moment, reason: &str) {
         self.detour.refused(now);
         self.emit(EventKind::Redirected, None, format!("not possible: {}", self.names.substitute(reason)));
     }
 
-    /// An absent node could not be fenced yet.
+    /// Records that fencing an absent node has failed, so that the next `plan` retries it.
     pub(crate) fn not_fenced(&mut self, node: NodeId) {
         self.fenced.remove(&node);
     }
@@ -152,19 +153,20 @@ impl Group {
         self.detour.lent(to);
     }
 
-    /// I/O is paused until the target confirms the claim.
+    /// Records that I/O is paused until the target confirms the claim.
     pub(crate) fn suspended(&mut self) {
         if !std::mem::replace(&mut self.suspended, true) && self.stage == Stage::Up {
             self.emit(EventKind::Suspended, None, "the target does not respond, or its state changed");
         }
     }
 
-    /// The claim is gone.
+    /// Handles the loss of the claim by killing the group.
     pub(crate) fn lost(&mut self, now: Moment, reason: &str) {
         self.lose_disk(now, EventKind::Lost, reason, "the claim was lost");
     }
 
-    /// A LUN has lost unflushed writes. The resources must recover as from a power failure.
+    /// Kills the group after a LUN has lost unflushed writes, so that its resources recover as from a power
+    /// failure.
     pub(crate) fn writes_lost(&mut self, now: Moment, reason: &str) {
         self.lose_disk(now, EventKind::WritesLost, reason, "its disk has failed");
     }
@@ -181,7 +183,7 @@ impl Group {
         }
     }
 
-    /// The LUNs are released.
+    /// Records that the LUNs have been released.
     pub(crate) fn released(&mut self, now: Moment, detail: &str) {
         if self.stage == Stage::Releasing {
             self.stage = Stage::Away;

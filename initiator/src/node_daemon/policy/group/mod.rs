@@ -55,18 +55,18 @@ pub enum Action {
     },
     /// Start a resource, and report the result to `Group::started`.
     Start {
-        /// Its index.
+        /// The resource's index in the group.
         resource: usize,
     },
     /// Stop a resource, even if it is still starting, and report the result to `Group::stopped`.
     Stop {
-        /// Its index.
+        /// The resource's index in the group.
         resource: usize,
     },
     /// Kill every process of the group and stop its resources, then call `Group::killed`. Results of earlier
     /// actions are no longer needed.
     Kill {
-        /// The claim holds, and the resources start again.
+        /// Whether to keep the claim and restart the resources afterwards.
         again: bool,
     },
     /// Park the LUNs that are still claimed, then call `Group::released`.
@@ -74,14 +74,14 @@ pub enum Action {
     /// Redirect I/O through a node that reaches the LUNs, then call `Group::redirected` or
     /// `Group::not_redirected`.
     Redirect {
-        /// The node.
+        /// The node that is to forward the I/O.
         helper: NodeId,
     },
     /// Stop forwarding I/O for another node, then call `Group::lent`.
     Recall,
     /// Fence a node from the shared LUNs, and free its locks.
     Fence {
-        /// The node.
+        /// The node to fence.
         node: NodeId,
     },
 }
@@ -95,7 +95,7 @@ pub enum Refusal {
     Namesake(String),
     /// The target has lost the reservations of one of the LUNs.
     Forgotten,
-    /// Another node was faster.
+    /// Another node won the race for the claim.
     Raced,
     /// There is no session. `Group::path` reports when there is one again.
     Unreachable(String),
@@ -112,7 +112,7 @@ enum Stage {
     Up,
     Down,
     Killing {
-        /// The claim holds, and the resources start again.
+        /// Whether to keep the claim and restart the resources afterwards.
         again: bool,
     },
     Releasing,
@@ -134,7 +134,8 @@ pub(crate) struct Group {
     resources: Resources,
     leftovers: Leftovers,
     failures: Failures,
-    /// `failures` as of the last confirmation of the claim.
+    /// A copy of `failures` from when the target last confirmed the claim. It is restored if the claim or
+    /// unflushed writes are lost.
     proven: Failures,
     pardons: Option<u32>,
     trouble: Option<String>,
@@ -155,19 +156,21 @@ pub(crate) struct Group {
     planned: Moment,
     /// When the node last had quorum.
     quorate: Moment,
-    /// The existing claim on a LUN that prevents this node from claiming the group.
+    /// The existing claim on a LUN that prevents this node from claiming the group. It is published so that
+    /// its holder can disown it.
     wants: Option<Held>,
-    /// An unused claim of this node that keeps another node from claiming.
+    /// An unused claim of this node that another node is waiting for, and may preempt.
     disowns: Option<Held>,
-    /// The key with which the group was last held elsewhere.
+    /// The reservation key of the last other node that reported holding the group.
     seen: Option<Key>,
-    /// The node that held the group with the key `seen`.
+    /// The last other node that reported holding the group.
     last: Option<NodeId>,
-    /// As `last`, but cleared once this node has claimed the group.
+    /// The previous holder, for the takeover message. Unlike `last`, it is cleared when this node claims the
+    /// group.
     predecessor: Option<NodeId>,
     /// The time since which each absent node has been missing.
     absent: BTreeMap<NodeId, Moment>,
-    /// Nodes that were members since this one has started.
+    /// The nodes that have been cluster members at any time since this daemon started.
     met: BTreeSet<NodeId>,
     /// The nodes in `met` that have had a path to the LUNs.
     seen_able: BTreeSet<NodeId>,
@@ -227,12 +230,12 @@ impl Group {
         }
     }
 
-    /// Its settings.
+    /// The group's settings.
     pub(crate) const fn spec(&self) -> &Arc<GroupSettings> {
         &self.spec
     }
 
-    /// Its entry in the node's report.
+    /// Builds the group's entry in this node's report.
     pub(crate) fn share(&self, now: Moment) -> Share {
         let phase = match self.stage {
             Stage::Away if self.leftovers.is_blocking() => Phase::Stopping,
@@ -244,10 +247,11 @@ impl Group {
         };
         let fitness = match () {
             () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Fitness::Failed,
-            // A holder stays eligible without a path. `handle_lost_path` decides when it gives the group up.
+            // A node that holds the group stays eligible even without a path to the LUNs. `handle_lost_path`
+            // decides when it gives up the group.
             () if !self.path && !phase.holds() => Fitness::NoPath,
-            // A clean-up may still end in a block, so a healthy node must not hand the group to this node in
-            // the meantime.
+            // Report this node as ineligible during a clean-up, so that a healthy node does not hand the
+            // group over: a stop may still fail and block the group.
             () if self.leftovers.cleaning => Fitness::NoPath,
             () => Fitness::Able,
         };
@@ -288,7 +292,8 @@ impl Group {
         (proof + self.self_fence).min(self.quorum_lease())
     }
 
-    /// Whether a `move` to another node is obsolete, because the group has since come online here.
+    /// Whether an operator's `move` to another node is obsolete, because the group has since come online on
+    /// this node.
     pub(crate) fn overtakes(&self, place: Place) -> bool {
         self.stage == Stage::Up
             && self.online.is_some()

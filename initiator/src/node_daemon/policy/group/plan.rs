@@ -35,7 +35,8 @@ impl Group {
             Stage::Killing { again: true } if placement.owner != Some(self.me) => {
                 self.kill("it is no longer assigned to this node", false);
             }
-            // A process that is blocked on an unreachable LUN cannot die.
+            // Handle path loss during a kill too, because a process that is blocked on an unreachable LUN
+            // cannot die.
             Stage::Killing { again: true } => self.handle_lost_path(now, situation),
             _ => {}
         }
@@ -79,7 +80,7 @@ impl Group {
         let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
         let seen = held.filter_map(|(node, share)| Some((node, share.epoch?))).next_back();
         if let Some((node, epoch)) = seen.filter(|_| !self.spec.is_shared()) {
-            // The claim that was in the way has been replaced.
+            // Another node now holds the group, so stop waiting for the earlier claim to be disowned.
             self.wants = None;
             (self.last, self.predecessor) = (Some(node), Some(node));
             self.seen = Some(ClaimKey { cluster: self.cluster, node, kind: KeyKind::Exclusive, epoch }.key());
@@ -104,8 +105,8 @@ impl Group {
         others.filter_map(|(node, report)| Some((*node, report.groups.get(&self.spec.name)?))).collect()
     }
 
-    /// Whether another node has claimed the group since this node did. Without a path, this node cannot learn
-    /// that from the target.
+    /// Whether another node reports a newer claim on the group. While this node has no path to the target, it
+    /// can learn of a takeover only from the reports.
     fn is_succeeded(&self, situation: &Situation) -> bool {
         let later = |share: &Share| share.phase.holds() && share.epoch > self.epoch;
         let others = self.others(situation);
@@ -128,7 +129,8 @@ impl Group {
         }
     }
 
-    /// Leaves the group if it belongs on another node.
+    /// Replans a running group: stops it if it should no longer run on this node, and otherwise checks for a
+    /// lost path.
     fn stay(&mut self, now: Moment, situation: &Situation, placement: &Placement) {
         let elsewhere = placement.owner.filter(|owner| *owner != self.me);
         if placement.owner != Some(self.me) {

@@ -5,7 +5,7 @@ use super::{Group, Stage};
 use crate::node_daemon::policy::{EventKind, Moment, ResourceState, Verdict};
 
 impl Group {
-    /// A resource runs, or could not be started.
+    /// Handles the result of starting a resource.
     pub(crate) fn started(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
         if self.resources.state(resource) != ResourceState::Starting {
             return;
@@ -20,13 +20,13 @@ impl Group {
         }
     }
 
-    /// A running resource has failed.
+    /// Handles a resource failure that a restart on this node may fix.
     pub(crate) fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
         self.failed(now, resource, reason, false);
     }
 
-    /// A resource could not be started, or has failed. After a `permanent` failure it is not restarted on
-    /// this node.
+    /// Handles a resource that failed while starting or running. After a `permanent` failure it is not
+    /// restarted on this node.
     pub(in crate::node_daemon) fn failed(
         &mut self,
         now: Moment,
@@ -83,7 +83,7 @@ impl Group {
         }
     }
 
-    /// All processes of the group are dead, whether or not a kill was requested.
+    /// Records that all processes of the group are dead, whether or not a kill was requested.
     pub(crate) fn killed(&mut self, now: Moment) {
         let count = self.spec.resources.len();
         (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
@@ -106,13 +106,13 @@ impl Group {
         self.advance(now);
     }
 
-    /// The guard has missed the end of its lease. Its processes may still run, so nothing starts until they
-    /// are killed.
+    /// Handles a guard process that did not exit when its lease expired. Its programs may still be running,
+    /// so no resource starts until they are killed.
     pub(crate) fn unguarded(&mut self, now: Moment) {
         self.abandoned(now, "its watchdog's lease expired");
     }
 
-    /// The guard is dead or hung, and resources may be left.
+    /// Kills the group because its guard process is dead or hung, and may have left resources running.
     pub(in crate::node_daemon) fn abandoned(&mut self, now: Moment, why: &str) {
         if self.stage == Stage::Up {
             self.count_kill(now);
@@ -122,7 +122,8 @@ impl Group {
         self.kill(why, self.stage == Stage::Up);
     }
 
-    /// The whole group was killed unexpectedly. If the claim still holds, that counts as one failure.
+    /// Counts an unexpected kill of the whole group as one failure. The count is undone if the claim turns
+    /// out to be lost.
     fn count_kill(&mut self, now: Moment) {
         (self.online, self.doubted) = (None, now);
         match self.failures.record(now, &self.spec) {

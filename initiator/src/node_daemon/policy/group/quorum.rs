@@ -17,10 +17,12 @@ use crate::node_daemon::policy::resources::Gate;
 use crate::node_daemon::policy::{EventKind, Moment, Phase, ResourceState, Share, Situation};
 use crate::node_daemon::settings::ClusterSettings;
 
-/// A node has no view for a moment whenever the membership changes.
+/// How long `needs_quorum` resources keep running without quorum. This covers the brief gap between two
+/// membership views.
 const GRACE: Duration = TICK.saturating_mul(2);
 
-/// A shorter keepalive would expire between two renewals on a busy node.
+/// The lower bound of `QuorumTimes::keepalive`. A shorter lease would expire between two renewals on a busy
+/// node.
 const KEEPALIVE_MIN: Duration = TICK.saturating_mul(5);
 
 #[derive(Clone, Copy, Debug)]
@@ -36,8 +38,8 @@ impl QuorumTimes {
     pub(super) fn of(cluster: &ClusterSettings) -> Self {
         let view_lease = cluster.heartbeat * cluster.misses.saturating_sub(1);
         let keepalive = view_lease.max(KEEPALIVE_MIN);
-        // The other nodes count from the last heartbeat, which may be one interval older than the last
-        // keepalive.
+        // Add one heartbeat interval: the other nodes time this node out from its last heartbeat, which may
+        // be that much older than the last renewal of the guard's lease.
         let lag = keepalive - view_lease + cluster.heartbeat;
         Self { keepalive, delay: lag.max(GRACE) + FENCE_SLACK }
     }

@@ -9,14 +9,14 @@ fn failure() -> [Cleaned; 1] {
     [Cleaned { resource: Some("r".into()), result: Err("busy".into()), consequence: Consequence::Reset }]
 }
 
-/// Plans as the daemon does, and returns the node's entry.
+/// Replans the group as the daemon does, and returns whether node a blocks it.
 fn step(group: &mut Group, wishes: &mut Wishes) -> Block {
     group.plan(NOW, &Situation { wishes: wishes.clone(), ..situation("...") });
     group.publish_block(wishes);
     wishes.block("g", node(1))
 }
 
-/// Node a was told to move the group to b, and its first `stop` has failed.
+/// Returns node a's state after the first `stop` has failed during a move of the group to node b.
 fn stopping(resource: &str) -> (Group, Wishes) {
     let (mut group, mut wishes) = (planned(&cluster(resource), NOW), Wishes::default());
     group.claimed(NOW, 1, true);
@@ -27,7 +27,7 @@ fn stopping(resource: &str) -> (Group, Wishes) {
     (group, wishes)
 }
 
-/// The second `stop` has failed too.
+/// Like `stopping`, but the retry of `stop` has failed too, and the LUNs are released.
 fn failed(resource: &str) -> (Group, Wishes) {
     let (mut group, mut wishes) = stopping(resource);
     group.cleaned(NOW, &failure());
@@ -65,7 +65,7 @@ fn first_failed_stop_blocks_group_until_a_retry_succeeds() {
 }
 
 #[test]
-fn failed_stop_blocks_group_after_node_leaves_unless_set_to_move() {
+fn failed_stop_prevents_failover_unless_on_stop_failure_is_move() {
     let moving = RESOURCE.replace(" }", r#", on_stop_failure = "move" }"#);
     for (resource, claims) in [(RESOURCE, false), (&moving, true)] {
         let (group, wishes) = failed(resource);
@@ -76,7 +76,7 @@ fn failed_stop_blocks_group_after_node_leaves_unless_set_to_move() {
 }
 
 #[test]
-fn stored_blocks_are_read() {
+fn blocked_group_state_round_trips_through_json() {
     let stored = r#"{"b":{"g":{"1":{"v":1,"b":1,"t":"a","i":7},"2":{"v":2,"b":3,"t":"w"},"3":{"v":2,"b":3,"t":"c"}}}}"#;
     let wishes: Wishes = serde_json::from_str(stored).unwrap();
     assert_eq!(
@@ -88,12 +88,12 @@ fn stored_blocks_are_read() {
 }
 
 #[test]
-fn older_nodes_do_not_claim_after_a_failed_stop() {
+fn failed_stop_also_blocks_group_on_nodes_of_older_releases() {
     assert!(!b_claims(&with_report(&failed(RESOURCE).0, Wishes::default())));
 }
 
 #[test]
-fn restarted_daemon_keeps_the_block_until_it_has_cleaned_up() {
+fn group_stays_blocked_after_daemon_restart_until_cleanup_succeeds() {
     for (outcome, expected) in [(&failure()[..], Block::Active), (&[], Block::Cleared)] {
         let (cluster, mut wishes) = (cluster(RESOURCE), failed(RESOURCE).1);
         let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
@@ -105,7 +105,7 @@ fn restarted_daemon_keeps_the_block_until_it_has_cleaned_up() {
 }
 
 #[test]
-fn group_blocked_by_earlier_daemon_unblocks_on_stop_or_reboot() {
+fn cleanup_or_reboot_unblocks_group_blocked_by_previous_daemon() {
     let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
     raised.raise_block("g", node(1), crc32c::crc32c(b"first"));
     for (boot, expected) in [("first", Block::Active), ("second", Block::Cleared)] {
@@ -119,7 +119,7 @@ fn group_blocked_by_earlier_daemon_unblocks_on_stop_or_reboot() {
 }
 
 #[test]
-fn failed_stop_is_abandoned_only_after_unblock_and_start() {
+fn failed_stop_is_retried_until_operator_unblocks_and_starts_group() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
@@ -153,7 +153,7 @@ fn node_is_not_eligible_during_its_clean_up() {
 }
 
 #[test]
-fn late_unblock_does_not_lift_newer_block() {
+fn delayed_unblock_does_not_override_a_later_failed_stop() {
     let mut own = failed(RESOURCE).1;
     let mut remote = own.clone();
     own.set_block("g", node(1), Block::Cleared, node(1));
@@ -165,7 +165,7 @@ fn late_unblock_does_not_lift_newer_block() {
 }
 
 #[test]
-fn blocked_group_stays_where_it_runs_and_gets_no_replacement() {
+fn blocked_group_keeps_running_but_starts_on_no_new_node() {
     // Node a blocks the group, and an operator has moved it to c.
     for (keys, nodes, expected) in [
         ("", "-..", ""),
@@ -187,7 +187,7 @@ fn blocked_group_stays_where_it_runs_and_gets_no_replacement() {
 }
 
 #[test]
-fn shared_group_waits_for_old_node_to_stop() {
+fn shared_group_starts_on_new_node_only_after_old_node_stops() {
     let process = r#"resource = [{ name = "r", run = "x" }]"#;
     for (resource, nodes, expected) in
         [(RESOURCE, "Do.", "b"), (RESOURCE, "do.", "bc"), (RESOURCE, "DD.", ""), (process, "Do.", "bc")]
@@ -202,7 +202,7 @@ fn shared_group_waits_for_old_node_to_stop() {
 }
 
 #[test]
-fn removing_the_node_from_the_group_lifts_its_block() {
+fn removing_the_failed_node_from_a_group_unblocks_the_group() {
     let (mut cluster, mut wishes) = (cluster(RESOURCE), failed(RESOURCE).1);
     wishes.prune(&cluster);
     assert_eq!(wishes.blockers("g").count(), 1);
@@ -212,7 +212,7 @@ fn removing_the_node_from_the_group_lifts_its_block() {
 }
 
 #[test]
-fn status_shows_the_block_of_a_member_and_of_an_absent_node() {
+fn status_shows_group_as_blocked_even_if_failed_node_is_absent() {
     let (group, wishes) = failed(RESOURCE);
     for (situation, resource) in [
         (with_report(&group, wishes.clone()), "broken"),

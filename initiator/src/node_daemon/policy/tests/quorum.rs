@@ -43,14 +43,14 @@ fn isolated() -> Situation {
 }
 
 #[test]
-fn start_waits_until_absent_node_has_stopped() {
+fn resource_start_is_delayed_after_a_node_disappears() {
     let mut group = claimed(".-.");
     assert_eq!(step(&mut group, 699, &situation("o-.")), []);
     assert_eq!(step(&mut group, 700, &situation("o-.")), [START_ADDRESS]);
 }
 
 #[test]
-fn start_waits_for_member_running_the_resource() {
+fn resource_starts_only_after_other_member_has_stopped_it() {
     let mut group = claimed("...");
     let (running, stopped) = (ResourceState::Running, ResourceState::Stopped);
     for (phase, address, expected) in [
@@ -78,7 +78,7 @@ fn resource_survives_view_change_but_not_quorum_loss() {
 }
 
 #[test]
-fn running_resource_shortens_watchdog_lease() {
+fn watchdog_lease_is_shorter_while_a_quorum_resource_runs() {
     assert_eq!(claimed("...").lease(), ms(3000));
     assert_eq!(online().lease(), ms(800));
 }

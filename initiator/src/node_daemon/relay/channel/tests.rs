@@ -98,7 +98,7 @@ async fn tampered(flips: [Option<usize>; 2]) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn altered_greeting_does_not_downgrade() {
+async fn tampered_greeting_cannot_disable_encryption() {
     let mark = Some(MAGIC.len());
     for flips in [[mark, mark], [mark, None], [None, mark]] {
         assert_eq!(tampered(flips).await, (Vec::new(), Vec::new()), "{flips:?}");
@@ -125,7 +125,7 @@ async fn wrong_secret_fails_the_handshake() {
 
 /// The expected values were computed with Python's `hmac` module.
 #[test]
-fn keys_and_legacy_frames_are_stable() {
+fn derived_keys_and_legacy_frames_match_test_vectors() {
     assert_eq!(
         HEXLOWER.encode(&*secret().export_key(NOISE_KEY_LABEL)),
         "d2d6f474bae811ce79a1c41f141e3cbc97b8c06d280bc08c7e025dc0bad4005b"

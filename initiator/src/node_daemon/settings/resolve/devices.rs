@@ -8,11 +8,12 @@ use crate::limits::RESOURCES_MAX;
 use crate::node_daemon::settings::tables::{Device, Group, Lun};
 use crate::node_daemon::settings::{LunSettings, ResourceSettings, Start};
 
-/// Prefix of the resources' names. No configured name has a colon.
+/// The name prefix of device resources. Configured names cannot contain a colon, so they never collide.
 const PREFIX: &str = "device:";
 
 impl Resolver<'_> {
-    /// Returns the resource for the LUN's device, if it has one. The group has `earlier` devices so far.
+    /// Builds the resource that provides the LUN's block device, if `device` is set. `earlier` is the number
+    /// of devices that the group already has.
     pub(super) fn device(
         &mut self,
         group: &Group,

@@ -177,7 +177,7 @@ impl Resolver<'_> {
         address
     }
 
-    /// Names are used in file names, in the environment and on command lines.
+    /// Checks that a name is safe to use in file names, in the environment and on command lines.
     fn name(&mut self, name: &At<String>) -> Option<String> {
         let text = name.get_ref();
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -301,7 +301,8 @@ impl Resolver<'_> {
         nodes
     }
 
-    /// Redirection needs a cluster secret, and is not possible for shared groups.
+    /// Resolves the `path_lost` key. Redirection needs a cluster secret, and is not possible for shared
+    /// groups.
     fn path_lost(&mut self, text: Option<&At<String>>, secret: bool, shared: bool) -> PathLost {
         match text.map(|text| (text, text.get_ref().as_str())) {
             None if shared => PathLost::Move,
@@ -478,7 +479,8 @@ fn tag_of(name: &str) -> NonZeroU16 {
 /// Orders the nodes differently for each group, which spreads the groups (rendezvous hashing).
 fn spread(group: &str, nodes: &BTreeMap<NodeId, NodeSettings>) -> Vec<NodeId> {
     let weight = |node: &NodeSettings| {
-        // A checksum alone is linear, and would order the nodes of many groups alike.
+        // Scramble the CRC by multiplying it. A CRC alone is linear, and would give many groups the same node
+        // order.
         let sum = crc32c::crc32c(format!("{group}\0{}", node.name).as_bytes());
         u64::from(sum).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32
     };

@@ -71,7 +71,8 @@ impl Resolver<'_> {
         resources
     }
 
-    /// A resource with `needs_quorum` runs on one node, and must be able to stop at once.
+    /// Rejects `needs_quorum` in a shared group, and on a resource with dependents. A `needs_quorum` resource
+    /// runs on one node, and must be able to stop at once.
     fn check_quorum(&mut self, group: &Group) {
         for table in &group.resource {
             let Some(key) = table.needs_quorum.as_ref().filter(|key| *key.get_ref()) else { continue };
@@ -261,7 +262,8 @@ impl Resolver<'_> {
     }
 }
 
-/// Whether it is safe as a file name and as an argument. `more` has further characters to allow.
+/// Whether `name` is safe as a file name and as a command argument. `more` lists additional allowed
+/// characters.
 fn is_plain(name: &str, more: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c) || more.contains(c);
     !name.is_empty() && !name.starts_with(['-', '.']) && name.chars().all(plain)

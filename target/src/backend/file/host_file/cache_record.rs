@@ -42,7 +42,7 @@ use crate::image::Environment;
 
 const ATTRIBUTE: &str = "user.lunkeep.cache";
 const VERSION: u8 = 1;
-/// Short enough for the spare room in an ext4 inode.
+/// The record's length, which is small enough for ext4 to store the attribute inside the inode.
 const RECORD_LEN: usize = 42;
 
 /// Milliseconds between renewals while the image is written.
@@ -91,9 +91,10 @@ impl Record {
         change_time(file) < self.expiry
     }
 
-    /// Whether the process that wrote the record cannot have made the last change of `file`.
+    /// Whether `file` last changed too late for the change to come from the process that wrote this record.
     fn excludes(&self, file: &Metadata) -> bool {
-        // A write sets both mtime and ctime. `cp -a` restores an old mtime, together with an old record.
+        // Allow for a delayed write only if mtime equals ctime, as it does after a write. They differ after
+        // `cp -a`, which restores an old mtime together with an old record.
         let may_be_late_write =
             !self.is_closed && (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
         change_time(file) >= self.expiry.saturating_add(if may_be_late_write { LATE_WRITE_MS } else { 0 })
@@ -114,7 +115,7 @@ pub(super) struct CacheState {
     changed_elsewhere: AtomicBool,
     /// Set if the file can have a record.
     identity: OnceLock<[u8; 16]>,
-    /// Never held during I/O.
+    /// The cache identifier. This mutex is never held during I/O.
     id: Mutex<Option<NonZeroU128>>,
     /// When the record was last renewed for writing; 0 if there is no such record.
     renewed: AtomicU64,
@@ -165,8 +166,8 @@ impl HostFile {
         }
     }
 
-    /// Counts a later change of `other`, an extent or backing file, as a change of this file. Call it before
-    /// [`Self::track_cache`].
+    /// Marks this file as changed by another process if `other`, its extent or backing file, changed too late
+    /// for this file's cache record. Call this before [`Self::track_cache`].
     pub(crate) fn compare_with_record(&self, other: &Self) {
         let found = Record::read(&self.file).zip(other.file.metadata().ok());
         if found.is_some_and(|(record, other)| record.excludes(&other)) {
@@ -273,8 +274,8 @@ impl HostFile {
         if self.cache.renewed.load(Ordering::Acquire) == 0 {
             return;
         }
-        // Writing the record updates the file's ctime too, and may have to wait for the file system's
-        // journal.
+        // Retry with longer validity periods until the record covers its own write, which updates the file's
+        // ctime and may have to wait for the file system's journal.
         for validity in [1, 10, 100, VALIDITY_MS] {
             let expiry = self.write_cache_record(true, validity);
             if self.is_record_closed() {
@@ -292,7 +293,8 @@ impl HostFile {
             *current = id;
             drop(current);
             if self.cache.identity.get().is_some() {
-                // If this fails, the file system has failed, which the next process detects.
+                // Ignore errors: they mean that the file system has failed, which the next process to open
+                // the image detects.
                 let _ = fremovexattr(&self.file, ATTRIBUTE);
                 self.write_cache_record(false, VALIDITY_MS);
             }
@@ -317,7 +319,7 @@ impl HostFile {
         }
     }
 
-    /// Returns the expiry.
+    /// Writes the cache record, and returns its expiry time in ms since 1970.
     fn write_cache_record(&self, is_closed: bool, validity_ms: u64) -> u64 {
         let now = now();
         let expiry = if self.was_changed_elsewhere() { 0 } else { now + validity_ms };
@@ -348,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_covers_boot_mount_and_file() {
+    fn identity_hash_changes_with_boot_mount_or_file() {
         let files = [(); 2].map(|()| tempfile::tempfile().unwrap());
         let [one, other] = files.each_ref().map(|file| file.metadata().unwrap());
         let boot = uuid::Uuid::from_u128;

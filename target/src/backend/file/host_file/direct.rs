@@ -66,7 +66,7 @@ impl Direct {
         whole[head..head + data.len()].copy_from_slice(&data);
         file.write_all_at(&whole, start)?;
         if stored < whole.len() {
-            // The padding has extended the file.
+            // Truncate the alignment padding that was written past the end of the file.
             file.set_len(start + stored.max(head + data.len()) as u64)?;
         }
         Ok(())
@@ -105,7 +105,7 @@ fn reported_alignment(file: &File) -> Option<usize> {
 fn probed_alignment(file: &File) -> Option<usize> {
     let device = file.metadata().ok()?.dev();
     let disk = format!("/sys/dev/block/{}:{}", major(device), minor(device));
-    // A partition has no queue of its own.
+    // A partition has no `queue` directory in sysfs, so also try the parent disk.
     let sector = ["queue", "../queue"].into_iter().find_map(|queue| {
         std::fs::read_to_string(format!("{disk}/{queue}/logical_block_size")).ok()?.trim().parse().ok()
     });

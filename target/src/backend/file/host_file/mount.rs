@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_kernel_or_unknown_mount_is_untrusted() {
+    fn writeback_check_rejects_old_kernels_and_unknown_file_systems() {
         let releases = ["4.19.0-27", "5.4.0", "", "5.8-rc1", "5.15.0-91-generic", "6.1.0"];
         assert_eq!(releases.map(syncfs_reports_errors), [false, false, false, true, true, true]);
         assert_eq!(Mount::of(&File::open("/proc/self/status").unwrap()), None);

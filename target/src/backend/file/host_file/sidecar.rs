@@ -126,7 +126,7 @@ impl HostFile {
         let from = Self::unlocked(File::open(original)?, original);
         let to = tempfile::NamedTempFile::new_in(own.with_file_name(""))?;
         to.as_file().set_len(from.len()?)?;
-        // The sidecar of a large disk is mostly holes.
+        // Copy only the data ranges, because the sidecar of a large disk is mostly holes.
         let mut at = 0;
         while let Some(data) = from.next_data(at)? {
             let (mut from, mut to) = (&*from.file, to.as_file());

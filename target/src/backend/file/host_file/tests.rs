@@ -150,7 +150,7 @@ fn writer_locks_out_qemu() {
 }
 
 #[test]
-fn reader_lets_qemu_only_read() {
+fn read_only_lock_lets_qemu_read_but_not_write() {
     let folder = folder();
     let Some(path) = file_for_qemu(&folder) else { return };
     let refused = || qemu_opens(&path, &[]).contains("\"write\" lock");
@@ -242,7 +242,7 @@ fn keep(remnant: &Remnant, page: u64, byte: u8, before: u8) {
 }
 
 #[test]
-fn sidecar_requires_matching_session_and_boot() {
+fn sidecar_from_another_session_or_boot_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
     let remnant = || Remnant::new(file.clone(), 10_000);

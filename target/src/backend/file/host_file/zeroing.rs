@@ -73,10 +73,11 @@ impl HostFile {
             return device.deallocation;
         }
         if let Ok(len) = self.len() {
-            // The probe updates the file's times.
+            // Renew the cache record first, because the probe updates the file's timestamps.
             self.renew_cache_record();
             let start = len.next_multiple_of(PAGE as u64);
-            // Any other error says nothing about the support for holes.
+            // `allocate` sets `cannot_punch` if hole punching is unsupported. Ignore other errors, which are
+            // inconclusive.
             drop(self.allocate(&self.cannot_punch, PUNCH, &(start..start + PAGE as u64)));
         }
         if self.cannot_punch.load(Ordering::Relaxed) {
@@ -110,7 +111,8 @@ impl HostFile {
         };
         let sector = u64::from(device.sector);
         let mut rest = [range.clone(), 0..0];
-        // Other devices may still be thin, and write-zeroes could allocate space on them.
+        // Punch only if the device's write-zeroes is known to deallocate. On other thin devices it could
+        // allocate space.
         if device.deallocation == Deallocation::Zeroing {
             let whole = whole_units(&range, sector);
             if !whole.is_empty() && self.allocate(&self.cannot_punch, PUNCH, &whole)? {
@@ -136,7 +138,8 @@ impl HostFile {
             return Ok(());
         }
         match sys::discard(&self.file, &whole) {
-            // A discard is a hint, and a stacked device can lose the support for it.
+            // Ignore EOPNOTSUPP: a discard is only a hint, and a stacked device can lose discard support
+            // while it is open.
             Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -156,7 +159,8 @@ impl HostFile {
         let buffer = &mut memory[misaligned..];
         let mut at = range.start;
         while let Some(data) = self.data_in(at..end)? {
-            // Chunks must not straddle file pages, since one of the two may be a hole.
+            // After an unaligned start, read only to the next page boundary. A chunk that straddles two file
+            // pages could be written partly into a hole.
             let step = if data.start.is_multiple_of(PAGE as u64) { SCAN } else { PAGE as u64 };
             let part = data.start..data.end.min((data.start / step + 1) * step);
             let read = part.start / sector * sector..part.end.next_multiple_of(sector);
