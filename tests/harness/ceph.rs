@@ -123,7 +123,7 @@ impl Cluster {
     pub fn pool(&self) -> Pool {
         let random = std::fs::read_to_string("/proc/sys/kernel/random/uuid").expect("a UUID");
         let name = format!("test-{}", &random[..8]);
-        // With one placement group, the pool is ready when `init` has written to it.
+        // Use one placement group, so that the whole pool is ready once `rbd pool init` has written to it.
         self.ceph(&["osd", "pool", "create", &name, "1"]);
         self.rbd(&["pool", "init", &name]);
         Pool { cluster: self.clone(), name }
@@ -177,7 +177,8 @@ impl std::ops::Deref for Pool {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        // A test's own cluster goes away anyway, and its monitor may be down.
+        // Delete the pool only in the shared cluster. A cluster that the test started is removed anyway, and
+        // its monitor may be down.
         if self.cluster.cleanup.is_none() {
             self.run("ceph", &["osd", "pool", "rm", &self.name, &self.name, "--yes-i-really-really-mean-it"]);
         }

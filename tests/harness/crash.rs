@@ -22,16 +22,16 @@ pub enum Step {
     Write {
         /// First block.
         at: u64,
-        /// Blocks.
+        /// Number of blocks.
         count: u64,
     },
     /// [`Disk::write_zeroes`].
     Zero {
         /// First block.
         at: u64,
-        /// Blocks.
+        /// Number of blocks.
         count: u64,
-        /// The argument of the same name.
+        /// The `may_deallocate` argument of `Disk::write_zeroes`.
         may_deallocate: bool,
     },
     /// [`Disk::flush`].
@@ -149,7 +149,7 @@ fn search_with(
     }
 }
 
-/// The history of a script, from which the allowed content after a crash follows.
+/// The writes and flushes of a script, used to compute the content that is allowed after a crash.
 struct Record {
     block: usize,
     /// For each completed flush: the number of file changes by then, and the content of the disk.

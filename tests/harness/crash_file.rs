@@ -26,7 +26,7 @@ pub enum Syncs {
     AllBut {
         /// The modulus; not zero.
         divisor: u64,
-        /// The remainder of the ignored syncs.
+        /// A sync is ignored if its number modulo `divisor` equals this value.
         remainder: u64,
     },
 }
@@ -72,7 +72,7 @@ pub struct CrashImage {
     pub file: MemoryFile,
     /// The number of changes issued before the power cut.
     pub after: usize,
-    /// Which of them survived, for failure messages.
+    /// A description of the changes that survived, for failure messages.
     pub story: String,
 }
 
@@ -163,7 +163,7 @@ pub(crate) enum Kept {
 struct Choice {
     /// The power fails after this many changes of the interval.
     until: usize,
-    /// How much of each of those changes survives.
+    /// For each change before `until`, how much of it survives.
     kept: Vec<Kept>,
 }
 

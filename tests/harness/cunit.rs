@@ -14,11 +14,11 @@ use super::process::{self, PATIENCE};
 /// How one test ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It ran and found nothing wrong.
+    /// The test ran and passed.
     Passed,
-    /// It found something wrong.
+    /// The test failed.
     Failed,
-    /// It does not apply, or the target lacks the feature.
+    /// The test does not apply, or the target lacks the feature.
     Skipped,
 }
 

@@ -14,7 +14,7 @@ use std::thread;
 
 use super::random::Random;
 
-/// Fault rates, each as one PDU in so many; 0 for never.
+/// Fault rates. A value of N affects one PDU in N, and 0 disables the fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// The data segment or its digest is damaged.
@@ -186,7 +186,8 @@ impl Pump {
 
     fn fate(&self, pdu: &mut [u8], data_start: usize) -> Fate {
         if !self.full_feature.load(Ordering::SeqCst) {
-            // The last Login Response: success, T, and the full feature phase next.
+            // Detect the final Login Response: its status is success, the T bit is set, and NSG is the full
+            // feature phase.
             let last = pdu[0] & 0x3f == 0x23 && pdu[1] & 0x83 == 0x83 && pdu[36] == 0;
             if !self.up && last {
                 self.full_feature.store(true, Ordering::SeqCst);

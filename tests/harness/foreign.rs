@@ -27,7 +27,7 @@ pub fn available(programs: &[&str]) -> bool {
     available_for("", programs)
 }
 
-/// The same for the part `what` of the running test.
+/// Like `available`, but reports only the part `what` of the running test as skipped.
 pub fn available_for(what: &str, programs: &[&str]) -> bool {
     let missing: Vec<&str> = programs.iter().copied().filter(|program| find(program).is_none()).collect();
     if !missing.is_empty() {

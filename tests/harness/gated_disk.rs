@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry};
 
-/// Timeout for waiting on I/O. Generous: it only bounds a failure.
+/// Timeout for waiting on I/O. It is generous, because only a failing test reaches it.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub struct GatedDisk {
 }
 
 impl GatedDisk {
-    /// A closed gate in front of `inner`.
+    /// Wraps `inner`. Writes block until `open` is called.
     pub fn new(inner: Arc<dyn Disk>) -> Self {
         Self {
             inner,

@@ -74,7 +74,7 @@ impl Lab {
                 return None;
             }
         };
-        // A failure here only makes the guests slower.
+        // Shorten the scheduler time slice. Ignore errors, because a failure only makes the guests slower.
         let thread = std::fs::read_link("/proc/thread-self").unwrap_or_default();
         let thread = thread.file_name().unwrap_or_default();
         drop(Command::new("perl").args(["-e", SHORT_SLICE]).arg(thread).output());

@@ -96,8 +96,8 @@ pub trait LunStateStore: Debug + Send + Sync {
         true
     }
 
-    /// As [`compare_and_swap_if`](Self::compare_and_swap_if), for a store that keeps `change` with the
-    /// record, so that other gateways get its unit attentions even if this one dies before
+    /// Like [`compare_and_swap_if`](Self::compare_and_swap_if), but the store may save `change` with the
+    /// record. Other gateways then get the change's unit attentions even if this gateway dies before
     /// [`publish`](Self::publish).
     ///
     /// # Errors
@@ -158,7 +158,8 @@ pub trait LunStateStore: Debug + Send + Sync {
         None
     }
 
-    /// Under `tgtd`, an identifier of the image file, which changes when another file takes over this state.
+    /// Under `tgtd`, an identifier of the image file. It changes when this LUN state is reused for another
+    /// file.
     #[doc(hidden)]
     fn medium(&self) -> Option<u64> {
         None
@@ -194,8 +195,9 @@ pub trait Ownership: Debug + Send + Sync {
         Vec::new()
     }
 
-    /// The portals (`host:port`) of the gateway that owns the unit, for the gateway with portal group `own`.
-    /// `None` if this server owns it or is its only server; empty while they are unknown. Must not block.
+    /// The portals (`host:port`) of the gateway that owns the unit. `own` is this gateway's portal group.
+    /// Returns `None` if this server is the unit's owner or only server, and an empty list while the portals
+    /// are unknown. Must not block.
     #[doc(hidden)]
     fn owner_portals(&self, _own: PortalGroupTag) -> Option<Vec<String>> {
         None
@@ -209,8 +211,8 @@ pub type Confirmation = std::pin::Pin<Box<dyn Future<Output = bool> + Send>>;
 /// A logical unit as seen by the coordinator of its gateways. Calls do nothing once the unit is gone.
 #[doc(hidden)]
 pub trait GatewayUnit: Debug + Send + Sync {
-    /// Sets the target port groups of all gateways; `own` is this one's. A change raises ASYMMETRIC ACCESS
-    /// STATE CHANGED.
+    /// Sets the target port groups of all gateways; `own` is this gateway's group. A change raises ASYMMETRIC
+    /// ACCESS STATE CHANGED.
     fn set_port_groups(&self, own: u16, groups: Vec<PortGroup>);
 
     /// Reloads what the previous owner may have changed: saved parameters, claim record, content identifier
@@ -224,7 +226,7 @@ pub trait GatewayUnit: Debug + Send + Sync {
     /// tasks have no I/O in flight.
     fn abort(&self, abort: Abort, confirm: Confirm);
 
-    /// Takes the size from the backend's geometry. A change raises CAPACITY DATA HAS CHANGED.
+    /// Updates the unit's capacity from the backend's geometry. A change raises CAPACITY DATA HAS CHANGED.
     fn refresh_size(&self);
 
     /// The initiators that have a session to the unit on this gateway, or have logged in since the last call.

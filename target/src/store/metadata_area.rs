@@ -69,8 +69,8 @@ enum Status {
     Mirrored,
     /// The spare copy is outdated or invalid.
     Degraded,
-    /// The file may hold a failed write. It must be undone before the content is read, or a restart could
-    /// bring it back.
+    /// The file may contain the data of a failed write. Undo that write before reading the area, or its data
+    /// could appear after a restart.
     InDoubt,
 }
 
@@ -186,7 +186,8 @@ impl Stored {
         };
         self.status = match &result {
             Ok(status) => *status,
-            // An area that was never written must stay readable on a full file system.
+            // If the file could not be created, there is nothing to undo. Staying `Missing` keeps an
+            // unwritten area readable on a full file system.
             Err(_) if self.status == Status::Missing && self.file.is_missing() => Status::Missing,
             Err(_) => Status::InDoubt,
         };

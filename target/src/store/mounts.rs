@@ -1,5 +1,5 @@
-//! The mount points that should have a file system: those in fstab, and those below which this user has served
-//! an image since the last reboot.
+//! Detects unmounted file systems. A mount is expected at each mount point that is in fstab, or below which
+//! this user has served an image since the last reboot.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,7 +15,7 @@ use super::runtime;
 #[derive(Debug)]
 pub(crate) struct Unmounted {
     pub(crate) point: PathBuf,
-    /// The file that names it as a mount point.
+    /// The file that lists `point` as a mount point: fstab or a marker file.
     pub(crate) source: PathBuf,
 }
 
@@ -63,7 +63,8 @@ pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
             Some(false) if listed.iter().any(|listed| listed == point) => fstab.clone(),
             _ => marker(directory.as_deref()?, point),
         };
-        // Ignore a marker that is older than the directory, which has been recreated and never mounted on.
+        // Ignore a marker file that is older than the directory: the directory has been recreated since, so
+        // the marker does not refer to it.
         let is_newer =
             |marked| point.metadata().and_then(|found| found.created()).is_ok_and(|born| born > marked);
         let counts = source == fstab || !is_newer(source.metadata().ok()?.modified().ok()?);

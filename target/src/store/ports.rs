@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn free_portal_group_tag_is_preferred() {
+    fn port_gets_its_portal_group_tag_as_number_if_unused() {
         let mut all = PortNumbers::default();
         let ports = [port("a", 1), port("a", 7), port("b", 1), port("b", 7)];
         all.assign(ports.clone()).unwrap();

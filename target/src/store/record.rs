@@ -76,14 +76,16 @@ pub struct Replacer {
     spare: Spare,
 }
 
-/// Whether a power cut could turn `NAME.new` back into `NAME`, in which case it must not be overwritten.
+/// Whether `NAME.new` may be overwritten. That is unsafe while a power cut could undo the last rename and
+/// turn the file back into `NAME`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Spare {
-    /// An earlier process may have died before it synced the directory.
+    /// The directory must be synced first, because an earlier process may have died before syncing it.
     #[default]
     Unsynced,
     Safe,
-    /// A rename or a directory sync failed. A later successful sync does not prove that it is durable.
+    /// A rename or a directory sync failed. A later successful sync does not prove that the rename is
+    /// durable.
     Unsafe,
 }
 
@@ -97,7 +99,7 @@ impl Replacer {
         self.commit(files, path, record)
     }
 
-    /// Whether both files exist with room for `record`.
+    /// Whether `NAME` and `NAME.new` both exist and are large enough for `record`.
     pub(super) fn has_room<R: Record>(files: &impl Files, path: &Path, record: &R) -> bool {
         let fits = |path: &Path| {
             len_of(files, path).zip(allocation(path, record).ok()).is_some_and(|(len, needed)| len >= needed)

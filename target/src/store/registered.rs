@@ -18,8 +18,8 @@ use super::lun_folder::make_folder;
 use super::lun_state::{LunStateError, LunStateStore, SwapTicket};
 use crate::device::reservation::Record;
 
-/// The file that exists while the LUN `naa` has registrations. Its length is the sequence number of the
-/// reservation record: a length changes atomically, and on a full disk too.
+/// The path of the marker file that exists while the LUN `naa` has registrations. The reservation record's
+/// sequence number is stored as the file's length, which can be changed atomically, even on a full disk.
 pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
     root.join("registered").join(naa.to_string())
 }
@@ -40,12 +40,13 @@ fn open(mark: &Path) -> std::io::Result<File> {
 /// The store of one of `tgtd`'s LUNs.
 #[derive(Debug)]
 pub(crate) struct MarkedState {
-    /// Not shared with other gateways.
+    /// The underlying reservation store, which is not shared with other gateways.
     pub(crate) store: Arc<dyn LunStateStore>,
-    /// `None` for a LUN that was opened read-only, whose state may be a reader's copy.
+    /// The path of the marker file. `None` for a LUN that was opened read-only, which may be using only a
+    /// copy of the state.
     pub(crate) mark: Option<PathBuf>,
     pub(crate) file: ImageId,
-    /// Whether this process has made the mark durable.
+    /// Whether this process has made the marker file durable.
     pub(crate) is_synced: AtomicBool,
 }
 
@@ -53,7 +54,8 @@ impl MarkedState {
     fn set(&self) -> Result<(), StoreError> {
         let Some(mark) = &self.mark else { return Ok(()) };
         let folder = mark.parent().unwrap_or(mark);
-        // A process that was killed may have left the mark without syncing it.
+        // Skip the sync only if this process has already done it: a killed process may have created the
+        // marker file without syncing it.
         if self.is_synced.load(Ordering::Relaxed) && mark.exists() {
             return Ok(());
         }
@@ -63,7 +65,8 @@ impl MarkedState {
         made.map_err(StoreError::host("create", mark))
     }
 
-    /// The record is in force already, so a failure is only logged.
+    /// Stores `version` as the marker file's length. A failure is only logged, because the reservation record
+    /// is already in effect.
     fn set_version(&self, version: SwapTicket) {
         let Some(mark) = &self.mark else { return };
         if let Err(error) = open(mark).and_then(|file| file.set_len(version.0).and_then(|()| file.sync_all()))
@@ -72,7 +75,8 @@ impl MarkedState {
         }
     }
 
-    /// Removes the mark. Errors are ignored, since a leftover mark only causes a needless refusal.
+    /// Removes the marker file. Errors are ignored: at worst, a leftover marker makes `tgtd` refuse a LUN
+    /// needlessly.
     fn clear(&self) {
         drop(self.mark.as_ref().map(fs::remove_file));
     }

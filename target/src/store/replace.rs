@@ -34,8 +34,8 @@ pub(crate) fn is_smb(file_system: rustix::io::Result<StatFs>) -> bool {
 /// Opens `path` without locks, to identify the file. Unlike `stat`, `open` queries the server of a network
 /// file system.
 pub(crate) fn probe(path: &Path) -> io::Result<File> {
-    // A FIFO would block. O_SYNC keeps the SMB client from reusing the handle of an open image, whose locks
-    // our close would remove.
+    // O_NONBLOCK avoids blocking on a FIFO. O_SYNC keeps the SMB client from reusing the handle of an open
+    // image, because closing that handle would release the image's locks.
     let flags = OFlags::NONBLOCK | OFlags::SYNC;
     File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
@@ -59,7 +59,7 @@ fn has_no_links(error: &io::Error) -> bool {
 /// Renames `from` unless the name `to` is taken.
 pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // NFS and many FUSE file systems take no flags.
+        // NFS and many FUSE file systems do not support RENAME_NOREPLACE, so fall back to a hard link.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}
         renamed => return Ok(renamed?),
     }
@@ -83,7 +83,7 @@ pub(crate) struct Replacement {
     /// Whether the backup is a hard link, so that the old file keeps `path` until it is replaced. Otherwise
     /// `path` is briefly missing.
     linked: bool,
-    /// The new file and its former name, once it may have been renamed.
+    /// The new file's original path and its key. Set just before `install` tries to rename it.
     new: Option<(PathBuf, FileKey)>,
 }
 
@@ -111,7 +111,7 @@ impl Replacement {
         Err(io::Error::other("another program has replaced the file"))
     }
 
-    /// Renames the file at `from` to the name of the old one.
+    /// Moves the new file from `from` to the old file's path.
     pub(crate) fn install(&mut self, from: &Path) -> io::Result<()> {
         self.new = Some((from.to_owned(), file_at(from)?));
         take_name(from, &self.path, self.linked)
@@ -170,7 +170,8 @@ fn add_name(path: &Path, second: &Path) -> io::Result<bool> {
     rename_new(path, second).map(|()| false)
 }
 
-/// Renames `from` to a name that [`add_name`] has left `linked` or vacant.
+/// Renames `from` to `to` after [`add_name`]. If `linked`, this replaces the old file at `to`; otherwise `to`
+/// must not exist.
 fn take_name(from: &Path, to: &Path, linked: bool) -> io::Result<()> {
     if linked { fs::rename(from, to) } else { rename_new(from, to) }
 }
@@ -218,7 +219,7 @@ pub(super) fn open_record(path: &Path) -> io::Result<File> {
     File::open(path).or_else(|e| or_open(e, &record_backup(path))).or_else(|e| or_open(e, path))
 }
 
-/// Removes a record, and first a backup that would be read in its place.
+/// Removes a record. Its backup is removed first, because it would be read in place of the missing record.
 pub(super) fn remove_record(path: &Path) -> io::Result<()> {
     remove_if_present(&record_backup(path))?;
     fs::remove_file(path)

@@ -2,7 +2,7 @@
 //!
 //! The file names its LUN. A file that is invalid or belongs to another LUN is *damaged*, never *empty*,
 //! because an empty record would let fenced initiators write. A record without reservations is written like
-//! any other, and a marker file tells a record that was deleted from one that never existed.
+//! any other. A marker file distinguishes a deleted record from one that never existed.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -21,7 +21,7 @@ use super::record::{self, Replacer};
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
 
-/// An empty file that exists once the record does.
+/// An empty marker file, created after the reservation record so that the record's deletion can be detected.
 pub(super) const MARKER: &str = "has-reservations";
 
 /// The record of one LUN in one file.
@@ -35,7 +35,7 @@ impl FileState {
         Self(Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)), None)
     }
 
-    /// The record in a LUN's own state directory, which has its metadata area too.
+    /// Creates the store for both the reservation record and the metadata area in the LUN's state directory.
     pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa) -> Self {
         let record = RecordFile::new(files.clone(), file_in(folder), naa);
         Self(Mutex::new(record), Some(FileClaims::new(files, folder, naa)))
@@ -131,8 +131,8 @@ impl<F: Files> RecordFile<F> {
         Ok(Some((kept, found)))
     }
 
-    /// Rewrites the record unchanged if its files lack room. One that cannot be read is left for
-    /// [`Self::load`] to report.
+    /// Preallocates the record's files, if they are too small, by rewriting the record unchanged. An
+    /// unreadable record is left for [`Self::load`] to report.
     fn allocate(&mut self) -> Result<(), StoreError> {
         let Ok(found) = self.read() else { return Ok(()) };
         let kept = found.map_or_else(|| Kept::new(self.naa, 0, &Record::default()), |(kept, _)| kept);
@@ -142,7 +142,7 @@ impl<F: Files> RecordFile<F> {
         if self.is_marked()? {
             return Ok(());
         }
-        // The next change of the record syncs the directory.
+        // Do not sync the directory for the marker file, because the next change of the record syncs it.
         let marker = self.path.with_file_name(MARKER);
         self.files.write(&marker, &[]).map_err(StoreError::host("write", &marker))
     }

@@ -1,10 +1,10 @@
-//! Tells a gateway's LUNs which version of the group's configuration the server enforces.
+//! The version of the gateway group's configuration that the server enforces, shared with its LUNs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The ID of the group's configuration version whose access rules and removals this server enforces, or 0 if
-/// the group has none. Clones share the value.
+/// The ID of a version of the gateway group's configuration, or 0 if the group has none. This server enforces
+/// that version's access rules and removals. Clones of this handle share the value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RulesVersion(Arc<AtomicU64>);
 

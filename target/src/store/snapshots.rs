@@ -21,8 +21,8 @@ pub(crate) struct Catalog {
     /// Oldest first.
     pub(crate) snapshots: Vec<Entry>,
     pub(crate) pending: Option<Pending>,
-    /// Transactions that this image coordinated and that other images may still have pending. One that is not
-    /// listed was aborted.
+    /// Committed transactions that this image coordinated and that other images may still have pending. A
+    /// transaction that is not listed counts as aborted.
     pub(crate) committed: Vec<u64>,
 }
 
@@ -44,7 +44,8 @@ pub(crate) struct Entry {
     /// The identifier in the file's image metadata, which distinguishes it from another file with the same
     /// name.
     pub(crate) identity: String,
-    /// The file may be partly merged, so it is good only as the parent of its child.
+    /// Whether the snapshot is being deleted. Its file may be partly merged, and is then valid only when read
+    /// through its child.
     pub(crate) deleting: bool,
 }
 
@@ -66,9 +67,10 @@ pub(crate) enum Action {
     Create { name: String, luns: usize, created: u64 },
     /// The image gets its [backup name](Pending::backup), and a child of the snapshot takes its place.
     Revert,
-    /// The entry is marked as deleting.
+    /// The snapshot's catalog entry is marked as `deleting`.
     Delete { name: String },
-    /// The snapshot's file is removed, or renamed over its merged `child`. Committed once that name is gone.
+    /// The snapshot's file is removed, or renamed over its merged `child`. The action counts as committed
+    /// once the snapshot's file name no longer exists.
     Remove { name: String, child: Option<PathBuf> },
 }
 
@@ -77,7 +79,8 @@ impl Pending {
     pub(crate) fn backup(&self, image: &Path) -> PathBuf {
         match &self.action {
             Action::Create { name, .. } => file_of(image, name),
-            // This name is no longer than the catalog's temporary name, which is known to fit.
+            // This name fits the file name length limit, because it is at most as long as the catalog's
+            // temporary name.
             _ => with_suffix(image, &format!(".lunkeep-old-{:08x}", self.id >> 32)),
         }
     }
@@ -153,8 +156,8 @@ pub(crate) fn backup_prefix(series: &str) -> String {
     format!("backup-{series}-")
 }
 
-/// Whether a backup has taken the snapshot `name`. Such a snapshot only records what changes until the next
-/// backup, so a reset or a revert without a name passes over it.
+/// Whether the snapshot `name` was taken for a backup. Such a snapshot only serves to track changes until the
+/// next backup, so it is skipped by a reset, and by a revert that names no snapshot.
 pub(crate) fn is_backup(name: &str) -> bool {
     let is_tag = |tag: &str| tag.len() == 8 && tag.bytes().all(|digit| digit.is_ascii_hexdigit());
     let tags = name.strip_prefix("backup-").and_then(|tags| tags.split_once('-'));
@@ -187,7 +190,8 @@ pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, Sto
     Ok(owners)
 }
 
-/// Refuses a partly merged snapshot, which holds no state that the disk ever had.
+/// Fails if `file` is a snapshot that is being deleted. A partly merged snapshot does not match the disk's
+/// content at any point in time.
 pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
     let owners = owners(file).map_err(|error| error.to_string())?;
     match owners.into_iter().find(|(_, catalog, name)| catalog.is_deleting(name)) {
@@ -203,7 +207,7 @@ pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    /// The other actions are covered by the compatibility fixture.
+    /// Tests only `Action::Remove`, because the compatibility fixture covers the other actions.
     #[test]
     fn version_1_pending_removal_is_read() {
         let text = r#"{"id": 81985529216486895, "coordinator": "a.vhd", "format": "vhd",

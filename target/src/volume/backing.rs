@@ -46,7 +46,7 @@ fn describe_layer(child: &HostFile, file: &HostFile) -> io::Result<Vec<BackingFi
     Ok(files)
 }
 
-/// `chain` is an image followed by its backing files.
+/// Builds the `BackingFiles` record for `chain`, which is an image followed by its backing files.
 pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     let mut files = Vec::new();
     for pair in chain.windows(2) {
@@ -55,7 +55,8 @@ pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     Ok(BackingFiles { files })
 }
 
-/// The records of the backing files of `file`, each with the way to discard it.
+/// Loads the `BackingFiles` records of `file` from its extended attribute and its state directory. Each comes
+/// with instructions for discarding it, for use in error messages.
 fn records_of(
     file: &HostFile,
     name: &Path,
@@ -69,7 +70,7 @@ fn records_of(
     Ok(attached.map(|files| (files, forget)).into_iter().chain(stored).collect())
 }
 
-/// Discards the records of the backing files of `image`, unless it is being written.
+/// Discards the `BackingFiles` records of `image`. Fails if the image is open for writing.
 #[cfg(feature = "cli")]
 pub(crate) fn forget(image: &Path) -> io::Result<()> {
     let file = HostFile::open(image, Access::ReadOnly).map_err(io::Error::other)?;
@@ -93,7 +94,8 @@ pub(super) fn refuse_changed(
     check_chain(&parents.files.chain(image, disk.chain_depth()), image.path(), state)
 }
 
-/// `chain` is a qcow2 image followed by its backing files. The image's state directory is found by `name`.
+/// Checks that the backing files still match their records. `chain` is a qcow2 image followed by its backing
+/// files, and `name` is the image path used to find the state directory.
 pub(super) fn check_chain(
     chain: &[Arc<HostFile>],
     name: &Path,

@@ -24,5 +24,6 @@ pub(crate) mod verify;
 
 use std::ops::ControlFlow;
 
-/// Receives the name of a step, its position and its length in bytes, and may cancel the command.
+/// A progress callback. It receives the step's name, the bytes done and the total bytes, and may cancel the
+/// command.
 pub(crate) type Observer<'a> = &'a dyn Fn(&str, u64, u64) -> ControlFlow<()>;

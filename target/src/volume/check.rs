@@ -154,8 +154,8 @@ pub(super) fn refuse_to_replace(lun: &LunSettings, state: &StateLocation) -> Res
     }
 }
 
-/// Checks the control socket's path. Its directory may be missing if the start creates it as a state
-/// directory, or if it is below /run, where the service manager does.
+/// Checks the control socket's path. Its directory may be missing if the server creates it at startup as a
+/// state directory, or if it is below /run, where the service manager creates it.
 fn check_control(spec: &ServeSpec) -> Result<(), PrepareError> {
     let states = spec.targets.iter().flat_map(sources).filter_map(|(.., source)| match source {
         LunSource::Image(lun) => Some(absolute(&spec.state.folder_of(&absolute(&lun.path)))),

@@ -76,7 +76,7 @@ pub(crate) fn create(
     displaced::refuse_earlier_clone(parent, id, path)?;
     dependents::record(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
-        // If another image has taken the name, the record may belong to that image, so keep it.
+        // Remove the `ChildRecord` again, unless another image now exists at `path` and may need it.
         if !path.exists() {
             dependents::unrecord(parent, id, path);
         }
@@ -85,7 +85,7 @@ pub(crate) fn create(
     Ok((size, file))
 }
 
-/// The child that [`create`] makes, still under its temporary name, and the size of its disk.
+/// Builds the child for [`create`] under a temporary name. Returns the disk size and the file.
 fn build(
     path: &Path,
     format: Format,
@@ -237,7 +237,8 @@ impl Current<'_> {
         let image = real_name(self.path);
         let base = self.ancestor(|file| !snapshots::is_backup_of(&image, file))?;
         match snapshots::backed_up_image(&base).filter(|owner| !owner.exists()) {
-            // This image may be the missing `owner` under a new name, or a clone of the snapshot.
+            // Refuse, because the base is ambiguous: this image may be the missing `owner` under a new name,
+            // or a clone of the snapshot.
             Some(owner) => Err(VolumeError::Reported(format!(
                 "{} is based on {}, which a backup has taken of the missing {}; nothing was changed. If it was renamed, rename it back",
                 self.path.display(),

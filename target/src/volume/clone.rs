@@ -43,8 +43,8 @@ pub(crate) fn set_cancelled(is_cancelled: bool) {
 }
 
 impl Golden {
-    /// Checks that the missing image of `lun` can be created. The golden image stays locked while the result
-    /// lives. A container is not unpacked, so that a reload does that only once.
+    /// Checks that the missing image of `lun` can be created. The golden image stays locked until the result
+    /// is dropped. A compressed file or OVA is not unpacked here, so that a reload unpacks it only once.
     pub(crate) fn check(
         &self,
         lun: &LunSpec,
@@ -62,7 +62,8 @@ impl Golden {
         Ok(Some(source))
     }
 
-    /// Whether the golden image is in a container. If so, checks what is known without unpacking it.
+    /// Whether the golden image is a compressed file or an OVA. If so, runs the checks that need no
+    /// unpacking.
     fn check_container(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<bool, ImageError> {
         let is_packed = self.request(lun, parents).is_packed().map_err(|reason| self.failed(lun, reason))?;
         if is_packed {
@@ -145,7 +146,8 @@ impl Golden {
         if create.size < golden.size {
             return Err(self.failed(lun, format!("the size must be at least its {} bytes", golden.size)));
         }
-        // Partition tables count in blocks, and a raw file does not record their size.
+        // The clone must keep the golden image's block size, because partition tables count in blocks. A raw
+        // file does not record that size, so it must be configured unless it is the default.
         let block = golden.logical_block;
         let implied = if format == Format::Raw { raw::USUAL_BLOCK } else { block };
         if lun.logical_block.unwrap_or(implied) != block {
@@ -160,7 +162,7 @@ impl Golden {
     }
 }
 
-/// Logs the progress of making `image`, until that is cancelled.
+/// Returns a callback that logs the progress of creating `image`, and stops the work once `CANCELLED` is set.
 fn logger(image: &Path) -> impl FnMut(Progress) -> ControlFlow<()> {
     let mut logged = Instant::now();
     move |Progress { activity, done, total }| {
@@ -181,7 +183,8 @@ impl Source {
             Format::Vhd => options.size == self.disk.geometry().size,
             Format::Raw | Format::Qcow2 => false,
         };
-        // A child cannot be told its parent's format, so the format must be detectable from name and content.
+        // There is no option for a parent's format, so the format must be detectable from file name and
+        // content.
         let is_same = self.containers.is_empty()
             && self.format == DiskFormat::Builtin(format)
             && decide(&*self.file, self.file.path(), None).is_ok_and(|found| found == format);

@@ -68,7 +68,7 @@ fn subject(paths: &[PathBuf]) -> String {
 }
 
 impl DependentsError {
-    /// How to free a snapshot for deletion.
+    /// Advice to append to the error message when dependent images prevent a deletion.
     pub(crate) const fn advice(&self) -> &'static str {
         match self {
             Self::Children(_) => {
@@ -78,7 +78,7 @@ impl DependentsError {
         }
     }
 
-    /// The refusal to serve `image` writable.
+    /// Converts this error into the error for serving `image` as a writable LUN.
     pub(crate) fn of_lun(&self, image: &Path) -> HostFileError {
         let source = io::Error::other(format!(
             "cannot be served writable: {self}. Serve it read-only (`ro`) or serve a clone (`from=`). The option \
@@ -197,7 +197,7 @@ impl Dependents {
                 all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay.clone()),
             );
         }
-        // Initiators control the content of a raw LUN, which could pose as an overlay.
+        // Exclude raw LUNs, because an initiator could write a header that makes one look like an overlay.
         let is_overlay = |path: &PathBuf| {
             let served =
                 LunFolder::peek_image(&StateLocation::BesideImage, path, crate::image::Access::ReadOnly);
@@ -241,7 +241,8 @@ impl Dependents {
         }
         let mut is_found = |place: &PathBuf| {
             let place = real_name(place);
-            // The scan skips names with the extension of a raw image.
+            // Examine the recorded path directly, because the directory scan skips files with a raw image's
+            // extension.
             if !linked.contains_key(&place) && place.is_file() {
                 let link = host_children::link_at(&place, format).ok().flatten();
                 linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place.clone(), link)));
@@ -262,8 +263,8 @@ impl Dependents {
     }
 }
 
-/// Refuses a VMDK extent whose descriptor has been served as a LUN, and the reverse. The other LUN's fences
-/// would not apply to the same data.
+/// Refuses a VMDK extent whose descriptor has been served as a LUN, and vice versa. Initiators fenced from
+/// that LUN could otherwise reach the same data through `image`.
 fn protect_vmdk_state(image: &Path) -> Result<(), DependentsError> {
     let image = real_name(image);
     if QemuFormat::of_extension(&image) != Some(QemuFormat::Vmdk) {
@@ -278,7 +279,7 @@ fn protect_vmdk_state(image: &Path) -> Result<(), DependentsError> {
     other.map_or(Ok(()), |other| Err(DependentsError::OtherLun(other)))
 }
 
-/// Refuses the images `N-NAME.vhdx` that have a manifest `backup-N.json`.
+/// Fails if `image` belongs to a backup: it is named `N-NAME.vhdx`, next to a manifest `backup-N.json`.
 fn protect_backup(image: &Path) -> Result<(), DependentsError> {
     let image = real_name(image);
     let number = image.file_name().and_then(|name| name.to_str()?.split_once('-')?.0.parse::<u64>().ok());
@@ -303,12 +304,12 @@ fn responding(folders: &BTreeSet<PathBuf>, own: &Path) -> io::Result<BTreeSet<Pa
 pub(crate) struct Family {
     /// Canonical paths.
     pub(crate) children: Vec<PathBuf>,
-    /// The records whose child is gone, unreadable, or another image now.
+    /// The `ChildRecord`s whose child is missing, is unreadable, or was replaced by another image.
     missing: Vec<Recorded>,
 }
 
-/// The format and identity that children see in `file`, which may be opened as a raw disk. `None` if no
-/// differencing disk would accept it.
+/// The format and identity by which children refer to `file`, even if it is opened as a raw disk. `None` if
+/// `file` cannot be the parent of a differencing disk.
 fn identity(file: &Arc<HostFile>, format: Format) -> io::Result<Option<(Format, Uuid)>> {
     let format = match Format::of_extension(file.path()) {
         Some(named) if format == Format::Raw && named.may_be_in(&**file)? => named,
@@ -341,7 +342,7 @@ fn parent_of(child: &Path, link: &Link) -> Option<PathBuf> {
     files.find(|file| host_children::identity_at(file, link.format).is_ok_and(|id| link.ids.contains(&id)))
 }
 
-/// A record, and the paths at which its child may be.
+/// The file of a `ChildRecord`, and the two possible paths of its child.
 struct Recorded {
     file: PathBuf,
     places: [PathBuf; 2],
@@ -385,7 +386,8 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
             }
             Ok(())
         }
-        // Golden images are often in a directory that their users cannot write.
+        // Continue without a record, because golden images are often in a directory that their users cannot
+        // write to.
         Err(StoreError::Host { source, .. })
             if matches!(source.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
         {
@@ -419,13 +421,14 @@ pub(super) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskForm
     }
 }
 
-/// Removes the record of a `child` that is no longer based on `parent`. A leftover only causes a refusal.
+/// Removes the record of a `child` that is no longer based on `parent`. Errors are ignored, since a leftover
+/// record only causes operations to be refused.
 pub(crate) fn unrecord(parent: &Path, id: Uuid, child: &Path) {
     drop(ChildRecord::remove(&record_file(parent, id, child)));
 }
 
-/// Removes the records of children that cannot be found, and returns where those were. A child that only
-/// this user cannot read is kept.
+/// Removes the records of children that cannot be found, and returns those children's recorded paths. A
+/// record is kept if this user lacks permission to read the child.
 pub(crate) fn forget_missing(
     parent: &Path,
     format: Format,

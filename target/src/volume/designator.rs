@@ -30,7 +30,8 @@ fn marker(identity: &ChosenIdentity) -> Option<String> {
 const FORMER: &str = ".former";
 const TGTD: &str = ".tgtd";
 
-/// The state directories beside `own`, and those of the images beside `image`.
+/// The state directories next to the state directory `own`, and those of the images in the directory of
+/// `image`.
 fn neighbours(own: &Path, image: &Path) -> Vec<PathBuf> {
     let states_in = |folder: &Path| {
         let entries = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
@@ -65,7 +66,8 @@ struct Predecessor {
     record: PathBuf,
 }
 
-/// The other state directories that have had the NAA designator of `lun`. Empty if `own` had it last.
+/// The other state directories whose LUNs have used the NAA designator of `lun`. Empty if the designator was
+/// last used with the state directory `own`.
 fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> Vec<Predecessor> {
     let Some(marker) = marker(&lun.identity).filter(|marker| !own.join(marker).exists()) else {
         return Vec::new();
@@ -97,7 +99,8 @@ fn under_tgtd(_: &LunSettings) -> io::Result<Vec<Predecessor>> {
     Ok(Vec::new())
 }
 
-/// Refuses a LUN that takes the place of one with registrations, unless it is a new, empty disk.
+/// Fails if initiators would mistake `lun` for an earlier LUN whose registrations it lacks. A new, empty disk
+/// is allowed.
 pub(crate) fn refuse_fenced(
     lun: &LunSettings,
     state: &StateLocation,
@@ -154,7 +157,7 @@ pub(crate) fn record(
     let (new, outdated) = if is_tgtd { (&of_tgtd, vec![]) } else { (&marker, vec![&former, &of_tgtd]) };
     neighbours(own, &lun.path)
         .into_iter()
-        // Another user's state is left alone.
+        // Skip state directories that are not writable, such as those of another user.
         .filter(|folder| folder.join(&marker).exists() && can_make_files_in(folder).is_ok())
         .try_for_each(|folder| {
             fs::rename(folder.join(&marker), folder.join(&former)).and_then(|()| sync(&folder))

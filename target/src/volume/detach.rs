@@ -27,7 +27,7 @@ pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeErro
     new_file::remove_abandoned(new_file::folder_of(&volume.image));
     let mut mapped = 0;
     tools::map(&*lun.disk, |run| mapped += if run.mapped { run.length } else { 0 })?;
-    // Mapped blocks may be holes in their files.
+    // Cap the estimate at the chain's disk usage, because mapped blocks may be holes in the image files.
     let files = volume.chain.iter().chain([&volume.image]);
     let bytes = files.map(|file| space::disk_usage(file).unwrap_or(mapped)).sum::<u64>().min(mapped);
     space::check(&[Need { parent: volume.image.clone(), bytes }]).map_err(VolumeError::NoSpaceToCopy)
@@ -57,7 +57,7 @@ pub(crate) fn run(
     })?;
     let replaced = progress.copy(&merging).and_then(|()| {
         media::replace(lun, parents, |current, open| {
-            // A write since the last step may have failed to reach the copy.
+            // Run one more merge step, in case a write since the last step failed to reach the copy.
             merging.step().map_err(VolumeError::Reported)?;
             let new = current.substitute(new, open)?;
             new.file.inherit_cache_id(current.file);
@@ -66,7 +66,8 @@ pub(crate) fn run(
     });
     if let Err(error) = replaced {
         let is_merging = |disk: &Arc<dyn Disk>| std::ptr::addr_eq(Arc::as_ptr(disk), Arc::as_ptr(&merging));
-        // If this fails too, the clone is still complete behind `merging`.
+        // Switch back to the clone. If that fails too, `merging` keeps serving the clone, which is still
+        // complete.
         drop(media::exchange(lun, |disk| (Some(if is_merging(&disk) { clone } else { disk }), Ok(()))));
         return Err(VolumeError::StillClone(Box::new(error)));
     }

@@ -60,7 +60,8 @@ pub enum PrepareError {
         image: PathBuf,
         /// Its state directory.
         folder: PathBuf,
-        /// The name to give the state directory so that only a moved image finds it.
+        /// The suggested new name for the state directory. It is then used for the moved image, but not for a
+        /// new image at the old path.
         aside: PathBuf,
     },
     /// The OS provided no random bytes for an identity.
@@ -99,7 +100,7 @@ pub enum PrepareError {
     SameAs {
         /// The LUN that has the `same_as`.
         place: String,
-        /// The LUN that it names.
+        /// The LUN that `same_as` refers to.
         named: LunAddress,
     },
     /// The control socket cannot be created.
@@ -286,7 +287,7 @@ impl From<ExchangeError<Self>> for VolumeError {
     }
 }
 
-/// For commands, which only print it.
+/// For commands that only print the error.
 impl From<VolumeError> for String {
     fn from(error: VolumeError) -> Self {
         error.to_string()

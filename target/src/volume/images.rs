@@ -228,7 +228,7 @@ fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
     let marked = marked.map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
     let now = served(before.format, file)?;
     let same_length = match (before.raw_length, now.raw_length) {
-        // A device can be enlarged.
+        // A block device that has grown still counts as the same image.
         (Some(was), Some(is)) if file.is_device() => is >= was,
         (was, is) => was == is,
     };
@@ -330,7 +330,8 @@ pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<b
     left
 }
 
-/// Checks that reading `file` shows all the writes that were acknowledged for it.
+/// Fails if a killed `serve` left acknowledged writes in the sidecar of `file`, because reads would miss
+/// them.
 fn refuse_unrecovered(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
     let image = file.path().display();
     match take_up(file, format, Access::ReadOnly) {
@@ -344,8 +345,8 @@ fn refuse_unrecovered(file: &Arc<HostFile>, format: Format) -> Result<(), HostFi
     Ok(())
 }
 
-/// As [`refuse_unrecovered`], for the image below a qcow2 overlay. Other children are made from a recovered parent,
-/// which cannot change afterwards.
+/// Applies [`refuse_unrecovered`] to the backing image of a qcow2 overlay. Other formats need no check: a
+/// parent is recovered before its child is created, and cannot change afterwards.
 pub(crate) fn refuse_unrecovered_backing(
     file: &Arc<HostFile>,
     format: Format,
@@ -366,7 +367,7 @@ pub(crate) fn refuse_unrecovered_backing(
     )
 }
 
-/// The error for an image that lacks the writes in its sidecar.
+/// The error for an image whose sidecar contains writes that have not been applied yet.
 fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
     let sidecar = file.companion_path().unwrap_or_default();
     let source = io::Error::other(format!(
@@ -433,7 +434,7 @@ pub(crate) fn check(
     }
     let file = Arc::new(HostFile::open(&lun.path, access_of(lun))?);
     let lun = as_before(lun, before, &file)?;
-    // Opening for writing would run crash recovery.
+    // Open the disk read-only, because opening it for writing would run crash recovery.
     match format_of(&lun, &file, access_of(&lun))? {
         DiskFormat::Qemu(format) => {
             qemu::open(&lun, format, file, (access_of(&lun), Access::ReadOnly), parents)
@@ -576,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn check_creates_nothing() {
+    fn dry_run_does_not_create_missing_image() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         assert!(check(&lun(&path, Some(1 << 20)), None, &parents()).unwrap().is_none());

@@ -88,7 +88,8 @@ pub(crate) struct PreparedLun {
     pub(crate) image: Mutex<LunImage>,
     /// Whether the image was created when this LUN was opened.
     pub(crate) created: bool,
-    /// The stored NAA designator, which identifies it within the server even if initiators see another.
+    /// The stored NAA designator. It identifies the LUN within the server, even if initiators see a different
+    /// designator.
     pub(crate) naa: Naa,
     pub(crate) properties: Mutex<Properties>,
     /// The disk, which can be exchanged while it is served.
@@ -111,7 +112,8 @@ pub struct LunImage<F = DiskFormat> {
 }
 
 impl LunImage {
-    /// The image, for a command that changes its files. Fails if another process reads and writes it.
+    /// Returns the image with its built-in `Format`, for a command that changes its files. Fails if QEMU or
+    /// an NBD server does the image's I/O.
     pub(crate) fn builtin(&self) -> Result<LunImage<Format>, VolumeError> {
         let Self { spec, format, file } = self;
         let refusal = || VolumeError::OtherDriver { path: spec.path.clone(), format: *format };
@@ -137,7 +139,7 @@ impl PreparedLun {
         *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = properties;
     }
 
-    /// The properties that it would have with `settings`.
+    /// The properties that this LUN would have with `settings`.
     pub(crate) fn properties_by(&self, settings: &LunSettings) -> Properties {
         let serial = settings.serial.as_ref().map_or(&*self.folder.identity().serial, Serial::as_str);
         Properties {
@@ -148,7 +150,7 @@ impl PreparedLun {
         }
     }
 
-    /// The engine's setup for exporting it as LUN `number`.
+    /// The engine's setup for exporting this logical unit as LUN `number`.
     pub(crate) fn setup(&self, number: u16) -> LunSetup {
         LunSetup { number, unit: self.unit.clone(), properties: self.properties() }
     }
@@ -198,8 +200,8 @@ impl PreparedLun {
         }
     }
 
-    /// Records the backing files of a writable qcow2 `image`. An inserted medium has no state directory, and gets
-    /// only the attribute.
+    /// Records the backing files of a writable qcow2 `image` in an extended attribute and in the state
+    /// directory. An inserted medium has no state directory, so it gets only the attribute.
     fn keep_backing(&self, image: &LunImage) -> std::io::Result<()> {
         let is_overlay = image.format.known() == Some(Format::Qcow2) && !image.spec.read_only;
         let Some(file) = image.file.as_ref().filter(|_| is_overlay) else { return Ok(()) };
@@ -212,7 +214,8 @@ impl PreparedLun {
         attached
     }
 
-    /// Records the LUN's number in `target`, and returns a note if it had another. A failure is only logged.
+    /// Records the LUN's number in `target`, and returns a warning if the number has changed. A failure is
+    /// only logged.
     pub(crate) fn keep_number(&self, target: &IscsiName, number: u16) -> Option<String> {
         let (kept, image) = (self.folder.keep_number(target.as_str(), number), self.path.display());
         let before = kept.inspect_err(|error| tracing::warn!(%image, %error, "cannot record the LUN number"));
@@ -263,7 +266,8 @@ impl PreparedLun {
                 path.display(),
                 moved.display()
             );
-            // If another file has taken the path, the next start would serve it instead.
+            // Report an error if another file is now at the path, because the next start would serve that
+            // file instead.
             if path.exists() {
                 return Err(CloseError::Gone);
             }

@@ -82,8 +82,8 @@ impl Rollback<'_> {
         open.map(|open| open.disk).map_err(VolumeError::from)
     }
 
-    /// Flushes and closes the disk. Returns its parents, to be held until it is reopened. The error carries
-    /// the disk to keep serving, if there is one.
+    /// Flushes and closes the disk. Returns its locked parents, which the caller must keep until the disk is
+    /// reopened. The error contains the disk to keep serving, if there is one.
     pub(crate) fn leave<T>(&self, disk: Arc<dyn Disk>) -> Result<Vec<Member>, Exchanged<T, VolumeError>> {
         let parents = match disk.flush().map_err(VolumeError::from).and_then(|()| self.check()) {
             Ok(parents) => parents,
@@ -218,7 +218,7 @@ pub(crate) fn may_reopen(
     }
 }
 
-/// Locates the reservation state that an image has as a LUN of its own.
+/// Used to look up the reservations that an inserted image has from being served as a separate LUN.
 pub(crate) struct Fences {
     pub(crate) state: StateLocation,
     pub(crate) server: ServerHandle,
@@ -267,7 +267,8 @@ pub(crate) fn find(
         return if is_there { Ok(Loadable::Same) } else { Err(VolumeError::MediumReplaced(now.path)) };
     };
     let path = wanted.path.canonicalize().map_err(at(&wanted.path))?;
-    // A LUN that was opened read-only does not persist its reservations.
+    // Force the medium read-only if the LUN was opened read-only, because such a LUN does not persist its
+    // reservations.
     let read_only = wanted.read_only || !lun.folder.counts();
     if path != now.path {
         return open_other(lun, parents, LunSpec { path, read_only, ..wanted }, fences);
@@ -341,13 +342,13 @@ fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Res
             .map_err(VolumeError::from)
     };
     let work = |disk: Arc<dyn Disk>| {
-        // Reopening would hide that writes were lost.
+        // Keep the old disk if the flush fails, because reopening would hide that writes were lost.
         if let Err(error) = disk.flush() {
             return (Some(disk), Err(error.into()));
         }
         let closed = disk.close().map_err(VolumeError::from);
         drop(disk);
-        // Release the lock, whose mode matches the old access.
+        // Release the file lock, which was taken for the old access mode.
         let file = lun.image().file.take();
         drop(file);
         match closed.and_then(|()| open(&spec)) {
@@ -378,7 +379,7 @@ fn open_other(
     recover(path, parents)?;
     let file = Arc::new(HostFile::open(path, access)?);
     fences.check(lun, &spec)?;
-    // Only the recorded format is needed: the LUN has its own state.
+    // Read only the recorded format from the inserted image's state. The LUN keeps using its own state.
     let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);
     let before = before?;
     let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {

@@ -14,7 +14,8 @@ use crate::backend::file::{HostFile, ParentFolders};
 use crate::image::Format;
 use crate::image::qemu::extent_names;
 
-/// The first name that no longer leads to the file which `lun` has open under it. Blocks.
+/// The first path of the LUN's image, backing files or extents that no longer refers to the open file.
+/// Blocks.
 pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<PathBuf> {
     let (files, path, format) = {
         let files = lun.files(parents);
@@ -22,7 +23,8 @@ pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<P
         (files, image.spec.path.clone(), image.format)
     };
     let mut names = vec![(path.clone(), files.first()?.clone())];
-    // An initiator can write any header to a raw disk or a fixed VHD.
+    // Do not parse backing file or extent names from these formats. They have none, and an initiator could
+    // forge a header in a raw disk or a fixed VHD.
     if ![Format::Raw, Format::Vhd, Format::Vhdx].into_iter().any(|own| format == own) {
         let mut extents = lun.extents().into_iter();
         for (index, file) in files.iter().enumerate() {

@@ -1,7 +1,8 @@
 //! LUNs on an export of an NBD server.
 //!
-//! Their state is that of a placeholder file, which is named after the URL. So it has the same records and
-//! checks as the state of an image, and its lock keeps a second target on this host from the export.
+//! A placeholder file, named after the URL, represents the export in the state store. The LUN's state
+//! therefore has the same records and checks as an image's, and the state's lock keeps a second target on
+//! this host from serving the export.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -60,7 +61,8 @@ fn placeholders(url: &Path, state: &StateLocation) -> Result<Vec<PathBuf>, Image
     Ok(names.iter().map(|name| base.join("nbd").join(hash(name))).collect())
 }
 
-/// The file that the existing `names` of `url` lead to, or else the first name.
+/// Resolves the candidate paths `names` to the placeholder file of `url`. Returns the first candidate if none
+/// exists, and fails if they refer to different files.
 fn resolve(url: &Path, names: &[PathBuf]) -> Result<PathBuf, ImageError> {
     let mut found = names.iter().filter_map(|name| Some((name, name.canonicalize().ok()?)));
     let Some((_, file)) = found.next() else { return Ok(names[0].clone()) };
@@ -109,7 +111,8 @@ pub(super) fn open(
     let names = placeholders(&settings.path, state)?;
     let file = resolve(&settings.path, &names)?;
     let mut spec = LunSpec { path: path.clone(), format: Some(DiskFormat::Nbd), ..settings.image() };
-    // A read-only LUN shares the state, so that it has the export's one identity and its reservations.
+    // Open the state for writing even for a read-only LUN, so that the export has a single identity and one
+    // set of reservations.
     let access = Access::ReadWrite;
     if file.exists() {
         if LunFolder::is_in_use(&BESIDE.folder_of(&file)) {

@@ -1,7 +1,8 @@
 //! Compares the LUN numbers of a gateway's target with their [`History`].
 //!
-//! A gateway does not know the sessions of the others, which may be paused or down, and a redirection can
-//! bring their initiators here at any time. So it assumes that every initiator has seen all that it may use.
+//! A gateway does not know the sessions of other gateways, which may be paused or down, and their initiators
+//! can be redirected to it at any time. It therefore assumes that every initiator has seen every LUN that the
+//! access rules allow.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
@@ -29,7 +30,7 @@ struct Mapping {
     lun: u16,
 }
 
-/// What the initiators of a target see of some LUNs.
+/// The LUN numbers under which each initiator of a target sees a set of LUNs.
 #[derive(Debug)]
 pub(crate) struct View {
     /// The names of all access entries, including those that see none of the LUNs.
@@ -60,7 +61,7 @@ impl View {
         view
     }
 
-    /// Whether an initiator may see a LUN or number here that it does not see in `old`.
+    /// Whether this view may show an initiator a LUN or LUN number that the `old` view does not.
     pub(crate) fn extends(&self, old: &Self) -> bool {
         let falls_back = |gone| self.mappings.iter().any(|it| may_overlap(it.initiator.as_ref(), Some(gone)));
         !self.mappings.is_subset(&old.mappings) || old.named.difference(&self.named).any(falls_back)
@@ -86,7 +87,8 @@ impl View {
         pairs
     }
 
-    /// For each LUN, the bindings in `known` that it replaces: what initiators saw under its numbers before.
+    /// Maps each LUN to the bindings in `known` that it replaces: the disks that initiators previously saw
+    /// under its LUN numbers.
     pub(crate) fn predecessors(&self, known: &[Binding]) -> BTreeMap<u16, Vec<Binding>> {
         let mut by_lun = BTreeMap::<_, Vec<_>>::new();
         for (index, new) in self.successors(known) {
@@ -108,7 +110,7 @@ impl View {
         })
     }
 
-    /// Removes from `known` what this view replaces, except for the `current` bindings.
+    /// Removes the bindings that this view replaces from `known`, unless they are in `current`.
     fn retire(&self, known: &mut Vec<Binding>, current: &HashSet<Binding>) {
         // Keep the bindings for "all other initiators" when one of those initiators gets its own entry.
         let pairs = self.successors(known).into_iter();
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_or_removing_mask_can_swap_disks() {
+    fn mask_change_that_maps_lun_number_to_another_disk_is_detected() {
         assert!(!is_swap(&shown(&AccessRules::default()), &masked(0)));
         assert!(is_swap(&shown(&AccessRules::default()), &masked(1)));
         assert!(is_swap(&shown(&masked(1)), &AccessRules::default()));
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_swap_between_name_and_address_entries_is_detected() {
+    fn lun_number_reuse_is_detected_across_name_and_address_rules() {
         let mut by_address = masked(1);
         let (_, entry) = by_address.entries.pop_first().unwrap();
         by_address.entries.insert(Selector { name: None, from: ["::1".parse().unwrap()].into() }, entry);
@@ -243,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_mask_change_no_longer_counts_as_disk_swap() {
+    fn recording_new_lun_mask_replaces_old_bindings() {
         for (before, after) in [(AccessRules::default(), masked(1)), (masked(1), AccessRules::default())] {
             let mut known = shown(&before);
             view(&after).retire(&mut known, &HashSet::new());
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_entry_exposes_luns_only_on_open_target() {
+    fn removing_access_entry_exposes_luns_only_if_default_is_allow() {
         let nobody = AccessRules::only(Authentication::None, []);
         assert!(!view(&nobody).extends(&view(&masked(0))));
         let open = AccessRules { others: Others::Allow, ..masked(0) };

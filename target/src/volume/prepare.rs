@@ -182,7 +182,8 @@ impl Opening {
         let mut luns = vec![BTreeMap::new(); spec.targets.len()];
         for (at, number, lun) in begun {
             let (Some(luns), Some(target)) = (luns.get_mut(at), spec.targets.get(at)) else { continue };
-            // A damaged record of its ports would otherwise fail the whole start.
+            // Read the stored port numbers now, so that a damaged record counts as a failure of this LUN, not
+            // of the whole startup.
             let readable = |lun: PreparedLun| match lun.folder.port_numbers() {
                 Ok(_) => Ok(lun),
                 Err(error) => {
@@ -248,8 +249,8 @@ impl Opening {
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
         swapped::refuse(&spec.path, state)?;
-        // In this order, damaged state is found before the image is touched, and an image that cannot be
-        // opened gets no state.
+        // Read the state, then open the image, and only then create missing state. Damaged state is thus
+        // found before the image is touched, and an image that cannot be opened gets no state.
         let access = images::access_of(spec);
         let before = LunFolder::peek_image(state, &spec.path, access)?;
         let given = &spec.path;
@@ -275,7 +276,8 @@ impl Opening {
         let needs_traces =
             *state == StateLocation::BesideImage && (settings.size.is_some() || golden.is_some());
         let state = LunFolder::settle(state, given, access, random)?;
-        // Record the sector size now: with an identity the LUN is no longer new, even if this start fails.
+        // Record the sector size now. Even if this start fails, the LUN has a stored identity, so the next
+        // start would not treat it as new and adopt the device's sector size.
         if before.is_none() && image.format == Format::Raw && image.file.is_device() {
             state.keep_sector_size(disk.geometry().logical_block)?;
         }
@@ -284,7 +286,8 @@ impl Opening {
         self.seen.naa(place, identity.naa)?;
         self.seen.identity(place, &settings.identity, Some(&serial))?;
         state.lock_identity()?;
-        // For a device this is the real node, which differs from the name in its state.
+        // For a block device, this resolves to the device node, which may differ from the path recorded in
+        // the LUN's state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&identity.image));
         dependents::record_chain(&image.file, disk.chain_depth(), image.format, &self.parents);
         if needs_traces {
@@ -322,8 +325,8 @@ impl Opening {
     }
 }
 
-/// Passes on the `error` of a LUN, unless that is optional. A target without a name needs its first LUN, which
-/// stores the name.
+/// Turns the `error` of an optional LUN into a `FailedLun`, and fails for any other LUN. The first LUN of a
+/// target without a configured name is never optional, because it stores the generated name.
 fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<FailedLun, PrepareError> {
     let has_name = target.name.is_some() || target.luns.keys().next() != Some(&number);
     match target.luns.get(&number) {
@@ -349,7 +352,7 @@ struct OpenedLun<'a> {
 }
 
 impl OpenedLun<'_> {
-    /// On failure the disk is closed.
+    /// Commits the LUN's start, and closes the disk if that fails.
     fn begin(self) -> Result<PreparedLun, PrepareError> {
         let (path, disk) = (self.path.clone(), self.disk.clone());
         self.commit().inspect_err(|_| log_close(&path, disk.close()))
@@ -407,7 +410,7 @@ impl OpenedLun<'_> {
 /// A LUN that is open and about to be served.
 #[derive(Debug)]
 pub(crate) enum OpenLun {
-    /// Newly opened, with the image if that was created for it.
+    /// A newly opened LUN. `Made` is present if its image was just created.
     New(Arc<PreparedLun>, Option<Made>),
     /// Already served by another target.
     Shared(Arc<PreparedLun>),
@@ -540,7 +543,8 @@ fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<Po
 /// Records the LUN numbers, and returns a note for each that has changed.
 fn keep_numbers(targets: &[PreparedTarget]) -> Vec<String> {
     let luns = targets.iter().flat_map(|target| target.luns.iter().map(move |lun| (target, lun)));
-    // One thread for each unit, whose record covers all its targets.
+    // Group by logical unit, so that only one thread updates the record that holds a unit's numbers in all
+    // targets.
     let mut units: BTreeMap<_, Vec<_>> = BTreeMap::new();
     luns.for_each(|(target, (number, lun))| units.entry(lun.naa).or_default().push((target, *number, lun)));
     let notes = parallel_map(units.into_values().collect(), |exports| {

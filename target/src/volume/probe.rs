@@ -14,10 +14,12 @@ use crate::settings::paths::{folder_of, real_name};
 use crate::store::StateLocation;
 use crate::store::snapshots::Catalog;
 
-/// How long the other LUNs wait at a start. A claim with heartbeats ends after 10 seconds without its target.
+/// How long hung probes may delay the other LUNs at startup. It is short because a claim with heartbeats ends
+/// once its target has been unreachable for 10 seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The operation that opening a LUN needs from its file system. A frozen file system can still be read.
+/// The file system operation to test before opening a LUN. Reads and writes are separate probes, because a
+/// frozen file system can still be read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Probe {
     /// Create a file in this directory.
@@ -45,7 +47,7 @@ impl Probe {
     }
 }
 
-/// Whether `image` need not be created or recovered first.
+/// Whether `image` can be opened and has no pending snapshot transaction to recover.
 fn is_ready(image: &Path) -> bool {
     File::open(image).is_ok()
         && Catalog::load(&real_name(image)).ok().flatten().is_none_or(|catalog| catalog.pending.is_none())
@@ -59,7 +61,7 @@ pub(crate) fn check(lun: &LunSettings, state: &StateLocation) -> io::Result<()> 
     bounded::call(&path, move |_| probe.run())
 }
 
-/// The paths of those `luns` whose probe hangs. Each such probe keeps a thread until it ends.
+/// The paths of the `luns` whose probes time out. Each hung probe occupies a thread until it returns.
 pub(super) fn unresponsive<'a>(
     luns: impl Iterator<Item = &'a LunSettings>,
     state: &StateLocation,

@@ -33,7 +33,7 @@ use crate::settings::spec::{Authentication, LunSpec};
 use crate::store::{LunFolder, Naa, StateLocation, StoreError};
 
 const PREFIX: &str = ImageName::PREFIX;
-/// Calls to OSDs have no timeout of their own.
+/// The time limit for probing an RBD image, needed because calls to OSDs have no timeout of their own.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Where a LUN is served.
@@ -202,7 +202,7 @@ fn join(
 ) -> Result<Option<PreparedLun>, PrepareError> {
     let image = image_of(spec)?;
     let directory = local_directory(spec, ceph, state)?;
-    // An unnamed target is not shared with other gateways, so a host-specific name will do.
+    // Fall back to a host-specific target name, since an unnamed target is not shared with other gateways.
     let unnamed =
         || name::proposal(&name::of_host(), &spec.path).parse().map_err(|error| refused(spec, error));
     let chosen = LunSettings { identity: export.identity.clone(), ..LunSettings::default() };
@@ -233,8 +233,8 @@ fn join(
     };
     let (naa, serial) = (lun.naa(), lun.serial());
     let folder = match LunFolder::without_image(directory.clone(), &spec.path, naa) {
-        // The join has ruled out another user of this image, so the locked directory belongs to an image that
-        // had this name before a rename.
+        // Use a different directory. `GatewayLun::join` has ruled out another user of this image, so the
+        // locked directory belongs to an image that had this name before a rename.
         Err(StoreError::InUse { .. }) => {
             LunFolder::without_image(format!("{}+{naa}", directory.display()).into(), &spec.path, naa)
         }

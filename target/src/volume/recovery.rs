@@ -23,8 +23,8 @@ type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
 pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<(), PrepareError> {
     let image = real_name(path);
     let Some(pending) = Catalog::load(&image)?.and_then(|catalog| catalog.pending) else { return Ok(()) };
-    // Another server may be in the middle of the transaction. Without hard links the image has only its
-    // backup name for a moment.
+    // Lock the image first, because another server may be in the middle of the transaction. Try its backup
+    // name too: without hard links, the image briefly has only that name.
     let locked = [image.clone(), pending.backup(&image)].into_iter().find(|path| path.exists());
     let Some(locked) = locked else { return Ok(()) };
     let file = Arc::new(HostFile::open(&locked, Access::ReadWrite).map_err(ImageError::from)?);
@@ -32,8 +32,8 @@ pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<(), P
     Ok(resolve(&image, Some((&file, parents)))?)
 }
 
-/// As [`recover`] for an image that this process serves. It fails where another file would have to take the
-/// image's name.
+/// Like [`recover`], for an image that this process serves. Fails if recovery would have to replace the
+/// image's file.
 pub(crate) fn settle(image: &Path) -> Result<(), StoreError> {
     resolve(image, None)
 }
@@ -136,8 +136,8 @@ fn undo(image: &Path, pending: &Pending, idle: Option<Idle<'_>>) -> io::Result<(
     rename_new(&backup, &path)
 }
 
-/// Whether a new child holds nothing but a claim record. Programs that do not know the catalog may have
-/// written to it.
+/// Whether a new differencing disk contains no data other than a claim record. A program that ignores the
+/// snapshot catalog may have written to the disk.
 fn is_unwritten(file: &Arc<HostFile>, format: Format, parents: &Arc<ParentFolders>) -> io::Result<bool> {
     let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
         (file.clone(), Arc::new(HostEnvironment));

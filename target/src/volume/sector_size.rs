@@ -16,8 +16,8 @@ use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
-/// Returns `lun` with its sector size filled in, if its format records none and it specifies none. A
-/// LUN that has an identity may have been served before, even without a record of its image (`before`).
+/// Returns `lun` with its sector size filled in, unless the size is configured or the format records it. A
+/// LUN with a stored identity counts as previously served, even without a record of its image (`before`).
 ///
 /// # Errors
 /// Fails if the LUN's state cannot be read.
@@ -41,7 +41,7 @@ pub(crate) fn resolve(
         None if device == Some(USUAL_BLOCK) || LunFolder::peek(state, &lun.path, access)?.is_some() => {
             USUAL_BLOCK
         }
-        // The only other size that a LUN can have.
+        // The device's sector size is not 512, and 4096 is the only other size that a LUN supports.
         None => 4096,
     };
     Ok(LunSpec { logical_block: Some(size), ..lun.clone() })
@@ -51,14 +51,14 @@ pub(crate) fn resolve(
 /// image.
 pub(crate) fn of_new(lun: &LunSettings, state: &StateLocation) -> LunSpec {
     let golden = lun.from.as_ref().filter(|_| lun.block_size.is_none() && !lun.path.exists());
-    // The golden image's state may be unreadable, or not belong to this server.
+    // Ignore errors, because the golden image's state may be unreadable or belong to another server.
     let kept = golden.and_then(|golden| LunFolder::peek_sector_size(state, golden, Access::ReadOnly).ok()?);
     LunSpec { logical_block: lun.block_size.or(kept), ..lun.image() }
 }
 
 /// The sector size that is recorded beside the image at `path`.
 pub(crate) fn as_served(path: &Path) -> Option<u32> {
-    // The state may be unreadable to this user.
+    // Ignore errors, because this user may not be allowed to read the state.
     LunFolder::peek_sector_size(&StateLocation::BesideImage, path, Access::ReadOnly).ok().flatten()
 }
 
@@ -72,7 +72,8 @@ pub(crate) fn check_physical(lun: &LunSettings, geometry: Geometry) -> Result<()
     Err(HostFileError::Io { path: lun.path.clone(), source }.into())
 }
 
-/// `None` for anything but a block device. If it cannot be opened, opening the LUN reports why.
+/// The logical sector size of the block device at `path`, or `None` for other files. Errors are ignored here,
+/// because opening the LUN reports them.
 fn of_device(path: &Path) -> Option<u32> {
     path.metadata().ok().filter(|metadata| metadata.file_type().is_block_device())?;
     rustix::fs::ioctl_blksszget(File::open(path).ok()?).ok()

@@ -52,7 +52,7 @@ impl Seen {
         self
     }
 
-    /// The identifiers that the settings of `served` determine. Does not block.
+    /// Collects the serial numbers and configured identifiers of the `served` LUNs. Does not block.
     pub(crate) fn configured(served: &[(String, Arc<PreparedLun>)]) -> Self {
         let mut seen = Self::default();
         for (place, lun) in served {

@@ -159,7 +159,8 @@ pub(crate) fn device_config(
         },
         medium: shape_of(geometry),
         commands: CommandLimits::default(),
-        // The sessions' command windows bound the tasks, without refusing any.
+        // Set no task limits: the sessions' command windows already bound the number of tasks, without
+        // rejecting commands.
         tasks: TaskLimits { per_nexus: usize::MAX, total: usize::MAX },
         task_aborted_status: false,
         removable,

@@ -29,7 +29,8 @@ pub(crate) struct Volume {
     pub(crate) format: Format,
     /// The image's parents, the nearest first.
     pub(crate) chain: Vec<PathBuf>,
-    /// The number of files that the disk reads from. During a merge `chain` lacks some.
+    /// The number of files that the disk reads from. During a merge, some of these files are missing from
+    /// `chain`.
     depth: usize,
     pub(crate) catalog: Catalog,
 }
@@ -62,7 +63,7 @@ impl Volume {
         Ok(Self { image, format, chain, depth, catalog })
     }
 
-    /// The image's parent, apart from the snapshots of backups.
+    /// The image's nearest ancestor that is not a snapshot taken for a backup.
     pub(crate) fn chosen_parent(&self) -> Option<&PathBuf> {
         self.chain.iter().find(|file| !is_backup_of(&self.image, file))
     }

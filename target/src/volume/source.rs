@@ -147,7 +147,7 @@ impl Request<'_> {
     pub(crate) fn open(&self, report: Report<'_>) -> Result<Source, VolumeError> {
         let path = self.path;
         let mut current = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
-        // A compressed image has the parents that it would have if it were decompressed in place.
+        // Look up the parents of a compressed image as if it had been decompressed in place.
         let mut lineage = self.parents.lineage(&current.file).map_err(at(path))?;
         let (outermost, mut containers) = (current.file.key().map_err(at(path))?, Vec::new());
         while let Some(container) = current.container().map_err(at(path))? {
@@ -196,7 +196,8 @@ impl Request<'_> {
         };
         let (head, option) = (head_of(file).unwrap_or_default(), self.format_option);
         let specify = format!("specify its format with {option}FORMAT");
-        // The usual advice for the inner file would name a file that does not exist.
+        // Replace the error's advice for an unpacked image, because the default advice would name a file that
+        // does not exist.
         Err(match (error.kind(), is_unpacked) {
             (OpenErrorKind::NotRecognised, false) if !head.starts_with(qcow2::SIGNATURE) => {
                 error.advise_also(&format!("to copy it, {specify}"))
@@ -254,7 +255,8 @@ impl Request<'_> {
         if containers.contains(&Container::Ova) && (has_extents || chain.members.len() > 1) {
             return Err(VolumeError::Reported("the OVA's disk refers to a file outside it".into()));
         }
-        // QEMU looks for extents beside the descriptor's name.
+        // Refuse a compressed descriptor: QEMU looks for extents next to the descriptor's path, and an
+        // unpacked file has no path.
         if has_extents && !containers.is_empty() {
             return Err(VolumeError::Reported("a VMDK descriptor must be decompressed first".into()));
         }

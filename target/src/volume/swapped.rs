@@ -1,7 +1,7 @@
-//! Refuses images that have swapped names without their state.
+//! Refuses images whose file names were swapped while their state directories were not.
 //!
-//! A file that replaces an image keeps its identity, as a restored backup must. After a swap, each disk would thus
-//! have the identity and the reservations of the other, and no initiator could tell.
+//! A file that replaces an image inherits the LUN's identity, as a restored backup must. After a swap, each
+//! disk would thus have the identity and the reservations of the other, and no initiator could detect that.
 
 use std::io;
 use std::os::unix::fs::DirEntryExt;
@@ -38,7 +38,8 @@ pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
 /// The present name of the file that was last served as `name`, if that has changed.
 fn renamed_from(name: &Path, state: &StateLocation) -> Option<PathBuf> {
     let identity = LunFolder::peek(state, name, Access::ReadOnly).ok()??;
-    // Without the creation time, a restored directory could have the same inode numbers in another order.
+    // Require the creation time too, because restoring a directory could assign the same inode numbers to
+    // different files.
     let served = ImageId { inode: identity.inode, born: Some(identity.born?) };
     let is_served = |path: &Path| path.metadata().is_ok_and(|found| ImageId::of(&found) == served);
     if !name.is_file() || is_served(name) {

@@ -1,5 +1,5 @@
-//! Records the state directories that `tgtd` has used for each disk name, so that serving the name with other
-//! state cannot lift a fence.
+//! Records the state directories that `tgtd` has used for each disk name, so that fenced initiators cannot
+//! regain access when the name is served with a different state directory.
 //!
 //! `index/NAME/NAA-START-END` is a symbolic link to the state directory of the LUN with that stored
 //! designator. The link stays while the LUN is served or has registrations, even if another disk has taken
@@ -29,7 +29,7 @@ const LINK_ATTEMPTS_MAX: u32 = 3;
 /// What the index is keyed by: a name by which initiators know a disk, or a byte range of a file or device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
-    /// The name of the index directory that holds its entries.
+    /// The subdirectory of the index that holds the entries for this name.
     pub(crate) key: String,
     /// The name as shown in messages.
     pub(crate) text: String,
@@ -42,7 +42,7 @@ impl Name {
         Self { key, text: format!("LUN {number} of {target}"), bytes: 0..u64::MAX }
     }
 
-    /// `naa` is the designator that initiators derive from `scsi_id`.
+    /// The index name for a `scsi_id`. `naa` is the designator that initiators derive from it.
     pub(crate) fn of_id(scsi_id: &str, naa: &str) -> Self {
         Self { key: format!("id-{naa}"), text: format!("scsi_id {scsi_id}"), bytes: 0..u64::MAX }
     }
@@ -73,7 +73,7 @@ impl Holder {
     }
 }
 
-/// The entries of one name. `root` is tgtd's state directory.
+/// The index entries for one `Name`. `root` is `tgtd`'s state directory.
 pub(crate) struct Index<'a> {
     pub(crate) root: &'a Path,
     pub(crate) name: &'a Name,

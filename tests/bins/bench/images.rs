@@ -40,7 +40,7 @@ pub(crate) struct Images {
     dir: PathBuf,
     /// The `lunkeep-target` that converts raw to VHDX and creates clones.
     converter: String,
-    /// Bytes per write that brings a warm image into the page cache.
+    /// The size in bytes of the writes with which `warm` brings an image into the page cache.
     pieces: usize,
     /// Images that this process has cached, whose folio size is therefore known.
     cached: HashSet<PathBuf>,
@@ -62,7 +62,7 @@ impl Images {
                 self.create(&stem, size)?;
             }
             if (format, cache) == (Format::Vhdx, Cache::Cold) {
-                // Left by an interrupted run.
+                // Remove any clone left by an interrupted run.
                 self.remove_clone(&path)?;
             }
             match cache {
@@ -92,7 +92,7 @@ impl Images {
             removed => removed?,
         }
         run(Command::new(&self.converter).args(["image", "forget"]).arg(parent), PATIENCE).expect_success();
-        // The next subject must not wait for the file system to commit the deletion.
+        // Sync now, so that the next measurement does not wait for the file system to commit the deletion.
         sync(&self.dir)
     }
 
@@ -120,11 +120,11 @@ impl Images {
         fs::rename(partial, stem.with_extension("raw"))
     }
 
-    /// Brings an image into the page cache by rewriting it, so that the size of its folios follows from
-    /// `pieces` and not from how it was made or last read. On ext4 a 4 KiB write to a large folio costs 25 us
-    /// and more, which would hide what the targets do.
+    /// Brings an image into the page cache by rewriting it, so that its folio size depends on `pieces`, not
+    /// on how the image was created or last read. On ext4 a 4 KiB write to a large folio costs 25 us or more,
+    /// which would hide the differences between the targets.
     fn warm(&mut self, path: &Path) -> io::Result<()> {
-        // A subject that uses O_DIRECT drops the pages it writes.
+        // Check that the image is still fully cached, because O_DIRECT writes evict the pages they cover.
         if self.cached.contains(path) && resident(path)? >= fs::metadata(path)?.len() {
             return sync(path);
         }
@@ -142,7 +142,8 @@ pub(crate) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// POSIX_FADV_DONTNEED skips dirty and mapped pages (posix_fadvise(2)).
+/// Drops a file's cached pages. Syncs first, because POSIX_FADV_DONTNEED skips dirty pages, as well as mapped
+/// ones (posix_fadvise(2)).
 fn drop_pages(path: &Path) -> io::Result<()> {
     sync(path)?;
     Ok(fadvise(File::open(path)?, 0, None, Advice::DontNeed)?)
@@ -151,7 +152,7 @@ fn drop_pages(path: &Path) -> io::Result<()> {
 /// Removes a file from the page cache, or fails.
 fn evict(path: &Path) -> io::Result<()> {
     let mut left = 0;
-    // Readahead that the previous subject started may still be in flight.
+    // Retry, because readahead from the previous measurement may still be in flight.
     for _ in 0..10 {
         drop_pages(path)?;
         left = resident(path)?;
@@ -177,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn eviction_and_warming_work() {
+    fn image_can_be_evicted_from_and_loaded_into_page_cache() {
         if !foreign::available(&["fincore"]) {
             return;
         }

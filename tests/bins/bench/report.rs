@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_to_tgt_and_fio() {
+    fn table_shows_iops_relative_to_tgt_and_fio() {
         assert_eq!((median([3.0, 1.0, 2.0].into_iter()), median([4.0, 1.0].into_iter())), (2.0, 2.5));
         let text = table(&results("--only cold-randread-4k-qd32", &[400.0, 200.0, 100.0, 800.0], 9.0), true);
         assert!(
@@ -179,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn required_ratio_is_inclusive() {
+    fn ratio_equal_to_required_minimum_passes() {
         let results = results("--only cold-randread-4k-qd32", &[250.0, 249.0, 100.0, 800.0], 9.0);
         let met: Vec<_> = results.iter().map(|result| result["required"]["met"].as_bool()).collect();
         assert_eq!(met, [Some(true), Some(false), None, None]);
     }
 
     #[test]
-    fn clone_load_measures_only_vhdx_for_each_build() {
+    fn clone_workload_runs_lunkeep_builds_only_on_vhdx() {
         let flags = "--only clone-fua-randwrite-4k-qd32 --no-fio --program old=x";
         let results = results(flags, &[80.0, 40.0, 100.0], 9.0);
         let names: Vec<_> = results.iter().map(|result| text(&result["target"])).collect();

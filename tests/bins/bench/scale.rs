@@ -99,7 +99,7 @@ fn idle(settings: &Settings, target: &mut Target) -> Vec<Value> {
     std::thread::sleep(Duration::from_secs(3));
     let begun = processor_times(pid);
     std::thread::sleep(time);
-    // Idle threads may have exited in the meantime.
+    // Subtract per thread instead of comparing totals, because idle threads may have exited in the meantime.
     let used = processor_times(pid).into_iter().map(|(thread, time)| time - begun.get(&thread).unwrap_or(&0));
     let share = Duration::from_nanos(used.sum()).as_secs_f64() / time.as_secs_f64() * 100.0;
     sessions.extend(runtime.block_on(log_in(target, IDLE, MANY)));

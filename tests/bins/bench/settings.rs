@@ -65,7 +65,7 @@ pub(crate) struct Settings {
     pub(crate) required: bool,
     size: u64,
     cold_size: u64,
-    /// Bytes per write that brings a warm image into the page cache.
+    /// The size in bytes of the writes that bring an image into the page cache for a warm-cache load.
     pub(crate) pieces: usize,
     pub(crate) dir: PathBuf,
     pub(crate) formats: Vec<Format>,
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_are_parsed() {
+    fn variant_and_target_flags_are_parsed() {
         let both = "a=cache=none --io-engine threads";
         let target = "x=iscsi://host/iqn.2026-11.org:a/0,12";
         let settings = call(&["--variant", both, "--variant", "b=--no-control", "--target", target]).unwrap();

@@ -14,7 +14,7 @@ use crate::loads::{Cache, Load};
 use crate::settings::Settings;
 use crate::{bare, fio};
 
-/// Without these tgt splits all data into PDUs of 8 KiB.
+/// iSCSI parameters for tgt, which by default splits all data into PDUs of 8 KiB.
 const TGT_TUNING: &[(&str, &str)] = &[
     ("MaxRecvDataSegmentLength", "262144"),
     ("InitialR2T", "No"),
@@ -181,13 +181,14 @@ impl Subject {
             }
             Kind::Bare(load) => bare::measure(&image, *load, settings.time),
         };
-        // The next subject may use another file, and must not compete with the writeback of this image.
+        // Sync, so that this image's writeback does not slow down the next measurement, which may use another
+        // file.
         images::sync(&image).expect("the image can be synced");
         Ok(result)
     }
 }
 
-/// Seconds of a cold measurement, the same for all subjects.
+/// The duration of a cold-cache measurement in seconds, the same for all subjects.
 fn cold_time(settings: &Settings, load: &Load) -> f64 {
     let one_pass = (settings.size(Cache::Cold) as f64 / SEQUENTIAL_RATE_MAX).max(0.1);
     if load.is_sequential() { settings.cold_time.min(one_pass) } else { settings.cold_time }

@@ -161,7 +161,7 @@ impl Cluster {
         let to = (owner + 1 + self.random.index(NAMES.len() - 1)) % NAMES.len();
         let told = self.random.index(NAMES.len());
         let order = Question::Order(Order::Move { group: "data".into(), node: NAMES[to].into() });
-        // The move is refused while the destination is still cleaning up after its last claim.
+        // Retry, because the move is refused while the destination is still cleaning up after its last claim.
         self.wait("the order is taken", |cluster| {
             let reply: Reply = serde_json::from_str(&cluster.ask(told, &order)?).ok()?;
             (reply == Reply::Done).then_some(())
@@ -238,7 +238,7 @@ impl Cluster {
             let text = std::fs::read_to_string(file).unwrap_or_default();
             lines.extend(text.lines().rev().take(50).map(str::to_owned));
         }
-        // Each line starts with its timestamp.
+        // This sorts by time, because each line starts with its timestamp.
         lines.sort();
         lines.extend(self.nodes.iter().map(ToString::to_string));
         lines.join("\n")

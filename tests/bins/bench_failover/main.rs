@@ -63,7 +63,7 @@ fn main() -> ExitCode {
     if let [flag, folder] = &words[..]
         && flag == "--write"
     {
-        // Run as the clusters' resource.
+        // Run as the writer process, which the cluster nodes start as their managed resource.
         return match writer::run(folder.as_ref()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(1, &error.to_string()),
@@ -154,7 +154,7 @@ fn run(arguments: &Arguments) -> Option<Summary> {
             }
         };
         let threads: Vec<_> = (0..arguments.parallel).map(|_| scope.spawn(work)).collect();
-        // A thread's panic message has already been printed.
+        // Ignore join errors, because a thread's panic message has already been printed.
         threads.into_iter().for_each(|thread| drop(thread.join()));
     });
     let summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);

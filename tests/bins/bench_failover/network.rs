@@ -14,7 +14,7 @@ pub(crate) const TARGET: &str = "10.31.0.1";
 /// A network namespace.
 struct Namespace {
     holder: Daemon,
-    /// The holder exits when its stdin closes, so it never outlives this process.
+    /// The stdin of `holder`, which exits when this pipe closes and so never outlives this process.
     _input: ChildStdin,
 }
 

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_or_newer_records_pass() {
+    fn disk_check_accepts_acknowledged_or_newer_records() {
         let (ledger, mut disk) = two_epochs();
         assert_eq!(ledger.check(&disk), Ok(()));
         write(&mut disk, tag(2, 5000));

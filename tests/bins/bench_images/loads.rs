@@ -28,7 +28,8 @@ pub(crate) struct Load {
 }
 
 const FULL: u64 = 512 * MIB;
-/// An odd multiple of 4 KiB, about 1.5 times the size, so that consecutive requests are far apart.
+/// The offset step for pseudo-random access: an odd multiple of 4 KiB, about 1.5 times `FULL`, so that
+/// consecutive requests are far apart.
 const JUMP: u64 = 195_563 * 4 * KIB;
 
 const NEW: Load = Load {

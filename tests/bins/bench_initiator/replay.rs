@@ -61,8 +61,8 @@ async fn measure(options: &Options, load: Load, time: u32) -> Round {
     }
     workers.join_all().await;
     let (seconds, cpu) = (began.elapsed().as_secs_f64(), own_processor_seconds() - cpu);
-    // The final flush is not counted, so writes that the target has only cached favour the run without
-    // replay.
+    // The final flush is not timed. This favours the run without replay, whose writes may still be in the
+    // target's cache.
     claim.release().await.expect("the claim is held");
     let done = f64::from(done.get());
     Round { iops: done / seconds, cpu_us: cpu * 1e6 / done }

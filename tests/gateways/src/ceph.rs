@@ -19,7 +19,7 @@ const STATE_OSD: usize = 0;
 pub(crate) const HEADER_OSD: usize = 1;
 const MONITOR_TIMEOUT: u64 = 5 * SECOND;
 
-/// A reservation record. It admits the writes whose key is at least its number.
+/// A model of the reservation record. It allows a write if the write's key is at least `sequence`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Record {
     pub(crate) sequence: u64,
@@ -43,7 +43,7 @@ pub(crate) struct Osd {
     pub(crate) stalled_until: Cell<u64>,
     /// The maximum time after `stalled_until` that a client's request takes to resume.
     pub(crate) skew: Cell<u64>,
-    /// Every content that its block has had: the version of a write, or 0 after an UNMAP.
+    /// All values that this OSD's block has had: the version of a write, or 0 after an UNMAP.
     pub(crate) history: RefCell<Vec<u64>>,
     /// The version of the last write or UNMAP.
     pub(crate) version: Cell<u64>,
@@ -69,7 +69,7 @@ pub(crate) struct Ceph {
     pub(crate) state: RefCell<State>,
     heartbeats: RefCell<[Option<Heartbeat>; 3]>,
     epoch: Cell<u64>,
-    /// By client, whose address is its index.
+    /// The blocklist entries, indexed by client number, which also serves as the client's address.
     blocklist: RefCell<Vec<Option<Entry>>>,
 }
 
@@ -141,7 +141,8 @@ impl Client {
             (&world.ceph.osds[osd], &world.machines[self.machine].cut_from_osds, self.epoch.get());
         world.executor.travel(100 + world.below(if world.one_in(50) { 100 * MS } else { MS })).await;
         loop {
-            // Retransmissions after a partition arrive in any order.
+            // Add a random delay after a partition or stall, because retransmitted requests arrive in any
+            // order.
             let (until, spread) = (cut.get(), 2 * SECOND).max((osd.stalled_until.get(), osd.skew.get()));
             let Some(left) = until.checked_sub(world.now()).filter(|left| *left > 0) else { break };
             world.executor.travel(left + world.below(spread)).await;
@@ -161,7 +162,7 @@ impl Client {
         result
     }
 
-    /// A command that has timed out can still take effect.
+    /// Runs `command` on the monitors. A command that has timed out can still take effect later.
     async fn ask_monitors(&self, command: impl FnOnce(&World) + 'static) -> Result<()> {
         let world = self.world.clone();
         let until = world.ceph.monitors_down.get().max(world.machines[self.machine].cut_from_monitors.get());
@@ -226,7 +227,8 @@ impl Rados for Client {
                 world.ceph.state.borrow().version == expected || !world.has(Safeguard::CompareAndSwap);
             if swaps {
                 world.ceph.state.replace(state.clone());
-                // Notifications are only a hint.
+                // Notify the gateways, but drop one notification in eight, because the protocol must not rely
+                // on them.
                 let watchers = (0..NAMES.len()).filter_map(|machine| world.server(machine));
                 watchers
                     .filter(|_| !world.one_in(8))

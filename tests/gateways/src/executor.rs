@@ -38,7 +38,7 @@ pub(crate) struct Wakeup {
 pub(crate) struct Executor {
     now: Cell<u64>,
     tasks: RefCell<Vec<Task>>,
-    /// Time, ticket and task.
+    /// The scheduled wake-ups as (time, ticket, task index), earliest first.
     queue: RefCell<BinaryHeap<Reverse<(u64, u64, usize)>>>,
     tickets: Cell<u64>,
     current: Cell<usize>,
@@ -124,7 +124,8 @@ impl Executor {
             if let Some(until) =
                 process.map(|process| process.paused_until.get()).filter(|until| *until > time)
             {
-                // The threads of a process resume in any order.
+                // Requeue the task for the end of the pause. Add jitter, because the threads of a process
+                // resume in any order.
                 self.queue.borrow_mut().push(Reverse((until + ticket * 7919 % MS, ticket, number)));
                 continue;
             }

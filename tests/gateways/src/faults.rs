@@ -38,7 +38,7 @@ enum Fault {
     ShortEntry,
 }
 
-/// The first seven concern one gateway, and may be permanent.
+/// The faults to choose from. The first seven affect a single gateway, and may also be injected permanently.
 const FAULTS: [Fault; 18] = [
     Fault::Kill,
     Fault::Pause,
@@ -126,7 +126,8 @@ fn duration(world: &World) -> u64 {
     world.below([SECOND, 5 * SECOND, 12 * SECOND, 40 * SECOND][world.index(4)])
 }
 
-/// Returns when the last temporary fault ends. At least one gateway is healthy from then on.
+/// Injects random faults, and returns the time at which the last temporary fault ends. At least one gateway
+/// is healthy from then on.
 async fn inject_faults(world: &Rc<World>, machines: usize) -> u64 {
     let mut end = 0;
     for _ in 0..3 + world.below(12) {
@@ -189,7 +190,7 @@ pub(crate) async fn scenario(world: Rc<World>) {
         ));
     }
     world.outcome.borrow_mut().recovery = world.now().saturating_sub(end);
-    // Requests that were delayed until the end arrive now.
+    // Keep running for a while, so that requests delayed by the last fault arrive and are checked.
     world.executor.sleep(3 * SECOND).await;
     world.executor.stop();
 }

@@ -37,10 +37,10 @@ pub(crate) struct Unit {
     pub(crate) access: Cell<Access>,
     /// The number of the reservation record that it enforces.
     pub(crate) record: Cell<u64>,
-    /// Whether the gateway is making a change, during which it admits no writes.
+    /// Whether the gateway is changing the reservation record. It accepts no writes meanwhile.
     pub(crate) is_changing: Cell<bool>,
-    /// The highest version that the gateway has received for each block. A session keeps its commands in
-    /// order.
+    /// The highest write version received for each block. Older writes are rejected, to model the command
+    /// ordering of a session.
     pub(crate) received: [Cell<u64>; OSDS],
 }
 
@@ -265,7 +265,8 @@ impl Host for Rc<Server> {
         self.former_clients.borrow_mut().push(link);
     }
 
-    /// As in the server, requests keep their client alive.
+    /// Returns `None` while the former Ceph client at `address` is in use. As in the real server, pending
+    /// requests keep their client alive.
     fn linger(&self, address: &str) -> Option<Duration> {
         let is_in_use = |client: &Rc<Client>| client.address() == address && Rc::strong_count(client) > 1;
         let is_open =
@@ -331,7 +332,8 @@ impl Host for Rc<Server> {
         }
     }
 
-    /// The server holds requests during a move, but fails them in the end. The model fails them at once.
+    /// Only counts the move. The real server holds requests during a move and eventually fails them, whereas
+    /// the model fails them at once.
     fn hold(&self, _: &Rc<Client>) {
         self.world.count("planned moves");
     }

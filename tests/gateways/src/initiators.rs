@@ -85,7 +85,7 @@ pub(crate) async fn use_disk(world: Rc<World>, own_block: usize, machines: usize
     }
 }
 
-/// Returns the content that a GOOD answer claims the block has had.
+/// Executes `command` on a gateway. If it completes with GOOD, returns the block value that it read or wrote.
 async fn execute(server: &Rc<Server>, block: usize, command: Command) -> Option<u64> {
     let image = server.image.borrow().clone().filter(|_| server.is_active())?;
     let (link, unit) = (&image.link, &server.unit);
@@ -106,7 +106,8 @@ async fn execute(server: &Rc<Server>, block: usize, command: Command) -> Option<
     result.inspect_err(|_| server.lose(link)).ok().filter(|_| !link.lost.get())
 }
 
-/// Simulates librbd, and the probe that confirms results which librbd takes from its object map.
+/// Simulates librbd I/O. A result that librbd takes from its object map is confirmed by a probe request to an
+/// OSD.
 async fn access(image: &Image, block: usize, command: Command) -> Result<u64> {
     let (link, exists) = (&image.link, &image.exists[block]);
     let (world, osd) = (&link.world, &link.world.ceph.osds[block]);

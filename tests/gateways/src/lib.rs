@@ -23,20 +23,21 @@ pub enum Safeguard {
     CompareAndSwap,
     /// Evicted clients are blocklisted.
     Blocklist,
-    /// Blocklist entries outlast any pause.
+    /// Blocklist entries last longer than any pause of a gateway process.
     LongEntries,
     /// A former owner counts as fenced only if its blocklist entry lasts long enough, whichever program made
     /// the entry.
     EntryCheck,
-    /// An entry is removed only after its client has shut down.
+    /// A blocklist entry is removed only after its client has shut down.
     Shutdown,
     /// A gateway gets the latest OSD map after it has blocklisted another.
     LatestMap,
     /// The gateway then sends that OSD map to all OSDs.
     SpreadMap,
-    /// Results that librbd produces without an OSD wait for a probe.
+    /// A result that librbd produces without contacting an OSD is returned only after a probe request to an
+    /// OSD succeeds.
     Probe,
-    /// A fence waits for the other gateways.
+    /// A fence waits for the other gateways to acknowledge it.
     Acknowledgements,
     /// A gateway drains fenced writes before it acknowledges a fence.
     FenceDrain,
@@ -44,9 +45,10 @@ pub enum Safeguard {
     MoveDrain,
     /// A gateway instance that has stopped waiting for its in-flight writes sends no more acknowledgements.
     LostInstance,
-    /// Answers from the reservation record wait for a confirmation of the membership.
+    /// A gateway confirms that it is still a member before it sends a response based on the reservation
+    /// record.
     Confirmation,
-    /// Answers from the reservation record wait until the other gateways enforce that record.
+    /// A response based on the reservation record is delayed until the other gateways enforce that record.
     Enforcement,
     /// A gateway that rejoins is unavailable until it has the current record.
     CatchUp,
@@ -63,7 +65,7 @@ pub enum Safeguard {
 pub struct Outcome {
     /// The first violation. The text starts with the name of the violated guarantee.
     pub wrong: Option<String>,
-    /// How often things happened.
+    /// The number of occurrences of each kind of event, by name.
     pub counts: BTreeMap<&'static str, u64>,
     /// The microseconds from the end of the last fault until a write and a fence had succeeded.
     pub recovery: u64,

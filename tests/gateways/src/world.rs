@@ -1,4 +1,4 @@
-//! Everything in one run, and its random numbers.
+//! The shared state of one simulation run, and its random number generator.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -25,11 +25,12 @@ pub(crate) struct World {
     pub(crate) executor: Executor,
     pub(crate) ceph: Ceph,
     pub(crate) machines: [Machine; 3],
-    /// The last reservation change that was answered with GOOD. Each fences all lower keys.
+    /// The sequence number of the last reservation change that completed with GOOD. Writes with lower keys
+    /// are fenced.
     pub(crate) fenced_below: Cell<u64>,
     /// When the last successful write and the last successful fence were sent.
     pub(crate) served_at: [Cell<u64>; 2],
-    /// Only Ceph has faults, so no gateway may be blocklisted.
+    /// Whether this run injects faults only into Ceph, in which case no gateway may be blocklisted.
     pub(crate) has_healthy_gateways: Cell<bool>,
     pub(crate) outcome: RefCell<Outcome>,
     without: Option<Safeguard>,

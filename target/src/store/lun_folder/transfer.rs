@@ -52,7 +52,8 @@ fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
     if place.image.starts_with(folder) {
         return Err(refusal(from, "the image is one of its files"));
     }
-    // The server could not write the files that root would create.
+    // Refuse to run as root on another user's state, because the server could not write the files that root
+    // creates.
     let owner = folder.metadata().map_err(StoreError::host("look at", folder))?.uid();
     if geteuid().is_root() && owner != 0 {
         return Err(refusal(from, format!("run this command as its owner, user {owner}")));
@@ -62,7 +63,8 @@ fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
 
 /// Moves the state in the directory `from` to `image`. An interrupted transfer can be repeated.
 ///
-/// The image's present state is renamed, never deleted, since it may belong to a third disk. Returns its new names.
+/// Any state directories that `image` already has are renamed, never deleted, since they may belong to a
+/// third disk. Returns their new names.
 pub(crate) fn transfer(
     from: &Path,
     (image, location): (&Path, &StateLocation),
@@ -93,7 +95,8 @@ pub(crate) fn transfer(
         let retired = LunFolder::state_in(&other).map(|(_, own)| retired_name(&other, own.naa));
         renames.push((retired.filter(|name| !name.exists()).unwrap_or_else(|| aside_of(&other)), other));
     }
-    // The record of backing files describes a file, so prefer the one that was made for this file.
+    // A `BackingFiles` record describes one image file, so prefer the destination image's own record to that
+    // of the old image.
     let backing_in = |folder: &Path| record::load::<BackingFiles>(files, &folder.join(BACKING));
     let own_backing = backing_in(&new_adjacent)?.filter(|_| !place.is_file_of(&identity));
     let backing = own_backing.or(backing_in(&old_adjacent)?);
@@ -111,7 +114,8 @@ pub(crate) fn transfer(
     }
     drop(locks);
     let settled = LunFolder::settle(location, image, Access::ReadWrite, random)?.begin()?;
-    // With these pointers the old image is refused. Otherwise it would get new state, without the fence.
+    // Point the old state directories at the new location, so that serving the old image is refused.
+    // Otherwise that image would get new state, and fenced initiators could write to it.
     let moved = Found { folder: place.folder, identity: found.identity };
     vacated.iter().try_for_each(|old| save_pointer(files, old, &moved))?;
     backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;

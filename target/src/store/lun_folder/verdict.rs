@@ -20,22 +20,23 @@ use crate::store::identity::Naa;
 pub(super) enum Finding {
     /// A pointer to this LUN's state, which is missing. Version 1 pointers do not name the LUN.
     Away(Option<Naa>),
-    /// State of this LUN.
+    /// The state of the LUN with this designator, and the image that the state belongs to.
     State(Naa, Owner),
 }
 
 /// The image that a state directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// This image, even if it was served from another path.
+    /// The image being opened, even if it was served from another path before.
     Image,
-    /// This image, but it has since been served with another copy of the state.
+    /// The image being opened, but it has since been served with another copy of the state.
     Stale,
-    /// Another image that still exists and uses it.
+    /// Another image, which still exists and uses this state.
     Original,
-    /// An earlier file that mapped to the same directory. No `IMAGE.lunkeep` links this image to it.
+    /// An earlier file whose path mapped to the same state directory. The image being opened has no
+    /// `IMAGE.lunkeep` that links it to this state.
     Predecessor,
-    /// A server that opened the image read-only.
+    /// The state was created by a server that opened the image read-only.
     Reader,
 }
 
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn no_combination_picks_wrong_state() {
+    fn wrong_state_is_never_chosen_for_any_combination_of_findings() {
         let owners = [Owner::Image, Owner::Stale, Owner::Original, Owner::Predecessor, Owner::Reader];
         let states = owners.into_iter().flat_map(|owner| [ONE, TWO].map(|naa| state(naa, owner)));
         let all: Vec<_> =

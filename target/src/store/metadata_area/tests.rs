@@ -120,7 +120,7 @@ fn failed_write_is_undone_before_read() {
 }
 
 #[test]
-fn one_valid_copy_suffices() {
+fn area_is_readable_if_only_one_copy_is_damaged() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("metadata.bin");
     let open = |naa| MetadataArea::in_file(FollowedFiles::FIXED, path.clone(), naa);

@@ -28,7 +28,7 @@ fn note(text: &str) -> Note {
 pub(in crate::store) struct VolatileFiles {
     state: RefCell<State>,
     cut: usize,
-    /// The number of a single operation that fails.
+    /// The index of the one file operation that returns an error, if any.
     failure: Option<usize>,
     /// The operation that a control test disables.
     without: Option<&'static str>,
@@ -197,7 +197,7 @@ fn bit_flips_and_truncation_are_detected() {
         for bit in 0..8 {
             let mut bad = bytes.clone();
             bad[at] ^= 1 << bit;
-            // Some flips only respell the header's JSON. The record must then be unchanged.
+            // Some flips do not change the meaning of the header's JSON. The record must then be unchanged.
             if let Ok(read) = decode::<Note>(&bad) {
                 assert_eq!(read, note("text"), "byte {at}, bit {bit}");
             }

@@ -37,7 +37,7 @@ fn backed_up() -> (Folder, Replacement) {
 }
 
 #[test]
-fn rollback_restores_both_names() {
+fn rollback_restores_names_of_old_and_new_file() {
     let steps: [fn(&Folder, &mut Replacement); 3] = [
         |_, _| {},
         |folder, _| fs::remove_file(folder.path("a")).unwrap(),
@@ -52,7 +52,7 @@ fn rollback_restores_both_names() {
 }
 
 #[test]
-fn foreign_file_and_backup_are_kept() {
+fn rollback_keeps_backup_if_unrelated_file_has_taken_the_path() {
     let (folder, mut replacement) = backed_up();
     replacement.install(&folder.path("n")).unwrap();
     fs::rename(folder.path("a"), folder.path("moved")).unwrap();

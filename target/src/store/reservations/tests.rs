@@ -48,7 +48,7 @@ fn all_reservation_types_round_trip() {
 }
 
 #[test]
-fn largest_record_fits() {
+fn record_with_maximum_registrations_round_trips() {
     let mut largest = Record::default();
     for number in 0..crate::limits::REGISTRATIONS_MAX {
         let name = format!("iqn.2026-11.org:{number:0>207}").parse().unwrap();
@@ -82,7 +82,7 @@ fn record_of_another_lun_counts_as_damaged() {
 }
 
 #[test]
-fn corruption_is_detected_until_replaced() {
+fn corrupt_record_fails_to_load_but_can_be_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
     let old = record(2, ReservationType::WriteExclusive);
@@ -182,7 +182,7 @@ fn negative_control_skipped_directory_sync_loses_fence() {
 }
 
 #[test]
-fn abandoned_write_is_never_loaded() {
+fn cancelled_update_is_not_loaded_after_power_cut() {
     let old = record(2, ReservationType::WriteExclusive);
     for names_survived in [false, true] {
         let mut file = RecordFile::new(VolatileFiles::with_cut(usize::MAX, None, None), path(), naa());

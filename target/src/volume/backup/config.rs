@@ -30,12 +30,12 @@ const IDENTIFIERS: [&str; 4] = ["serial", "naa", "second_naa", "t10_id"];
 
 type Keys = Vec<(&'static str, Option<Value>)>;
 
-/// Writes `spec`, and checks that `serve` would accept the result.
+/// Serializes `spec` as TOML, and checks that `serve` would accept the result.
 pub(crate) fn save(spec: &ServeSpec) -> Result<SavedConfig, String> {
     let mut secrets = Vec::new();
     let text = document(spec, &mut |_, credential| {
         let [_, verbatim] = credential.secret.forms();
-        // Reading the file strips one line ending.
+        // Append a newline, because one line ending is stripped when a secret file is read.
         secrets.push(BASE64.encode(&[verbatim, b"\n"].concat()));
         ("secret_file", format!("{SECRETS}/{}", secrets.len()).into())
     });
@@ -75,7 +75,7 @@ fn document(spec: &ServeSpec, secret: &mut write::NameSecret<'_>) -> String {
     DocumentMut::from(expanded(table(keys))).to_string()
 }
 
-/// Gives nested tables their own headers. A LUN mask stays on its line.
+/// Converts nested inline tables to TOML tables with their own headers. LUN masks stay inline.
 fn expanded(keys: InlineTable) -> Table {
     let item = |(key, own): (_, Value)| match own {
         Value::InlineTable(inner) if key != "luns" => (key, Item::Table(expanded(inner))),

@@ -63,7 +63,8 @@ pub(crate) fn request(
     Ok(BackupRequest { series, only: only.into(), exclude: exclude.into(), keep: keep.collect() })
 }
 
-/// With `full`, no image is based on an earlier one. A failure leaves the directory as it was.
+/// Adds a backup of the `frozen` LUNs to `directory`. With `full`, no image is based on an earlier backup. A
+/// failure leaves the directory unchanged.
 pub(crate) fn create(
     directory: &mut Directory,
     frozen: Frozen,
@@ -72,7 +73,8 @@ pub(crate) fn create(
 ) -> Result<Created, BackupError> {
     let Frozen { created, config, luns, notes } = frozen;
     let add = || {
-        // Open all first: the locks keep the snapshots from being deleted.
+        // Open all sources before copying any, so that their file locks keep the snapshots from being
+        // deleted.
         let sources: Vec<_> = luns.iter().map(|lun| Source::open(lun, observer)).collect::<Result<_, _>>()?;
         let number = directory.next_number()?;
         let copies = sources.into_iter().map(|source| source.copy(directory, number, full, observer));
@@ -83,7 +85,7 @@ pub(crate) fn create(
     add().inspect_err(|_| drop(directory.remove_garbage()))
 }
 
-/// An open frozen LUN.
+/// A `FrozenLun` whose image is open for copying.
 struct Source<'a> {
     lun: &'a FrozenLun,
     image: OpenImage,
@@ -91,7 +93,7 @@ struct Source<'a> {
     stamps: Stamps,
 }
 
-/// An image of an earlier backup that a new one can be the child of.
+/// An image of an earlier backup that can be the parent of the new image.
 struct Base {
     number: u64,
     image: OpenImage,
@@ -128,7 +130,7 @@ impl<'a> Source<'a> {
             Some(layer) => format.identity(&content).is_ok_and(|id| id.to_string() == layer.identity),
             None => image.file.key().is_ok_and(|key| key.inode == lun.inode),
         };
-        // A backing file is known only by its name.
+        // For qcow2, also compare the backing files' paths, because the format identifies them only by name.
         let files = parents.files.chain(&image.file, image.disk.chain_depth());
         let backing = files.iter().skip(1).map(|file| file.path().to_owned());
         let is_same = is_same && (format != Format::Qcow2 || backing.eq(lun.parents.iter().cloned()));
@@ -197,7 +199,7 @@ impl<'a> Source<'a> {
         Ok(Base { number, image, layers })
     }
 
-    /// The files between the source, which is included, and its ancestor `base`.
+    /// Opens the files of the source's chain that are newer than `base`, starting with the source itself.
     fn layers_above(&self, base: &Layer) -> Option<Vec<Arc<dyn Disk>>> {
         let OpenImage { format, disk, file } = &self.image;
         let content: Arc<dyn BlockFile> = file.clone();

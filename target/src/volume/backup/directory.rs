@@ -27,7 +27,7 @@ const SERIES: &str = "lunkeep-backups.json";
 const PARTIAL: &str = ".partial";
 /// Held by `create` and `prune`.
 const WRITE_LOCK: &str = "write.lock";
-/// Shared by `verify` and `restore`, and held by `prune`.
+/// The lock file that `verify` and `restore` lock shared, and `prune` locks exclusively.
 const READ_LOCK: &str = "read.lock";
 
 #[derive(Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub(crate) enum Purpose {
 }
 
 pub(crate) struct Directory {
-    /// Canonical.
+    /// The canonical path of the backup directory.
     pub(crate) path: PathBuf,
     /// Each backup, or why its manifest cannot be read.
     pub(crate) backups: BTreeMap<u64, Result<Manifest, String>>,
@@ -127,7 +127,8 @@ impl Directory {
         }
     }
 
-    /// A number that no file has, so that the images of a lost manifest are not overwritten.
+    /// The next backup number. Image file names count too, so that images whose manifest was lost are not
+    /// overwritten.
     pub(super) fn next_number(&self) -> Result<u64, BackupError> {
         let names = names_in(&self.path)?;
         let numbers = names.iter().filter_map(|name| manifest_number(name).or_else(|| image_number(name)));
@@ -155,7 +156,7 @@ impl Directory {
     /// The image of `lun` in backup `number`, followed by its parents.
     pub(super) fn chain<'a>(&'a self, number: u64, lun: &'a SavedLun) -> Result<Vec<Link<'a>>, BackupError> {
         let (mut number, mut lun, mut chain) = (number, lun, Vec::new());
-        // Ends because each base has a lower number.
+        // The loop terminates because a backup's base always has a lower number.
         loop {
             let path = self.image_path(number, &lun.disk.name);
             let is_replaced = || host_children::link_at(&path, Format::Vhdx).is_ok_and(|link| link.is_none());
@@ -179,7 +180,8 @@ impl Directory {
             rename(&partial(&image), &image)?;
         }
         let renamed = rename(&partial(&path), &path);
-        // Even if only the sync failed, the backup is there, and its snapshots are needed.
+        // If the rename succeeded and only its sync failed, the backup exists. List it, so that its snapshots
+        // are kept.
         if path.exists() {
             self.backups.insert(manifest.number, Ok(manifest));
         }
@@ -201,7 +203,7 @@ impl Directory {
         self.remove_garbage()
     }
 
-    /// Removes what failed or killed commands have left. The caller holds the write lock.
+    /// Removes the incomplete files of failed or killed commands. The caller holds the write lock.
     pub(super) fn remove_garbage(&self) -> Result<(), BackupError> {
         let names = names_in(&self.path)?;
         let remove = |name: &String| {
@@ -237,7 +239,8 @@ fn lock(directory: &Path, purpose: Purpose) -> Result<Vec<File>, BackupError> {
     match purpose {
         Purpose::List => Ok(Vec::new()),
         Purpose::Add => {
-            // Created now, so that a later reader with other permissions does not own it.
+            // Create the read lock file now. Otherwise a later reader with other permissions would create and
+            // own it.
             drop(open(&directory.join(READ_LOCK)));
             Ok(vec![exclusive(WRITE_LOCK)?])
         }
@@ -284,8 +287,8 @@ pub(crate) fn random_tag() -> io::Result<String> {
         .map_err(|error| io::Error::other(error.to_string()))
 }
 
-/// Creates a directory that only its owner can enter, unless it exists. Its parent must exist, since it may be
-/// a missing mount.
+/// Creates a directory with mode 0700, unless it exists. A missing parent is not created, since it may be on
+/// an unmounted file system.
 pub(super) fn make_private(path: &Path) -> Result<(), BackupError> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),

@@ -88,7 +88,7 @@ pub(super) fn checksum(path: &Path, observer: Observer<'_>) -> Result<Checksum, 
 pub(super) enum Scope<'a> {
     /// Every range in which the source differs from the new image's current content.
     Differences,
-    /// The ranges that one of these files of the source's chain holds.
+    /// Every range that is stored in at least one of these layers of the source's chain.
     HeldBy(&'a [Arc<dyn Disk>]),
 }
 
@@ -143,7 +143,8 @@ impl NewImage {
         Format::Vhdx.open_for_upkeep(self.file.clone(), &environment(), &lineage).map_err(at(&self.path))
     }
 
-    /// Gives the disk the content of `source`, and syncs it. Returns the number of bytes read from `source`.
+    /// Copies the ranges in `scope` from `source` to the new image, and syncs it. Returns the number of bytes
+    /// read from `source`.
     pub(super) fn fill(
         &self,
         source: &OpenImage,
@@ -156,7 +157,7 @@ impl NewImage {
         self.file.sync_data().map_err(at(&self.path)).map(|()| read)
     }
 
-    /// Closes the file and reads it back.
+    /// Syncs and closes the file, then reads it back to compute its checksum.
     pub(super) fn finish(self, observer: Observer<'_>) -> Result<Checksum, BackupError> {
         self.file.sync_data().map_err(at(&self.path))?;
         drop(self.file);
@@ -207,7 +208,8 @@ fn copy_held(
     let (size, mut at, mut read) = (from.geometry().size, 0, 0);
     while at < size {
         let (mut held, mut unchanged) = (0, size - at);
-        // A layer from before a `lun grow` is shorter.
+        // Skip layers that end before this offset. A layer created before a `lun grow` is shorter than the
+        // disk.
         for layer in layers.iter().filter(|layer| at < layer.geometry().size) {
             match layer.holds(at, layer.geometry().size.min(size) - at).map_err(CopyError::Read)? {
                 (true, len) => held = held.max(len),
@@ -255,7 +257,7 @@ fn copy_differences(from: &dyn Disk, to: &dyn Disk, progress: Progress<'_>) -> R
     Ok(read)
 }
 
-/// The runs of pieces in which two buffers of one length differ.
+/// The ranges in which two equally long buffers differ, compared in units of `PIECE` bytes.
 fn differing(new: &[u8], old: &[u8]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     let pieces = (0..).step_by(PIECE).zip(new.chunks(PIECE).zip(old.chunks(PIECE)));

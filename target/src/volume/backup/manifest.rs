@@ -31,9 +31,9 @@ impl Record for Manifest {
 #[serde(deny_unknown_fields)]
 pub(crate) struct SavedLun {
     pub(crate) disk: SavedDisk,
-    /// The snapshot that it was read from.
+    /// The snapshot from which the LUN was copied.
     pub(super) layer: Option<Layer>,
-    /// The backup that has the parent of its image.
+    /// The number of the backup that contains this image's parent.
     pub(crate) base: Option<u64>,
     pub(super) file: Checksum,
     /// The checksum of the flattened image with which `prune` is replacing `file`.

@@ -1,5 +1,5 @@
-//! Removes backups. An image that stays, and whose parent goes, is first replaced by a copy without a parent.
-//! The copy has the same identity, so its own children stay valid.
+//! Removes backups. A kept image whose parent is to be removed is first replaced by a flattened copy. The
+//! copy has the same identity, so the image's children stay valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
@@ -18,7 +18,7 @@ use crate::volume::dependents::Dependents;
 
 /// Which backups to remove.
 pub(crate) enum Choice<'a> {
-    /// Each backup whose LUNs all have at least this many newer backups.
+    /// Remove a backup if each of its LUNs has at least this many newer backups.
     Keep(NonZeroUsize),
     Remove(&'a [u64]),
 }
@@ -46,7 +46,8 @@ pub(crate) fn select(directory: &Directory, choice: &Choice<'_>) -> Result<BTree
     Ok(removed)
 }
 
-/// Removes what `choice` selects, and returns the numbers. Every backup that exists is whole at every step.
+/// Removes the backups that `choice` selects, and returns their numbers. The remaining backups are complete
+/// after every step.
 pub(crate) fn prune(
     directory: &mut Directory,
     choice: &Choice<'_>,
@@ -91,7 +92,7 @@ pub(crate) fn prune(
     Ok(removed)
 }
 
-/// Checks that nothing but the directory's own backups needs the images of those that are `removed`.
+/// Checks that nothing uses the images of the `removed` backups, except other backups in this directory.
 fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), BackupError> {
     let Some(oldest) = removed.first() else { return Ok(()) };
     // A kept backup with an unreadable manifest may be based on any earlier backup.
@@ -146,7 +147,8 @@ fn detach(
     update(directory, SavedLun { base: None, file, replacement: None, ..lun.clone() })
 }
 
-/// Writes the content of the image at `path` under its partial name. Its chain is `children` and `root`.
+/// Writes a flattened copy of the image at `path` to its `.partial` file. `root` is the base of the image's
+/// chain, and `children` are the differencing disks above it.
 fn flatten(
     path: &Path,
     children: &[Link<'_>],
@@ -154,7 +156,8 @@ fn flatten(
     observer: Observer<'_>,
 ) -> Result<Checksum, BackupError> {
     let (top, new) = (image::open_saved(path)?, NewImage::begin(path)?);
-    // Starting from the root keeps the Virtual Disk ID, which all files of a chain share (MS-VHDX 2.6.1.2).
+    // Start from a copy of `root` to keep the Virtual Disk ID, which all files of a chain share (MS-VHDX
+    // 2.6.1.2).
     new.duplicate(root, observer)?;
     let (content, top_content): (Arc<dyn BlockFile>, Arc<dyn BlockFile>) =
         (new.file.clone(), top.file.clone());

@@ -1,7 +1,7 @@
-//! Writes a backup as images, state directories and a configuration file.
+//! Restores a backup as images, state directories and a configuration file.
 //!
-//! An image gets its name only after its state exists, and `lab.toml` comes last. So whatever an interrupted
-//! restore leaves, no image can be served without the state that keeps fenced nodes out.
+//! An image gets its final name only after its state exists, and `lab.toml` is written last. An interrupted
+//! restore therefore leaves no image that can be served without the state that keeps fenced nodes out.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,8 +27,8 @@ use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
 use crate::volume::recovery::claim_record_at;
 
-/// How many epochs of a claim are skipped, besides one for each second since the backup. The original may have
-/// granted any of them.
+/// How far a restore advances a claim's epoch, in addition to one epoch per second since the backup. The
+/// original LUN may have granted the skipped epochs in the meantime.
 const EPOCH_GAP: u64 = 1 << 20;
 
 /// The identities and reservations of the restored LUNs.
@@ -48,7 +48,7 @@ pub(crate) struct Options {
     pub(crate) number: Option<u64>,
     pub(crate) fencing: Fencing,
     pub(crate) listen: Option<SocketAddr>,
-    /// Restore the identities of LUNs that are being served.
+    /// Restore the original identities even if LUNs with those identities are being served.
     pub(crate) force: bool,
 }
 
@@ -159,7 +159,8 @@ fn restore_lun(
         let naa = Naa::generate(random.to_be_bytes());
         (naa, naa.to_string())
     } else {
-        // Under a whole-disk claim the last MiB holds the user's data.
+        // Update the last MiB only if the metadata area has no claim record, because under a whole-disk claim
+        // the last MiB holds user data.
         if !skip_epochs(area.get_mut(..512).unwrap_or_default(), gap) {
             skip_epochs_in_last_mib(&*new.open()?, gap).map_err(at(path))?;
         }
@@ -179,7 +180,7 @@ fn skip_epochs(block: &mut [u8], gap: u64) -> bool {
     else {
         return false;
     };
-    // Half of the remaining epochs stay available, whatever the clock says.
+    // Skip at most half of the remaining epochs, so that a wrong clock cannot exhaust them.
     let epoch = epoch + u32::try_from(gap).unwrap_or(u32::MAX).min((u32::MAX - epoch) / 2);
     block.copy_from_slice(&ClaimRecord { key, epoch }.encode(len));
     true

@@ -17,7 +17,7 @@ use super::manifest::SavedLun;
 #[derive(Serialize)]
 pub(crate) struct Verified {
     pub(crate) intact: bool,
-    /// Damage that belongs to no backup.
+    /// Damage to the directory that is not specific to one backup.
     pub(crate) errors: Vec<String>,
     pub(crate) backups: Vec<Verdict>,
 }
@@ -25,7 +25,7 @@ pub(crate) struct Verified {
 #[derive(Serialize)]
 pub(crate) struct Verdict {
     pub(crate) number: u64,
-    /// False also if its files could not be opened.
+    /// Whether damage was found. Files that could not be opened do not count as damaged.
     pub(crate) damaged: bool,
     /// Why it cannot be restored.
     pub(crate) errors: Vec<String>,
@@ -34,7 +34,7 @@ pub(crate) struct Verdict {
 /// Reads each file once, however many backups depend on it.
 pub(super) struct Checker<'a> {
     observer: Observer<'a>,
-    /// The damage of each file that was read.
+    /// The result for each file already read: a description of its damage, or `None` if it is intact.
     known: HashMap<PathBuf, Option<String>>,
 }
 
@@ -75,7 +75,7 @@ fn check(directory: &Directory, link: &Link<'_>, observer: Observer<'_>) -> Resu
         Err(error @ (BackupError::Interrupted | BackupError::Unchecked(_))) => return Err(error),
         Err(error) => error,
     };
-    // The directory may be read-only.
+    // Mark the backup as damaged. Ignore errors, because the directory may be read-only.
     drop(File::create(directory.damage_marker(link.number)));
     Err(error)
 }
@@ -92,8 +92,8 @@ pub(super) fn check_base(
         return Ok(());
     }
     check(directory, link, observer)?;
-    // The content is intact, as after a copy. Restore the old time, so that the next run need not read the
-    // file again.
+    // The content is intact; the file may just have been copied. Restore the recorded modification time, so
+    // that the next run need not read the file again.
     let time = UNIX_EPOCH + Duration::from_nanos(link.checksum.modified);
     drop(File::open(&link.path).and_then(|file| file.set_modified(time)));
     Ok(())

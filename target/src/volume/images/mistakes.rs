@@ -10,7 +10,7 @@ use crate::backend::file::HostFileError;
 use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
 
-/// Directory entries that are compared with the name of a new image.
+/// The maximum number of directory entries to compare with the name of a new image.
 const SIBLINGS_MAX: usize = 10_000;
 
 /// Refuses a missing image whose path is plainly a mistake.

@@ -44,7 +44,7 @@ fn closes_late() -> (HostFile, TcpStream) {
 }
 
 #[test]
-fn hung_close_does_not_block_lun() {
+fn hung_close_of_old_image_does_not_hold_image_mutex() {
     let folder = tempfile::tempdir().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
     let lun = lun(folder.path(), "a.raw", &parents);
@@ -161,7 +161,7 @@ fn change_flushes_before_pausing_io() {
 }
 
 #[test]
-fn parents_stay_locked_during_change() {
+fn parents_stay_locked_during_grow_reset_and_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
     let lun = lun(folder.path(), "a.vhdx", &parents);

@@ -70,7 +70,7 @@ fn symlinked_duplicate_is_rejected() {
 }
 
 #[test]
-fn check_finds_uncreatable_image() {
+fn dry_run_fails_if_image_cannot_be_created() {
     let folder = tempfile::tempdir().unwrap();
     for (disk, part) in [
         ("a.vhd,size=3T", "to 2040 GiB"),
@@ -90,7 +90,7 @@ fn check_finds_uncreatable_image() {
 }
 
 #[test]
-fn check_finds_uncreatable_state() {
+fn dry_run_fails_if_state_directory_cannot_be_created() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("file"), "").unwrap();
     for name in ["file", "file/below"] {
@@ -282,7 +282,7 @@ fn bad_image_or_state_is_rejected() {
 }
 
 #[test]
-fn ignored_size_is_noted() {
+fn size_option_that_differs_from_existing_image_causes_warning() {
     let folder = tempfile::tempdir().unwrap();
     assert_eq!(
         open_all(&spec(folder.path(), &[(None, &["a.raw,size=1M"])])).unwrap().notes,

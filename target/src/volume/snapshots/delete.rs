@@ -36,8 +36,8 @@ pub(crate) struct Plan {
     child: Option<PathBuf>,
 }
 
-/// Checks that nothing but one of the LUN's own files depends on the snapshot. Images that are in use are
-/// found later, by their locks.
+/// Plans the deletion. The snapshot may have at most one child, which must be the LUN's image or another of
+/// its snapshots. Other open images that use the snapshot are detected later, by their locks.
 pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> Result<Plan, VolumeError> {
     let Volume { image, format, catalog, .. } = volume;
     let snapshot = file_of(image, name);
@@ -117,7 +117,7 @@ pub(crate) fn check_space(
 struct Merge {
     disk: Arc<MergingDisk>,
     child: Arc<HostFile>,
-    /// Whether the child is the LUN's image, so that `disk` is served.
+    /// Whether the child is the LUN's image, in which case the LUN serves `disk` during the merge.
     is_served: bool,
 }
 
@@ -211,7 +211,8 @@ impl Deletion<'_> {
         let content: Arc<dyn BlockFile> = child.clone();
         let parent =
             merge::prepare(format, &content, &snapshot, true, &environment).map_err(at(child.path()))?;
-        // The snapshot is locked for writing, so each file of the chain is handed its open parent.
+        // Open each file of the chain on top of its already open parent, because the snapshot is locked for
+        // writing and cannot be opened again.
         let open =
             |file: Arc<dyn BlockFile>, access, (parent, disk): (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| {
                 let lineage =
@@ -241,8 +242,8 @@ impl Deletion<'_> {
         Ok((served, Locked { snapshot, merge: Some(Merge { disk, child, is_served }) }))
     }
 
-    /// Serves an ordinary chain again. After a complete merge the snapshot replaces its child, which is kept
-    /// as `backup`.
+    /// Ends the merge, and reopens the LUN's chain without the `MergingDisk`. If the merge is complete, the
+    /// snapshot replaces its child, which is kept as `backup`.
     fn end(
         &self,
         snapshot: ParentFile,
@@ -251,12 +252,12 @@ impl Deletion<'_> {
     ) -> Result<(), VolumeError> {
         let rollback = &self.rollback;
         let new = media::exchange(self.lun, |served| {
-            // Reopening would hide that writes were lost.
+            // Keep the current disk if the flush fails, because reopening would hide that writes were lost.
             if let Err(error) = served.flush() {
                 return (Some(served), Err(error.into()));
             }
             let Merge { disk, child, is_served } = merge;
-            // A write since the last step may have failed to reach the snapshot.
+            // Run one more merge step, in case a write since the last step failed to reach the snapshot.
             let backup = backup.and_then(|backup| disk.step().map(|_| backup).map_err(VolumeError::Reported));
             let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
             drop((served, disk));

@@ -30,7 +30,8 @@ pub(crate) fn create(
     })
 }
 
-/// Without a `snapshot` the image returns to its parent. `end_claims` changes the content identifier.
+/// Reverts the LUN to `snapshot`, or to its base image if that is `None`. `end_claims` changes the LUN's
+/// content identifier.
 pub(crate) fn revert(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -38,7 +39,8 @@ pub(crate) fn revert(
     snapshot: Option<PathBuf>,
     end_claims: impl FnOnce() -> Result<(), VolumeError>,
 ) -> Result<(), VolumeError> {
-    // Initiators' commands are rejected by now.
+    // The claim record can be read before I/O is paused, because initiators' commands are already being
+    // rejected.
     let record = claim_block(&*lun.disk)?;
     let record = record.and_then(|(_, block)| ClaimRecord::decode(&block).ok().flatten());
     media::replace(lun, parents, |current, open| {
@@ -55,7 +57,8 @@ pub(crate) fn revert(
     })
 }
 
-/// Commits. Returning an error undoes the replacement, so a transaction in doubt must return `Ok`.
+/// Commits the transaction. Returns `Ok` even if its outcome is in doubt, because an error would make the
+/// caller undo the image's replacement.
 fn commit(participant: &Participant, new: OpenImage) -> Result<OpenImage, VolumeError> {
     match participant.commit() {
         Err(reason) if participant.doubt().is_none() => {
@@ -84,8 +87,8 @@ fn claim_block(disk: &dyn Disk) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
     disk.read_at(&mut block, at).map(|()| Some((at, block)))
 }
 
-/// Carries the record of a last-MiB claim over to the reverted `disk`, so that no epoch is granted twice.
-/// User data there is left alone.
+/// Writes the claim `record` to the last MiB of the reverted `disk`, so that no epoch is granted twice. Does
+/// nothing if the record's block contains user data.
 fn keep_epoch(disk: &dyn Disk, record: Option<ClaimRecord>) -> Result<(), DiskError> {
     let Some(record) = record else { return Ok(()) };
     let Some((at, block)) = claim_block(disk)? else { return Ok(()) };

@@ -14,7 +14,7 @@ use crate::settings::paths::folder_of;
 use crate::store::snapshots::Catalog;
 use crate::volume::error::Shortage;
 
-/// Enough for the catalog and a new differencing disk of one LUN.
+/// The size of a reserve file: enough for one LUN's snapshot catalog and a new differencing disk.
 const RESERVE: u64 = 4 << 20;
 
 /// Space that a merge leaves for its metadata and for other writers.
@@ -26,7 +26,7 @@ fn reserve_of(image: &Path) -> PathBuf {
     name.into()
 }
 
-/// The bytes that can be allocated in the directory of `file`; `None` if its file system does not tell.
+/// The free bytes in the directory of `file`; `None` if its file system does not report them.
 fn available(file: &Path) -> Option<u64> {
     let found = statvfs(folder_of(file)).ok().filter(|found| found.f_blocks > 0)?;
     Some(found.f_bavail.saturating_mul(found.f_frsize))
@@ -61,7 +61,8 @@ pub(crate) fn use_reserves(images: &[&Path]) {
     let short: Vec<_> =
         images.iter().filter(|image| available(image).is_some_and(|free| free < needed)).collect();
     for image in short {
-        // Some file systems reuse blocks only once their release is durable.
+        // Sync after deleting the reserve file, because some file systems reuse blocks only once their
+        // release is durable.
         let freed = fs::remove_file(reserve_of(image)).or_else(|_| fs::remove_file(shared_reserve_of(image)));
         drop(freed.and_then(|()| File::open(folder_of(image))?.sync_all()));
     }

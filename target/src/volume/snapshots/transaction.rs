@@ -72,7 +72,8 @@ impl Transaction {
         Voter { transaction: self.clone() }
     }
 
-    /// `coordinator` is the first of the volumes: the others rely on its catalog.
+    /// Creates a transaction for `members` LUNs. `coordinator` is the first volume, whose catalog records the
+    /// outcome for all volumes.
     pub(crate) fn new(coordinator: Option<&Volume>, members: usize) -> Result<Arc<Self>, getrandom::Error> {
         let (id, (state, changed)) = (getrandom::u64()?.max(1), Default::default());
         Ok(Arc::new(Self {
@@ -153,7 +154,8 @@ impl Voter {
         self.arrive(true)
     }
 
-    /// The reason if the transaction is in doubt. The LUN must then not be written in either state.
+    /// Returns the reason if the transaction's outcome is in doubt. Neither the LUN's old nor its new image
+    /// may then be written.
     pub(crate) fn doubt(&self) -> Option<String> {
         match &self.transaction.state().outcome {
             Some(Outcome::InDoubt(reason)) => Some(reason.clone()),

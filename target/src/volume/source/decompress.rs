@@ -9,7 +9,8 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use crate::image::content::Container;
 use crate::limits::DECOMPRESSION_WINDOW_MAX;
 
-/// The decompressed `input`. The members of an OVA are not compressed.
+/// Returns a reader that decompresses `input`. An OVA is an uncompressed archive, so its data passes through
+/// unchanged.
 pub(super) fn reader<'a>(container: Container, input: impl BufRead + 'a) -> Box<dyn Read + 'a> {
     match container {
         Container::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
@@ -26,7 +27,8 @@ pub(super) fn reader<'a>(container: Container, input: impl BufRead + 'a) -> Box<
     }
 }
 
-/// ruzstd decodes one frame, and leaves skippable frames and all verification to its caller.
+/// A reader for multi-frame zstd files. ruzstd decodes only one frame, and leaves skippable frames and all
+/// verification to its caller.
 struct ZstdFrames<R> {
     input: R,
     decoder: FrameDecoder,

@@ -102,7 +102,7 @@ impl Members {
     fn text(&self, file: &dyn BlockFile, extension: &str) -> Result<Option<String>, UnpackError> {
         let is_it = |member: &&Member| {
             let path = Path::new(&member.name);
-            // macOS stores the attributes of a file under its name with this prefix.
+            // Skip `._NAME` members, in which macOS stores the attributes of the file `NAME`.
             let is_attributes =
                 path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"._"));
             !is_attributes && path.extension().is_some_and(|found| found.eq_ignore_ascii_case(extension))
@@ -199,7 +199,7 @@ impl Appliance {
         }
         let checksums = members.text(file, "mf")?;
         let mut disks = Vec::new();
-        // A disk without a file is empty.
+        // Skip disks without a `fileRef`, which are empty.
         for id in elements("Disk").filter_map(|disk| attribute(disk, "fileRef")).take(OVA_FILES_MAX) {
             let reference = elements("File").find(|file| attribute(*file, "id") == Some(id));
             let Some((reference, name)) = reference.and_then(|it| Some((it, attribute(it, "href")?))) else {

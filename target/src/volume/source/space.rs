@@ -44,7 +44,7 @@ impl Space {
 
     /// Returns the free space above the reserve. Fails if it is less than `bytes`.
     fn spare(&self, bytes: u64) -> io::Result<u64> {
-        // Not every file system reports its size.
+        // Allow the write if the file system does not report its size.
         let found = self.folder.as_ref().and_then(|folder| statvfs(folder).ok());
         let Some(found) = found.filter(|found| found.f_blocks > 0) else { return Ok(STEP) };
         let reserve = RESERVE.min(found.f_blocks.saturating_mul(found.f_frsize) / RESERVE_DIVISOR);

@@ -98,7 +98,7 @@ impl<F: Fn(&Path)> Files for HookedFiles<F> {
 }
 
 #[test]
-fn reader_starts_while_owner_writes_state() {
+fn read_only_open_succeeds_while_state_is_being_written() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let owner = open(&StateLocation::Folder(dir.path().join("state")), &image, ONE).unwrap();
@@ -109,7 +109,8 @@ fn reader_starts_while_owner_writes_state() {
     passing.iter().for_each(|path| std::fs::write(path, "").unwrap());
     let own = dir.path().join("other");
     let goes_on = HookedFiles(|path: &Path| {
-        // The reader has begun to copy.
+        // Once the read-only open has begun to copy the state, finish the owner's write and delete its
+        // temporary files.
         if path.starts_with(&own) && path.parent().is_some_and(|folder| folder.join(MOVED).exists()) {
             std::fs::write(&kept, &whole).unwrap();
             passing.iter().for_each(|path| drop(std::fs::remove_file(path)));
@@ -122,7 +123,7 @@ fn reader_starts_while_owner_writes_state() {
 }
 
 #[test]
-fn reader_leaves_unusable_state_untouched() {
+fn read_only_open_leaves_stale_or_unreadable_state_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
@@ -153,7 +154,7 @@ fn reader_leaves_unusable_state_untouched() {
 }
 
 #[test]
-fn newest_state_beats_older_copy() {
+fn newest_state_is_preferred_to_older_copy() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
@@ -170,13 +171,13 @@ fn newest_state_beats_older_copy() {
 }
 
 #[test]
-fn copied_state_is_detected_before_serving() {
+fn copied_identity_is_refused_while_original_lun_is_starting() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = ["one.raw", "other.raw"].map(|name| image(dir.path(), name));
     let state = StateLocation::Folder(dir.path().join("state"));
     let [first, second] = [&one, &other].map(|image| open(&state, image, ONE).unwrap().path().to_owned());
-    // Remove both pointers. Keep the empty `other.raw.lunkeep`, which is how a user confirms that the state
-    // belongs to that image.
+    // Remove both images' pointers to their state directories. Keep the empty `other.raw.lunkeep`, which is
+    // how a user confirms that the state belongs to `other.raw`.
     std::fs::remove_dir_all(dir.path().join("one.raw.lunkeep")).unwrap();
     std::fs::remove_file(dir.path().join("other.raw.lunkeep").join(MOVED)).unwrap();
     std::fs::copy(first.join(IDENTITY), second.join(IDENTITY)).unwrap();
@@ -187,7 +188,7 @@ fn copied_state_is_detected_before_serving() {
 }
 
 #[test]
-fn new_and_moved_images_start_together() {
+fn moved_image_keeps_identity_when_new_image_takes_its_path() {
     let dir = tempfile::tempdir().unwrap();
     let (state, path) = (StateLocation::BesideImage, image(dir.path(), "disk.raw"));
     let before = naa(&state, &path, ONE);
@@ -203,7 +204,7 @@ fn new_and_moved_images_start_together() {
 }
 
 #[test]
-fn failed_start_does_not_give_new_file_old_state() {
+fn new_image_does_not_inherit_old_identity_after_failed_start() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
     let path = image(dir.path(), "disk.raw");

@@ -139,7 +139,7 @@ fn interrupted_start_is_recoverable() {
 }
 
 #[test]
-fn known_image_starts_on_full_disk() {
+fn existing_state_opens_on_full_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let full = PowerCutFiles { is_full: true, ..PowerCutFiles::after(usize::MAX) };
@@ -157,7 +157,7 @@ fn known_image_starts_on_full_disk() {
 }
 
 #[test]
-fn interrupted_move_survives_device_renumbering() {
+fn renumbered_device_keeps_identity_after_interrupted_state_move() {
     use std::os::unix::fs::symlink;
     let mut kept = Vec::new();
     loop {
