@@ -138,7 +138,8 @@ impl Worker {
         model
     }
 
-    /// Submits a change of a part of the region; most are short.
+    /// Submits a random write, zeroing or unmap in part `slot` of the region, and updates `model`. Most
+    /// requests are short.
     fn change(&mut self, slot: u64, model: &mut [u8]) -> lunkeep_initiator::block::Answer {
         let geometry = self.device.geometry();
         let (block_len, part) = (u64::from(geometry.block_len), self.len / SLOTS);

@@ -59,7 +59,7 @@ impl Mount {
         format!("{}/{file}", self.path())
     }
 
-    /// Makes every write hang until the result is dropped.
+    /// Freezes the file system, so that every write hangs until the returned guard is dropped.
     #[must_use]
     pub fn freeze(&self) -> Frozen<'_> {
         run("fsfreeze", &["--freeze", self.path()]).expect_success();

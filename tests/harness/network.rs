@@ -125,7 +125,7 @@ impl Network {
         Cluster::start(&[&["--address", &Side::Storage.address(1).to_string()], options].concat())
     }
 
-    /// Adds a host. Each needs another `number`, below 200.
+    /// Adds a host. `number` must be unique and below 200.
     pub fn host(&self, number: u8) -> Host {
         let host = Host { namespace: Namespace::new(), hub: self.hub.path(), number };
         for side in Side::BOTH {
@@ -157,7 +157,7 @@ impl Host {
         format!("{}{}", side.bridge(), self.number)
     }
 
-    /// A gateway listens on its address on [`Side::Front`].
+    /// The host's address on network `side`. Gateways listen on [`Side::Front`].
     pub fn address(&self, side: Side) -> Ipv4Addr {
         side.address(10 + self.number)
     }

@@ -18,7 +18,7 @@ pub fn nz4k(disk: &dyn Disk) -> Result<String, DiskError> {
     let mut at = 0;
     while at < size {
         let (status, len) = disk.block_status(at, size - at)?;
-        // Pieces that straddle a change of status are read: rounding down never skips data.
+        // Round down, so that a piece that is only partly deallocated is read rather than skipped.
         let skip_to = (at + len) / PIECE as u64 * PIECE as u64;
         if status == BlockStatus::Deallocated && skip_to > at {
             at = skip_to;

@@ -89,7 +89,7 @@ fn documentation() -> String {
     std::fs::read_to_string(foreign::root().join("docs/interoperability.md")).expect("the page is there")
 }
 
-/// The rows of the table, each with its cell in the column whose head begins with `column`.
+/// Returns each scenario in the table, with its cell in the column whose heading begins with `column`.
 fn column_of(page: &str, column: &str) -> Vec<(String, String)> {
     let cells = |line: &str| -> Vec<String> {
         line.trim().trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()
@@ -124,7 +124,7 @@ impl Peer {
         let portal = portal.to_string().parse().expect("a portal");
         let mut config = LunConfig::new(engine, portal, self.target.clone(), self.lun);
         config.slot = Some(slot);
-        // Scenarios end many sessions in quick succession.
+        // Disable the limit on short sessions, because scenarios end many in quick succession.
         config.reconnect.short_sessions_max = 0;
         config
     }

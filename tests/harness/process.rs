@@ -7,7 +7,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Timeout for output that a test waits for. Generous: it only bounds a failure.
+/// Timeout for expected output. It is long, because only a failing test waits for all of it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The result of a short process.
@@ -44,7 +44,7 @@ impl Outcome {
         self.stdout
     }
 
-    /// Both outputs of a process that must end by itself with an error.
+    /// Asserts that the process exited with an error, and returns its stdout and stderr.
     ///
     /// # Panics
     /// When it succeeded, hung, or died of a signal.
@@ -210,7 +210,7 @@ impl Daemon {
         Self::spawn(command.stdin(Stdio::null()))
     }
 
-    /// Starts `command` with a pipe as its input, which ends when it is dropped.
+    /// Starts `command` with piped stdin. Dropping the returned handle closes the pipe.
     pub fn with_input(command: &mut Command) -> (Self, ChildStdin) {
         let mut daemon = Self::spawn(command.stdin(Stdio::piped()));
         let input = daemon.child.stdin.take().expect("piped");
@@ -268,7 +268,7 @@ impl Daemon {
         self.stderr.wait(PATIENCE, find).unwrap_or_else(|| panic!("no line with `{text}`: {self}"))
     }
 
-    /// Whether the process still runs. If not, everything that it wrote is collected.
+    /// Whether the process still runs. If it has exited, also collects its remaining output.
     pub fn is_alive(&mut self) -> bool {
         self.child.try_wait().expect("wait for a child").is_none() || self.wait(Duration::ZERO).is_none()
     }

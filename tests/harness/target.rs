@@ -74,7 +74,7 @@ impl Target {
         Self::start(command)
     }
 
-    /// Starts `command`, which must be a `serve --json`, and waits for its document.
+    /// Starts `command`, which must be a `serve --json`, and waits for its JSON startup output.
     pub fn start(mut command: Command) -> Self {
         let daemon = Daemon::start(&mut command);
         // The document may span several lines: it is complete when it parses.
@@ -98,7 +98,7 @@ impl Target {
         self.text(&self.document["targets"][0]["name"])
     }
 
-    /// The URL of LUN `index` of the first target, in the order of the document.
+    /// The URL of the first target's LUN at position `index` in the output of `serve --json`.
     pub fn url(&self, index: usize) -> String {
         self.text(&self.document["targets"][0]["luns"][index]["urls"][0])
     }

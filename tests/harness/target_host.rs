@@ -11,7 +11,7 @@ use crate::process::{PATIENCE, run};
 use crate::report;
 use crate::target::{Folder, Programs, Target};
 
-/// A file system of its own, with a target that serves one image from it.
+/// A target that serves one image from a dedicated file system.
 pub struct TargetHost {
     target: Option<Target>,
     mount: Option<Mount>,
@@ -22,7 +22,8 @@ pub struct TargetHost {
 }
 
 impl TargetHost {
-    /// Starts no target yet. `flags` are added to `serve`. `None`: the test is skipped.
+    /// Creates the file system without starting the target. `flags` are added to `serve`. Returns `None` if
+    /// the test is skipped.
     #[must_use]
     pub fn new(programs: Programs, listen: &str, flags: &[&str]) -> Option<Self> {
         if !foreign::available(&["mkfs.ext4", "losetup", "xfs_io"]) {
@@ -45,7 +46,7 @@ impl TargetHost {
             return None;
         }
         let mount = Mount::new(self.folder.file("host"), &["-t", "ext4", attached.stdout.trim()]);
-        // A mounted device is released when it is unmounted.
+        // Detach now: the kernel defers releasing the loop device until it is unmounted.
         losetup(&["--detach", attached.stdout.trim()]).expect_success();
         mount
     }

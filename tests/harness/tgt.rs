@@ -77,7 +77,7 @@ impl Tgt {
         self.set("DataDigest", "CRC32C,None");
     }
 
-    /// Sets a key of the target's negotiation.
+    /// Sets an iSCSI login parameter of the target.
     pub fn set(&self, key: &str, value: &str) {
         let target = ["--lld", "iscsi", "--op", "update", "--mode", "target", "--tid", "1"];
         self.admin(&[&target[..], &["--name", key, "--value", value]].concat());
@@ -139,7 +139,7 @@ impl Tgt {
     }
 }
 
-/// Whether `daemon` listens on `portal`; `false` when it ended instead, which it does when the port is taken.
+/// Waits until `daemon` listens on `portal`. Returns `false` if it exits, as it does when the port is taken.
 fn comes_up(daemon: &mut Daemon, portal: SocketAddr) -> bool {
     let end = Instant::now() + PATIENCE;
     while daemon.is_alive() {

@@ -155,7 +155,7 @@ pub enum Synced<'a> {
 #[derive(Clone, Debug)]
 enum Change {
     File(usize, FileChange),
-    /// A directory entry that is set, and one that is removed.
+    /// Sets a directory entry, removes one, or both.
     Names {
         set: Option<(String, usize)>,
         gone: Option<String>,
@@ -171,7 +171,7 @@ enum Target {
 #[derive(Debug)]
 enum Event {
     Change(Change),
-    /// A completed sync, which covers the events before number `covers`.
+    /// A completed sync. It applies only to events with an index below `covers`.
     Sync {
         of: Target,
         covers: usize,
@@ -181,7 +181,8 @@ enum Event {
 /// A program's changes to a directory.
 #[derive(Debug)]
 pub struct History {
-    /// The files with their first names, by number: the initial ones, then new ones, which start empty.
+    /// Each file with its original name, indexed by file number. Files created during the trace come last and
+    /// start empty.
     files: Vec<(String, MemoryFile)>,
     names: BTreeMap<String, usize>,
     /// Events with the trace positions at which they completed.
@@ -205,9 +206,9 @@ struct Follower<'a> {
     history: History,
     /// What each open descriptor refers to.
     open: HashMap<i64, Target>,
-    /// The names as the program sees them.
+    /// The current directory entries as the traced program sees them: name to file number.
     now: BTreeMap<String, usize>,
-    /// Lengths of files that are written without offsets.
+    /// The append offset of each file written with write(2).
     ends: HashMap<usize, u64>,
 }
 
@@ -264,9 +265,9 @@ impl History {
         self.events.is_empty()
     }
 
-    /// Calls `visit` with possible states after a power cut, and returns their number. After each event, of
-    /// the changes that are not durable: all, none, each one missing or alone, torn writes and random
-    /// subsets. At most `per_event` are sampled. Only syncs for which `works` is true are effective.
+    /// Calls `visit` with possible states after a power cut, and returns their number. For each event it
+    /// samples at most `per_event` states, which differ in the unsynced changes that survive: all, none, all
+    /// but one, only one, torn writes or a random subset. Only syncs for which `works` is true are effective.
     pub fn cuts<B>(
         &self,
         works: impl Fn(Synced<'_>) -> bool,

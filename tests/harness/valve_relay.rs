@@ -11,7 +11,7 @@ use std::thread;
 pub enum Valve {
     /// Everything passes.
     Open,
-    /// Nothing passes.
+    /// Traffic stalls, but connections stay open.
     Silent,
     /// Connections are closed.
     Closed,
@@ -33,7 +33,7 @@ pub struct ValveRelay {
 }
 
 impl ValveRelay {
-    /// Relays to `target`, open.
+    /// Starts a relay to `target`, with the valve open.
     ///
     /// # Panics
     /// When the loopback interface has no free port.
@@ -73,7 +73,7 @@ impl ValveRelay {
         self.shared.1.notify_all();
     }
 
-    /// New connections go to another target.
+    /// Sends new connections to `target`.
     ///
     /// # Panics
     /// When a relay thread panicked.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
 
-/// Timeout for a response. Generous: it only bounds a failure.
+/// Timeout for a response. It is long, because only a failing test waits for all of it.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The default initiator name.
@@ -229,7 +229,7 @@ impl Peer {
         Self::login_with(portal, target, isid, &[]).expect("login")
     }
 
-    /// As [`Peer::login`], with more or other keys in the one login request.
+    /// As [`Peer::login`], but `keys` add to or override the default login keys.
     ///
     /// # Errors
     /// When the target refuses with a status.
@@ -375,8 +375,7 @@ impl Peer {
         }
     }
 
-    /// Sends one login request and returns the response. The pair is the TSIH (0 for a new session) and the
-    /// CID.
+    /// Sends one login request and returns the response. `tsih` is 0 for a new session.
     ///
     /// # Errors
     /// When the target refuses with a status.
@@ -485,7 +484,7 @@ impl Peer {
         u32::from_le_bytes(digest)
     }
 
-    /// `false` when the target closed or reset the connection first.
+    /// Fills `into`. Returns `false` if the target closed or reset the connection first.
     fn read(&mut self, into: &mut [u8]) -> bool {
         match self.stream.read_exact(into) {
             Ok(()) => true,

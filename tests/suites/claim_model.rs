@@ -179,7 +179,7 @@ fn judge(rows: &[Row]) -> (String, Vec<String>) {
 #[test]
 fn protocol_variants_are_safe() {
     let mut rows = what_holds();
-    // The first rows are the protocol as it is implemented.
+    // Without `--full`, check only the first rows, which model the implemented protocol.
     rows.truncate(if full() { rows.len() } else { 4 });
     let (table, wrong) = judge(&rows);
     report("claim-model-holds", &table);

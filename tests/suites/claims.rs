@@ -79,7 +79,7 @@ fn no_stale_or_lost_writes() {
 }
 
 #[test]
-fn majority_always_gets_an_owner() {
+fn node_in_majority_eventually_claims_lun() {
     let sizes = [(3, [5, 20_000]), (5, [2, 10_000]), (16, [0, 1_000])];
     let total = all_hold("whole clusters", Plan { members: true, ..EXCLUSIVE }, &sizes);
     assert!(total["views"] > 0 && total["claims"] > 0, "{total}");

@@ -1,5 +1,5 @@
-//! Guests in QEMU: for features that User Mode Linux lacks, and for root disks on a LUN. For those, QEMU is
-//! the initiator and the guest sees a virtio disk.
+//! QEMU guests, for features that User Mode Linux lacks and for root disks on a LUN. With a root disk on a
+//! LUN, QEMU is the initiator and the guest sees a virtio disk.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -22,7 +22,7 @@ pub enum Word {
     Timer {
         /// The node.
         node: usize,
-        /// The deadline, which distinguishes it from stale timers.
+        /// The timer's deadline, used to ignore timers that have been superseded.
         due: u64,
     },
     /// A node's durable state has been written.

@@ -49,7 +49,7 @@ pub enum Reset {
     Always,
     /// Never.
     Never,
-    /// Only after its own RESERVE of an unreserved LUN.
+    /// Only after the winner has taken an unreserved LUN with RESERVE.
     AfterOwnReserve,
     /// After RESERVE, and after a preemption if the claim record does not match the preempted key.
     UnlessRecorded,
@@ -58,7 +58,7 @@ pub enum Reset {
 /// How a node handles an acquisition whose outcome is unknown after a disconnect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
-    /// If it holds the reservation, continue as the winner.
+    /// The node continues as the winner if it holds the reservation.
     Adopt,
     /// Unregister, regardless of the outcome.
     Unregister,
@@ -102,7 +102,7 @@ pub struct Config {
     pub cold: bool,
     /// When the winner resets.
     pub reset: Reset,
-    /// The reset also aborts the commands of its own nexus.
+    /// LOGICAL UNIT RESET also aborts the commands of the nexus that sent it.
     pub reset_covers_own: bool,
     /// Use PREEMPT AND ABORT instead of PREEMPT.
     pub abort: bool,
@@ -213,7 +213,7 @@ enum Access {
 struct Task {
     node: u8,
     access: Access,
-    /// Its session still exists, so the response can be delivered.
+    /// Whether the command's session still exists, so that the response can be delivered.
     answerable: bool,
     /// The write has passed the reservation check, but PREEMPT AND ABORT cannot find it yet.
     hidden: bool,
@@ -241,7 +241,7 @@ enum Phase {
 enum Outstanding {
     None,
     Sent(Tag),
-    /// No response will arrive, so it may be resent.
+    /// No response will arrive, so the write may be resent.
     Unanswered(Tag),
 }
 

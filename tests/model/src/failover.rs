@@ -33,13 +33,13 @@ pub struct Failover {
     pub shared: bool,
     /// Only registrations that were verified prove that the claim is alive.
     pub verified_only: bool,
-    /// All verified registrations count, not just the latest.
+    /// Any verified registration proves that the claim is alive, not just the latest.
     pub keeps_verified: bool,
     /// The registrations are read again after REGISTER.
     pub rereads: bool,
     /// I/O waits until the old registration is gone.
     pub evicts: bool,
-    /// PREEMPT AND ABORT; otherwise PREEMPT.
+    /// The owner removes its old registration with PREEMPT AND ABORT rather than PREEMPT.
     pub aborts: bool,
     /// A login ends the previous session at that port.
     pub reinstates: bool,

@@ -9,7 +9,7 @@ use stateright::{Model, Property};
 
 /// A claim writes no record into the user's volume, and exposes all of it.
 pub const VOLUME_INTACT: &str = "the volume is intact";
-/// Each claim of a current node has a higher epoch than the one before.
+/// Each claim by a node of the current release has a higher epoch than the previous claim.
 pub const EPOCHS_INCREASE: &str = "epochs increase";
 /// While the LUN is reserved with keys of the last-MiB layout, a claim keeps that layout unless it migrates.
 pub const SIZE_KEPT: &str = "an existing LUN keeps its size";
@@ -34,7 +34,7 @@ pub struct Layouts {
     pub rejects_released: bool,
     /// The target grows a last-MiB LUN only when no node is logged in.
     pub refuses_growth: bool,
-    /// The keys carry the layout.
+    /// A claim uses the layout encoded in the existing reservation keys.
     pub follows_keys: bool,
 }
 
@@ -98,11 +98,11 @@ struct Holder {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     size: usize,
-    /// The size at each node's login.
+    /// The LUN size that each node read at login.
     seen: [usize; NODES],
-    /// The epoch of a record in each MiB.
+    /// For each MiB, the epoch of the claim record stored there, if any.
     records: [Option<u8>; SIZE_MAX],
-    /// The MiBs that the user's volume spans. Creating it overwrites nothing.
+    /// The size of the user's volume in MiB. Creating the volume overwrites nothing.
     volume: usize,
     holder: Option<Holder>,
     /// The epoch and the whole-disk flag in the metadata area.

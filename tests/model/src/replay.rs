@@ -30,11 +30,11 @@ pub struct Replay {
     pub faults: u8,
     /// Every new session starts a replay, not only one that reports a restart.
     pub distrusts_sessions: bool,
-    /// A FUA write removes the block's entry.
+    /// A FUA write removes the block's entry from the replay buffer.
     pub fua_removes: bool,
     /// A flush retires only entries that were acknowledged before it was sent.
     pub retires_earlier_only: bool,
-    /// Commands that were in flight at a loss are sent again.
+    /// Commands that were in flight when the target reported a cache loss are resent.
     pub resends: bool,
     /// Reads wait for the replay.
     pub holds_reads: bool,
@@ -51,7 +51,7 @@ enum Request {
         value: u8,
         fua: bool,
     },
-    /// `floor` is the last value that was acknowledged at submission.
+    /// `floor` is the block's last acknowledged value when the read was submitted.
     Read {
         block: usize,
         floor: u8,
@@ -66,7 +66,7 @@ enum Request {
 enum Stage {
     Queued,
     Sent,
-    /// Holds the data if the command is a read.
+    /// The target has executed the command. For a read, the field is the data.
     Executed(u8),
 }
 
@@ -74,14 +74,14 @@ enum Stage {
 struct Command {
     request: Request,
     stage: Stage,
-    /// Whether the command was in flight when a loss was reported.
+    /// Whether the command was in flight when the target reported a cache loss.
     suspect: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     value: u8,
-    /// Whether the data has not been written again since the last loss.
+    /// Whether the write still has to be replayed after the last suspected cache loss.
     stale: bool,
     /// Whether the flush in flight was sent after this write was acknowledged.
     covered: bool,

@@ -48,7 +48,7 @@ pub struct Agreement {
     pub remembers: bool,
     /// Before a node excludes a peer, it waits until the peer no longer relies on its support.
     pub waits: bool,
-    /// A restarted node waits likewise.
+    /// A restarted node also waits before it excludes a peer (see `waits`).
     pub waits_after_start: bool,
     /// Coordinator records are updated with COMPARE AND WRITE.
     pub compares: bool,
@@ -218,7 +218,7 @@ struct Ballot {
     agreed: bool,
     /// The coordinator tiebreak has started.
     asked: bool,
-    /// Bitmap of the coordinators that it has won.
+    /// Bitmap of the coordinators that this ballot has won.
     won: u8,
     /// The proposer's last view before this ballot.
     view: Option<u8>,
@@ -227,10 +227,10 @@ struct Ballot {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Node {
     life: u8,
-    /// The ballot that it supports.
+    /// The ballot that this node supports.
     ballot: Option<u8>,
     agreed: bool,
-    /// The highest epoch that it may have accepted.
+    /// The highest epoch that this node may have accepted.
     newest: u8,
     /// Bitmap of the nodes seen to support the same ballot.
     seen: u8,

@@ -216,7 +216,8 @@ fn data_read_after_takeover_survives_host_crash() {
 fn crash_without_replay_ends_claim() {
     let Some(mut cluster) = Cluster::new(&["--replay-buffer", "0"]) else { return };
     let (mut round, mut ended) = (0, 0);
-    // On a slow machine ext4's periodic commit can flush before the crash, which then loses nothing.
+    // Retry until enough crashes have ended the claim. On a slow machine, ext4's periodic commit can flush
+    // first, so that the crash loses nothing.
     while ended < if report::full() { 20 } else { 1 } {
         assert!(round < ended + 10, "no crash ends the claim");
         let mut owner = cluster.take_over(round);

@@ -120,7 +120,7 @@ fn measure_path_failover_time() {
         qemu_io(&uri, &["write -P 1 0 4k"]);
         lose(&setup.relays[0]);
         let begun = Instant::now();
-        // An upper bound: it includes starting qemu-io, connecting and reading the size.
+        // The measured time is an upper bound: it includes starting qemu-io, connecting and reading the size.
         qemu_io(&uri, &["write -P 2 0 4k", "read -P 2 0 4k"]);
         let gap = begun.elapsed();
         table.push_str(&format!("  {name}: {} ms, of which a client of its own takes ", gap.as_millis()));
@@ -192,7 +192,7 @@ fn failover_to_initially_down_portal() {
 }
 
 #[test]
-fn late_portal_group_is_used() {
+fn initially_down_portal_group_is_used_once_reachable() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

@@ -110,7 +110,7 @@ fn fenced_node_does_not_reregister() {
 }
 
 #[test]
-fn flushed_export_stops_despite_reservation() {
+fn attach_exits_cleanly_if_lun_is_reserved_after_last_flush() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

@@ -64,7 +64,7 @@ fn translate(api: &str) -> String {
             let (name, rust) = alias.split_once(" = ").unwrap();
             writeln!(c, "typedef {} {name};", c_type(rust)).unwrap();
         } else if let Some(name) = line.strip_prefix("struct ").and_then(|rest| rest.strip_suffix(" {")) {
-            // `repr(C)` lays the fields out as this structure does.
+            // Emit a C struct with the layout of the `repr(C)` struct, and compare it with Ceph's.
             let fields = lines.by_ref().take_while(|line| *line != "}");
             let fields: Vec<_> =
                 fields.map(|line| line.trim_end_matches(',').split_once(": ").unwrap()).collect();
@@ -90,7 +90,7 @@ fn translate(api: &str) -> String {
     c
 }
 
-/// `None` if the test was reported as skipped.
+/// Compiles the C translation of `api` against Ceph's headers. Returns `None` if the test is skipped.
 fn compile(api: &str) -> Option<Outcome> {
     let places = [foreign::root().join(".build/tools/ceph/usr/include"), "/usr/include".into()];
     let Some(headers) = places.iter().find(|place| place.join("rbd/librbd.h").exists()) else {

@@ -245,7 +245,7 @@ fn added_lun_joins_gateway_group() {
 }
 
 #[test]
-fn chosen_identity_must_match_in_group() {
+fn configured_lun_identity_must_match_on_all_gateways() {
     const NAA: &str = "6001405abd0100000000000000000000";
     let Some(pool) = Pool::shared() else { return };
     let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));
@@ -274,7 +274,7 @@ fn lun_masks_must_match_in_group() {
     assert_refused(b.run(&["serve", "serve.toml"]), "conflicts with gateway a");
     a.configure(&tables("luns = [0, 1]"));
     assert_refused(a.ctl(&["reload"]), "must be equal on all gateways");
-    // Other releases compare this attribute, so its value must not change.
+    // Check the stored masks against a fixture, because gateways of other releases compare this attribute.
     let object = format!("lunkeep.lun.{}", pool.rbd_json(&["info", &pool.spec("d")])["id"].as_str().unwrap());
     let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
     assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());
@@ -289,7 +289,7 @@ fn lun_masks_must_match_in_group() {
 }
 
 #[test]
-fn check_validates_without_changes() {
+fn serve_check_validates_config_and_creates_nothing() {
     let Some(pool) = Pool::shared() else { return };
     let (site, lun) = (Site::new(&pool, ""), rbd_lun(&pool, "a", ""));
     let run = |tables: &str, flags: &[&str]| {

@@ -33,7 +33,7 @@ fn gateways_stay_linearizable_and_fence() {
 }
 
 #[test]
-fn each_safeguard_is_needed() {
+fn disabling_a_safeguard_violates_invariants() {
     for (safeguard, promise) in [
         (Safeguard::CompareAndSwap, "linearizable"),
         (Safeguard::Blocklist, "fence"),

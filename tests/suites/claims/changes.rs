@@ -30,7 +30,7 @@ pub(in super::super) enum Safeguard {
     Area,
     /// A whole-disk claim keeps no copy of its record in the last MiB.
     RecordOutside,
-    /// The target keeps nodes of release 0.1.0 off a whole-disk LUN.
+    /// The target rejects nodes of release 0.1.0 on a whole-disk LUN.
     Guard,
     /// Revalidation compares the content identifier.
     ContentCheck,
@@ -59,7 +59,8 @@ impl World {
     pub(super) fn start_layouts(&mut self) {
         if self.variant.layouts.is_some() {
             self.san.target.support_claims(!self.lacks(Safeguard::Area), !self.lacks(Safeguard::Guard));
-            // An encrypted volume may leave its end blank for a long time.
+            // Write the LUN's end in only half of the runs: an encrypted volume may leave it blank for a long
+            // time.
             self.writes_tail = self.sim.random.one_in(2);
         }
     }

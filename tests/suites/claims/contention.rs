@@ -36,7 +36,8 @@ async fn transfer(disk: &Disk, writes: bool, len: u64, total: u64) {
     requests.join_all().await.into_iter().for_each(Result::unwrap);
 }
 
-/// 16 MiB take 6.7 s, longer than the standby's timeout and its allowance for a reconnection together.
+/// Checks that the owner keeps its claim while it saturates a slow link. Transferring 16 MiB takes 6.7 s,
+/// longer than the standby's timeout plus its reconnection allowance.
 async fn keeps_claim(writes: bool, len: u64) {
     let rig = Rig::new();
     let link = SlowRelay::to(rig.target.portal(), 20);
@@ -50,7 +51,7 @@ async fn keeps_claim(writes: bool, len: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn busy_owner_survives_slow_link() {
+async fn owner_keeps_claim_while_saturating_slow_link() {
     let loads = [(false, MIB), (true, MIB), (true, 128 << 10)];
     let runs: JoinSet<_> = loads.into_iter().map(|(writes, len)| keeps_claim(writes, len)).collect();
     runs.join_all().await;
@@ -93,7 +94,7 @@ fn reservation_commands(relay: &Relay) -> (usize, usize) {
 }
 
 #[test]
-fn few_standbys_attempt_takeover() {
+fn at_most_half_of_standbys_attempt_takeover() {
     const STANDBYS: usize = 32;
     let rig = Rig::new();
     let relay = Relay::to(rig.target.portal());

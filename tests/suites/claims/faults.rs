@@ -90,7 +90,7 @@ impl World {
             match self.sim.random.below(3) {
                 0 => self.sim.kill(node),
                 1 => self.sim.pause(node, u64::MAX, false),
-                // With membership, the node may lose only its peers and keep the target.
+                // In runs with the membership protocol, sometimes cut the node off from its peers only.
                 _ if self.plan.members && self.sim.random.one_in(2) => {}
                 _ => self.cut(node, u64::MAX),
             }

@@ -95,7 +95,7 @@ fn other_commands_cannot_write_under_killed_nodes_claim() {
         assert_eq!(beside.code(), Some(7), "{beside}");
         let other = run(&rig, &["claim", &rig.target.url(0), "--node", "2"], &["--", "true"]);
         assert_eq!(other.code(), Some(7), "{other}");
-        // Control: on the claim's port the write succeeds.
+        // Control: a write from slot 0 succeeds if the claim used that same initiator port.
         assert_eq!(write(&rig, &LEGACY), Some(if slot.is_empty() { 7 } else { 0 }));
     }
 }

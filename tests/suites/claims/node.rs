@@ -77,7 +77,7 @@ pub(super) struct Node {
     pub(super) number_of_write: u32,
     pub(super) epoch: u32,
     pub(super) reading: bool,
-    /// Waiting for ABORT TASK SET to complete before it resumes after a suspension.
+    /// Whether the node is waiting for ABORT TASK SET to complete before it resumes a suspended claim.
     pub(super) aborting: bool,
     /// The LUN's holder, as found by the last attempt.
     pub(super) seen: Option<Key>,
@@ -86,7 +86,7 @@ pub(super) struct Node {
     pub(super) overlooks_others: bool,
     /// Whether the node has begun to park its claim.
     pub(super) parking: bool,
-    /// Each copy of the claim record as it was read, with its block.
+    /// The block number and data of each copy of the claim record that the node has read.
     pub(super) copies: Vec<(u64, Vec<u8>)>,
     /// The content identifier when the record was read.
     pub(super) content: u64,

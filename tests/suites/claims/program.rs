@@ -129,7 +129,7 @@ fn lost_claim_kills_process_tree() {
     let child = bench.folder.name("child");
     let mut first = bench.start(1, &["--grace", "1", "--", "sh", "-c", stubborn, &child]);
     let child = std::fs::read_to_string(child).unwrap().trim().to_owned();
-    // The child may remain as a zombie.
+    // Count a zombie child as dead.
     let runs = || {
         let stat = std::fs::read_to_string(format!("/proc/{child}/stat"));
         stat.is_ok_and(|stat| !stat.contains(") Z "))
@@ -182,7 +182,7 @@ fn first_signal_does_not_abort_parking() {
 }
 
 #[test]
-fn claim_lost_at_exit_is_error() {
+fn lost_claim_is_an_error_even_if_command_succeeded() {
     let bench = Bench::new();
     let go = bench.folder.file("go");
     let script = format!("echo ready; until [ -e {} ]; do sleep 0.01; done", go.display());
@@ -197,7 +197,7 @@ fn claim_lost_at_exit_is_error() {
 }
 
 #[test]
-fn foreign_reservation_needs_force() {
+fn claim_needs_force_if_other_software_holds_reservation() {
     let bench = Bench::new();
     // A key in Windows' format, whose bits also decode as a parked claim.
     let key = "9a2b7f324d534654";
@@ -217,7 +217,7 @@ fn foreign_reservation_needs_force() {
 }
 
 #[test]
-fn foreign_registrations_need_force() {
+fn claim_needs_force_if_other_software_is_registered() {
     let bench = Bench::new();
     // The second key looks like a parked claim.
     for key in ["a1", "9a2b7f324d534654"] {

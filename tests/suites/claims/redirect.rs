@@ -245,7 +245,7 @@ impl World {
                     owner.asked(result, now);
                     if let Way::Through(_) = owner.way() {
                         self.sim.found.count("redirected");
-                        // The owner's pending requests now go to the helper.
+                        // Drop the requests queued on the owner's own path, since they now go to the helper.
                         self.nodes[OWNER].requests.clear();
                     }
                 }

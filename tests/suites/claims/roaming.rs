@@ -12,7 +12,7 @@ use super::{Event, World};
 /// How nodes change their path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum Paths {
-    /// As the state machine directs.
+    /// Change paths as the claim state machine directs, with all safeguards.
     Safely,
     /// Negative control: register on each new session without checking that the node is still registered.
     RegisteringBlindly,

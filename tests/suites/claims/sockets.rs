@@ -98,7 +98,7 @@ fn with_target(test: impl AsyncFnOnce(Place, Target)) {
 }
 
 #[test]
-fn parked_lun_needs_no_takeover() {
+fn parked_lun_is_acquired_without_takeover() {
     with_target(async |place, target| {
         let (first, second) = (open(&place, 1, EXCLUSIVE).await, open(&place, 2, EXCLUSIVE).await);
         refused(first.submit(write(3, 7)).await);
@@ -290,7 +290,7 @@ fn fenced_node_cannot_write_or_lock() {
 }
 
 #[test]
-fn record_is_flushed_without_fua() {
+fn claim_record_is_flushed_if_target_lacks_fua() {
     with_target(async |place, target| {
         let (liar, sent) = Liar::without_fua(place.portal);
         let node = open(&Place { portal: liar.portal(), ..place }, 1, EXCLUSIVE).await;

@@ -130,7 +130,7 @@ fn owner_survives_standby_and_target_outages() {
 }
 
 #[test]
-fn takeover_needs_heartbeats_and_same_cluster() {
+fn no_takeover_if_owner_disables_heartbeats_or_is_in_other_cluster() {
     let cases = [(&[][..], false), (&["--standby", "--cluster", "beef"], true)].map(|(flags, heartbeat)| {
         let rig = Rig::new();
         let mut owner = rig.start(1, flags);

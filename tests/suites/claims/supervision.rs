@@ -133,7 +133,7 @@ fn grace_expiry_or_second_signal_kills_process_tree() {
 }
 
 #[test]
-fn descendants_end_before_holder() {
+fn command_descendants_are_killed_before_initiator_exits() {
     let script = format!("{STUBBORN} until [ -e go ]; do sleep 0.02; done; exit 3");
     each(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 0"), &script);
@@ -159,7 +159,7 @@ fn lock_is_held_while_descendants_run() {
 }
 
 #[test]
-fn process_tree_dies_with_holder() {
+fn process_tree_dies_when_initiator_is_killed() {
     each(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 600"), &format!("{STUBBORN} wait"));
         let workers = workers(&holder);
@@ -203,7 +203,7 @@ fn stopped_supervisor_is_resumed() {
 }
 
 #[test]
-fn process_tree_ends_while_holder_is_stopped() {
+fn process_tree_is_killed_if_initiator_is_stopped_too_long() {
     each(
         [("claim --patience", 3), ("lock name --path-timeout", 3), ("claim --patience", 600)],
         |rig, (tool, limit)| {
@@ -227,7 +227,7 @@ fn process_tree_ends_while_holder_is_stopped() {
 }
 
 #[test]
-fn isolated_lock_stops_its_command() {
+fn lock_stops_command_if_target_is_unreachable() {
     each([3, 600], |rig, limit| {
         let words = format!("lock name --path-timeout {limit} --grace 0");
         let (mut holder, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
@@ -263,7 +263,7 @@ fn self_fence_ends_command_before_successor_starts() {
         let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
         let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
         let standby = start_successor(rig, &owner);
-        // Longer than the timeout: heartbeats renew the lease.
+        // The owner must outlive the self-fence timeout, because heartbeats renew its lease.
         assert_eq!(owner.wait(Duration::from_millis(4500)), None, "{owner}");
         if cut {
             relay.set(Valve::Silent)

@@ -43,7 +43,8 @@ impl Owner {
                     }
                     last += 1;
                     acknowledged.fetch_add(1, Ordering::Relaxed);
-                    // Writers that pause have requests waiting in the socket when a stopped owner continues.
+                    // Sleep between writes, so that a stopped owner finds new requests in its socket on
+                    // SIGCONT.
                     tokio::time::sleep(Duration::from_millis(2 * block as u64)).await;
                 }
             }))
@@ -51,8 +52,8 @@ impl Owner {
         Self { process, epoch, writers: (0..BLOCKS).filter_map(writer).collect(), acknowledged }
     }
 
-    /// Ends a replaced owner, and checks its blocks against `image`, which was read after its successor had
-    /// the claim.
+    /// Resumes a replaced owner, waits for its exit, and checks its blocks against `image`, which was read
+    /// after the takeover.
     fn check(mut self, image: &[u8], rig: &Rig, runtime: &Runtime) {
         self.process.signal(Signal::CONT);
         assert!(matches!(exit_code(&mut self.process), None | Some(10)), "{}", self.process);
@@ -112,7 +113,7 @@ fn take_over(rounds: usize, timeout: &str) {
             |node| events(node, "waiting").iter().any(|event| event["holder"]["epoch"] == next.epoch);
         let ready = || standbys.iter().all(watches) && next.acknowledged.load(Ordering::Relaxed) >= 20;
         until(&standbys, || (ready() || winner(&standbys).is_some()).then_some(()));
-        // The standbys see a few heartbeats, as they would have in real use.
+        // Let the standbys see a few heartbeats, as they would in real use.
         std::thread::sleep(Duration::from_millis(400 + 7 * (next.epoch as u64 % 15)));
         if winner(&standbys).is_none() {
             let kind = (times[0].len() + times[1].len()) % 2;

@@ -331,7 +331,8 @@ impl Target {
             self.resumed(resumed);
         }
         self.leftovers.insert(node, wait.clone());
-        // A login waits only briefly for the old writes, so model both outcomes.
+        // A real login waits only briefly for the old session's writes, so skip the wait for every second
+        // login.
         if self.sabotage.login_leaves_tasks || session.is_multiple_of(2) {
             wait.clear();
         }
@@ -358,7 +359,7 @@ impl Target {
                 self.resumed(resumed);
             }
             Then::Login { node, session } => {
-                // A later login may have overtaken this one.
+                // End any existing session, because a later login may have completed first.
                 if let Some(old) = self.sessions.insert(node, session) {
                     let _ = self.unit.detach(NexusId(old));
                     self.effects.push(Effect::Ended { node, session: old });

@@ -34,7 +34,7 @@ impl World {
             }
         }
         self.enter_path(node);
-        // The login has ended the previous session's commands, or the path failover will.
+        // Mark in-flight writes for resending: the login has aborted them, or the path failover will.
         for write in self.nodes[node].writes.values_mut() {
             if matches!(write.sending, Sending::Sent { .. } | Sending::Aborting) {
                 write.sending = Sending::Again;
@@ -114,7 +114,7 @@ impl World {
     /// Picks another node of a shared LUN, and fences it if it is suspected dead.
     fn shut_out(&mut self, node: usize) {
         let other = self.sim.random.index(self.nodes.len());
-        // Only fence a key whose claim was granted. Any other may not be registered yet.
+        // Fence only a key whose claim was granted, because other keys may not be registered yet.
         let seen = |key: &Key| ClaimKey::of(*key).is_some_and(|known| self.epochs.contains(&known.epoch));
         let victim = self.nodes[other].machine.key().filter(|key| other != node && seen(key));
         if let Some(victim) = victim
@@ -234,8 +234,8 @@ impl World {
                 if !self.plan.sabotage.keeps_old_writes {
                     self.nodes[node].writes.clear();
                 }
-                // If the response to parking is lost, the successor may have removed the parked key by the
-                // next read.
+                // Tolerate a lost claim while parking with multiple paths: if the response is lost, the
+                // successor may remove the parked key before this node reads the keys again.
                 let parks_over_paths = self.variant.paths.is_some() && self.nodes[node].parking;
                 if !self.plan.faults && !parks_over_paths {
                     self.sim.wrong(format!("a planned move lost the claim of node {node}"));
@@ -271,8 +271,8 @@ impl World {
         let session = self.san.ports[node].session;
         let this = &mut self.nodes[node];
         if this.draining && this.machine.phase() == Phase::Draining {
-            // Writes that are no longer in flight fail, which is safe because they were never acknowledged.
-            // One that is being aborted may still reach the medium.
+            // Drop the writes that are not in flight, which is safe because they were never acknowledged.
+            // Keep writes that are being aborted, since they may still reach the medium.
             this.writes.retain(|_, write| matches!(write.sending, Sending::Sent { .. } | Sending::Aborting));
             let under_way = |write: &Write| match write.sending {
                 Sending::Sent { session: of } => Some(of) == session,
@@ -328,7 +328,7 @@ impl World {
         let Some(session) = self.san.ports[node].session else { return };
         let Some(write) = this.writes.get_mut(&block).filter(|write| write.tag == tag) else { return };
         let Sending::Permitted(permit) = &write.sending else { return };
-        // A node that was paused after its last check may send with a revoked permit.
+        // Sometimes send despite a revoked permit, as a node would if it was paused after checking it.
         let live = permit.as_ref().is_some_and(Permit::is_live) || self.plan.sabotage.ignores_permits;
         if !live && !self.sim.random.one_in(2) {
             write.sending = Sending::Again;
@@ -374,7 +374,7 @@ impl World {
             }
             (What::Aborted, _) => {
                 self.nodes[node].reading = false;
-                // All responses that the target sent for earlier writes have arrived by now.
+                // Forget the outstanding writes: any response to them would have arrived before the abort's.
                 self.san.ports[node].asked.retain(|_, what| !matches!(what, What::Write { .. }));
                 self.over(node);
             }

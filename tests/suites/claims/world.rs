@@ -224,8 +224,8 @@ impl World {
         match event {
             Event::Wire(wire) => match self.san.happen(&mut self.sim, wire) {
                 Some(News::Connected { node }) => self.connected(node),
-                // A command times out if another node's reset aborted it. The node learns its outcome after
-                // the next login.
+                // Disconnect on a timeout too: another node's reset may have aborted the command. The node
+                // learns the outcome after the next login.
                 Some(News::Ended { node } | News::Late { node, .. }) => self.disconnect(node),
                 Some(News::Answer { node, what, completion }) => self.answered(node, what, completion),
                 None => {}
@@ -249,8 +249,8 @@ impl World {
                 self.stall(node, 8);
                 self.nodes[node].machine.watch();
                 self.pump(node);
-                // A write aborted by another node's reset never gets a response, so a parking node aborts
-                // instead of waiting.
+                // While draining, abort writes instead of waiting for them: a write aborted by another node's
+                // reset never gets a response.
                 if self.nodes[node].draining {
                     self.abort(node);
                 }

@@ -47,7 +47,7 @@ fn ocf_resource_starts_restarts_on_failure_and_stops() {
 fn check_validates_agent_parameters() {
     let good = r#"ocf = "heartbeat:Filesystem", params = { device = "/missing", directory = "/srv", fstype = "ext4" }"#;
     let Some(site) = with_agents(&format!("resource = [{{ name = \"r\", {good} }}]")) else { return };
-    // The device exists only while the group runs.
+    // The check must accept a missing device, because the device exists only while the group runs.
     site.check().expect_success();
     for (from, to, expected) in [
         ("fstype", "fstipe", "no parameter `fstipe`; did you mean `fstype`?"),
@@ -164,7 +164,7 @@ fn agent_gets_ocf_environment() {
 }
 
 #[test]
-fn advertised_timeouts_are_the_defaults() {
+fn timeouts_default_to_ocf_agent_metadata() {
     let resource = r#"resource = [{ name = "r", ocf = "test:Own", env = { OCF_ROOT = "FOLDER" } }]"#;
     let mut site = Site::new(&["a"], "", resource);
     site.script("resource.d/test/Own", AGENT);
@@ -214,7 +214,7 @@ fn commands_get_user_env_and_directory() {
     if !rustix::process::geteuid().is_root() {
         return skip("", "needs root");
     }
-    // Outside the test's directory, whose parents may be private.
+    // Use /tmp, because `nobody` may lack access to the parents of the test's directory.
     let shared = tempfile::tempdir_in("/tmp").unwrap();
     std::fs::set_permissions(shared.path(), Permissions::from_mode(0o777)).unwrap();
     let show = "echo $(id -ru) $(id) $USER $HOME $GREETING";

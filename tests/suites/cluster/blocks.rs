@@ -130,7 +130,7 @@ fn rebooting_node_with_failed_stop_unblocks_group() {
     let mut site = busy(PROGRAMS.initiator);
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
-    // After a reboot the resource is gone, and its record names an earlier boot.
+    // Simulate a reboot: remove the resource, and change the boot ID in its records under `started/`.
     std::fs::remove_file(site.folder.file("up.a")).unwrap();
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     for entry in std::fs::read_dir(site.folder.file("state/site/a/started/data")).unwrap() {
@@ -157,7 +157,7 @@ fn group_stays_blocked_after_node_loses_its_state() {
 }
 
 #[test]
-fn lost_stop_records_do_not_count_as_stopped() {
+fn group_stays_blocked_if_stop_records_are_lost() {
     let site = busy(PROGRAMS.initiator);
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
     expect_refusal(&site, "b", &["move", "data", "b"]);
@@ -173,7 +173,7 @@ fn scripted(keys: &str) -> Site {
 }
 
 #[test]
-fn unrunnable_monitor_does_not_count_as_stopped() {
+fn group_is_blocked_if_stop_and_monitor_cannot_run() {
     for keys in ["", "directory = \"FOLDER/bin\"\n"] {
         let mut site = scripted(keys);
         site.script("bin/control", "true");

@@ -1,4 +1,4 @@
-//! A resource's `stop` runs whichever way its group is lost. Also covers a failing `stop`.
+//! A resource's `stop` command runs however the node loses the resource group. Also covers a failing `stop`.
 
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::{Pid, Signal, kill_process};
@@ -48,7 +48,7 @@ fn expect_stops(site: &Site) {
 }
 
 #[test]
-fn watchdog_stops_resources_without_daemon() {
+fn watchdog_stops_resources_if_daemon_dies_or_hangs() {
     for fault in [Signal::STOP, Signal::KILL] {
         let (mut site, [guard, program]) = chain(&["a"], "");
         site.node("a").signal(fault);
@@ -83,7 +83,7 @@ fn resources_stop_on_quorum_loss() {
 }
 
 #[test]
-fn daemon_stops_resources_without_watchdog() {
+fn daemon_stops_resources_if_watchdog_dies_or_hangs() {
     for fault in [Signal::KILL, Signal::STOP] {
         let (site, [guard, _]) = chain(&["a"], "");
         signal(guard, fault);
@@ -129,7 +129,7 @@ monitor = "test -e up.$LUNKEEP_NODE"
 "#;
 
 #[test]
-fn probe_stops_only_active_resources() {
+fn startup_probe_stops_only_active_resources() {
     for (files, expected) in
         [(&[][..], "start\n"), (&["up.a"], "stop\nstart\n"), (&["up.a", "busy"], "start\n")]
     {
@@ -165,7 +165,7 @@ fn failed_stop_with_move_policy_moves_group_and_bans_node() {
 }
 
 #[test]
-fn stop_failure_is_ignored_if_inactive() {
+fn stop_failure_is_ignored_if_resource_is_inactive() {
     let mut site = Site::new(&["a"], "", &format!("{MARKER}interval = \"1s\"\n"));
     site.boot("a");
     site.wait_online("a");
@@ -175,7 +175,7 @@ fn stop_failure_is_ignored_if_inactive() {
 }
 
 #[test]
-fn monitor_failure_during_a_pause_is_ignored() {
+fn monitor_failure_is_ignored_while_io_is_paused() {
     let resource =
         r#"resource = [{ name = "r", start = "true", monitor = "test ! -e FOLDER/fails", interval = "1s" }]"#;
     let mut site = Site::new(&["a"], "", resource);

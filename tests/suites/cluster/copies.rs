@@ -27,14 +27,14 @@ fn is_told(lab: &Lab, node: &str) -> bool {
 }
 
 #[test]
-fn cloned_cluster_gets_no_luns() {
+fn cloned_cluster_cannot_claim_luns_of_original() {
     let mut lab = Lab::start("");
     let config = lab.copy();
     let boot = |node: &str| {
         Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(&config).args(["--name", node]))
     };
-    // The clone's node c stays down. Once the original's c holds the LUN, the clone could mistake the holder
-    // for its own failed node, and must still not take over.
+    // Start the cloned cluster without its node c. When the original c holds the LUN, the clone could mistake
+    // the holder for its own failed node, but must not take over.
     let mut copy = ["a", "b"].map(boot);
     lab.wait_for("the copy is told", |lab| is_told(lab, "a"));
     for node in ["b", "c"] {

@@ -299,8 +299,8 @@ impl HangingLog {
 
 /// Binds the same free port for UDP (heartbeats) and TCP (redirected I/O).
 pub(crate) fn sockets() -> (UdpSocket, TcpListener) {
-    // The ports are released until the nodes bind them. Stay below the ephemeral range, where any connection
-    // could take them, and give each test process its own stretch.
+    // The ports are unbound until the nodes start. To avoid collisions, stay below the ephemeral range and
+    // give each test process its own port range.
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     let pair = || {
         let port = 10_000 + (std::process::id() * 41 + TAKEN.fetch_add(1, Ordering::Relaxed)) % 20_000;

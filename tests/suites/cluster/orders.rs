@@ -66,7 +66,7 @@ fn confirmed_command_survives_power_loss() {
 }
 
 #[test]
-fn hanging_event_log_blocks_no_command() {
+fn commands_succeed_while_event_log_hangs() {
     let folder = Folder::new();
     let (config, state) = cluster(&folder, &["a", "b"]);
     let mut log = HangingLog::at(&state.join("events.jsonl"));
@@ -99,7 +99,7 @@ fn hanging_event_log_blocks_no_command() {
 }
 
 #[test]
-fn commands_need_quorum() {
+fn commands_are_refused_without_quorum() {
     let folder = Folder::new();
     let (config, state) = cluster(&folder, &["a", "b", "c"]);
     let mut node =

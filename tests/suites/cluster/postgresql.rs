@@ -121,8 +121,7 @@ fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
     let mut rig = Rig::start(edit)?;
     let mut owner = rig.settle();
     for round in 0..20 {
-        // The client never rewrites the new database's catalog and file metadata, so a lost write stays
-        // visible.
+        // Create a database to expose lost writes: the client never rewrites its catalog or file metadata.
         rig.psql(&format!("create database round{round}"));
         rig.crash_host(owner);
         owner = (rig.settle() + 1) % NAMES.len();

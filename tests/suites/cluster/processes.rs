@@ -162,14 +162,14 @@ fn b_is_able(lab: &Lab) -> bool {
 }
 
 #[test]
-fn group_skips_node_that_cannot_spawn() {
+fn failover_skips_node_that_cannot_start_watchdog() {
     let no_proc = ["unshare", "--mount", "sh", "-c", "mount -t tmpfs none /proc && exec \"$0\" \"$@\""];
     if !Command::new(no_proc[0]).args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
         return skip("", "needs `unshare --mount`, and so root");
     }
     let mut lab = Lab::start("restarts = 1");
     lab.node("b").kill();
-    // The daemon starts its watchdog through /proc, which is hidden here.
+    // Hide /proc from node b, so that its daemon cannot start the watchdog.
     lab.boot_as("b", &[&no_proc[..], &[PROGRAMS.initiator]].concat());
     lab.wait_for("b can have it", b_is_able);
     lab.node("a").kill();
@@ -187,7 +187,7 @@ fn daemon_survives_binary_upgrade() {
     lab.boot_as("b", &[&program]);
     lab.wait_for("b can have it", b_is_able);
     lab.install();
-    // The second move to b uses a watchdog that was certainly started after the upgrade.
+    // Move to b twice, to be sure that a watchdog is started after the upgrade.
     for node in ["b", "a", "b"] {
         lab.cluster("b", &["move", "data", node]).expect_success();
     }

@@ -57,7 +57,7 @@ impl Client {
     pub(crate) fn new(socket: &Path) -> Self {
         let runtime = Runtime::new().unwrap();
         let device = runtime.block_on(async {
-            // Claims of release 0.1.0 reserve the last MiB.
+            // Leave out the last MiB, which claims of release 0.1.0 reserve.
             let geometry = Geometry { size: 63 << 20, ..geometry() };
             Remote::connect(UnixStream::connect(socket).await.unwrap(), geometry).await.unwrap()
         });
@@ -156,7 +156,7 @@ fn goes_through(lab: &Lab, helper: Option<&str>) {
 }
 
 #[test]
-fn io_is_redirected_and_returns() {
+fn io_is_redirected_until_path_recovers() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let load = Load::start(&lab.begun()[0].socket);
     load.goes_on(&lab, "at first");
@@ -230,7 +230,7 @@ fn redirected_group_sees_lun_growth() {
 }
 
 #[test]
-fn return_to_path_survives_slow_flush() {
+fn io_returns_to_direct_path_despite_slow_flush() {
     if !full() {
         return skip("", "takes half a minute: tests/run --full");
     }
@@ -269,7 +269,7 @@ fn io_stays_redirected_if_path_fails_again_during_return() {
 
 #[test]
 fn repeated_redirect_request_is_idempotent() {
-    // With a long `path_wait` node a never redirects, so the test sends the requests in its name.
+    // A long `path_wait` keeps node a from redirecting, so the test can send redirect requests as node a.
     let lab = Lab::relayed("path_wait = \"1h\"");
     let owner = lab.spec("a");
     let [a, b] = ["a", "b"].map(|name| owner.node(name).unwrap());

@@ -126,7 +126,7 @@ fn cloned_node_is_refused() {
         command
     };
 
-    // Each attempt increments the clone's incarnation, which must not get it admitted.
+    // Try twice: the clone must be refused even though each start raises its incarnation number.
     for _ in 0..2 {
         let outcome = process::run(&mut clone(&config, "a"), PATIENCE);
         assert_eq!(outcome.status.and_then(|status| status.code()), Some(2), "{}", outcome.stderr);

@@ -31,7 +31,7 @@ impl Lone {
         Self::with(&format!("start = \"{RUN_AWAY}\""))
     }
 
-    /// Uses `resource`, whose command runs in the test's directory.
+    /// Configures the cluster with `resource`, whose command runs in the test's directory.
     fn with(resource: &str) -> Self {
         let folder = Folder::new();
         let disk = format!("{},size=64M", folder.name("disk.raw"));
@@ -148,7 +148,7 @@ fn restart_kills_orphaned_processes() {
 fn orphans_die_before_resource_restart() {
     for program in [
         "setsid sh -c 'echo 0 $$ >> trace; exec sleep 1000' & sleep 0.5; exit 1",
-        // With a cleared environment, as under `su -`.
+        // The orphan has a cleared environment, as under `su -`.
         "setsid env -i sh -c 'echo 0 $$ >> trace; exec sleep 1000' & sleep 0.5; exit 1",
         // The program also kills the subreaper that tracks its descendants.
         "echo 0 $$ >> trace; if mkdir once; then kill -9 $PPID; fi; exec sleep 1000",

@@ -23,7 +23,7 @@ const SECRETS: [&str; 2] = ["the first secret", "the second secret"];
 struct Site {
     pool: Pool,
     folder: Folder,
-    /// The keys that name the Ceph user.
+    /// The TOML settings that select the Ceph user.
     user: String,
 }
 
@@ -124,7 +124,7 @@ fn change_reaches_every_gateway() {
     let mut revoked = site.login(&a, TWO, Some(SECRETS[0])).unwrap();
     let shown = site.ctl("b", &["group", "show"]).expect_success();
 
-    // The stored secret is kept.
+    // Applying the edited output of `group show` must keep the stored CHAP secret.
     site.apply("b", &shown.replace(TWO, "iqn.2026-11.org.example:three")).expect_success();
     revoked.until_closed();
     for gateway in [&a, &b] {
@@ -132,7 +132,7 @@ fn change_reaches_every_gateway() {
         site.login(gateway, ONE, Some(SECRETS[0])).unwrap().logout();
     }
     assert!(site.apply("a", &shown).expect_failure().contains("was made from version 1"));
-    // The gateway's own configuration file still allows the initiator.
+    // A reload must not undo the revocation, although a's local file still allows the initiator.
     site.ctl("a", &["reload"]).expect_success();
     assert!(site.login(&a, TWO, Some(SECRETS[0])).is_none());
 
@@ -224,7 +224,7 @@ fn unusable_image_does_not_delay_revocation() {
     }
     let (Some(site), Some(other)) = (Site::new(), Pool::shared()) else { return };
     let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
-    // This user cannot read the other pool.
+    // Give gateway b a Ceph user that cannot read the pool `other`.
     let site = site.with_key_store();
     let b = site.start("b", "");
     let more = format!("}}, {{ path = '{}', size = '4M' }}]", other.image("d1"));
@@ -282,7 +282,7 @@ fn gateways_join_group_one_at_a_time() {
 }
 
 #[test]
-fn stored_fixture_loads() {
+fn group_configuration_fixture_loads() {
     if !full() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }
@@ -372,7 +372,7 @@ fn lun_numbers_keep_their_images_across_restarts() {
 }
 
 #[test]
-fn stored_lun_numbers_are_read() {
+fn stored_lun_number_history_prevents_reuse() {
     let Some(site) = Site::new() else { return };
     let fixture = foreign::root().join("fixtures/gateway-numbers-1.json");
     let object = format!("lunkeep.numbers.{}", iqn_of(&site.pool));
@@ -418,7 +418,7 @@ fn renamed_image_stays_served() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }
     let Some(site) = Site::new() else { return };
-    // The peer answers no pings while the tools run.
+    // Use a long ping interval, because `peer` answers no pings while the tools run.
     let a = site.start("a", &site.target("[limits]\nping_interval = 300"));
     let mut peer = site.login(&a, ONE, None).unwrap();
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
@@ -433,7 +433,7 @@ fn renamed_image_stays_served() {
     assert!(site.ctl("a", &clone).expect_failure().contains("is no longer named"));
 
     site.apply("a", &site.target("").replace("/d0", "/new")).expect_success();
-    // A LUN that was removed and added again would report a unit attention.
+    // Check that the LUN was not removed and re-added, which would raise a unit attention.
     assert_eq!(peer.write16(0, 0, &[1; 512], 512).status, 0);
     site.ctl("a", &clone).expect_success();
     assert_eq!(site.pool.export("new")[..512], [1; 512]);
@@ -445,7 +445,7 @@ fn renamed_image_stays_served() {
 }
 
 #[test]
-fn paused_gateway_rejoins_with_new_rules() {
+fn paused_gateway_applies_new_access_rules_before_rejoining() {
     if !full() {
         return skip("", "waits for missed heartbeats: tests/run --full");
     }
@@ -481,7 +481,7 @@ fn unreadable_secrets_do_not_delay_revocation() {
 }
 
 #[test]
-fn saved_access_reaches_every_gateway() {
+fn saved_access_rules_apply_on_every_gateway() {
     let Some(site) = Site::new().map(Site::with_key_store) else { return };
     let (a, b) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("b", ""));
     let mut revoked = site.login(&b, TWO, None).unwrap();
@@ -579,14 +579,14 @@ fn paused_owner_is_shut_out(change: &[&str], delay: bool) {
 }
 
 #[test]
-fn removal_is_incomplete_while_a_write_can_land() {
+fn lun_removal_is_incomplete_while_a_write_is_in_flight() {
     if !full() {
         return skip("", "waits for a removal to time out: tests/run --full");
     }
     let Some(site) = Site::new() else { return };
     let image = site.pool.spec("d0");
     site.pool.rbd(&["create", "--size", "4M", &image]);
-    // librbd holds the write below for two minutes.
+    // Throttle the image, so that librbd delays the write below for two minutes.
     site.pool.rbd(&["config", "image", "set", &image, "rbd_qos_write_bps_limit", "64"]);
     let limits = "[limits]\nping_interval = 300\ndrain_timeout = 1";
     let (_a, mut b) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("b", limits));
@@ -608,7 +608,7 @@ fn removal_is_incomplete_while_a_write_can_land() {
 }
 
 #[test]
-fn paused_owner_is_blocklisted_for_a_lun_that_a_restore_has_dropped() {
+fn paused_owner_is_blocklisted_even_if_restored_config_omits_its_lun() {
     let Some(site) = Site::new() else { return };
     let text = site.target(&initiators(&[ONE, TWO]));
     let (a, mut b) = (site.start("a", &text), site.start("b", ""));
@@ -642,7 +642,7 @@ fn paused_owner_is_blocklisted_for_a_lun_that_a_restore_has_dropped() {
 }
 
 #[test]
-fn removal_blocklists_a_paused_owner() {
+fn lun_removal_blocklists_a_paused_owner() {
     paused_owner_is_shut_out(&["--save", "lun", "remove", "0"], false);
 }
 
@@ -654,7 +654,7 @@ fn revocation_blocklists_a_paused_owner() {
     paused_owner_is_shut_out(&["access", "revoke", TWO, "--end-sessions"], true);
 }
 
-/// The only pool that the Ceph users of both gateways can access is that of LUN 1.
+/// LUN 1 is in the only pool that both gateways' Ceph users can access.
 #[test]
 fn gateways_with_one_common_lun_share_lun_numbers() {
     if !full() {
@@ -689,7 +689,7 @@ fn gateways_with_one_common_lun_share_lun_numbers() {
     assert!(said.contains("may know LUN 0"), "{said}");
 }
 
-/// Logs in without a scan, as a returning QEMU does, and writes.
+/// Logs in and writes without rescanning, as QEMU does on reconnect. The flag is whether the write succeeded.
 fn resumes(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
     let mut peer = site.login(gateway, initiator, None).unwrap();
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
@@ -730,7 +730,7 @@ fn reused_lun_number_rejects_writes_until_initiator_rescans() {
 }
 
 #[test]
-fn stored_known_disks_are_read() {
+fn stored_record_of_disks_seen_by_initiators_is_enforced() {
     let Some(site) = Site::new() else { return };
     let fixture = foreign::root().join("fixtures/gateway-known-1.json");
     let object = format!("lunkeep.known.{}", iqn_of(&site.pool));

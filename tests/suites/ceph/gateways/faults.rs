@@ -77,8 +77,8 @@ impl Fence {
     }
 }
 
-/// Checks that I/O continues through another gateway after `fault`, and that no path hides its writes.
-/// Returns the length of the pause.
+/// Checks that I/O continues through another gateway after `fault`, and that no gateway returns stale data.
+/// Returns how long I/O paused.
 fn fail_over(group: &mut Group, fault: Fault, round: usize) -> Duration {
     let claim = Arc::new(group.claim(1));
     let load = Load::start(group, &claim);
@@ -138,7 +138,7 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
 /// owner. The LUN is not claimed, because a claim's reservation would reject the commands that write.
 fn question_former_owner(group: &mut Group, round: usize) {
     let active = group.pin();
-    // The successor has to open the image by its identifier.
+    // Rename the image, so that the next owner has to open it by ID.
     let (name, renamed) = (group.pool.spec(IMAGE), group.pool.spec("renamed"));
     group.pool.rbd(&["rename", &name, &renamed]);
     let former = session(group, active);
@@ -191,7 +191,7 @@ fn gateway_failover_loses_no_write() {
     // Blocklist entries must be long-lived: with Ceph's default of one hour, a gateway paused for longer
     // could write again.
     let listed = group.pool.ceph(&["osd", "blocklist", "ls", "-f", "json"]);
-    // A second document follows, with address ranges.
+    // Parse only the first JSON document. The second lists address ranges.
     let entries: Value = serde_json::Deserializer::from_str(&listed).into_iter().next().unwrap().unwrap();
     let year = |entry: &Value| entry["until"].as_str().unwrap()[..4].parse::<u64>().unwrap();
     let now = 1970 + std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / (365 * 24 * 3600);
@@ -222,7 +222,7 @@ fn lands_late(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool 
 }
 
 #[test]
-fn fencing_needs_blocklist_and_drain() {
+fn fenced_write_lands_if_blocklist_or_drain_is_skipped() {
     let Some(mut group) = Group::with_network() else { return };
     // Allocate the objects first. The first write to an object also updates the object map, which would stop
     // a stale write.

@@ -23,7 +23,7 @@ pub(super) const IMAGE: &str = "disk";
 /// The object size of [`Group::with_network`].
 pub(super) const OBJECT_LEN: usize = 4096;
 
-/// Gateways compare their LUN numbers across pools, so each test on the shared cluster has its own target.
+/// A target name unique to the test's pool, because gateways compare a target's LUN numbers across pools.
 pub(super) fn iqn_of(pool: &Pool) -> String {
     format!("{IQN}-{}", pool.name())
 }
@@ -64,7 +64,7 @@ impl Group {
     pub(super) fn with_network() -> Option<Self> {
         let network = Network::enter()?;
         let pool = network.ceph(&[])?.pool();
-        // Default features, and many objects.
+        // Create an image with the default features and many small objects.
         pool.rbd(&["create", "--size", "4M", "--object-size", &OBJECT_LEN.to_string(), &pool.spec(IMAGE)]);
         Some(Self::start_all(pool, Some(network), NAMES.len()))
     }

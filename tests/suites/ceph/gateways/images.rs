@@ -47,7 +47,7 @@ fn migrated_image_keeps_identity_or_is_refused() {
     group.take(0).stop();
     let origin = group.object().replace("lunkeep.lun.", &group.pool.image(""));
 
-    // A copy has the same metadata, but is another disk.
+    // A copy of the image has the same metadata, but must get its own serial number.
     for copy in ["early", "late"] {
         group.pool.rbd(&["cp", &spec, &group.pool.spec(copy)]);
     }
@@ -87,7 +87,7 @@ fn migrated_image_keeps_identity_or_is_refused() {
     assert!(group.operator(0, &["pr", "keys"], &[]).expect_success().contains("0000000000000007"));
 }
 
-/// Serves an image read-only whose first block holds ones.
+/// Serves a read-only image whose first block is filled with 01h.
 fn read_only_lun(pool: &Pool, folder: &Folder) -> Target {
     let content = folder.write("content", [vec![1; 512], vec![0; (1 << 20) - 512]].concat());
     pool.rbd(&["import", content.to_str().unwrap(), &pool.spec(IMAGE)]);
@@ -123,7 +123,7 @@ fn trashed_image_without_exclusive_lock_rejects_writes() {
 }
 
 #[test]
-fn image_removed_during_pause_is_not_read() {
+fn read_fails_if_image_was_removed_while_gateway_was_paused() {
     if !full() {
         return skip("", "waits for a watch to expire: tests/run --full");
     }

@@ -15,7 +15,7 @@ const BLOCKS_EACH: usize = 16;
 const BLOCKS: usize = WRITERS * BLOCKS_EACH;
 const BLOCK_LEN: usize = 4096;
 
-/// Never repeats within a test.
+/// The number to store in the next write, unique within a test.
 static STAMP: AtomicU64 = AtomicU64::new(1);
 
 struct Progress {

@@ -9,7 +9,7 @@ use super::group::{Group, IMAGE, NAMES, PROGRAMS, wait_for};
 use super::questions::session;
 
 #[test]
-fn standby_grows_snapshots_and_clones() {
+fn grow_snapshot_and_clone_work_through_standby() {
     if !full() {
         return skip("", "exports two images: tests/run --full");
     }
@@ -38,7 +38,7 @@ fn standby_grows_snapshots_and_clones() {
     assert!(refused(&["snapshot", "revert", name]).contains("--partial"));
     group.ctl(1, &["lun", "remove", "1"]);
     assert!(refused(&["lun", "clone", "0", &clone, "--snapshot", name]).contains("exists already"));
-    // A refused clone deletes its own snapshot and no other.
+    // A refused `lun clone` deletes only the snapshot that it created.
     assert!(refused(&["lun", "clone", "0", &clone]).contains("exists already"));
     assert_eq!(group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)]), snapshots);
     assert_eq!(group.ctl(1, &["snapshot", "delete", name])["luns"], json!([0]));
@@ -47,7 +47,7 @@ fn standby_grows_snapshots_and_clones() {
     assert_eq!(group.ctl(0, &["status"])["targets"][0]["luns"][0]["gateway"]["owner"], "a");
 }
 
-/// The first byte of a block, if a read succeeds once the unit attentions are over.
+/// Clears unit attentions and reads the first byte of a block. Returns `None` if the read fails.
 fn read(peer: &mut Peer, lba: u64) -> Option<u8> {
     peer.is_ready(0);
     let answer = peer.read16(0, lba, 1, 512);
@@ -76,7 +76,7 @@ fn snapshot_revert_works_through_standby() {
 }
 
 #[test]
-fn interrupted_revert_is_not_served() {
+fn lun_rejects_io_after_interrupted_revert() {
     if !full() {
         return skip("", "restarts a gateway: tests/run --full");
     }
@@ -226,7 +226,7 @@ fn snapshot_is_unprotected_only_if_a_gateway_protected_it() {
 }
 
 #[test]
-fn revert_needs_layering() {
+fn revert_is_refused_without_layering_feature() {
     let Some(pool) = Pool::shared() else { return };
     pool.rbd(&["create", "--size", "4M", "--image-feature", "exclusive-lock", &pool.spec(IMAGE)]);
     let group = Group::on(pool, 1);

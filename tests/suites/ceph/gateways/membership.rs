@@ -127,7 +127,7 @@ fn reservation_suite_passes_across_gateways() {
     let report: Value = serde_json::from_str(&run(&mut suite, PATIENCE * 60).stdout).unwrap();
     let failed = report["cases"].as_array().unwrap().iter().filter(|case| case["verdict"] == "failed");
     let failed: Vec<_> = failed.map(|case| &case["name"]).collect();
-    // A shared record is always persistent, as with `force_aptpl`.
+    // `aptpl/active` is expected to fail: gateways always persist reservations, as with `force_aptpl`.
     assert_eq!(failed, if full() { vec!["aptpl/active"] } else { vec![] });
     assert!(report["totals"]["passed"].as_u64() > Some(0), "{report}");
     table("reservation suite on gateways", &report["totals"].to_string());

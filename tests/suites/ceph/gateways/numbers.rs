@@ -34,7 +34,7 @@ fn lun_number_conflict_is_refused_across_pools_and_namespaces() {
     group.pool.rbd(&["namespace", "create", &group.pool.spec("space")]);
     let before = [&group.pool, &other].map(objects);
     for image in [other.image(IMAGE), group.pool.image("space/disk")] {
-        // LUN 1 has no conflict, and must not be created either.
+        // The conflict on LUN 0 must also prevent the creation of LUN 1, which has no conflict.
         let said = PROGRAMS.target(gateway_b(&group, &[image, other.image("second")])).expect_failure();
         assert!(said.contains(&format!("but {} on gateway a", group.pool.image(IMAGE))), "{said}");
     }

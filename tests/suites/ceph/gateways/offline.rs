@@ -72,7 +72,7 @@ fn restore_blocklists_a_paused_owner() {
     let mut group = Group::on(pool, 1);
     let (image, file) = (group.pool.image(IMAGE), group.folder.name("exported"));
     state(&group, &["export", &image, &file]).expect_success();
-    // Restart the gateway, so that the exported file does not name its new client.
+    // Restart the gateway, so that it has a new Ceph client that the exported file does not list.
     group.take(0).stop();
     group.start(0);
     let address = group.state()["gateways"]["a"]["instance"]["address"].as_str().unwrap().to_owned();
@@ -106,7 +106,7 @@ fn restore_reaches_all_gateways() {
     assert!(group.operator(active, &["pr", "keys"], &[]).expect_success().contains("0000000000000008"));
 }
 
-/// The file has the parked claim of node 5.
+/// The fixture contains a claim parked by node 5.
 #[test]
 fn exported_fixture_restores() {
     if !full() {
@@ -160,7 +160,7 @@ fn gateway_does_not_rejoin_if_lun_identity_changed() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
     group.take(1).stop();
-    // A heartbeat would create the object again, without data.
+    // Pause the gateway, or its next heartbeat would recreate the deleted state object, empty.
     group.gateway(0).daemon().signal(Signal::STOP);
     group.rados(&["rm", &group.object()]).expect_success();
     group.start(1);

@@ -79,7 +79,7 @@ fn monitoring_shows_takeover() {
 }
 
 #[test]
-fn rbd_conformance_matches_file() {
+fn rbd_lun_is_as_conformant_as_file_lun() {
     if !full() {
         return skip("", "takes several minutes: tests/run --full");
     }

@@ -80,7 +80,7 @@ fn stalled_osds_only_delay_requests() {
     });
     assert_eq!((group.settled(), instances()), (0, before.clone()));
 
-    // A gateway that the others have fenced must not hold requests, which could go to the new owner.
+    // A fenced gateway must fail requests rather than delay them, so that they can go to the new owner.
     group.pool.ceph(&["osd", "pause"]);
     group.pool.ceph(&["osd", "blocklist", "add", before[0]["address"].as_str().unwrap()]);
     assert_eq!(write(), Some(2));

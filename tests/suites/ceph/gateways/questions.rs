@@ -10,7 +10,8 @@ use super::group::{Group, IMAGE, OBJECT_LEN};
 
 const LEN: usize = 1024;
 const BLOCKS: u32 = 2;
-/// The objects that are used in turn. Those below belong to [`Load`](super::load::Load).
+/// The RADOS objects that the commands cycle through. Lower-numbered objects belong to
+/// [`Load`](super::load::Load).
 const OBJECTS: std::ops::Range<usize> = 128..1024;
 const PINGS_MAX: usize = 30;
 const MISCOMPARE: u8 = 0xe;
@@ -125,7 +126,8 @@ impl Questions {
 }
 
 impl Asked<'_> {
-    /// Checks each answer; a refusal is always acceptable. Returns the number of GOOD answers.
+    /// Asserts that no response is stale; rejected commands are acceptable. Returns the number of GOOD
+    /// responses.
     #[track_caller]
     pub(super) fn check(mut self, group: &Group) -> usize {
         let (mut received, mut answers) = (BTreeMap::new(), Vec::new());

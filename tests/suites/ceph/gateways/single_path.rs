@@ -31,7 +31,7 @@ fn qemu_follows_its_lun_to_another_gateway() {
     let mut group = group_with(pool, &[format!("--single-path={QEMU}*")], if full() { 3 } else { 2 });
     group.ctl(0, &["gateway", "drain", "a"]);
     group.ctl(0, &["gateway", "move", "0", "b"]);
-    // Other initiators keep their standby paths.
+    // Initiators that do not match `--single-path` still see gateway a as a standby path.
     assert!(!Peer::login(group.gateway(0).portal(), &group.iqn, 1).is_ready(0));
 
     let (qemu, mut input) = Daemon::with_input(&mut qemu_io(&group));
@@ -70,7 +70,7 @@ fn qemu_under_load_sees_no_error() {
         let last = format!("read -P {round} 0 2000k\n");
         input.write_all(commands.chain([last]).collect::<String>().as_bytes()).unwrap();
         group.ctl(0, &["gateway", "move", "0", NAMES[round % 2]]);
-        // Older releases of qemu-io take only one line from a pipe for each event.
+        // Keep sending newlines, because older qemu-io releases read only one line per pipe event.
         wait_for("the round ends", || {
             writeln!(input).unwrap();
             (qemu.output().matches("read 2048000/2048000").count() == round).then_some(())

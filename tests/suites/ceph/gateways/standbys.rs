@@ -39,7 +39,7 @@ fn evicted_gateway_reports_no_old_keys() {
 fn registration_is_hidden_until_owner_enforces_it() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
-    // These standbys cannot blocklist the owner.
+    // Add two standbys whose Ceph user cannot blocklist the owner.
     group.use_new_user("allow r", "profile rbd");
     group.add();
     group.add();
@@ -58,7 +58,7 @@ fn registration_is_hidden_until_owner_enforces_it() {
         peer.command_out(0, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &keys).sense_code(),
         Some((4, 0x44, 0))
     );
-    // More than once, since a unit attention may come first.
+    // READ KEYS must fail. Repeat it, because the first failure could be a unit attention.
     assert!((0..4).all(|_| peer.command_in(0, &read_keys, 16).status == 2));
     let listing = PROGRAMS.target(["ctl", "--state", &group.folder.name("b"), "reservations"]);
     assert!(listing.expect_failure().contains("not confirmed"));
@@ -75,7 +75,7 @@ fn registration_is_hidden_until_owner_enforces_it() {
 }
 
 #[test]
-fn drain_survives_restart() {
+fn gateway_stays_drained_after_restart() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 2);
     group.ctl(0, &["gateway", "drain", "b"]);
@@ -86,7 +86,7 @@ fn drain_survives_restart() {
 }
 
 #[test]
-fn unknown_fields_are_kept() {
+fn unknown_fields_in_shared_state_are_preserved() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     group.take(0).stop();
@@ -181,7 +181,7 @@ fn expiring_blocklist_entry_delays_takeover() {
 }
 
 #[test]
-fn descriptor_shortage_is_an_error() {
+fn startup_fails_with_too_few_file_descriptors() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 0);
     let mut command = Command::new("prlimit");

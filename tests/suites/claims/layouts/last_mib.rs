@@ -74,7 +74,7 @@ async fn gpt_covering_last_mib_forces_whole_disk_layout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standby_finds_record_after_growth() {
+async fn standby_finds_claim_record_after_lun_grows() {
     let bench = Bench::new();
     let standby = bench.open(1, EXCLUSIVE, LastMib).await;
     bench.grow(2 * SIZE);
@@ -94,7 +94,7 @@ async fn shared_holders_agree_on_layout() {
     let whole = bench.open(3, shared(3), WholeDisk).await;
     assert!(whole.acquire().await.unwrap_err().to_string().contains("--migrate"));
 
-    // A node that joins later must assume that these nodes still use the old last MiB.
+    // After the LUN grows, a new node must refuse to join: these nodes may still use the old last MiB.
     for node in [first, second, whole] {
         node.close().await;
     }

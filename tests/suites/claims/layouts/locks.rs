@@ -98,7 +98,7 @@ async fn data_lun_fenced_before_lock_recovery() {
         (data, locks, Locks::start(Arc::new(space), LocksConfig::default()).unwrap())
     };
     let (first, first_locks, holder) = join(1).await;
-    // A holder that stays silent, as if it were frozen.
+    // The first node takes the lock and then does nothing, as if it were frozen.
     let (victim, lock) = (departure(&first_locks), try_lock(&holder).await.unwrap());
     bench.grow(2 * SIZE);
     let (_second, second_locks, waiter) = join(2).await;

@@ -12,7 +12,7 @@ fn layouts_never_damage_volume() {
 }
 
 #[test]
-fn each_safeguard_is_needed() {
+fn disabling_a_safeguard_violates_invariants() {
     let base = Layouts::BASE;
     for (model, property) in [
         (Layouts { rereads_capacity: false, ..base }, VOLUME_INTACT),

@@ -58,7 +58,7 @@ fn blank(folder: &Folder, size: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_gpt_disk_is_unchanged() {
+async fn claims_preserve_fully_partitioned_gpt_disk() {
     if !foreign::available(&["sfdisk"]) {
         return;
     }
@@ -76,7 +76,7 @@ async fn full_gpt_disk_is_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn luks_volume_is_unchanged() {
+async fn claims_preserve_luks_volume() {
     if !foreign::available(&["cryptsetup"]) {
         return;
     }
@@ -96,7 +96,7 @@ async fn luks_volume_is_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn windows_disk_is_unchanged() {
+async fn claims_preserve_windows_disk() {
     let samples = std::env::var_os("LUNKEEP_SAMPLES").unwrap_or_default();
     let Ok(packed) = File::open(Path::new(&samples).join("rdisk-win10-dynamic-small.vhd.xz")) else {
         return report::skip("", "LUNKEEP_SAMPLES does not name a folder with sample images");
@@ -173,7 +173,7 @@ async fn revert_ends_claim_and_keeps_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queued_writes_fail_after_reset() {
+async fn queued_writes_fail_after_lun_content_reset() {
     // Commands queued for the command window are sent with an ExpStatSN that acknowledges the unit attention,
     // so the target does not repeat it for them.
     let config = format!(

@@ -295,7 +295,8 @@ impl World {
                 }
             }
             LockEvent::Failed { id, error } => {
-                // Other errors are expected: the target may fail a command, such as a fence that timed out.
+                // Only a bucket error is a violation. The target may fail commands, such as a fence that
+                // times out.
                 if matches!(error, lunkeep_initiator::cluster::lock::LockError::Bucket(_)) {
                     self.sim.wrong(format!("{error}"));
                 }

@@ -22,7 +22,7 @@ pub(super) enum Doing {
     Holding,
     /// Has a read or write in flight.
     Busy,
-    /// Its command's outcome is unknown until it is read back after the next login.
+    /// The outcome of the user's command is unknown until the block is read back after the next login.
     Unsure,
     Releasing,
 }

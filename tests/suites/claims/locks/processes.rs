@@ -64,7 +64,7 @@ fn lock_serializes_commands_across_hosts() {
     let file = lab.folder.name("count");
     std::fs::write(&file, "0").unwrap();
     let qemu_io = foreign::command("qemu-io").get_program().to_string_lossy().into_owned();
-    // Each command checks its predecessor's count, on the LUN and in the file.
+    // Each command checks that the counters on the LUN and in the file match, then increments both.
     let script = format!(
         "n=$(cat {file}); m=$((n + 1)); \
          {qemu_io} -f raw -c \"read -P $n 0 512\" -c \"write -P $m 0 512\" \"$NBD_URI\" | grep -q failed && exit 9; \
@@ -162,7 +162,7 @@ fn fenced_holder_stops_its_command() {
 }
 
 #[test]
-fn signal_does_not_mask_fencing() {
+fn exit_code_reports_fencing_despite_sigterm() {
     let lab = Lab::new();
     let script = "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done";
     let mut held = lab.start("one", &["a"], script);

@@ -152,7 +152,7 @@ fn write_on_old_path_never_lands() {
             until(|| setup.sessions() == 1).await;
             assert_eq!(stamp(&node, 0).await, 3);
 
-            // The first nexus still has REGISTRATIONS PREEMPTED pending.
+            // Fail back to the first path, whose nexus still has REGISTRATIONS PREEMPTED pending.
             setup.relays[1].set(Valve::Closed);
             write(&node, 0, 4).await.unwrap();
             assert_eq!((group(&node), registrations(&node).await), (Some(1), vec![own]));
@@ -168,7 +168,7 @@ fn write_on_old_path_never_lands() {
 }
 
 #[test]
-fn fence_during_path_failover_holds() {
+fn node_fenced_during_path_failover_cannot_write() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let ((reached, reaches), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
@@ -237,7 +237,7 @@ fn takeover_during_path_failover_is_safe() {
 }
 
 #[test]
-fn restart_fences_old_portal_group() {
+fn restarted_node_removes_its_key_from_old_portal_group() {
     for [before, after] in [[EXCLUSIVE; 2], [1, 2].map(|incarnation| Mode::Shared { incarnation })] {
         with_two_groups(async |setup| {
             let first = setup.open(1, before, &setup.portals[..1]).await;

@@ -61,11 +61,12 @@ impl Drop for Client {
     }
 }
 
-/// A row whose outcome is unknown is never sent again, so a repeat cannot hide its loss.
+/// Inserts rows until stopped. An insert with an unknown outcome is not retried, since that could hide a lost
+/// row.
 fn commit_rows(server: SocketAddr, shared: &Shared) {
     let (mut row, mut timeouts) = (0, 0);
     while !shared.stop.load(Ordering::Relaxed) {
-        // On a busy machine even a healthy server may need longer.
+        // Raise the timeout after repeated expiries: on a busy machine even a healthy server is slow.
         let timeout = REPLY_TIMEOUT * (1 + timeouts / 4);
         let session = Connection::open(server, timeout).and_then(|mut connection| {
             while !shared.stop.load(Ordering::Relaxed) {

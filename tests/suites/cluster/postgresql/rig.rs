@@ -51,7 +51,7 @@ pub(super) struct Rig {
 }
 
 impl Rig {
-    /// `edit` may change the configuration further. `None`: the test is skipped.
+    /// Starts the cluster with its configuration modified by `edit`. Returns `None` if the test is skipped.
     pub(super) fn start(edit: fn(String) -> String) -> Option<Self> {
         let (agents, postgresql_bin) = (Agents::find()?, postgresql_bin()?);
         if !["/dev/fuse", "/dev/loop-control"].iter().all(|device| Path::new(device).exists()) {
@@ -125,7 +125,7 @@ impl Rig {
         let pid = self.nodes[node].wait_for_output(|lines| lines.first().cloned());
         self.machines[node].shell(&format!("kill -{} {pid}", signal.as_raw()));
         if signal == Signal::CONT {
-            // nsenter stops when its child does.
+            // Resume nsenter too, because it stops when its child does.
             self.nodes[node].signal(signal);
         }
     }

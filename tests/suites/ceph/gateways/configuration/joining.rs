@@ -29,7 +29,7 @@ fn starting_gateway_does_not_admit_a_revoked_initiator() {
 fn revocation_fails_on_a_gateway_that_cannot_read_a_lun() {
     let (Some(site), Some(other)) = (Site::new(), Pool::shared()) else { return };
     let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
-    // This user cannot read the other pool.
+    // Give gateway b a Ceph user that cannot read the pool `other`.
     let site = site.with_key_store();
     let b = site.start("b", "");
     site.ctl("a", &["lun", "add", &format!("{},size=4M,optional", other.image("d1"))]).expect_success();
@@ -79,7 +79,7 @@ fn lose_objects(site: &Site) {
 }
 
 #[test]
-fn lost_objects_do_not_undo_a_revocation() {
+fn access_stays_revoked_after_group_objects_are_lost() {
     let Some(site) = Site::new() else { return };
     let old = site.target(&initiators(&[ONE, TWO]));
     let (a, mut b) = (site.start("a", &old), site.start("b", ""));
@@ -106,7 +106,7 @@ fn lost_objects_do_not_undo_a_revocation() {
 }
 
 #[test]
-fn paused_owner_is_fenced_when_version_numbers_start_again() {
+fn paused_owner_is_fenced_after_config_version_reset() {
     let Some(site) = Site::new() else { return };
     let text = site.target(&initiators(&[ONE, TWO]));
     let mut b = site.start("b", &text);
@@ -194,7 +194,7 @@ fn hung_state_directory_does_not_block_later_revocations() {
     }
     let Some(site) = Site::new() else { return };
     let Some(host) = Mount::ext4(&site.folder, &site.folder.name("device")) else { return };
-    // A gateway's state directory has its name, which here is that of the mount point.
+    // Name the second gateway `ext4`, so that its state directory is the mount point that is frozen below.
     let (_a, hung) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("ext4", ""));
     let _frozen = host.freeze();
     site.ctl("a", &["lun", "add", &format!("{},size=4M", site.pool.image("d1"))]).expect_failure();
