@@ -65,7 +65,8 @@ fn results_match_documentation() {
     }
     let with_tgt = report::full() && foreign::available(&["tgtd", "tgtadm"]);
     let mut kinds: Vec<_> = KINDS.iter().filter(|kind| with_tgt || kind.is_ours()).collect();
-    // These two cover both formats, both block sizes, CHAP and removable media.
+    // Without `--full`, run only two kinds of LUN. Together they cover both formats, both block sizes, CHAP
+    // and removable media.
     kinds.retain(|kind| report::full() || ["4096", "removable"].contains(&kind.name));
     let runs: Vec<(&str, Vec<SuiteResult>)> = std::thread::scope(|scope| {
         let threads: Vec<_> = kinds
@@ -113,8 +114,8 @@ fn read_only_lun_passes_libiscsi_read_only_suite() {
     served.stop();
 }
 
-/// The tool checks the erasure after three seconds, and again after a reset and a new login. So the disk must
-/// be large enough for the erasure to outlast that.
+/// `iscsi-test-cu` expects the erase to be in progress after three seconds, and again after a reset and a new
+/// login. The disk must be large enough for the erase to take that long.
 #[test]
 fn long_erase_survives_aborts_and_resets() {
     if !report::full() {

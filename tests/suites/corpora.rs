@@ -41,7 +41,7 @@ fn stored_seeds_match_generated_ones() {
 const HOW: &str = "LUNKEEP_WRITE_SEEDS=1 cargo test -p lunkeep-tests --test corpora writes the seeds";
 
 #[test]
-fn targets_wrappers_and_corpora_match() {
+fn every_fuzz_target_has_a_wrapper_and_a_corpus() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let mut names: Vec<_> = TARGETS.iter().map(|target| target.name.to_owned()).collect();
     names.sort();

@@ -1,5 +1,5 @@
-//! The server over real sockets, with storage that stalls or fails. Checks which operations wait for it and
-//! which do not.
+//! Tests the server over real sockets, with storage that stalls or fails. Checks which operations wait for
+//! the storage and which do not.
 
 #[path = "engine/admission.rs"]
 mod admission;
@@ -76,7 +76,7 @@ impl Bench {
     }
 
     fn with_io(io: IoConfig, change: impl FnOnce(&mut ServerConfig)) -> Self {
-        // With a single worker, blocking on a disk would stop the whole server.
+        // Use a single worker thread, so that code that blocks it on disk I/O hangs the whole server.
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let disks: Vec<_> = (0..2).map(|_| Arc::new(GatedDisk::new(memory_disk()))).collect();
         let mut config = config(&disks);
@@ -154,7 +154,8 @@ fn lun(number: u16, disk: Arc<dyn Disk>) -> LunConfig {
     LunConfig { number, unit: Arc::new(UnitConfig { device, disk, reservations, parameters }) }
 }
 
-/// Sends a one-block WRITE with immediate data, which stalls at the gate. Returns its task tag.
+/// Sends a one-block WRITE with immediate data, and returns its task tag. The write stalls until the test
+/// opens the LUN's `GatedDisk`.
 fn begin_write(peer: &mut Peer, lun: u8, lba: u32) -> u32 {
     let tag = peer.tag;
     let frame = peer.command_frame(lun, &rw10(0x2a, lba, 1), 0xa1, 512).data(vec![0xee; BLOCK]);
@@ -239,7 +240,7 @@ fn logout_waits_for_writes() {
 }
 
 #[test]
-fn initiator_reports_timeout_only_after_drain() {
+fn initiator_reports_timeout_only_after_abort_completes() {
     use lunkeep_initiator::iscsi::engine::{Config, Error, Identity, Initiator};
     use lunkeep_initiator::iscsi::session::{TaskFailure, Timing};
     let bench = Bench::new();
@@ -320,7 +321,7 @@ fn stalled_lun_does_not_exhaust_session_memory() {
 }
 
 #[test]
-fn batched_write_bypasses_stalled_lun() {
+fn write_completes_when_batched_with_write_to_stalled_lun() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut peer = bench.login(1);
@@ -435,7 +436,7 @@ fn discovery_uses_announced_address_and_access_list() {
 }
 
 #[test]
-fn lun_map_renumbers_and_masks() {
+fn initiator_lun_map_renumbers_and_hides_luns() {
     let bench = Bench::with(|config| {
         let map = BTreeMap::from([(7, 1)]);
         let initiator = lunkeep_tests::wire::INITIATOR.parse().unwrap();

@@ -12,8 +12,8 @@ use lunkeep_tests::{foreign, programs};
 
 const PROGRAMS: Programs = programs!();
 
-/// The pages use port 3260, which may be taken. After a failure, background servers would outlive the shell
-/// and keep its pipes open.
+/// `unshare` flags for running a page's commands. The network namespace ensures that port 3260 is free. The
+/// PID namespace kills background servers after a failure, which would otherwise keep the shell's pipes open.
 const NAMESPACES: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 fn repository() -> &'static Path {

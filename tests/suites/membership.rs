@@ -34,7 +34,7 @@ const TWO_NODES: Plan = Plan {
 };
 
 #[test]
-fn views_are_exclusive_and_converge() {
+fn nodes_converge_and_never_hold_conflicting_views() {
     for (nodes, nonvoters, coordinators, runs) in [
         (2, 0, 1, [5, 6_000]),
         (2, 0, 3, [5, 6_000]),
@@ -50,7 +50,7 @@ fn views_are_exclusive_and_converge() {
             let timing = if seed.is_multiple_of(2) { Timing::DEFAULT } else { Timing::AGGRESSIVE };
             run(Plan { nodes, nonvoters, coordinators, timing, until, ..TWO_NODES }, seed)
         });
-        // Larger clusters rarely split into exact halves.
+        // Require a tie only with two or four nodes, because larger clusters rarely split into exact halves.
         let splits = coordinators > 0 && matches!(nodes, 2 | 4);
         assert!(total["views"] >= runs[0] && (total["views of halves"] > 0 || !splits), "{row}: {total}");
     }
@@ -58,7 +58,7 @@ fn views_are_exclusive_and_converge() {
 
 /// Scenarios that random faults rarely produce.
 #[test]
-fn ties_and_fast_restarts_keep_one_view() {
+fn ties_and_fast_restarts_do_not_cause_split_brain() {
     for (name, plan) in [
         ("half of the nodes die as soon as all have a view", Plan { until: 0, ..TWO_NODES }),
         ("so they do, of four", Plan { until: 0, nodes: 4, coordinators: 3, ..TWO_NODES }),
@@ -92,7 +92,7 @@ fn reinstalled_nodes_rejoin_without_a_second_view() {
 }
 
 #[test]
-fn reinstalled_node_that_votes_at_once_splits_the_cluster() {
+fn negative_control_voting_right_after_reinstall_causes_split_brain() {
     let sabotage = Sabotage { skips_recovery: true, ..NONE };
     let plan = Plan { timing: Timing::DEFAULT, faults: TIES, sabotage, ..TWO_NODES };
     let title = "membership: runs until the oracle misses a safeguard";

@@ -50,7 +50,7 @@ fn create(folder: &Folder, name: &str, size: &str) -> String {
     folder.name(name)
 }
 
-/// What QEMU reads from an image.
+/// Reads the whole content of an image with `qemu-img`.
 fn content_of(folder: &Folder, name: &str) -> Vec<u8> {
     qemu(folder, &format!("qemu-img convert -O raw {name} content.bin")).expect_success();
     fs::read(folder.file("content.bin")).unwrap()
@@ -73,7 +73,7 @@ fn read_all(peer: &mut Peer, len: usize) -> Vec<u8> {
     (0..len).step_by(MIB).map(read).collect::<Vec<_>>().concat()
 }
 
-/// The error of a `serve` that must not start.
+/// Runs `serve`, asserts that it fails, and returns the error message.
 #[track_caller]
 fn refusal(arguments: &[&str]) -> String {
     PROGRAMS.target(["serve", "--listen", "127.0.0.1:0"].iter().chain(arguments)).expect_failure()

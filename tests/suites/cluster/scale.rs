@@ -29,7 +29,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Every group may run on every node. The coordinator lets half of the nodes continue.
+    /// Configures a cluster in which every group may run on every node. A coordinator LUN breaks ties, so
+    /// that half of the nodes can keep quorum.
     fn new() -> Self {
         let folder = Folder::new();
         let disk = |lun| ["--disk".into(), format!("{},size=4M", folder.name(&format!("{lun}.raw")))];
@@ -62,7 +63,8 @@ impl Cluster {
     }
 
     fn boot(&mut self, node: usize) {
-        // In a real cluster the target does not compete with 32 daemons for a CPU.
+        // Lower the daemon's priority, because in a real cluster the target does not compete with 32 daemons
+        // for a CPU.
         let mut command = Command::new("nice");
         command.args(["-n", "10", PROGRAMS.initiator]);
         command.args(["node", &self.folder.name("cluster.toml"), "--name", &node.to_string()]);
@@ -83,7 +85,8 @@ impl Cluster {
         self.read(&format!("state/large/{node}/events.jsonl"))
     }
 
-    /// The node's last view, as `EPOCH (NODE, ...)`. The log is cheaper to poll than the control socket.
+    /// Reads the node's last membership view, as `EPOCH (NODE, ...)`, from its event log, which is cheaper to
+    /// poll than the control socket.
     fn view(&self, node: usize) -> Option<String> {
         let events = self.events(node);
         let events = events.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -100,7 +103,7 @@ impl Cluster {
         first.is_some() && views.all(|view| view == first)
     }
 
-    /// The running node on which the group's resource runs.
+    /// The node that runs the group's resource, if that node's daemon is alive.
     fn owner(&self, group: usize) -> Option<usize> {
         let trace = self.read(&format!("owner{group}"));
         let starts = trace.lines().filter_map(|line| line.split_once(' '));

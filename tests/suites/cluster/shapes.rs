@@ -156,7 +156,7 @@ fn sixteen_nodes_survive_seven_kills() {
     let mut cluster = Cluster::start(16, 6, times);
     let began = from.elapsed();
     let groups = cluster.wait_until_well();
-    // Kill the nodes that run groups first.
+    // Choose seven nodes to kill, starting with the owners of groups.
     let having = groups.iter().filter_map(|group| group.node.clone());
     let mut dead: Vec<String> = having.chain(cluster.names.clone()).collect();
     let mut seen = std::collections::BTreeSet::new();

@@ -46,8 +46,8 @@ fn frozen_node_is_fenced_and_rejoins() {
     lab.node("b").signal(Signal::CONT);
     let again = lab.next(3);
     assert_eq!(again.node, "b");
-    // A new epoch shows that the node was fenced at the target. A kill by its watchdog alone would have kept
-    // the claim.
+    // A new claim epoch shows that node b was fenced at the target. If its watchdog had only killed the
+    // group, the node would have kept its claim.
     let before = begun.iter().find(|begun| begun.node == "b").unwrap();
     assert_ne!(again.epoch, before.epoch, "{}", lab.story());
     runs_on(&lab, &NAMES);

@@ -43,8 +43,8 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
     for group in 0..groups {
         let first = world.ids()[0];
         world.wish(first, |wishes| {
-            // Each call increments the placement's version. Repeat it to supersede all earlier operator
-            // commands.
+            // Each call increments the placement's version, so repeat the call to supersede all earlier
+            // operator commands.
             for _ in 0..20 {
                 wishes.set_place(&format!("g{group}"), Place::Anywhere, first);
             }
@@ -130,7 +130,7 @@ fn trouble_with_stops(world: &mut World) {
 }
 
 #[test]
-fn failed_stops_block_groups() {
+fn failed_resource_stop_keeps_group_off_other_nodes() {
     // The default run takes only the smallest clusters, which are the cheapest.
     let sizes = if full() { &SIZES[..] } else { &SIZES[..1] };
     let run = |without| move |seed| live_with(seed, without, sizes, trouble_with_stops);
@@ -149,7 +149,7 @@ fn groups_recover_and_run_only_with_their_claim() {
 /// Regression seed: node 1 was isolated while node 2 had quorum, and then took over the group without waiting
 /// for node 2's watchdog.
 #[test]
-fn formerly_isolated_node_waits_for_watchdog() {
+fn takeover_after_isolation_waits_for_old_owners_watchdog() {
     assert_eq!(live(20_285_220, Without::Nothing).wrong, None);
 }
 
@@ -164,7 +164,7 @@ fn disabled_safeguards_cause_violations() {
 }
 
 #[test]
-fn path_loss_redirects_until_restored() {
+fn io_uses_helper_node_until_owners_path_returns() {
     let mut seen = 0;
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 1, Without::Nothing);
@@ -177,7 +177,7 @@ fn path_loss_redirects_until_restored() {
         world.cut.insert((owner, 0));
         world.run(Duration::from_secs(4));
         assert_eq!(world.sim.found["redirected"], 1, "run {seed}: {}", world.state(0));
-        // Lose the current helper. Another one must take over.
+        // Kill or freeze the helper node that carries the owner's I/O. Another helper must take over.
         let helper = world.helper(owner, 0).unwrap();
         world.hurt(helper, seed % 2 == 0);
         world.run(Duration::from_secs(8));
@@ -200,7 +200,7 @@ fn path_loss_redirects_until_restored() {
     assert!(seen > 5);
 }
 
-/// The claims on both LUNs have the same epoch, and so the same key.
+/// The claims on both LUNs have the same epoch, and so the same reservation key.
 #[test]
 fn groups_with_equal_keys_fail_over_independently() {
     let mut seen = 0;
@@ -230,7 +230,7 @@ fn groups_with_equal_keys_fail_over_independently() {
 }
 
 #[test]
-fn pathless_node_learns_of_takeover() {
+fn owner_without_lun_path_stops_group_after_takeover() {
     let mut seen = 0;
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 1, Without::Nothing);
@@ -241,7 +241,8 @@ fn pathless_node_learns_of_takeover() {
         world.run(Duration::from_secs(12));
         let [owner] = world.online(0)[..] else { panic!("run {seed}: {}", world.state(0)) };
         world.cut.insert((owner, 0));
-        // Long enough for another node to take over, but too short for the watchdog to kill the group.
+        // Freeze the owner's daemon long enough for another node to take over, but not so long that the
+        // watchdog kills the group.
         world.hurt(owner, false);
         world.run(Duration::from_millis(1800));
         world.heal(owner);
@@ -264,7 +265,7 @@ fn failing_group_backs_off() {
     let late = world.claims[0] - early;
     assert!(early >= 3, "every node tries it: {early}");
     assert!(late < early, "{early} claims in ten minutes, then {late} in twenty");
-    // Once one node can run the group, it ends up there.
+    // Let the group's resources start on one node. The group must come online there.
     let lucky = world.ids()[1];
     world.cursed.remove(&(lucky, 0));
     world.wish(lucky, |wishes| wishes.pardon("g0"));

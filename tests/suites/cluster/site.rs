@@ -1,5 +1,5 @@
-//! A cluster with the group `data` and any resources. `FOLDER` in the configuration stands for the test's
-//! directory.
+//! A test cluster with one group, `data`, whose resources each test defines. `FOLDER` in the configuration
+//! stands for the test's directory.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -22,8 +22,8 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// Writes the configuration, but starts no node. `top` holds top-level keys, and `group` follows the
-    /// group's name and LUN.
+    /// Writes the configuration, but starts no node. `top` is TOML for the top level, and `group` is TOML to
+    /// insert after the group's name and LUN.
     pub(crate) fn new(names: &[&str], top: &str, group: &str) -> Self {
         Self::inside(Vec::new(), names, top, group)
     }

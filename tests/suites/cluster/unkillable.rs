@@ -28,7 +28,8 @@ cd / && until rmdir "$0/lunkeep-$1"; do sleep 0.05; done
 /// Keeps a process unkillable until this value is dropped.
 pub(crate) struct Frozen {
     keeper: Daemon,
-    /// Closes when the test process exits for any reason, which thaws the frozen process.
+    /// The stdin of the `FREEZE` script. This pipe closes when the test process exits for any reason, and the
+    /// script then thaws the frozen process.
     input: Option<ChildStdin>,
     _mount: Folder,
 }
@@ -57,8 +58,8 @@ impl Drop for Frozen {
     }
 }
 
-/// A one-node cluster with the groups `data` and `stuck`. The `stop` of `stuck` fails, so it can only be
-/// killed.
+/// A one-node cluster with the groups `data` and `stuck`. The stop command of `stuck` fails, so that group
+/// can only be killed.
 struct Lone {
     folder: Folder,
     target: Target,
@@ -89,8 +90,8 @@ impl Lone {
         lone
     }
 
-    /// Starts the node with the top-level keys `cluster` and the group definition `stuck`, and waits until
-    /// `data` is online.
+    /// Starts the node, and waits until the group `data` is online. `cluster` is TOML for the top level of
+    /// the configuration, and `stuck` is TOML for the group of that name.
     fn with(cluster: &str, stuck: &str) -> Self {
         let folder = Folder::new();
         let disk =
@@ -127,7 +128,7 @@ impl Lone {
         is_possible
     }
 
-    /// The PIDs of the watchdog of `stuck` and of the resource's process.
+    /// Returns the PIDs of the watchdog and the resource process of the group `stuck`.
     fn processes(&self) -> [u32; 2] {
         let trace = || std::fs::read_to_string(self.folder.file("trace")).unwrap_or_default();
         self.wait_for("`stuck` starts", |_| trace().ends_with('\n'));
@@ -166,7 +167,8 @@ fn unkillable_process_blocks_only_its_group() {
     // daemon may already have killed it for responding slowly.
     let _ = kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL);
     lone.wait_for("the guard is dead", |_| !runs(guard));
-    // Restarting the other group reaps its watchdog process and must start a new one.
+    // The daemon must still be able to restart the group `data`, which involves reaping that group's watchdog
+    // and starting a new one.
     lone.cluster(&["stop", "data"]).expect_success();
     lone.cluster(&["start", "data"]).expect_success();
     assert!(runs(program), "it can die");
@@ -176,7 +178,7 @@ fn unkillable_process_blocks_only_its_group() {
 }
 
 #[test]
-fn escaped_process_dies_despite_unkillable_one() {
+fn process_outside_cgroup_is_killed_despite_unkillable_process() {
     let started = "start = \"sleep 1000 & echo $! > FOLDER/login; ";
     for daemon_dies in [false, true] {
         let mut lone = Lone::with("", &STUCK.replace("start = \"", started));
@@ -212,7 +214,7 @@ fn depth(id: i32) -> usize {
 }
 
 #[test]
-fn restart_kills_leftovers_despite_unkillable_one() {
+fn restarted_node_kills_old_processes_even_if_one_is_unkillable() {
     for frozen in [0, 1] {
         let mut lone = Lone::start();
         if !lone.has_cgroups() {
@@ -221,12 +223,14 @@ fn restart_kills_leftovers_despite_unkillable_one() {
         let program = std::fs::read_to_string(lone.folder.file("pid")).unwrap().trim().parse().unwrap();
         let left = [program, lone.processes()[1]];
         let prefix = std::fs::read_to_string(lone.folder.file("state/lone/a/cgroups")).unwrap();
-        // List the watchdogs and subreapers. All are stopped first, so that none reacts to another's death.
+        // List the watchdogs and subreapers. They all get SIGSTOP before SIGKILL, so that none of them reacts
+        // to the death of another.
         let all =
             format!("grep -l ^lunkeep $(sed 's,.*,/proc/&/comm,' {prefix}*/cgroup.procs) | cut -d/ -f3");
         let all = process::run(Command::new("sh").args(["-c", &all]), PATIENCE).expect_success();
         let mut all: Vec<i32> = all.split_whitespace().map(|id| id.parse().unwrap()).collect();
-        // Children die first: the kernel continues a stopped process group when its parent exits.
+        // Kill children before their parents, because the kernel resumes a stopped process group when its
+        // parent exits.
         all.sort_by_key(|id| depth(*id));
         let all = || all.iter().rev().map(|id| Pid::from_raw(*id).unwrap());
         lone.node.signal(Signal::STOP);
@@ -269,13 +273,13 @@ fn hung_watchdog_delays_resource_restart() {
 }
 
 #[test]
-fn stop_waits_for_unkillable_start() {
+fn stop_command_waits_until_unkillable_start_command_exits() {
     let starting = "[[group.resource]]\nname = \"program\"\nstart = \"echo 0 $$ > FOLDER/trace; exec sleep 1000\"\nstop = \"touch FOLDER/undone\"\nstop_timeout = \"1s\"\n";
     let lone = Lone::with("", starting);
     let Some(waits) = Frozen::new(lone.processes()[1]) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
-    // Stop the other group, to give a premature `stop` time to run.
+    // Stop the group `data` as a delay, in case the stop command of `stuck` runs prematurely.
     lone.cluster(&["stop", "data"]).expect_success();
     assert!(!lone.folder.file("undone").exists());
     drop(waits);

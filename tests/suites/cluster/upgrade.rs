@@ -15,8 +15,8 @@ use rustix::process::Signal;
 use super::lab::{Lab, NAMES, PROGRAMS, online};
 use super::redirect::{Client, Tags};
 
-/// The programs in `LUNKEEP_RELEASED/RELEASE`, or with `--full` those built from `commit`.
-/// `None`: the test is skipped.
+/// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or with `--full` builds them from `commit`. Returns
+/// `None` if the test must be skipped.
 pub(super) fn released(release: &str, commit: &str) -> Option<Programs> {
     let given = std::env::var_os("LUNKEEP_RELEASED").map(|directory| PathBuf::from(directory).join(release));
     let directory = match given.filter(|directory| directory.exists()) {
@@ -31,7 +31,7 @@ pub(super) fn released(release: &str, commit: &str) -> Option<Programs> {
     Some(Programs { target: program("lunkeep-target"), initiator: program("lunkeep-initiator") })
 }
 
-/// The programs of the latest release, as for [`released`].
+/// Calls [`released`] for the latest release.
 pub(crate) fn last_release() -> Option<Programs> {
     released("0.1.1", "1321604")
 }
@@ -39,7 +39,7 @@ pub(crate) fn last_release() -> Option<Programs> {
 fn build(release: &str, commit: &str) -> Option<PathBuf> {
     let source = foreign::root().join(".build/released").join(release);
     std::fs::create_dir_all(&source).unwrap();
-    // Several tests need the same release.
+    // Lock the build directory, because several tests may build the same release at once.
     let lock = std::fs::File::create(source.join("build.lock")).unwrap();
     lock.lock().unwrap();
     let archive = source.join("source.tar");
@@ -89,8 +89,8 @@ impl Upgrade {
         NAMES.iter().position(|name| *name == begun.node).unwrap()
     }
 
-    /// Moves the group to node `to`. It runs that node's client against node `via`, so that clients and
-    /// daemons of both releases are mixed.
+    /// Moves the group to node `to`. The command is sent by the client program of `to` to the daemon of
+    /// `via`, in order to mix clients and daemons of both releases.
     fn move_group(&mut self, to: usize, via: usize) {
         let mut command = Command::new(self.programs[to]);
         command.arg("cluster").arg("--socket").arg(self.lab.file(NAMES[via], "control.sock"));

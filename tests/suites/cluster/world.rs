@@ -16,7 +16,7 @@ use lunkeep_initiator::node::spec::{ClusterSpec, Isolated};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::simulation::{MS, Simulation};
 
-/// Interval between evaluation rounds.
+/// Interval at which the nodes evaluate their policy.
 const STEP: u64 = 100 * MS;
 /// Time for membership to detect a change.
 const DETECT: u64 = 1_000 * MS;
@@ -39,7 +39,7 @@ pub(crate) enum Without {
 }
 
 pub(crate) enum Event {
-    /// An evaluation round on all nodes.
+    /// The periodic policy evaluation on all nodes.
     Look,
     /// An operation that a node started for a group completes.
     Due { id: NodeId, group: usize, due: Due },
@@ -87,11 +87,11 @@ struct Place {
     starting: BTreeSet<usize>,
     /// A claim-lost notification is scheduled.
     losing: bool,
-    /// Since when the group has been running here without the claim.
+    /// The time at which the group was first seen running on this node without the claim.
     stale: Option<u64>,
-    /// The helper that holds the claim on this node's behalf.
+    /// The helper node that holds the claim on this node's behalf.
     through: Option<NodeId>,
-    /// The node on whose behalf this one holds the claim.
+    /// The group's owner, if this node holds the claim as its helper.
     lent: Option<NodeId>,
 }
 
@@ -117,7 +117,7 @@ struct Node {
 #[derive(Clone, Copy, Debug)]
 struct Unit {
     key: Option<Key>,
-    /// The node on whose behalf the holder has claimed it, if any.
+    /// The group's owner, if a helper node holds the reservation on its behalf.
     stead: Option<NodeId>,
     /// Bitmap of the nodes that hold a shared claim.
     sharers: u64,
@@ -132,14 +132,14 @@ pub(crate) struct World {
     units: Vec<Unit>,
     /// Each node's recent reports, oldest first. They reach other nodes after a heartbeat.
     said: BTreeMap<NodeId, Vec<(u64, Report)>>,
-    /// Resources that never start on a node: (node, group).
+    /// The (node, group) pairs for which resources always fail to start.
     pub(crate) cursed: BTreeSet<(NodeId, usize)>,
     /// Failed paths: (node, group).
     pub(crate) cut: BTreeSet<(NodeId, usize)>,
-    /// Where `stop` fails: (node, group).
+    /// The (node, group) pairs for which resources fail to stop.
     pub(crate) stuck: BTreeSet<(NodeId, usize)>,
-    /// Resources that are still active after a failed stop, by (node, group). The number is the time that the
-    /// node has had to report them, as a member with its daemon running.
+    /// Resources that are still active after a failed stop, by (node, group). The `u64` is how long the node
+    /// has been able to report them, which requires membership and a running daemon.
     leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
     /// Resources fail once in this many steps on average. 0 means never.
     pub(crate) frailty: u64,
@@ -219,8 +219,8 @@ impl World {
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
-        // Keep the stored desired state only while a failed stop blocks a group, which depends on that state.
-        // Otherwise drop it, to test that the node copes with the loss.
+        // Keep the stored desired state only while a failed stop blocks a group, because the block is
+        // recorded there. Otherwise drop the state, to test that the node copes with the loss.
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
@@ -235,7 +235,7 @@ impl World {
         }
     }
 
-    /// Resets a node, which ends the resources that it could not stop.
+    /// Resets a node's host, which kills the resources that the node could not stop.
     pub(crate) fn reset(&mut self, id: NodeId) {
         self.heal(id);
         self.hurt(id, true);
@@ -323,7 +323,8 @@ impl World {
         let mut sides: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
         for (id, node) in &self.nodes {
             let settled = self.sim.now - node.since >= DETECT;
-            // Until a change is detected, the node keeps its previous status.
+            // A failed node still counts as healthy, and a recovered node as failed, until `DETECT` has
+            // elapsed.
             if settled == self.is_well(*id) {
                 sides.entry(node.side).or_default().insert(*id);
             }
@@ -652,7 +653,8 @@ impl World {
         });
         let limit = u64::try_from(self.spec.self_fence.as_micros()).unwrap() + WATCH + STEP * 10;
         let shared = self.spec.groups[number].is_shared();
-        // Whether a node in the majority uses the LUN and can fence node `id`.
+        // Whether node `id` is outside the majority, while a node in the majority uses the shared LUN and can
+        // fence `id`.
         let is_out = shared
             && !view.contains(&id)
             && view.iter().any(|other| {

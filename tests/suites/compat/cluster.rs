@@ -115,7 +115,8 @@ fn record(programs: Programs, folder: &Folder) {
     remove_cgroup_lists(folder);
 }
 
-/// These files name the recording host's cgroups, whose processes a starting node would kill.
+/// Deletes the nodes' `cgroups` files. They list cgroups of the host that recorded the fixture, and a
+/// starting node would kill the processes in those cgroups.
 fn remove_cgroup_lists(folder: &Folder) {
     for path in tools::find(folder.path(), &|name| name == "cgroups") {
         fs::remove_file(path).unwrap();
@@ -138,7 +139,7 @@ fn node_and_coordinator_state_is_kept() {
         let before = cluster.coordinator();
         assert_eq!(before.nodes.iter().map(|node| node.number()).collect::<Vec<_>>(), [1]);
 
-        // One node of two has quorum only through the coordinator.
+        // Start only one of the two nodes, so that its quorum depends on the coordinator's record.
         let a = cluster.start("a");
         let status = cluster.wait(|status| status["quorate"] == true);
         let after = cluster.coordinator();
@@ -181,7 +182,7 @@ fn record_started(programs: Programs, folder: &Folder) {
 }
 
 #[test]
-fn stop_records_are_executed() {
+fn node_stops_resources_started_by_older_release() {
     for archive in fixture::archives("stop-records", record_started) {
         for rebooted in [false, true] {
             let folder = archive.unpack();
@@ -191,7 +192,8 @@ fn stop_records_are_executed() {
                 record["boot"] = if rebooted { Uuid::max() } else { tools::boot_id() }.to_string().into();
                 fs::write(path, record.to_string()).unwrap();
             }
-            // Today's configuration has neither resource, so only the records say how to stop them.
+            // The current configuration defines neither resource, so the node must take the stop commands
+            // from the stop records.
             let cluster = Cluster::new(TODAY, &folder);
             let a = cluster.start("a");
             let stopped = || fs::read_to_string(folder.file("stopped")).unwrap_or_default();

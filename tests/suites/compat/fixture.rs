@@ -32,8 +32,8 @@ pub(super) fn files(name: &str, write: impl FnOnce(Programs, &Path)) -> Vec<Path
     found
 }
 
-/// Each release's archive of the directory that `write` fills. Tests must not share an archive, or they would
-/// race to record it.
+/// Returns the archive `name` of each release. When a release is recorded, `write` fills the directory to be
+/// archived. Tests must not share an archive, or they would race to record it.
 pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec<Archive> {
     let found = files(&format!("{name}.tar.gz"), |programs, archive| {
         let folder = Folder::new();
@@ -47,8 +47,8 @@ pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec
 pub(super) struct Archive(PathBuf);
 
 impl Archive {
-    /// A fresh copy, with extended attributes and with the modification times that VHD parent locators depend
-    /// on.
+    /// Unpacks the archive into a new directory. Preserves extended attributes, and the modification times
+    /// that VHD parent locators depend on.
     pub(super) fn unpack(&self) -> Folder {
         let folder = Folder::new();
         println!("unpacking {}", self.0.display());

@@ -73,8 +73,8 @@ fn check_sidecar(format: &str) {
         target.kill();
     };
     for archive in fixture::archives(&format!("{format}-killed"), record) {
-        // A reboot invalidates the sidecar. That case is also the control: the image alone lacks the last two
-        // writes.
+        // A different boot ID invalidates the sidecar. That case is also the negative control: without the
+        // sidecar, the image lacks the last two writes.
         for (boot, seeds) in [(tools::boot_id(), &[1, 3, 6][..]), (Uuid::max(), &[1])] {
             let folder = archive.unpack();
             rebind_sidecar(&folder, &disk, boot);

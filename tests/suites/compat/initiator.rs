@@ -43,8 +43,8 @@ fn claim_record_epoch_is_kept() {
         let target = serve(programs, folder, DISK);
         assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout last-mib")), [1, 2]);
         target.stop();
-        // Reservation keys also contain the epoch. Remove them, so that it can come only from the claim
-        // record.
+        // Remove the stored reservations, whose keys also contain the epoch, so that the epoch can come only
+        // from the claim record.
         fs::remove_dir_all(folder.file("disk.img.lunkeep")).unwrap();
     };
     for archive in fixture::archives("claim-record", record) {
@@ -125,12 +125,12 @@ fn copy_resumes_from_checkpoint() {
         );
         run(programs.initiator, folder, &copy(&target.url(0))).expect_failure();
         target.stop();
-        // The write whose flush failed is lost.
+        // Simulate the loss of the write whose flush failed.
         open(folder, "to.img").write_all_at(&[0; 4096], CHECKPOINT).unwrap();
     };
     for archive in fixture::archives("copy-checkpoint", record) {
         let folder = archive.unpack();
-        // A copy that restarted from the beginning would pick up this change.
+        // Change the first block of the source, to detect a copy that restarts instead of resuming.
         open(&folder, "from.img").write_all_at(&pattern(3), 0).unwrap();
         let target = serve(TODAY, &folder, DISKS);
         run(TODAY.initiator, &folder, &copy(&target.url(0))).expect_success();

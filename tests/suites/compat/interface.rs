@@ -22,7 +22,8 @@ fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
     assert_kept_or(name, |_| false, list);
 }
 
-/// `still_holds` can accept a released fact that is missing from the current list.
+/// Asserts that each fact recorded for a release is either in the current `list` or accepted by
+/// `still_holds`.
 #[track_caller]
 fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) -> Facts) {
     let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();
@@ -42,7 +43,7 @@ fn commands_and_flags_are_backward_compatible() {
     assert_kept_or("flags.txt", is_alias, |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         for (name, program) in [("target", programs.target), ("initiator", programs.initiator)] {
-            // `generate` is hidden from the help, but packagers use it.
+            // Add `generate` explicitly: it is hidden from the help, but packagers use it.
             let mut commands = vec![String::new(), " generate".into()];
             while let Some(command) = commands.pop() {
                 let help = run(program, &folder, &format!("{command} -h")).expect_success();
@@ -76,7 +77,7 @@ fn is_alias(fact: &str) -> bool {
 }
 
 #[test]
-fn alias_check_rejects_lost_flags() {
+fn is_alias_accepts_only_flags_that_still_parse() {
     for (fact, holds) in [
         ("initiator claim: --json", true),
         ("initiator claim: --mode VALUE", true),
@@ -150,7 +151,8 @@ fn configuration_keys_are_accepted() {
         process::run(command.envs(secrets), PATIENCE).expect_success();
     };
     for name in ["target.toml", "target-env.toml", "target-ceph.toml", "node.toml"] {
-        // These files are written by hand, so a release has its own copy only if it adds keys.
+        // Record nothing, because these fixtures are not generated. A release has its own copy only if it
+        // adds configuration keys.
         fixture::files(name, |_, _| {}).iter().for_each(|path| check(path));
     }
 }
@@ -399,8 +401,8 @@ fn metrics(facts: &mut Facts, page: &str) {
     }
 }
 
-/// Adds the fields that `schema` describes. Names of schemas and the way they are combined are free to
-/// change.
+/// Adds the fields that `schema` describes to `facts`. Ignores the names of schemas and how they are
+/// combined, because both may change between releases.
 fn schema_fields(facts: &mut Facts, api: &Value, path: &str, schema: &Value) {
     if let Some(reference) = schema["$ref"].as_str() {
         return schema_fields(facts, api, path, api.pointer(&reference[1..]).unwrap());

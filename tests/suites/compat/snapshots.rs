@@ -47,7 +47,7 @@ fn catalog_is_kept() {
 }
 
 #[test]
-fn children_attribute_protects_snapshot() {
+fn children_xattr_prevents_snapshot_deletion() {
     if !tools::has_attributes() {
         return;
     }
@@ -58,7 +58,8 @@ fn children_attribute_protects_snapshot() {
         run(programs.target, folder, create).expect_success();
     });
     for archive in archives {
-        // Control: while the attribute still names the recording's directory, the child is not found.
+        // `false` is the negative control: the attribute still names the directory in which the fixture was
+        // recorded, so the child image is not found.
         for in_place in [true, false] {
             let folder = archive.unpack();
             let parent = folder.file("disk.one.vhdx");

@@ -33,13 +33,14 @@ fn naa_5_identity_is_kept() {
 fn state_directory_is_kept() {
     const FLAGS: &str = "--disk disk.img,size=8M --state state";
     for archive in check("state-directory", FLAGS) {
-        // Without `--state`, the state is found only through `moved.json`.
+        // Omit `--state`, so that the target must find the state directory through `moved.json`.
         let folder = archive.unpack();
         rebind(&folder);
         let target = serve_unnamed(TODAY, &folder, "--disk disk.img");
         assert_includes(&view(TODAY, &target), &tools::read_json(&folder.file("view.json")));
 
-        // Only `image.json` says that a disk is raw once an initiator has written a VHDX signature to it.
+        // Write a VHDX signature to the raw disk, as an initiator could. The target must then take the format
+        // from `image.json`.
         let folder = archive.unpack();
         rebind(&folder);
         let image = fs::OpenOptions::new().write(true).open(folder.file("disk.img")).unwrap();
@@ -52,7 +53,7 @@ fn state_directory_is_kept() {
 fn check(name: &str, flags: &str) -> Vec<Archive> {
     let archives = fixture::archives(name, |programs, folder| record(programs, folder, flags));
     for archive in &archives {
-        // An upgrade leaves the files where they are; a restored backup has other paths and inodes.
+        // Test both an in-place upgrade and a restored backup, whose files have different paths and inodes.
         for in_place in [true, false] {
             let folder = archive.unpack();
             if in_place {
@@ -80,7 +81,8 @@ fn record(programs: Programs, folder: &Folder, flags: &str) {
     reservation_out(&target, 0x00, (0, KEY + 1));
     target.stop();
 
-    // The target is named after its image, so after a rename only `target.json` has that name.
+    // The default target name is derived from the image's name. Rename the image, so that the original target
+    // name is known only from `target.json`.
     serve_unnamed(programs, folder, &old_flags).stop();
     for entry in fs::read_dir(folder.path()).unwrap().collect::<Result<Vec<_>, _>>().unwrap() {
         let name = entry.file_name().into_string().unwrap();
@@ -137,8 +139,8 @@ fn view(programs: Programs, target: &Target) -> Value {
     })
 }
 
-/// Rewrites the records with the unpacked image's path, inode number and birth time, as if it had never
-/// moved.
+/// Rewrites the JSON state files with the unpacked image's path, inode number and birth time, as if the image
+/// had never moved.
 pub(super) fn rebind(folder: &Folder) {
     let here = folder.path().canonicalize().unwrap();
     let image = tools::find(&here, &|name| name.starts_with("disk."))[0].metadata().unwrap();

@@ -19,7 +19,7 @@ pub(crate) struct Kind {
 }
 
 enum By {
-    /// The lines of `[[target.lun]]`, and whether CHAP is required.
+    /// Served by `lunkeep-target`. `lun` is the body of `[[target.lun]]`, and `chap` makes CHAP mandatory.
     Lunkeep {
         lun: &'static str,
         chap: bool,
@@ -50,7 +50,7 @@ pub(crate) enum Served {
 }
 
 impl Kind {
-    /// Whether our target serves it.
+    /// Whether this kind of LUN is served by `lunkeep-target` rather than tgt.
     pub(crate) const fn is_ours(&self) -> bool {
         matches!(self.by, By::Lunkeep { .. })
     }

@@ -7,7 +7,7 @@ use lunkeep_tests::foreign;
 
 use super::kinds::KINDS;
 
-/// A row of one of the two tables.
+/// A row of the table of failed tests or the table of skipped tests.
 #[derive(Debug)]
 pub(crate) struct Row {
     /// `SUITE.TEST`.
@@ -17,14 +17,14 @@ pub(crate) struct Row {
     pub(crate) reason: String,
 }
 
-/// The page's two tables.
+/// The tables of failed and skipped tests in docs/conformance.md.
 pub(crate) struct Page {
     failed: Vec<Row>,
     skipped: Vec<Row>,
 }
 
 impl Page {
-    /// Reads the page of this checkout.
+    /// Parses docs/conformance.md.
     pub(crate) fn read() -> Self {
         let page = std::fs::read_to_string(foreign::root().join("docs/conformance.md")).unwrap();
         let section = |heading: &str| {

@@ -97,7 +97,7 @@ fn freed_memory_triggers_waiting_r2t() {
 }
 
 #[test]
-fn unsolicited_data_closes_the_window() {
+fn command_window_closes_when_unsolicited_data_fills_budget() {
     const LEN: u32 = 256 << 10;
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
     // The sessions' queue depths add up to twice the memory for unsolicited data.
@@ -107,7 +107,7 @@ fn unsolicited_data_closes_the_window() {
     let fill = |peer: &mut Peer| {
         assert!(peer.is_ready(0));
         let mut sent = 0;
-        // The gate is closed, so every write keeps its data.
+        // The disk is stalled, so the data of every write stays in the target's memory.
         while sent < 128 && peer.open_slots() > 0 {
             let write = peer.command_frame(0, &rw10(0x2a, 0, 512), 0xa1, LEN).data(vec![1; LEN as usize]);
             peer.send(&write);

@@ -160,7 +160,7 @@ fn connection_reinstatement_waits_for_write() {
 }
 
 #[test]
-fn reinstating_only_connection_keeps_nexus() {
+fn nexus_survives_reinstatement_of_its_only_connection() {
     let bench = Bench::new();
     let [mut one, mut other] = [1, 2].map(|isid| bench.login(isid));
     let reserve = [0x16, 0, 0, 0, 0, 0];
@@ -177,9 +177,9 @@ fn reinstating_only_connection_keeps_nexus() {
 }
 
 #[test]
-fn stalled_multi_connection_sessions_block_no_others() {
+fn stalled_multi_connection_sessions_do_not_block_new_sessions() {
     let bench = bench();
-    // One session per server thread.
+    // Open one session per server thread, and never read their responses.
     let deaf = [11, 12, 13].map(|isid| {
         let mut one = Peer::login_with(bench.portal, TARGET, isid, SEVERAL).unwrap();
         let two = Peer::join(bench.portal, TARGET, isid, one.tsih, 7, &[]).unwrap();
@@ -223,7 +223,7 @@ fn lost_status_is_resent_after_reassign() {
     let mut one = lead(&bench, RECOVERING);
     let frame = one.command_frame(0, &rw10(0x28, 0, 1), 0xc1, 512);
     one.send(&frame);
-    // The data and the status arrive and are never acknowledged.
+    // Receive the data and the status without acknowledging them.
     one.expect(opcode::DATA_IN);
     one.expect(opcode::SCSI_RESPONSE);
     let (tsih, cmd_sn) = (one.tsih, one.cmd_sn);
@@ -235,7 +235,7 @@ fn lost_status_is_resent_after_reassign() {
 }
 
 #[test]
-fn unclaimed_tasks_expire_after_time2retain() {
+fn tasks_expire_after_time2retain_unless_reassigned() {
     let bench = bench();
     let mut keys = RECOVERING.to_vec();
     keys[3].1 = "1";
@@ -244,7 +244,7 @@ fn unclaimed_tasks_expire_after_time2retain() {
     bench.disks[0].await_writes(1);
     let tsih = one.tsih;
     drop(one);
-    // The session is retained for the negotiated second. Then its write drains and it closes.
+    // The target retains the session for Time2Retain (1 s), then drains the write and closes the session.
     bench.disks[0].open();
     while refused_or_joined(&bench, tsih).is_none() {
         std::thread::yield_now();
@@ -252,8 +252,8 @@ fn unclaimed_tasks_expire_after_time2retain() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// Returns the login status once the session is gone. A successful join logs out at once, so that it does not
-/// extend the session.
+/// Tries to add a connection to session `tsih`, and returns the login status if that is refused. Otherwise
+/// logs the connection out at once, so that it does not keep the session alive.
 fn refused_or_joined(bench: &Bench, tsih: u16) -> Option<(u8, u8)> {
     match Peer::join(bench.portal, TARGET, ISID, tsih, 9, &[]) {
         Ok(mut peer) => {

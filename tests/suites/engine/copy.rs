@@ -110,7 +110,7 @@ fn use_token(peer: &mut Peer, lun: u8, list: &[u8]) -> Answer {
     peer.command_out(lun, &cdb(0x83, 0x11, 77, list.len()), list)
 }
 
-/// A bench whose gates are open.
+/// A test server whose disks do not stall writes.
 fn open_bench() -> Bench {
     let bench = Bench::new();
     bench.disks.iter().for_each(|disk| disk.open());
@@ -366,7 +366,7 @@ fn stalled_copy(bench: &Bench, peer: &mut Peer) -> u32 {
 }
 
 #[test]
-fn abort_response_follows_end_of_copy() {
+fn abort_task_completes_only_after_copy_has_stopped() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let task = stalled_copy(&bench, &mut peer);
@@ -375,7 +375,7 @@ fn abort_response_follows_end_of_copy() {
     bench.disks[1].open();
     assert_eq!(management_result(&mut peer, abort), 0, "function complete");
     assert_eq!(bench.disks[1].passed(), 1);
-    // Any remaining copy I/O would finish before this write.
+    // Check that the copy has stopped: any remaining copy I/O would finish before this write and be counted.
     assert_eq!(peer.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
     assert_eq!(bench.disks[1].passed(), 2);
 }
@@ -427,7 +427,7 @@ fn reinstatement_waits_for_old_copy() {
     assert_eq!(bench.disks[1].passed(), 0);
     bench.disks[1].open();
     (0..2).for_each(|_| drop(new.expect(opcode::SCSI_RESPONSE)));
-    // The copy may have progressed until the old session ended.
+    // Count writes only from here, because the copy may have progressed until the old session ended.
     let before = bench.disks[1].passed();
     let mut other = bench.login(2);
     assert_eq!(other.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
@@ -470,7 +470,7 @@ fn medium_error_reports_segment_and_details() {
 }
 
 #[test]
-fn excess_copies_get_busy() {
+fn copies_over_concurrency_limit_get_busy_status() {
     let bench = Bench::new();
     bench.disks[0].open();
     let sessions = COPIES_MAX / COPIES_PER_SESSION_MAX;

@@ -29,8 +29,8 @@ fn narrow(portal: SocketAddr) -> Peer {
     Peer::over(TcpStream::from(socket))
 }
 
-/// Logs in, but reads only the first response. Before the final request it sends `requests` requests with
-/// unknown keys, whose responses are longer than they are.
+/// Logs in, but reads only the first response. Before the final login request, sends `requests` requests with
+/// unknown keys. Each response is longer than its request.
 fn log_in_without_listening(bench: &Bench, isid: u16, requests: usize) -> Peer {
     let mut peer = narrow(bench.portal);
     peer.send(&login_request(0x04, isid, &login_keys()));
@@ -54,7 +54,7 @@ fn log_in_without_listening(bench: &Bench, isid: u16, requests: usize) -> Peer {
 }
 
 #[test]
-fn unread_login_response_leaks_no_session() {
+fn session_is_not_leaked_if_login_response_is_never_read() {
     let bench = Bench::with(|config| {
         config.settings.login_timeout = Duration::from_secs(1);
         config.settings.drain_timeout = Duration::from_millis(50);
@@ -75,7 +75,7 @@ fn unread_login_response_leaks_no_session() {
 fn login_limit_evicts_oldest_connection() {
     let bench = Bench::with(|config| {
         config.settings.logins_max = 8;
-        // Longer than any wait of this test, so that only the limit can close a connection.
+        // Make the timeout outlast the test, so that only `logins_max` can close a connection.
         config.settings.login_timeout = Duration::from_secs(3600);
     });
     let mut logged_in = bench.login(ISID);
@@ -157,7 +157,7 @@ fn logout_timeout_closes_connection() {
 }
 
 #[test]
-fn excess_data_fails_command_after_drain() {
+fn write_with_excess_data_out_fails_after_its_io_completes() {
     let bench = Bench::new();
     let mut peer = bench.login(ISID);
     let task = begin_write(&mut peer, 0, 0);

@@ -32,7 +32,7 @@ fn logged_in_again() -> (Bench, Peer) {
 }
 
 #[test]
-fn new_session_waits_only_on_the_lun_of_the_old_write() {
+fn hung_write_of_old_session_blocks_only_its_lun() {
     let (bench, mut peer) = logged_in_again();
     assert!(peer.is_ready(1));
     assert_eq!(peer.write_blocks(1, 0, &[5; BLOCK], BLOCK).status, GOOD);
@@ -46,14 +46,14 @@ fn new_session_waits_only_on_the_lun_of_the_old_write() {
     commands.iter().for_each(|command| peer.send(command));
     stays_unanswered(&mut peer);
     bench.disks[0].open();
-    // All these commands were sent before the nexus loss was reported.
+    // All four commands fail, because they were sent before the nexus loss was reported.
     assert_eq!(commands.map(|_| peer.expect(opcode::SCSI_RESPONSE).bhs[3]), [CHECK_CONDITION; 4]);
     assert_eq!(peer.write_blocks(0, 0, &[5; BLOCK], BLOCK).status, GOOD);
     assert_eq!(bench.disks[0].passed(), 2);
 }
 
 #[test]
-fn aborts_and_resets_wait_for_the_old_write() {
+fn aborts_and_resets_wait_for_hung_write_of_old_session() {
     let run = |function| {
         let (bench, mut peer) = logged_in_again();
         let delayed = begin_write(&mut peer, 0, 100);
@@ -68,7 +68,7 @@ fn aborts_and_resets_wait_for_the_old_write() {
 }
 
 #[test]
-fn preempt_waits_for_old_write_but_register_does_not() {
+fn preempt_and_abort_waits_for_hung_write_but_register_does_not() {
     let (bench, _new) = logged_in_again();
     let mut other = bench.login(2);
     register(&mut other, 2);
@@ -80,8 +80,8 @@ fn preempt_waits_for_old_write_but_register_does_not() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// Fills all but `kept` slots of the command window with writes to LUN 0, and waits until it opens again.
-/// Returns their number.
+/// Fills all but `kept` slots of the command window with writes to LUN 0, and waits until the target opens
+/// the window again. Returns the number of writes.
 fn fill_window(peer: &mut Peer, kept: u32) -> u32 {
     let slots = peer.open_slots() - kept;
     (0..slots).for_each(|lba| _ = begin_write(peer, 0, lba));
@@ -92,7 +92,7 @@ fn fill_window(peer: &mut Peer, kept: u32) -> u32 {
 }
 
 #[test]
-fn hung_lun_leaves_window_for_other_luns() {
+fn hung_lun_does_not_exhaust_command_window() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut peer = bench.login(1);

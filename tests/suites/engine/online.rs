@@ -49,7 +49,7 @@ impl Bench {
         })
     }
 
-    /// A bench with open gates and a swappable disk as LUN 2.
+    /// A test server whose disks do not stall writes, with a swappable disk as LUN 2.
     fn open_with_medium(removable: bool) -> (Self, Arc<Medium>) {
         let medium = Arc::new(Medium::new(memory_disk()));
         let disk: Arc<dyn Disk> = medium.clone();
@@ -176,7 +176,7 @@ fn stale_writes_do_not_reach_replacement_disk() {
     };
     bench.runtime.block_on(change);
     for asc in [POWER_ON, LUNS_CHANGED] {
-        // Send all of them before reading the first response.
+        // Send all eight writes before reading the first response.
         for lba in 0..8 {
             begin_write(&mut peer, 0, lba);
         }
@@ -187,7 +187,7 @@ fn stale_writes_do_not_reach_replacement_disk() {
 }
 
 #[test]
-fn removal_drains_writes_and_ends_transfers() {
+fn lun_removal_drains_running_writes_and_fails_writes_awaiting_data() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let mut other = bench.login(2);
@@ -243,7 +243,7 @@ fn abort_finds_write_on_removed_lun() {
 }
 
 #[test]
-fn grow_notifies_and_serves_new_blocks() {
+fn grown_lun_raises_unit_attention_and_serves_new_blocks() {
     let (bench, medium) = Bench::open_with_medium(false);
     let mut peers = [bench.login(1), bench.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
@@ -272,7 +272,7 @@ fn failed_medium_change_has_no_effect() {
 }
 
 #[test]
-fn insert_requires_eject_and_notifies() {
+fn inserting_medium_requires_eject_and_raises_unit_attention() {
     let (bench, medium) = Bench::open_with_medium(true);
     let mut peers = [bench.login(1), bench.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
@@ -377,7 +377,8 @@ fn online_changes_do_not_disturb_other_io() {
             while !stop.load(Ordering::SeqCst) {
                 let data = vec![u8::try_from(round % 251).unwrap(); BLOCK];
                 let written = bystander.write_blocks(1, round % 1000, &data, BLOCK);
-                // The only expected error: LUNs of its own target are being added and removed.
+                // Allow only REPORTED LUNS DATA HAS CHANGED, because this session's target is gaining and
+                // losing LUNs.
                 let luns_changed = written.sense_code() == Some(LUNS_CHANGED);
                 assert!(written.status == GOOD || luns_changed, "{written:?}");
                 if !luns_changed {
@@ -426,7 +427,7 @@ impl ReadAgain for Peer {
 }
 
 #[test]
-fn target_removal_requests_logout_then_drops() {
+fn target_removal_requests_logout_then_drops_session() {
     let bench = Bench::with(|config| other_target(config, memory_disk()));
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peer = bench.login(1);

@@ -9,7 +9,8 @@ use super::*;
 
 const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
 
-/// Portals of groups 1 and 2. `TARGET` is in group 2 alone, `OTHER`, which exports the same LUN 0, in both.
+/// Returns a server and its portals in groups 1 and 2. `TARGET` is only in group 2. `OTHER` exports the same
+/// LUN 0 and is in both groups.
 fn restricted() -> (Bench, SocketAddr, SocketAddr) {
     let bench = Bench::with(|config| {
         config.portals.push(PortalConfig { group: PortalGroupTag(2), ..portal(None) });

@@ -111,7 +111,7 @@ fn negative_control_unlocked_read_is_torn() {
 }
 
 #[test]
-fn slow_reader_keeps_old_data_without_blocking_write() {
+fn queued_read_data_neither_blocks_nor_reflects_later_write() {
     const READS: usize = 12;
     const ORDERED_WRITE: u8 = 0xa2;
     let bench = Bench::new();
@@ -135,7 +135,7 @@ fn slow_reader_keeps_old_data_without_blocking_write() {
 }
 
 #[test]
-fn fua_write_unlocks_before_flush() {
+fn fua_write_does_not_block_reads_while_flushing() {
     let disk = TearingDisk::new();
     let bench = Bench::with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
     let (mut writer, mut reader) = (bench.login(1), bench.login(2));

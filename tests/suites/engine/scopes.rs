@@ -84,8 +84,8 @@ fn answers_until_a_ping(peer: &mut Peer, answered: &mut BTreeSet<u32>) {
 }
 
 #[test]
-fn each_function_aborts_exactly_its_scope() {
-    // For each function, which of the writes from `begin_writes` get a response.
+fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
+    // For each task management function, which of the writes from `begin_writes` get a response.
     for (function, answered) in [
         (ABORT_TASK, [true, true, false, true]),
         (ABORT_TASK_SET, [false, true, false, true]),
@@ -97,7 +97,7 @@ fn each_function_aborts_exactly_its_scope() {
         let mut peers = Peers::new(bench.portal, "RFC3720");
         let tasks = peers.begin_writes(&bench);
         let tag = manage(&mut peers.two, function, 0, tasks[2]);
-        // The ping's response shows that the function has started and aborted the writes.
+        // Ping to ensure that the task management function has started and aborted the writes.
         peers.two.ping();
         bench.disks.iter().for_each(|disk| disk.open());
         assert_eq!(management_result(&mut peers.two, tag), 0, "function {function}");
@@ -132,7 +132,7 @@ fn fast_abort_notifies_other_session() {
         let task = begin_write(&mut peers.other, 0, 2);
         bench.disks[0].await_writes(1);
         let tag = manage(&mut peers.two, CLEAR_TASK_SET, 0, u32::MAX);
-        // The ping's response shows that the function has started and aborted the write.
+        // Ping to ensure that CLEAR TASK SET has started and aborted the write.
         peers.two.ping();
         bench.disks[0].open();
         if told {
@@ -140,7 +140,7 @@ fn fast_abort_notifies_other_session() {
             assert_eq!((message.bhs[36], message.bhs[9]), (5, 0), "all active tasks of LUN 0 are terminated");
             peers.other.exp_stat_sn = message.word_at(24).wrapping_add(1);
         }
-        // The fenced response waits for these acknowledgements.
+        // The response fence holds back the task management response until both connections acknowledge.
         acknowledge(&mut peers.one);
         acknowledge(&mut peers.two);
         assert_eq!(management_result(&mut peers.two, tag), 0);
@@ -177,7 +177,7 @@ fn fenced_response_waits_for_all_acknowledgements() {
 }
 
 #[test]
-fn drop_is_announced_on_failed_and_surviving_connection() {
+fn connection_drop_sends_async_message_on_both_connections() {
     let bench = bench();
     let mut peers = Peers::new(bench.portal, "RFC3720");
     // A login request in full feature phase is a fatal connection error.

@@ -40,7 +40,7 @@ fn slow_reader_is_not_timed_out() {
     while bytes < READS * MIB {
         let frame = peer.receive().unwrap_or_else(|| panic!("thrown out after {bytes} bytes"));
         bytes += u32::try_from(frame.data.len()).unwrap();
-        // About seven seconds in total.
+        // Sleep after every 64 KiB, for about seven seconds in total.
         while rests < bytes / (64 << 10) {
             std::thread::sleep(Duration::from_millis(18));
             rests += 1;

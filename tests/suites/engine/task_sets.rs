@@ -22,7 +22,7 @@ fn begin_read(peer: &mut Peer, flags: u8) -> u32 {
     tag
 }
 
-/// Sends a WRITE SAME whose bytes are written in two parts.
+/// Sends a WRITE SAME that is long enough for the target to write it in two chunks.
 fn begin_write_same(peer: &mut Peer, lba: u32) {
     let frame = peer.command_frame(0, &rw10(0x41, lba, 4096), 0xa1, 512).data(vec![0xee; BLOCK]);
     peer.send(&frame);
@@ -99,7 +99,8 @@ fn aborting_ordered_command_unblocks_others() {
     assert_eq!(bench.disks[0].passed(), 0);
 }
 
-/// The waiting initiators send nothing that would wake their connections.
+/// The initiators of the blocked writes send no further PDUs, so the target must wake their connections
+/// itself.
 #[test]
 fn unblocked_writes_wake_idle_connections() {
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
@@ -122,7 +123,7 @@ fn unblocked_writes_wake_idle_connections() {
     assert_eq!(asked.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
 }
 
-/// The second write is enabled while the connection is still processing the first.
+/// The second write enters the enabled task state while the connection is still processing the first.
 #[test]
 fn consecutive_ordered_writes_do_not_stall() {
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
@@ -139,7 +140,7 @@ fn consecutive_ordered_writes_do_not_stall() {
 }
 
 #[test]
-fn unread_responses_block_no_other_session() {
+fn unread_responses_do_not_block_other_sessions() {
     for (reads, last) in [(HEAD_OF_QUEUE_READ, HEAD_OF_QUEUE_READ), (SIMPLE_READ, ORDERED_READ)] {
         let bench = Bench::with(|config| config.settings.session_buffer_bytes = 1 << 20);
         let (mut owner, mut other) = (bench.login(1), bench.login(2));
@@ -203,7 +204,7 @@ fn tas_returns_task_aborted() {
 }
 
 #[test]
-fn tas_status_survives_double_abort() {
+fn task_aborted_status_is_sent_when_two_sessions_abort_task() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     turn_tas_on(&mut other, &mut owner);
@@ -345,7 +346,7 @@ fn preempt_and_abort_honours_tas() {
 }
 
 #[test]
-fn transport_sense_honours_d_sense() {
+fn sense_format_of_transport_errors_follows_d_sense() {
     for (d_sense, code) in [(false, 0x70), (true, 0x72)] {
         let bench = Bench::new();
         let mut peer = bench.login(1);

@@ -136,7 +136,8 @@ fn overwritten_image_refuses_all_io() {
         &["short.raw", "short.vhd", "restored.vhdx", "patched.raw"].map(|name| new_disk(&folder, name)),
     );
     (0..4).for_each(|lun| assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None)));
-    // The image counts as idle only after the background flush and one more check.
+    // Wait until the health monitor considers the images idle, which takes a background flush and one more
+    // check.
     std::thread::sleep(TWO_ROUNDS * 2);
     open(&folder.file("short.raw")).set_len(8 << 20).unwrap();
     open(&folder.file("short.vhd")).set_len(4096).unwrap();
@@ -165,7 +166,7 @@ fn overwritten_image_refuses_all_io() {
 }
 
 #[test]
-fn parents_are_monitored() {
+fn changes_to_parent_images_are_detected() {
     let folder = Folder::new();
     let mut lab = Lab::serve(&["a.vhdx", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
     for (lun, name) in [(0, "base"), (0, "middle"), (1, "base"), (2, "base")] {
@@ -193,7 +194,7 @@ fn parents_are_monitored() {
 }
 
 #[test]
-fn own_changes_raise_no_alarm() {
+fn image_changes_by_target_itself_keep_lun_healthy() {
     let folder = Folder::new();
     let media = [folder.write("one.raw", vec![1; 1 << 20]), folder.write("two.raw", vec![2; 2 << 20])];
     let removable = format!("{},removable", media[0].display());

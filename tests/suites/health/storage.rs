@@ -31,7 +31,7 @@ fn direct_io_images_are_monitored() {
 }
 
 #[test]
-fn low_space_warns_thin_luns() {
+fn low_space_raises_unit_attention_only_on_thin_luns() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "32M") else { return };
     let disks =
@@ -64,7 +64,7 @@ fn failed_fsync_fails_lun_until_reopen() {
     clear_attentions(&mut other, 0);
     assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
 
-    // The loop device cannot write new blocks any more.
+    // Fill the underlying file system, so that the loop device cannot write new blocks.
     fs::write(below.name("filler"), vec![1; 32 << 20]).unwrap_err();
     assert_eq!(other.write_blocks(0, 8192, &[8; 4096], 512).status, 0);
     assert_eq!(lab.flush(0), WRITE_ERROR);

@@ -54,7 +54,7 @@ fn write_only_workload_survives_power_cuts() {
 }
 
 #[test]
-fn negative_control_write_only_workload_needs_syncs() {
+fn negative_control_write_only_workload_is_unsafe_without_syncs() {
     for (format, unit, image, lineage) in disks() {
         let unit = unit / 512;
         let script = [
@@ -87,7 +87,8 @@ fn leaked_slot_reuse_survives_power_cuts() {
     let mut random = Random::new(seed);
     let unit = MIB / 512;
     let mut count = 0;
-    // The leaked slots are found at the first write, and reusable after two flushes.
+    // Begin with two flushed writes: leaked slots are found at the first write, and become reusable after two
+    // flushes.
     let begin = [
         Step::Write { at: 3, count: 1 },
         Step::Flush,

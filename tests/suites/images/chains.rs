@@ -142,7 +142,7 @@ fn cached_read_mixes_child_and_parent() {
     }
 }
 
-/// Each session must load the sector bitmaps from the file.
+/// Reopens the image before each write, so that the sector bitmaps must be loaded from the file.
 #[test]
 fn partial_block_is_writable_after_reopen() {
     for (format, unit, base, name) in CHAINED {
@@ -173,7 +173,7 @@ fn missing_or_changed_parent_is_refused() {
         assert!(alone.kind() == OpenErrorKind::ParentNeeded && alone.to_string().contains(base), "{alone}");
         let empty = refusal(&Folder::default(), format, name, &child);
         assert!(empty.to_string().contains("not found"), "{empty}");
-        // Another disk of the same size under the parent's name.
+        // Put an unrelated disk of the same size under the parent's name.
         let other = family(format, unit, "other", &TestEnvironment::shared()).0;
         let strange: Arc<dyn BlockFile> = Arc::new(MemoryFile::default());
         let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(3 * unit + 1024) };
@@ -198,7 +198,7 @@ fn missing_or_changed_parent_is_refused() {
 }
 
 #[test]
-fn written_vhdx_parent_is_refused() {
+fn vhdx_child_does_not_open_after_parent_is_modified() {
     let env = TestEnvironment::shared();
     let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &env);
     open(&folder, Format::Vhdx, "child.vhdx", &child, Access::ReadOnly).unwrap();
@@ -220,7 +220,7 @@ fn cycles_and_long_chains_are_refused() {
     for (format, unit, base, name) in CHAINED {
         let env = TestEnvironment::shared();
         let (folder, child) = family(format, unit, base, &env);
-        // A child that is found under the name of its own parent.
+        // Create a cycle by storing the child under the name of its own parent.
         folder.put(base, Arc::new(child.clone()));
         let error = refusal(&folder, format, base, &child);
         assert!(error.to_string().contains("loop"), "{format}: {error}");
@@ -338,8 +338,8 @@ fn allocation_without_payload_survives_power_cuts() {
     let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
     let zero = |at, count| Step::Zero { at, count, may_deallocate: true };
     let flush = Step::Flush;
-    // The last zeroing reuses the slot that the first one allocated. This write leaves stale data in that
-    // slot, exactly where the zeroed sector will be.
+    // The script's last `zero` step reuses the file space that its first step allocated. This write leaves
+    // stale data there, exactly where the zeroed sector will be.
     let write = Step::Write { at: 2, count: 1 };
     let script = [
         zero(0, 1),
@@ -359,7 +359,7 @@ fn allocation_without_payload_survives_power_cuts() {
 
 /// A flush of new sectors syncs twice: the data, then the metadata that marks it present. Both are needed.
 #[test]
-fn negative_control_differencing_flush_needs_both_syncs() {
+fn negative_control_child_flush_is_unsafe_if_either_sync_is_skipped() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let units = unit / 512;

@@ -31,7 +31,7 @@ fn check_uses_documented_exit_codes() {
 }
 
 #[test]
-fn replacement_preserves_symlink() {
+fn commands_that_replace_image_preserve_its_symlink() {
     let folder = tempfile::tempdir().unwrap();
     let (store, link) = (folder.path().join("store"), folder.path().join("link.vhdx"));
     std::fs::create_dir(&store).unwrap();
@@ -125,7 +125,7 @@ fn snapshot_lists_orphaned_children() {
 }
 
 #[test]
-fn cross_device_merge_replace_is_refused() {
+fn merge_with_replace_flag_is_refused_across_file_systems() {
     use std::os::unix::fs::MetadataExt as _;
     let (folder, elsewhere) = (tempfile::tempdir().unwrap(), lunkeep_tests::scratch::folder());
     let device = |folder: &Path| folder.metadata().unwrap().dev();

@@ -120,7 +120,7 @@ fn truncated_or_damaged_stream_is_refused() {
             shell.cut(&whole, &name, cut);
             shell.cannot_copy(&name, "truncated or damaged");
         }
-        // The second member ends early.
+        // Append a second, truncated stream to the complete one.
         shell.ok(&format!("(cat {whole}; head -c 3 {whole}) > {name}"));
         shell.cannot_copy(&name, "truncated or damaged");
         // Flip a bit in the data, and then one in the checksum or the footer.
@@ -130,7 +130,7 @@ fn truncated_or_damaged_stream_is_refused() {
             shell.cannot_copy(&name, "truncated or damaged");
         }
     }
-    // A complete stream of an incomplete image.
+    // Compress a truncated image, so that the gzip stream itself is valid.
     shell.ok("lunkeep-target image convert --block-size 1M want.raw a.vhdx; head -c -4096 a.vhdx | gzip -1 > a.vhdx.gz");
     shell.cannot_copy("a.vhdx.gz", "VHDX");
 }
@@ -171,7 +171,7 @@ fn unpacked_size_is_bounded() {
 fn unpacking_leaves_room_on_a_full_file_system() {
     let (Some(shell), folder) = (shell(), Folder::new()) else { return };
     let Some(mount) = Mount::tmpfs(&folder, "32M") else { return };
-    // 40 MiB cannot be unpacked. 20 MiB can, but then leave no room for the converted image.
+    // 40 MiB do not fit when unpacked. 20 MiB fit, but leave no room for the converted image.
     for (size, place) in [("40M", "cannot unpack it in"), ("20M", "cannot write the image")] {
         shell.ok(&format!("yes | head -c {size} | gzip -1 > a.raw.gz"));
         let to = mount.name("a.raw");
@@ -185,7 +185,7 @@ fn unpacking_leaves_room_on_a_full_file_system() {
             assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 0);
         }
     }
-    // Zeros need no room.
+    // 100 MiB of zeros fit, because they are stored as holes.
     shell.ok(&format!(
         "head -c 100M /dev/zero | zstd > z.raw.zst; lunkeep-target image convert z.raw.zst {}",
         mount.name("z.raw")
@@ -193,7 +193,7 @@ fn unpacking_leaves_room_on_a_full_file_system() {
 }
 
 #[test]
-fn stopped_unpacking_leaves_nothing() {
+fn signal_during_decompression_leaves_no_file() {
     let Some(shell) = shell() else { return };
     bomb(&shell);
     shell.ok("mkdir out");
@@ -262,7 +262,7 @@ fn suggested_commands_for_unsupported_files_work() {
         shell.ok(extract);
         shell.converts("disk.raw");
     }
-    // A guest may write an archive to its disk.
+    // A raw disk that contains a tar archive is copied unchanged, since a guest may have written the archive.
     shell.ok("lunkeep-target image convert backup.img b.raw; cmp backup.img b.raw");
 
     shell.ok("qemu-img convert -f raw -O qcow2 want.raw a.qcow2");
@@ -308,7 +308,7 @@ fn source_that_changes_is_not_copied() {
 #[test]
 fn signal_during_a_copy_leaves_no_file() {
     let Some(shell) = Shell::with(&["strace"]) else { return };
-    // Each write is delayed, so the copy would take many seconds.
+    // strace delays each write, so that the copy is still running when the signal arrives.
     shell.ok("yes | head -c 100M > large.raw");
     let before = shell.names();
     let outcome = shell.run(

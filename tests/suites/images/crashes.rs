@@ -26,7 +26,7 @@ fn raw_survives_power_cuts() {
 }
 
 #[test]
-fn negative_control_raw_needs_syncs() {
+fn negative_control_raw_loses_flushed_data_without_syncs() {
     let script = [Step::Write { at: 3, count: 1 }, Step::Flush, Step::Write { at: 4, count: 1 }];
     let image = image(Format::Raw, &CreateOptions::dynamic(64 * 512));
     let how = Search { syncs: Syncs::None, per_stretch: 200, seed: 1 };
@@ -77,9 +77,9 @@ fn power_cut_never_exposes_unwritten_sectors() {
 
 /// The payload must be durable before its bitmap bits.
 #[test]
-fn negative_control_vhd_bitmap_needs_payload_sync() {
+fn negative_control_vhd_bitmap_update_is_unsafe_without_data_sync() {
     let script = [Step::Write { at: 8, count: 1 }, Step::Flush, Step::Write { at: 20, count: 1 }];
-    // The first sync is part of opening; the second precedes the bitmap write.
+    // Skip sync 1, which precedes the bitmap write. Sync 0 is part of opening the image.
     for (syncs, good) in [(Syncs::Honest, true), (Syncs::AllBut { divisor: 100, remainder: 1 }, false)] {
         let how = Search { syncs, per_stretch: 2000, seed: 1 };
         let found = search(Format::Vhd, &partial_vhd(), &script, how);
@@ -109,7 +109,7 @@ fn vhd_slot_reuse_survives_power_cuts() {
 }
 
 #[test]
-fn negative_control_vhd_needs_syncs() {
+fn negative_control_vhd_is_not_crash_safe_without_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 2000, seed: 1 };
     let violation = search(Format::Vhd, &small_vhd(), &RECYCLING, how).unwrap_err();
     println!("{violation}");
@@ -117,9 +117,9 @@ fn negative_control_vhd_needs_syncs() {
 
 /// A flush with new blocks syncs twice: payload, then table. Each is needed.
 #[test]
-fn negative_control_vhd_flush_needs_both_syncs() {
+fn negative_control_vhd_flush_is_unsafe_if_either_sync_is_skipped() {
     let script = [Step::Write { at: 0, count: 16 }, Step::Flush, Step::Write { at: 20, count: 1 }];
-    // The first sync is part of opening.
+    // Skip each of the flush's syncs in turn. Sync 0 is part of opening the image.
     for number in [1, 2] {
         let syncs = Syncs::AllBut { divisor: 100, remainder: number };
         let how = Search { syncs, per_stretch: 2000, seed: 1 };

@@ -18,8 +18,8 @@ const MIB: u64 = 1 << 20;
 
 const FORMATS: [(Format, u64); 2] = [(Format::Vhd, 4096), (Format::Vhdx, MIB)];
 
-/// An image whose units 0 to 3 were written and unmapped, leaving gaps in the file. With `child`, it has a
-/// base with a stamp in each unit.
+/// An image whose allocation units 0 to 3 were written and unmapped, leaving gaps in the file. If `child` is
+/// set, the image has a parent with test data in each unit.
 fn with_gaps(format: Format, unit: u64, child: bool) -> (MemoryFile, Lineage) {
     let env = TestEnvironment::shared();
     let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(8 * unit) };
@@ -74,15 +74,15 @@ fn block_moves_survive_power_cuts() {
 }
 
 #[test]
-fn negative_control_block_moves_need_syncs() {
+fn negative_control_block_moves_are_unsafe_without_syncs() {
     for (format, unit) in FORMATS {
         assert!(packed(format, unit, Syncs::None).is_err(), "{format}");
     }
 }
 
-/// The essential sync is the one between the copies and the table update.
+/// Compaction must sync the moved blocks before it updates the block table.
 #[test]
-fn negative_control_table_update_needs_copy_sync() {
+fn negative_control_compaction_is_unsafe_if_one_sync_is_skipped() {
     for (format, unit) in FORMATS {
         let without = |remainder| packed(format, unit, Syncs::AllBut { divisor: 1000, remainder });
         assert!((0..30).any(|number| without(number).is_err()), "{format}");
@@ -157,7 +157,7 @@ fn bat_relocation_survives_power_cuts() {
 }
 
 #[test]
-fn negative_control_bat_relocation_needs_syncs() {
+fn negative_control_bat_relocation_is_unsafe_without_syncs() {
     assert!(table_moved(false, Syncs::None).is_err());
 }
 
@@ -229,7 +229,7 @@ fn rebase_survives_power_cuts() {
 }
 
 #[test]
-fn negative_control_rebase_needs_copy_and_syncs() {
+fn negative_control_rebase_is_unsafe_without_data_copy_or_syncs() {
     for (format, unit) in FORMATS {
         assert!(rebased(format, unit, Syncs::Honest, false).unwrap_err().contains("something else"));
         assert!(rebased(format, unit, Syncs::None, true).is_err(), "{format}");

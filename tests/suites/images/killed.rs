@@ -154,7 +154,7 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                     break;
                 }
                 faults += 1;
-                // Sample the long series of similar writes.
+                // Later calls are a long series of similar writes, so test only every 11th without `--full`.
                 number += match (number < 12, report::full()) {
                     (true, _) | (_, true) => 1,
                     (false, false) => 11,

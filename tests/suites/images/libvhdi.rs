@@ -120,14 +120,15 @@ fn libvhdi_reads_children_and_4k_sectors() {
 }
 
 #[test]
-fn peers_read_resized_and_compacted_images() {
+fn qemu_and_libvhdi_read_resized_and_compacted_images() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }
     let seed = seed("resized");
     let mut random = Random::new(seed);
     for (extension, qemu_name, more, large) in [
-        // Each dynamic image outgrows its block table; the VHDX only in a full run, since comparing it is slow.
+        // Grow each dynamic image beyond the capacity of its block table. For VHDX, do so only with `--full`,
+        // because the comparison is slow.
         ("vhd", "vpc", &["--block-size=64K"][..], "1G"),
         ("vhd", "vpc", &["--fixed"], "40M"),
         ("vhdx", "vhdx", &["--block-size=1M"], if report::full() { "129G" } else { "5G" }),
@@ -146,7 +147,7 @@ fn peers_read_resized_and_compacted_images() {
                 .output()
                 .unwrap();
             assert!(output.status.success(), "{what} {extension} {more:?}: {output:?}, seed {seed}");
-            // A relocated table may leave a gap large enough to count as a leak.
+            // Allow exit code 3 (leaked space), because a relocated block table may leave a large gap.
             let check = lunkeep_tests::programs!().target(["image", "check", image.to_str().unwrap()]);
             assert!(matches!(check.code(), Some(0 | 3)), "{check}");
         };

@@ -19,7 +19,7 @@ struct Owner {
     number: u64,
     generation: u64,
     random: Random,
-    /// The blocks that it owns, with their expected content.
+    /// The blocks that this thread owns, with their expected content.
     model: Vec<(u64, Vec<u8>)>,
 }
 

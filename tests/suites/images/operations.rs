@@ -23,7 +23,7 @@ pub(super) fn ignore_progress(_: u64) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-/// An image with a stamp in each of `sectors`.
+/// Creates an image with a test pattern in each of `sectors`.
 pub(super) fn image(format: Format, options: &CreateOptions, sectors: &[u64]) -> MemoryFile {
     let env = TestEnvironment::shared();
     let file = Arc::new(MemoryFile::default());
@@ -119,7 +119,7 @@ fn resizes() -> [(Format, CreateOptions, u64); 10] {
     [
         (Format::Raw, CreateOptions::dynamic(64 * 512), 90 * 512),
         (Format::Raw, CreateOptions::dynamic(64 * 512), 32 * 512),
-        // Resize within the last block, and far enough to need a longer table.
+        // The first VHD resize stays within the last block. The second needs a longer block table.
         (Format::Vhd, vhd, 79 * 512),
         (Format::Vhd, vhd, 4000 * 512),
         (Format::Vhd, vhd, 60 * 512),
@@ -157,15 +157,15 @@ fn resize_survives_power_cuts() {
 
 /// The larger table must be durable before the header that points to it.
 #[test]
-fn negative_control_vhd_growth_needs_syncs() {
+fn negative_control_vhd_growth_is_unsafe_without_syncs() {
     let (format, options, size) = resizes()[3];
     assert!(resized(format, &options, size, Syncs::None).is_err());
 }
 
-/// Blocks and their entries must be durable before the size, and all of them before the command returns. A
-/// shrinking disk must have its new size before it is truncated.
+/// New blocks and their BAT entries must be durable before the new size is, and everything must be durable
+/// before the command returns. When shrinking, the new size must be durable before the file is truncated.
 #[test]
-fn negative_control_fixed_vhdx_resize_needs_syncs() {
+fn negative_control_fixed_vhdx_resize_is_unsafe_without_syncs() {
     for (format, options, size) in resizes() {
         if format != Format::Vhdx || options.allocation != Allocation::Fixed {
             continue;
@@ -384,7 +384,7 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
 /// A merge changes the parent's identifier. A child that has not recorded the new identifier beforehand no
 /// longer accepts the parent.
 #[test]
-fn negative_control_merge_must_update_child() {
+fn negative_control_stale_child_rejects_merged_parent() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {
         let pair = pair(format, unit, Allocation::Dynamic, 0);
         let env = after_identities(20);

@@ -69,7 +69,7 @@ fn manifest_is_verified() {
 }
 
 #[test]
-fn several_disks_are_refused_with_working_advice() {
+fn multi_disk_ova_is_refused_and_suggested_command_works() {
     let Some(shell) = shell() else { return };
     describe(&shell, &["ovf:href='one.vmdk'", "ovf:href='t w o.vmdk'"]);
     shell.ok("qemu-img convert -f raw -O vmdk -o subformat=streamOptimized want.raw one.vmdk; cp one.vmdk 't w o.vmdk'
@@ -106,7 +106,7 @@ fn broken_appliance_is_refused() {
         (&["ovf:href='want.raw' ovf:size='999999999'"], "a.ovf want.raw", "is shorter"),
         (&["ovf:href='want.raw'/><Disk ovf:parentRef='base'"], "a.ovf want.raw", "only the changes"),
         (&["<"], "a.ovf", "descriptor"),
-        // These would reach files beside the OVA.
+        // The following cases refer to files outside the OVA, which must not be read.
         (&["ovf:href='want.raw'"], "a.ovf", "lacks \"want.raw\""),
         (&["ovf:href='link.raw'"], "a.ovf link.raw", "regular file"),
         (&["ovf:href='overlay.qcow2'"], "a.ovf overlay.qcow2", "not found"),

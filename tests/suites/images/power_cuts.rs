@@ -1,8 +1,8 @@
 //! Power cuts at any point in a command. Each unsynced write, resize or rename may be lost independently; the
 //! image must still be complete, with its old or its new content.
 //!
-//! `operations` and `edits` do the same for one file at library level, while this covers the files and names
-//! of whole commands. `killed` covers kills, which lose no writes.
+//! The modules `operations` and `edits` test power cuts on one file at library level. This module covers all
+//! files and directory entries that a command changes. `killed` covers kills, which lose no writes.
 
 use std::io::IoSlice;
 use std::ops::ControlFlow;
@@ -57,7 +57,7 @@ struct Case {
     image: String,
     before: Option<Vec<u8>>,
     after: Vec<u8>,
-    /// The image that reads as `after` when the command has ended.
+    /// The name of the image that must have the content `after` once the command has finished.
     result: String,
 }
 

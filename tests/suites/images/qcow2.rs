@@ -152,7 +152,7 @@ fn truncated_qcow2_is_refused_as_by_qemu() {
 }
 
 #[test]
-fn unsupported_qcow2_features_are_named() {
+fn error_names_the_unsupported_qcow2_feature() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {
         return;
     }
@@ -163,7 +163,7 @@ fn unsupported_qcow2_features_are_named() {
     qemu("qemu-img", ["create", "-q", "-f", "qcow2", "-o", &data, at("data.qcow2").to_str().unwrap(), "1M"]);
     let error = target(&["convert"], &[&at("data.qcow2"), &at("to.raw")]).expect_failure();
     assert!(error.contains("external data file") && error.contains("data.qcow2"), "{error}");
-    // Only QEMU reads these.
+    // The built-in reader refuses these features. Such images can be read only through QEMU.
     for (options, word) in [("compression_type=zstd", "compression"), ("extended_l2=on", "subclusters")] {
         let image = at("new-feature.qcow2");
         qemu("qemu-img", ["create", "-q", "-f", "qcow2", "-o", options, image.to_str().unwrap(), "1M"]);

@@ -22,9 +22,9 @@ fn open(path: &Path) -> FormatAccess<File> {
     FormatAccess::new(builder.open(DenyImplicitOpenGate::default()).unwrap())
 }
 
-/// Writes to a new image and is killed, with or without a flush before. Then restarts, and writes and flushes
-/// another cluster. Returns the exit code of `qemu-img check` after the kill, and whether QEMU reads the
-/// flushed write.
+/// Writes to a new image, optionally flushes, and simulates a kill. Then reopens the image, and writes and
+/// flushes another cluster. Returns the exit code of `qemu-img check` after the kill, and whether QEMU can
+/// read the second write.
 fn kill_and_restart(flush_before_kill: bool) -> (Option<i32>, bool) {
     let folder = lunkeep_tests::scratch::folder();
     let (live, killed) = (folder.path().join("live.qcow2"), folder.path().join("killed.qcow2"));
@@ -34,7 +34,7 @@ fn kill_and_restart(flush_before_kill: bool) -> (Option<i32>, bool) {
     if flush_before_kill {
         image.flush().unwrap();
     }
-    // What kill -9 leaves: every write that was issued, and nothing from the library's memory.
+    // Simulate `kill -9` by copying the file: the copy has every issued write, but nothing cached by imago.
     fs::copy(&live, &killed).unwrap();
     let check = foreign::command("qemu-img").args(["check", "-f", "qcow2"]).arg(&killed).output().unwrap();
 

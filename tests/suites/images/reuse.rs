@@ -33,7 +33,7 @@ fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     disk.write_zeroes(0, unit, true).unwrap();
     disk.flush().unwrap();
     if format == Format::Vhdx {
-        // A punched slot is reusable only after another sync.
+        // Force one more sync, which VHDX requires before it reuses a hole-punched slot.
         write(unit / 512);
         disk.flush().unwrap();
     }
@@ -59,7 +59,7 @@ fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
 /// A sync must come between freeing a slot and reusing it, so that after a power cut neither block's table
 /// entry points at the other block's data.
 #[test]
-fn negative_control_slot_reuse_needs_sync() {
+fn negative_control_slot_reuse_without_sync_exposes_data() {
     for (format, unit) in FORMATS {
         let honest = count_exposures(format, unit, Syncs::Honest);
         assert!(honest.0 == 0 && honest.1 > 20, "{format}: {honest:?}");
@@ -131,7 +131,7 @@ fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
     disk.write_zeroes(0, unit, true).unwrap();
     disk.flush().unwrap();
     if format == Format::Vhdx {
-        // A punched slot is reusable only after another sync.
+        // Force one more sync, which VHDX requires before it reuses a hole-punched slot.
         disk.write_at(&[IoSlice::new(&[1; 512])], unit).unwrap();
         disk.flush().unwrap();
     }
@@ -143,7 +143,7 @@ fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
 }
 
 #[test]
-fn negative_control_slot_reuse_needs_zeroing() {
+fn negative_control_slot_reuse_without_zeroing_exposes_data() {
     for (format, unit) in FORMATS {
         let (zeroed, again) = second_owner(format, unit, false);
         assert!(again && zeroed.iter().all(|byte| *byte == 0), "{format}: {again}");

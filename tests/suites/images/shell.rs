@@ -31,7 +31,7 @@ impl Shell {
         for (at, len) in [(512, 70_000), (1 << 20, 4096), (u64::from(SIZE) - 100_000, 100_000)] {
             let mut data = vec![0; len];
             random.fill(&mut data);
-            // Make the data compressible, because QEMU stores clusters that do not shrink uncompressed.
+            // Make the data compressible, because QEMU stores a cluster compressed only if that saves space.
             data.iter_mut().for_each(|byte| *byte = *byte & 0x0f | 0x80);
             file.write_all_at(&data, at).unwrap();
         }
@@ -74,7 +74,8 @@ impl Shell {
         outcome.stderr
     }
 
-    /// As [`Self::refused`], for both ways to copy the image `name`.
+    /// Checks with [`Self::refused`] that neither `image convert` nor `serve` with `from=` copies image
+    /// `name`.
     #[track_caller]
     pub(super) fn cannot_copy(&self, name: &str, reason: &str) -> String {
         self.refused(
@@ -130,7 +131,7 @@ impl Shell {
     }
 }
 
-/// The commands that an error advises.
+/// Extracts the commands that an error message suggests.
 pub(super) fn advised(error: &str) -> Vec<&str> {
     let programs = ["lunkeep-target ", "qemu-img ", "tar "];
     error

@@ -1,4 +1,4 @@
-//! Images that only QEMU reads, as the sources of copies, and what a copy keeps of its source.
+//! Copying from images that only QEMU can read, and the properties that a copy inherits from its source.
 
 use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::Peer;
@@ -78,7 +78,8 @@ fn truncated_image_is_refused() {
     let single = KINDS.iter().map(|(name, ..)| *name).filter(|name| *name != "split.vmdk");
     for name in single.chain(["plain.qcow2", "deflate.qcow2"]) {
         let short = format!("short-{name}");
-        // QEMU pads the last grain of a stream to its uncompressed size.
+        // Truncate before the last nonzero byte, because QEMU pads the last grain of a stream-optimized VMDK
+        // to its uncompressed size.
         let end = std::fs::read(shell.at(name)).unwrap().iter().rposition(|byte| *byte != 0).unwrap();
         for len in [end - 1024, end - 40_000] {
             shell.cut(name, &short, |_| len);
@@ -143,7 +144,7 @@ fn error_names_missing_qemu_package() {
     }
 }
 
-/// Before 5.1, QEMU wrote no compression type, and the extensions began at its offset.
+/// Before QEMU 5.1, the header had no compression type field at offset 104. Header extensions began there.
 #[test]
 fn qcow2_header_of_104_bytes_is_read() {
     let Some(shell) = Shell::with(&["qemu-img"]) else { return };

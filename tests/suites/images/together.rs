@@ -65,7 +65,7 @@ fn concurrent_snapshot_is_refused() {
 }
 
 #[test]
-fn replaced_image_is_not_written() {
+fn resize_fails_if_image_is_replaced_before_it_is_locked() {
     if !foreign::available(&["strace"]) {
         return;
     }

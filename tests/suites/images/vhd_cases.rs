@@ -281,7 +281,7 @@ fn saved_state_disk_is_read_only() {
 }
 
 #[test]
-fn missing_parent_error_names_it() {
+fn error_names_the_missing_parent() {
     let vhd = VhdFile {
         kind: 4,
         parent: Some(".\\parent disk.vhd"),
@@ -302,7 +302,7 @@ fn truncated_fixed_disk_is_refused() {
 }
 
 #[test]
-fn crash_debris_is_never_exposed() {
+fn unreferenced_data_left_by_crash_is_never_exposed() {
     let vhd = windows_7();
     let file = Arc::new(vhd.build());
     // Append unreferenced payload and another footer, as a crash would.

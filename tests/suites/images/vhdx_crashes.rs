@@ -80,7 +80,8 @@ fn vhdx_slot_reuse_survives_power_cuts() {
     println!("{count} power cuts");
 }
 
-/// Allocates blocks while freed slots are not yet safe to reuse: before the flush, and right after the punch.
+/// Allocates blocks while freed slots are not yet safe to reuse: before the next flush, and right after a
+/// slot has been hole-punched.
 const TOO_EARLY: [Step; 12] = [
     Step::Write { at: 0, count: 3 },
     Step::Write { at: UNIT, count: 3 },
@@ -104,7 +105,7 @@ fn vhdx_slots_are_not_reused_early() {
 }
 
 #[test]
-fn negative_control_vhdx_needs_syncs() {
+fn negative_control_vhdx_is_not_crash_safe_without_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 400, seed: 1 };
     println!("{}", search(Format::Vhdx, &small(), &RECYCLING, how).unwrap_err());
 }
@@ -113,7 +114,7 @@ fn negative_control_vhdx_needs_syncs() {
 /// and 6 and 7 for the headers again. A header's content fits in one sector, which is never torn, so a
 /// missing header sync is undetectable here.
 #[test]
-fn negative_control_vhdx_needs_each_sync() {
+fn negative_control_vhdx_is_unsafe_if_one_sync_is_skipped() {
     let script = [
         Step::Write { at: 0, count: 2 },
         Step::Flush,

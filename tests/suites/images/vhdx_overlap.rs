@@ -1,7 +1,7 @@
 //! Power cuts when a differencing VHDX is written during a flush.
 //!
-//! The flush's second sync covers a write that arrived during the first, so the next flush needs only one
-//! sync. It does not cover a write that arrived while it ran.
+//! A flush syncs twice. A write that arrives during the first sync is made durable by the second, so the next
+//! flush needs only one sync. That does not apply to a write that arrives during the second sync.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
@@ -27,7 +27,8 @@ const LOG_SYNC: u64 = 4;
 const LATE: [u64; 2] = [1024, UNIT];
 const NEW: [u8; 512] = [7; 512];
 
-/// A file that writes the [`LATE`] sectors to its disk during one sync, too late to be covered by it.
+/// A file that writes the [`LATE`] sectors through `disk` during sync number `during`, too late for that sync
+/// to make them durable.
 #[derive(Debug)]
 struct Interrupted {
     file: CrashFile,
@@ -73,11 +74,11 @@ impl BlockFile for Interrupted {
     }
 }
 
-/// What a power cut can do to a late sector.
+/// The damage that a power cut can do to one of the `LATE` sectors.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Damage {
     Unreadable,
-    /// The parent's data is back after the flush.
+    /// The sector reads as the parent's data, although the write was flushed.
     Lost,
     /// The sector is marked present without its payload.
     NeitherOldNorNew,
@@ -128,7 +129,7 @@ fn write_during_log_sync_needs_its_own_sync() {
 }
 
 #[test]
-fn negative_control_late_payload_needs_the_following_sync() {
+fn negative_control_write_during_sync_is_unsafe_without_next_sync() {
     for during in [PAYLOAD_SYNC, LOG_SYNC] {
         let (_, damage) = run(during, Syncs::AllBut { divisor: 100, remainder: during + 1 });
         assert!(damage.contains(&Damage::NeitherOldNorNew), "without sync {}: {damage:?}", during + 1);

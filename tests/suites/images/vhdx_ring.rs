@@ -99,7 +99,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// A disk offset that is mapped by this page of this round.
+    /// The first disk offset that is mapped by BAT page `page` of round `round`.
     fn at(self, round: u64, page: u64) -> u64 {
         (round * self.pages + page) * PAGE_SPAN
     }

@@ -45,7 +45,7 @@ fn config(folder: &Folder, target: &Target, portal: std::net::SocketAddr) -> Lun
 }
 
 #[test]
-fn hundred_luns_survive_shared_reconnect() {
+fn hundred_luns_on_one_session_survive_reconnects() {
     let runtime = Runtime::new().unwrap();
     let folder = Folder::new();
     let target = serve(&folder, 100);
@@ -116,7 +116,7 @@ fn removed_lun_does_not_block_others() {
         programs!().ctl(&target, &["lun", "remove", "2"]);
         let error = third.submit(Io::Flush).await.unwrap_err();
         assert!(matches!(error.cause, Cause::Device { .. }), "{error}");
-        // The next session does not find LUN 2.
+        // Log in again while LUN 2 is missing. The other LUNs must still work.
         let (mut events, mut back) = (second.events(), third.events());
         first.renew();
         event(&mut events, |event| matches!(event, Event::PathUp { .. })).await;

@@ -115,12 +115,12 @@ fn write_changes_only_its_range() {
 }
 
 #[test]
-fn closed_pipe_is_no_error() {
+fn read_succeeds_when_output_pipe_closes_early() {
     let bench = Bench::ours(Demand::Nothing);
     let mut command = Command::new(programs!().initiator);
     command.args(["read", &bench.url, "-o", "-", "--state", &bench.folder.name("state")]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // The remaining output far exceeds the pipe's buffer.
+    // Read one block and close the pipe. The remaining output far exceeds the pipe's buffer.
     let mut first = [0; 512];
     child.stdout.take().unwrap().read_exact(&mut first).unwrap();
     assert!(fs::read(bench.disk()).unwrap().starts_with(&first));

@@ -134,7 +134,7 @@ fn holes_overwrite_destination_data() {
 }
 
 #[test]
-fn invalid_copy_writes_nothing() {
+fn copy_with_invalid_arguments_writes_nothing() {
     let setup = Setup::new();
     let (a, b) = (setup.url(0, 0), setup.url(0, 1));
     let odd = setup.folder.name("odd");
@@ -243,7 +243,7 @@ fn offloaded_copy_repeats_after_power_loss() {
 }
 
 #[test]
-fn unresponsive_path_does_not_block() {
+fn read_does_not_wait_for_unresponsive_path() {
     let setup = Setup::new();
     // Accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -276,7 +276,7 @@ fn interrupted(setup: &Setup, arguments: &[&str], relay: &CutRelay, after: u64) 
 
 #[test]
 fn interrupted_copy_resumes_at_checkpoint() {
-    // Exceeds the checkpoint interval of 64 MiB.
+    // Copy more than the checkpoint interval of 64 MiB.
     const LONG: u64 = 80 << 20;
     let folder = Folder::new();
     let source = folder.name("source");

@@ -32,7 +32,7 @@ async fn memory_targets_are_independent() {
 }
 
 #[tokio::test]
-async fn image_is_locked_until_drop() {
+async fn image_is_locked_until_target_is_dropped() {
     let folder = Folder::new();
     let image = folder.name("disk.vhdx");
     programs!().target(["image", "create", &image, "--size", "8M"]).expect_success();
@@ -67,7 +67,7 @@ fn bad_sizes_and_missing_images_are_errors() {
 }
 
 #[test]
-fn memory_target_keeps_epoch_after_clear() {
+fn claim_epoch_survives_pr_clear_on_in_memory_target() {
     let (folder, target) = (Folder::new(), EmbeddedTarget::memory(16 << 20).unwrap());
     let state = folder.name("state");
     let run = |command: &[&str], more: &[&str]| {

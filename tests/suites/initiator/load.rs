@@ -84,7 +84,7 @@ fn invalid_bench_flags_are_refused() {
 }
 
 #[test]
-fn load_stops_on_failure() {
+fn bench_exits_with_error_when_target_is_killed() {
     let Bench { folder, served: Served::Ours(target), url, .. } = Bench::ours(Demand::Nothing) else {
         unreachable!("it is ours")
     };

@@ -132,7 +132,7 @@ fn concurrent_requests_keep_their_data() {
         runtime.block_on(async {
             let lun = Lun::open(config(bench)).await.unwrap();
             let mut numbers = Random::new(seed(&test_name()));
-            // Exceeds the target's command window and the initiator's queue.
+            // Submit more requests than fit in the target's command window and the initiator's queue.
             let blocks: Vec<Bytes> = (0..2000).map(|_| random(512, &mut numbers)).collect();
             let writes: Vec<_> = blocks
                 .iter()

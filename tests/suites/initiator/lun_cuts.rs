@@ -98,7 +98,7 @@ fn load_survives_corrupted_pdus() {
                 config.engine = config.engine.with_recovery(1, level).unwrap();
                 Lun::open(config)
             };
-            // The relay may also cut the first login, which `open` does not repeat.
+            // Retry, because the relay may also break the first login, which `Lun::open` does not repeat.
             let mut opened = open().await;
             for _ in 0..3 {
                 if opened.is_err() {
@@ -176,7 +176,7 @@ fn load_gets_through_ends_of_the_target(loses: bool, end: impl Fn(&mut Target)) 
 }
 
 #[test]
-fn flush_reports_restart_after_failed_login() {
+fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
     let runtime = Runtime::new().unwrap();
     let mut bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -218,7 +218,7 @@ fn flush_reports_restart_after_failed_login() {
 }
 
 #[test]
-fn flush_reports_concurrent_restart() {
+fn flush_fails_if_concurrent_command_gets_power_on_attention() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -266,7 +266,7 @@ fn flush_reports_concurrent_restart() {
 }
 
 #[test]
-fn ejected_medium_fails_at_once() {
+fn read_fails_immediately_after_medium_is_ejected() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     let disk = |name| format!("{},size=1M", bench.folder.name(name));
@@ -295,7 +295,7 @@ fn ctl(bench: &Bench, arguments: &[&str]) {
 }
 
 #[test]
-fn replaced_disk_gets_no_writes() {
+fn writes_fail_after_another_disk_takes_the_lun_number() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     let other = bench.disk().with_file_name("other.raw");
@@ -321,7 +321,8 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
     runtime.block_on(async {
         let (busy, refused) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (is_busy, was_refused) = (busy.clone(), refused.clone());
-        // Identifying a LUN starts with TEST UNIT READY.
+        // Answer TEST UNIT READY with BUSY, because the initiator's LUN identity check starts with that
+        // command.
         let refuses = move |response: &mut Lie| {
             let asked = response.status().is_some() && response.cdb.is_some_and(|cdb| cdb[0] == 0);
             if asked && is_busy.load(Ordering::SeqCst) {
@@ -374,7 +375,7 @@ fn flush_reports_loss_after_reset() {
 }
 
 #[test]
-fn outage_times_out_requests() {
+fn requests_time_out_during_network_outage() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {

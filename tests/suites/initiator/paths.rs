@@ -126,7 +126,7 @@ fn flush_on_newly_connected_path_reports_earlier_power_loss() {
 }
 
 #[test]
-fn late_path_reports_no_false_loss() {
+fn flush_succeeds_after_second_path_connects_late() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(PATIENCE).await;
@@ -139,7 +139,7 @@ fn late_path_reports_no_false_loss() {
 }
 
 #[test]
-fn flush_waits_for_dirty_path() {
+fn flush_waits_for_failed_path_with_unflushed_writes() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(PATIENCE).await;
@@ -155,7 +155,7 @@ fn flush_waits_for_dirty_path() {
 }
 
 #[test]
-fn idle_outage_reports_no_false_loss() {
+fn flush_succeeds_after_long_path_outage_while_idle() {
     let setup = TwoGroups::new();
     let limit = Duration::from_secs(1);
     Runtime::new().unwrap().block_on(async {
@@ -192,7 +192,7 @@ fn write_cache_enabled_later_is_tracked() {
     setup.target.stop();
 }
 
-/// Two targets that export the same LUN, and its `ctl` address in each.
+/// The names of two targets that export the same LUN. `LUNS` has the LUN's `ctl` address in each target.
 const TARGETS: [&str; 2] = ["iqn.2026-11.org.example:a", "iqn.2026-11.org.example:b"];
 const LUNS: [&str; 2] = ["iqn.2026-11.org.example:a/0", "iqn.2026-11.org.example:b/0"];
 
@@ -257,7 +257,7 @@ fn inflight_write_retried_after_lun_removal() {
 }
 
 #[test]
-fn lun_removal_unblocks_failed_write_range() {
+fn failed_write_can_be_repeated_after_its_path_loses_the_lun() {
     let folder = Folder::new();
     let target = two_targets(&folder);
     let relay = ValveRelay::to(target.portal());

@@ -21,7 +21,7 @@ use super::lun::write;
 
 const IQN: &str = "iqn.2026-11.org.example:restarts";
 const FORMATS: [&str; 3] = ["disk.raw", "disk.vhd", "disk.vhdx"];
-/// Longer than the target's cache record is valid.
+/// A delay long enough for the target's cache record to expire.
 const RECORD_EXPIRY: Duration = Duration::from_millis(450);
 
 pub(super) async fn open(folder: &Folder, url: &str) -> Lun {
@@ -50,7 +50,8 @@ struct Lab {
 }
 
 impl Lab {
-    /// `disk` is a path, relative to a new directory, with options. `None`: the test is skipped.
+    /// `disk` is a path relative to a new directory, followed by any disk options. Returns `None` if the test
+    /// must be skipped.
     fn new(disk: &str) -> Option<Self> {
         let lab = Self::anywhere(disk);
         let kind = rustix::fs::statfs(&lab.image).unwrap().f_type;
@@ -181,7 +182,7 @@ async fn kills_under_load_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn double_restart_reports_only_real_loss() {
+async fn flush_after_two_restarts_fails_only_if_image_was_replaced() {
     for format in FORMATS {
         let Some(mut lab) = Lab::new(format) else { return };
         let lun = lab.written().await;
@@ -202,7 +203,7 @@ async fn double_restart_reports_only_real_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_backup_reports_cache_loss() {
+async fn flush_fails_after_image_is_restored_from_backup() {
     for format in FORMATS {
         let Some(mut lab) = Lab::new(format) else { return };
         let backup = lab.folder.name("backup");
@@ -218,7 +219,7 @@ async fn restored_backup_reports_cache_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_sidecar_reports_cache_loss() {
+async fn flush_fails_after_restart_with_damaged_sidecar() {
     let remove = |image: &str| fs::remove_file(sidecar(image)).unwrap();
     let damage = |image: &str| {
         let file = fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap();
@@ -246,7 +247,7 @@ async fn cache_survives_grow_snapshot_and_stop() {
         let Some(mut lab) = Lab::new(disk) else { return };
         let lun = lab.written().await;
         tokio::time::sleep(RECORD_EXPIRY).await;
-        // The block is allocated, so the write could go through io_uring.
+        // Rewrite an allocated block, because such a write could go through io_uring.
         dirty(&lun, 1).await;
         lab.restart(|_| {});
         assert_kept(&lun, 1, disk).await;
@@ -258,7 +259,7 @@ async fn cache_survives_grow_snapshot_and_stop() {
         lab.restart(|_| {});
         assert_kept(&lun, 2, disk).await;
         dirty(&lun, 3).await;
-        // The initiator cannot flush before the stop.
+        // Disconnect the initiator, so that it cannot flush before the target stops.
         lab.relay.set(Valve::Closed);
         lab.target.take().unwrap().stop();
         lab.start();
@@ -283,7 +284,7 @@ async fn cache_loss_is_reported_across_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_remount_reports_cache_loss() {
+async fn flush_fails_after_remount_but_not_in_new_mount_namespace() {
     for mkfs in ["mkfs.ext4", "mkfs.xfs", "mkfs.btrfs"] {
         if !foreign::available(&[mkfs, "unshare"]) {
             continue;
@@ -309,7 +310,7 @@ async fn only_remount_reports_cache_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unknown_file_system_reports_cache_loss() {
+async fn flush_fails_after_restart_on_unknown_file_system() {
     let folder = Folder::new();
     let Some(mount) = Mount::new(folder.file("mount"), &["-t", "ramfs", "ramfs"]) else { return };
     let mut lab = Lab::anywhere(&mount.name("disk.raw"));
@@ -322,7 +323,7 @@ async fn unknown_file_system_reports_cache_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writeback_error_reports_cache_loss() {
+async fn flush_fails_after_writeback_error_and_restart() {
     // Evicting an inode drops its writeback error and its write hint. Imitate that by clearing the hint,
     // because dropping the host's caches would disturb other tests.
     const FORGET_HINT: &str = "import fcntl, sys; fcntl.fcntl(open(sys.argv[1]), 1036, bytes(8))";
@@ -340,7 +341,7 @@ async fn writeback_error_reports_cache_loss() {
         let Some(mount) = Mount::ext4(&folder, &tmpfs.name("backing")) else { return };
         let mut lab = Lab::new(&mount.name("disk.raw")).unwrap();
         let lun = lab.written().await;
-        // Exceeds the capacity of the backing tmpfs.
+        // Write more than the backing tmpfs can hold, so that writeback fails.
         lun.submit(write(0, vec![1; 24 << 20])).await.unwrap();
         if target_saw_it {
             lun.submit(Io::Flush).await.unwrap_err();
@@ -349,12 +350,12 @@ async fn writeback_error_reports_cache_loss() {
             if told == Told::Syncfs {
                 run("sync", &["--file-system", image]).expect_failure();
             } else {
-                // This consumes the file's error, as a sync of the killed process would.
+                // Consume the file's writeback error, as an fsync by the killed target would have.
                 assert_eq!(run("sync", &[image]).success(), target_saw_it);
             }
             run("mount", &["-o", "remount,size=128M", tmpfs.path()]).expect_success();
             if matches!(told, Told::Target | Told::SyncfsAndEvicted) {
-                // This consumes the file system's error.
+                // Consume the file system's writeback error with syncfs.
                 run("sync", &["--file-system", image]).expect_failure();
             }
             if told == Told::SyncfsAndEvicted {

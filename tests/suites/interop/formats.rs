@@ -13,7 +13,7 @@ pub(super) struct Format {
     pub(super) name: &'static str,
     /// File name, whose extension names the format.
     pub(super) file: &'static str,
-    /// Options of `--disk` and of `image create` beside the size.
+    /// Options for `--disk` and `image create`, other than the size.
     pub(super) options: &'static [&'static str],
     /// Logical block size in bytes.
     pub(super) block: u32,

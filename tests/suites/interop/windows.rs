@@ -30,7 +30,7 @@ fn several_portals_are_connected_with_mpio() {
 }
 
 #[test]
-fn long_secret_gets_windows_note() {
+fn serve_warns_if_chap_secret_is_too_long_for_windows() {
     let folder = Folder::new();
     let (disk, secret) = (folder.name("disk.raw,size=1M"), folder.name("secret"));
     for (len, noted) in [(16, false), (17, true)] {

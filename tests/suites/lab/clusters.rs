@@ -76,7 +76,7 @@ fn gfs2_survives_node_failure() {
     }
     progress(&mut first, 100);
     progress(&mut second, 100);
-    // Each sees what the other writes.
+    // The second node must see the first node's writes.
     second.run("[[ $(records count /mnt/lab/node1) -gt 0 ]]");
     let acknowledged: u64 = first.run("cat /run/acknowledged").trim().parse().unwrap();
     first.kill();

@@ -56,7 +56,8 @@ fn claim_follows_lio_alua_states() {
             let outcome = run(&mut client, PATIENCE);
             assert!(outcome.success() && !outcome.stdout.contains("failed"), "{outcome}\n{claim}");
             pattern += 1;
-            // The only registration is at the active portal group.
+            // Wait until there is only one registration, and the reservation is held through the active
+            // portal group.
             guest.run(&format!(
                 "cd /sys/kernel/config/target/core/fileio_0/disk/pr
                  for try in $(seq 200); do

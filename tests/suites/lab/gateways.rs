@@ -12,7 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::lab::restarts::progress;
 
-/// The configuration that the manual recommends, and a login to both gateways after discovery on one.
+/// A script that configures multipath as the manual recommends, runs discovery on one gateway, and logs in to
+/// both.
 const MULTIPATH: &str = r#"
     cat >/etc/multipath.conf <<TXT
 defaults {
@@ -56,7 +57,7 @@ os.close(handle)
 open("/run/probed", "w")
 ' >>/run/pauses 2>&1 &"#;
 
-/// Waits for more records, and returns the longest write since the last call.
+/// Waits until the guest has written more records, and returns the highest write latency since the last call.
 fn longest_pause(guest: &mut Guest) -> String {
     progress(guest, 40);
     guest.run("{ echo 0; cat /run/pauses; } | sort -n | tail -n 1; : >/run/pauses").trim().to_owned()
@@ -169,7 +170,7 @@ fn ceph_outages_only_pause_multipath() {
     await_owner(&mut guest, A);
     start_writing(&mut guest);
 
-    // The worst OSD to lose is the one that has the gateways' heartbeats.
+    // Choose the worst OSD to lose: the primary of the object that stores the gateways' heartbeats.
     let osd = lab.inside(|| {
         let object = format!("lunkeep.lun.{}", ceph.rbd_json(&["info", "rbd/disk"])["id"].as_str().unwrap());
         let map = ceph.ceph(&["osd", "map", "rbd", &object, "-f", "json"]);
@@ -178,7 +179,8 @@ fn ceph_outages_only_pause_multipath() {
     let mut pauses = Vec::new();
     // Stop the monitor before the OSD, because a resumed OSD needs the monitor until it has peered.
     for daemon in ["mon", &*osd] {
-        // Unlike a killed daemon, a stopped one refuses no connections, so Ceph takes 20 s to notice.
+        // Pause the daemon for 30 s. Unlike a killed daemon, it does not refuse connections, so Ceph takes 20
+        // s to notice the failure.
         let pid = std::fs::read_to_string(ceph.dir().join(format!("{daemon}.pid"))).unwrap();
         let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
         kill_process(pid, Signal::STOP).unwrap();
@@ -205,14 +207,14 @@ fn kernel_alua_handler_follows_owner() {
 }
 
 #[test]
-fn standby_gateway_fences_writer() {
+fn preempt_through_standby_gateway_fences_writer() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     let Some(ceph) = lab.inside(|| Cluster::start(&[])) else { return };
     let (a, b) = (gateway(&lab, &ceph, "a"), gateway(&lab, &ceph, "b"));
     lunkeep_tests::programs!().ctl(&a, &["gateway", "move", "0", "a"]);
     let [mut writer, mut fencer] = [1, 2].map(|number| lab.boot(number));
     for (guest, portal, key) in [(&mut writer, A, 1), (&mut fencer, B, 2)] {
-        // Aborted commands get no response, so Linux waits for their timeout.
+        // Shorten the command timeout: aborted commands get no response, so Linux waits until they time out.
         guest.run(&format!(
             "login {portal}
             D=$(disk 0 {portal})

@@ -60,7 +60,7 @@ fn serve(lab: &Lab) -> Target {
     Target::start(command)
 }
 
-/// The guest carries on, loses nothing, and finds the same disks, also after a new login.
+/// Asserts that the guest keeps writing, has lost no data, and sees the same disks, even after a new login.
 fn assert_carries_on(mut guest: Guest, before: &str, portal: &str, lun: u16, other: u16) {
     progress(&mut guest, 100);
     guest.run_within(

@@ -151,7 +151,7 @@ fn all_service_actions_and_types_work_with_sg_persist() {
 }
 
 #[test]
-fn standby_flushes_after_takeover() {
+fn linux_sends_flushes_after_taking_over_reserved_lun() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let disk = lab.folder.name("disk.img,size=8M");
     let target = lab.serve(["--disk", &disk]);

@@ -51,8 +51,8 @@ fn discovery_and_io_work_against_lio() {
     }
 }
 
-/// With `LUNKEEP_PEER='COLUMN=iscsi://ADDRESS/TARGET/LUN'` it checks that target against the column instead
-/// of LIO. This overwrites the LUN and clears its reservations.
+/// With `LUNKEEP_PEER='COLUMN=iscsi://ADDRESS/TARGET/LUN'`, tests the given target instead of LIO, against
+/// that column of the interoperability table. This overwrites the LUN and clears its reservations.
 #[test]
 fn lio_matches_interop_table() {
     if let Ok(peer) = std::env::var("LUNKEEP_PEER") {
@@ -78,7 +78,8 @@ fn lio_standby_replaces_only_dead_owner() {
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
-    // LIO hides the capacity of a claimed LUN from a standby, which must not assume blocks of 512 bytes.
+    // Use 4096-byte blocks. LIO hides the capacity of a claimed LUN from a standby node, and the standby must
+    // not assume 512-byte blocks.
     guest.run(r#"sed '\|disk/enable|a echo 4096 >core/fileio_0/disk/attrib/block_size' "$(command -v lio)" >/run/lio && bash /run/lio"#);
     let url = format!("iscsi://{URL}");
     assert!(lab.initiator(["info", &url]).contains("4096"));

@@ -34,7 +34,7 @@ fn trim_and_discard_shrink_image() {
         ));
         let filled = allocated(image);
         assert!(filled >= 96 << 20, "{} takes {filled}", image.display());
-        // A VHDX releases part of its free space at each flush.
+        // Flush repeatedly, because a VHDX releases only part of its free space at each flush.
         let said = guest.run(&format!(
             "rm /mnt/{lun}/large; sync -f /mnt/{lun}; fstrim -v /mnt/{lun}
             for flush in $(seq 20); do sg_sync $(disk {lun}); done"
@@ -93,7 +93,7 @@ fn mounted_file_system_grows() {
 }
 
 #[test]
-fn file_systems_on_4k_blocks() {
+fn ext4_and_xfs_work_on_4k_blocks() {
     if !full_only() {
         return;
     }

@@ -158,7 +158,7 @@ async fn library_and_cli_standbys_interoperate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_release_removes_reservation() {
+async fn park_keeps_reservation_and_release_removes_it() {
     let lab = Lab::new();
     let outsider = lab.node(9).open().await.unwrap();
     let claim = lab.node(1).acquire().await.unwrap();
@@ -178,14 +178,14 @@ async fn only_release_removes_reservation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn layout_can_be_chosen() {
+async fn last_mib_layout_reduces_claim_size_by_one_mib() {
     let lab = Lab::new();
     let claim = lab.node(1).layout(DiskLayout::LastMib).acquire().await.unwrap();
     assert_eq!(claim.size(), SIZE - (1 << 20));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn takeover_fences_only_observed_owner() {
+async fn takeover_fails_if_owner_has_changed() {
     let lab = Lab::new();
     let _first = lab.node(1).acquire().await.unwrap();
     let owner = lab.node(2).acquire().await.unwrap_err().owner().unwrap();
@@ -224,7 +224,8 @@ async fn timed_out_claim_stays_lost() {
     let error = lost(&claim).await;
     assert!(error.kind() == ErrorKind::ClaimLost && error.to_string().contains("confirmed"), "{error}");
 
-    // The target still has the reservation. If the claim resumed, its heartbeats would hold off the standby.
+    // Reconnect while the target still has the reservation. If the lost claim resumed, its heartbeats would
+    // keep the standby from taking over.
     relay.heal();
     assert_eq!(kind(claim.write(0, block(1)).await), ErrorKind::ClaimLost);
     let standby = lab.node(2).standby().await.unwrap();

@@ -8,7 +8,7 @@ use crate::{Lab, SIZE};
 const FAILOVER: &str = include_str!("../../../initiator/examples/failover.rs");
 
 #[test]
-fn read_write_reads_back_its_block() {
+fn read_write_example_reads_back_its_block() {
     let lab = Lab::new();
     let mut command = lab.command(env!("CARGO_BIN_EXE_example-read_write"), 1);
     let output = process::run(command.arg(&lab.url), PATIENCE).expect_success();
@@ -34,7 +34,7 @@ fn counts(daemon: &Daemon) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn failover_example_keeps_counting() {
+fn failover_example_keeps_its_counter_across_takeovers() {
     let lab = Lab::new();
     let start = |node| Daemon::start(lab.command(env!("CARGO_BIN_EXE_example-failover"), node).arg(&lab.url));
     let wait_for_writes = |daemon: &Daemon, more: usize| {
@@ -44,7 +44,7 @@ fn failover_example_keeps_counting() {
     let mut a = start(1);
     wait_for_writes(&a, 1);
     let mut b = start(2);
-    // Longer than the standby's timeout.
+    // Let the owner run for longer than the standby's timeout.
     wait_for_writes(&a, 30);
     assert_eq!(b.output(), "", "a healthy owner was replaced");
 

@@ -56,7 +56,7 @@ impl Host {
         self.target = Some(target);
     }
 
-    /// Restarts the target without the first MiB of its image.
+    /// Restarts the target, and zeroes the first MiB of its image while it is down.
     fn lose_writes(&mut self) {
         self.restart(|image| {
             punch(image);
@@ -76,13 +76,13 @@ fn punch(image: &str) {
     fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 1 << 20).unwrap();
 }
 
-/// Leaves the target no evidence of what happened to the image.
+/// Removes the image's cache record, so that the target cannot determine what happened to the image.
 fn remove_record(image: &str) {
-    // The file system may have no attributes.
+    // Ignore errors, because the file system may not support extended attributes.
     _ = removexattr(image, CACHE_RECORD);
 }
 
-/// Loses the first MiB so that neither the cache identifier nor the content identifier changes.
+/// Zeroes the first MiB of the image without causing its cache identifier or content identifier to change.
 fn lose_unnoticed(image: &str) {
     punch(image);
     let mut record = [0; 42];
@@ -127,7 +127,7 @@ async fn exclusive_claim_restores_lost_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_beyond_the_buffer_complete() {
+async fn write_larger_than_replay_buffer_completes() {
     let host = Host::new();
     let claim = host.node(1).replay_buffer(4096).acquire().await.unwrap();
     claim.write(0, vec![7; 8 << 20]).await.unwrap();
@@ -135,7 +135,7 @@ async fn writes_beyond_the_buffer_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replaced_image_gets_no_replay() {
+async fn writes_are_not_replayed_onto_replaced_image() {
     let mut host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
     write(&claim, 0, 1).await;
@@ -250,7 +250,7 @@ async fn fenced_owner_does_not_replay_over_new_owners_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_writes_fail_every_handle() {
+async fn flush_reports_lost_writes_once_per_claim_handle() {
     for shared in [false, true] {
         let mut host = Host::new();
         let options = if shared { host.node(1).mode(Mode::Shared) } else { host.node(1).replay_buffer(0) };
@@ -268,7 +268,7 @@ async fn lost_writes_fail_every_handle() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_writes_end_idle_export() {
+async fn idle_nbd_export_exits_when_target_loses_writes() {
     for (words, code) in [
         (&["claim", "--replay-buffer", "0"][..], 10),
         (&["claim", "--mode", "shared"], 10),

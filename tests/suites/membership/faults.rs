@@ -7,11 +7,11 @@ use super::{Event, World};
 
 /// All faults except lost state.
 pub(crate) const ALL_FAULTS: (u64, u64) = (0, 16);
-/// A node restarts at once, into a partition.
+/// A node restarts immediately, and is partitioned from a random set of peers.
 pub(crate) const RESTARTS: (u64, u64) = (0, 0);
-/// Every fault, and often a node that loses its state.
+/// All faults, including frequent loss of a node's stored state.
 pub(crate) const REINSTALLS: (u64, u64) = (0, 22);
-/// A node loses its state while the coordinators are out of date, and returns into a partition.
+/// A node loses its state while the coordinators are out of date, and restarts in a partitioned cluster.
 pub(crate) const TIES: (u64, u64) = (22, 22);
 
 impl World {
@@ -24,7 +24,7 @@ impl World {
         }
     }
 
-    /// Restarts a node with an empty or older state file, unless another is still recovering from that.
+    /// Restarts a node with an empty or older state file, unless another node is still recovering its state.
     fn reinstall(&mut self, node: usize) {
         let has_state = |durable: &Option<Durable>| durable.is_some_and(|durable| durable.rounds > 1);
         if !(0..self.nodes.len()).all(|other| other == node || has_state(self.members.durable(other))) {
@@ -57,7 +57,7 @@ impl World {
         let (a, b) = (self.sim.random.index(count), self.sim.random.index(count));
         let (first, last) = self.plan.faults;
         match first + self.sim.random.below(last - first + 1) {
-            // An immediate restart, into a partition.
+            // Restart a node immediately, and partition it from a random set of peers.
             0 => {
                 self.stop(a);
                 let side: Vec<bool> = (0..count).map(|_| self.sim.random.one_in(2)).collect();
@@ -90,7 +90,7 @@ impl World {
                 }
             }
             17..=21 => self.reinstall(a),
-            // A view forms that the coordinators do not learn of, and then one of its nodes is reinstalled.
+            // Force a new membership view while the coordinators are unreachable, and then reinstall a node.
             22 => {
                 for node in 0..count {
                     let until = self.sim.now + 3_000 * MS + self.sim.random.below(5_000 * MS);

@@ -104,12 +104,12 @@ async fn nodes_join_exchange_states_and_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn survivor_wins_the_coordinator() {
+async fn surviving_node_wins_tie_break_on_coordinator() {
     survivor_wins(|portal| portal).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn survivor_wins_a_coordinator_without_fua() {
+async fn tie_break_works_on_coordinator_without_fua() {
     survivor_wins(|portal| Liar::without_fua(portal).0.portal()).await;
 }
 
@@ -130,7 +130,7 @@ fn losing_first_write(portal: SocketAddr) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn record_lost_before_the_flush_is_rewritten() {
+async fn coordinator_record_is_rewritten_if_lost_before_flush() {
     survivor_wins(losing_first_write).await;
 }
 
@@ -160,14 +160,15 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reinstalled_node_breaks_no_tie_until_the_coordinator_is_zeroed() {
+async fn reinstalled_node_cannot_win_tie_until_coordinator_is_zeroed() {
     let folder = Folder::new();
     let disk = folder.file("coordinator.raw");
     let record = Record { cluster: NonZeroU16::MIN, epoch: 1 << 20, nodes: [id(1), id(2)].into() };
     std::fs::write(&disk, record.encode(1 << 20)).unwrap();
     let target = Target::serve(PROGRAMS, ["--disk", disk.to_str().unwrap()]);
     let one = start(1, &addresses(2), folder.path(), vec![coordinator(&target, target.portal(), 1)]);
-    // The coordinator's record names this node, so with its state intact it would have won the tie by now.
+    // Wait long enough for a tie-break. The coordinator's record names this node, so the node would win if it
+    // had not lost its state.
     tokio::time::sleep(Timing::DEFAULT.limit() * 4).await;
     assert_eq!(one.view(), None);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all(&[0; 512]).unwrap();

@@ -22,9 +22,9 @@ const CLUSTER: NonZeroU16 = NonZeroU16::MIN;
 /// Safeguards that the negative control tests disable.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sabotage {
-    /// A restarting node loses its stored rounds but keeps its incarnation.
+    /// A restarting node loses its stored round counter but keeps its incarnation.
     pub(super) forgets_rounds: bool,
-    /// Coordinators write without comparing.
+    /// Coordinators skip the comparison in COMPARE AND WRITE.
     pub(super) blind_writes: bool,
     /// A paused node's clock stops.
     pub(super) clock_stops: bool,
@@ -101,10 +101,10 @@ pub(super) struct World {
     nodes: Vec<Node>,
     races: u64,
     coordinators: Vec<Vec<u8>>,
-    /// Until when a node cannot reach a coordinator.
+    /// The time at which each (node, coordinator) outage ends.
     unreachable: BTreeMap<(usize, u8), u64>,
     views: BTreeMap<u64, View>,
-    /// The nodes that are connected during the calm period.
+    /// The nodes that are connected to each other during the fault-free (calm) period.
     side: Option<BTreeSet<usize>>,
     settled: u64,
     /// Nodes that must stay down.
@@ -154,8 +154,8 @@ impl World {
         }
     }
 
-    /// Starts a calm period in which `side` is connected. Its deadline allows for links to come up, and for
-    /// ballots and races in progress to fail.
+    /// Starts a fault-free period in which the nodes in `side` are connected. The convergence deadline leaves
+    /// time for links to come up, and for pending ballots and coordinator races to fail.
     fn begin_calm(&mut self, side: BTreeSet<usize>) {
         self.side = Some(side);
         self.settled = self.sim.now;
@@ -343,7 +343,8 @@ impl World {
             Ask::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
-        // A restarted node ignores this reply, because its race has a different number.
+        // A node that has restarted ignores this reply, because its new coordinator race has a different
+        // number.
         self.sim.reach(node, 50..550, Event::Replied { node, race, reply });
     }
 

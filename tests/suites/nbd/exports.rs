@@ -149,7 +149,7 @@ fn export_is_added_saved_and_removed() {
 }
 
 #[test]
-fn lost_server_fails_the_lun_until_reopened() {
+fn lun_fails_until_reopened_after_nbd_server_dies() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }
@@ -169,7 +169,7 @@ fn lost_server_fails_the_lun_until_reopened() {
 }
 
 #[test]
-fn read_only_export_needs_ro() {
+fn read_only_export_is_refused_without_ro_option() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }
@@ -196,7 +196,8 @@ fn optional_export_waits_for_its_server() {
     lab.ctl(&["reload"]).expect_success();
     let _server = nbdkit(&folder, "--filter=limit memory 8M limit=1");
     lab.reopen(0, &[]);
-    // The server allows one connection, and may still count the previous one when a reopen connects.
+    // Reopen repeatedly to provoke a race: the server allows only one connection, and may not yet have
+    // noticed that the previous connection closed.
     for _ in 0..10 {
         lab.reopen(0, &["--force"]);
         assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
@@ -205,7 +206,7 @@ fn optional_export_waits_for_its_server() {
 }
 
 #[test]
-fn moved_state_keeps_the_fence() {
+fn reservation_survives_moving_state_directory() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }

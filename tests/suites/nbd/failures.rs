@@ -5,7 +5,7 @@ use lunkeep_tests::mount::Mount;
 use super::*;
 
 #[test]
-fn killed_qemu_fails_the_next_flush() {
+fn flush_fails_after_qemu_is_killed_with_unflushed_writes() {
     if !has_qemu() {
         return;
     }
@@ -28,7 +28,7 @@ fn killed_qemu_fails_the_next_flush() {
 }
 
 #[test]
-fn idle_qemu_is_restarted_once() {
+fn qemu_killed_while_idle_is_restarted_only_once() {
     if !has_qemu() {
         return;
     }
@@ -47,7 +47,7 @@ fn idle_qemu_is_restarted_once() {
 }
 
 #[test]
-fn killed_target_keeps_acknowledged_writes() {
+fn acknowledged_writes_survive_target_kill() {
     if !has_qemu() {
         return;
     }
@@ -63,7 +63,7 @@ fn killed_target_keeps_acknowledged_writes() {
 }
 
 #[test]
-fn late_write_lands_before_the_fence() {
+fn delayed_write_of_old_qemu_cannot_land_after_fence() {
     if has_qemu() && foreign::available(&["strace"]) {
         assert_eq!(read_after_late_write(&Folder::new()), Ok(3));
     }
@@ -71,7 +71,7 @@ fn late_write_lands_before_the_fence() {
 
 /// Control: a wrapper script reopens the image's descriptor, so that QEMU does not inherit the file lock.
 #[test]
-fn late_write_breaks_the_fence_without_the_lock() {
+fn negative_control_write_lands_after_fence_without_file_lock() {
     if !has_qemu() || !foreign::available(&["strace"]) {
         return;
     }
@@ -82,7 +82,7 @@ fn late_write_breaks_the_fence_without_the_lock() {
     );
     let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     fs::set_permissions(folder.write("qemu-nbd", script), executable).unwrap();
-    // On a slow machine the write may come too early to do harm.
+    // Try up to five times, because on a slow machine the delayed write may land too early to do harm.
     let mut rounds = (0..5).map(|_| {
         drop(fs::remove_dir_all(folder.file("a.qcow2.lunkeep")));
         drop(fs::remove_file(folder.file("strace.log")));
@@ -170,7 +170,7 @@ fn deleted_extent_fails_the_lun() {
 }
 
 #[test]
-fn overwritten_image_gets_no_stale_metadata() {
+fn qemu_does_not_write_stale_metadata_to_overwritten_image() {
     if !has_qemu() {
         return;
     }
@@ -215,7 +215,7 @@ fn full_disk_keeps_flushed_writes() {
 /// After a failed allocation, QEMU would acknowledge a second write to the block but never store its map
 /// entry.
 #[test]
-fn failed_vdi_allocation_needs_reopen() {
+fn vdi_lun_fails_until_reopened_after_allocation_error() {
     let folder = Folder::new();
     let Some(mount) = has_qemu().then(|| Mount::tmpfs(&folder, "4m")).flatten() else { return };
     let image = [mount.name("a.vdi")];
@@ -236,7 +236,7 @@ fn failed_vdi_allocation_needs_reopen() {
 }
 
 #[test]
-fn full_disk_stops_vmdk_but_not_qcow2() {
+fn qcow2_recovers_from_enospc_but_vmdk_stays_failed() {
     for (format, read) in [("vmdk", Err(READ_ERROR)), ("qcow2", Ok(0))] {
         let folder = Folder::new();
         let Some(mount) = has_qemu().then(|| Mount::tmpfs(&folder, "4m")).flatten() else { return };
@@ -244,7 +244,7 @@ fn full_disk_stops_vmdk_but_not_qcow2() {
         qemu(&folder, &format!("qemu-img create -f {format} {} 16M", image[0])).expect_success();
         let mut lab = Lab::serve(&image);
         fs::write(mount.name("filler"), vec![1; 4 * MIB]).unwrap_err();
-        // The first command may only get the unit attention for low space.
+        // Try twice, because the first command may only get the unit attention for low space.
         for _ in 0..2 {
             formats::unmap_first_cluster(&mut lab.peer);
             assert!(lab.write(0, 1).is_some());
@@ -355,7 +355,7 @@ fn shutdown_of_all_processes_is_clean() {
 }
 
 #[test]
-fn bad_cluster_fails_only_its_read() {
+fn corrupt_cluster_does_not_affect_reads_of_other_clusters() {
     if !has_qemu() {
         return;
     }
