@@ -83,7 +83,8 @@ pub const IDENTIFYING_LEN_MAX: usize = 64;
 /// Longest text identifying information in bytes, including the terminating NUL (SPC-4 §6.43: 256 at most).
 pub const IDENTIFYING_TEXT_LEN_MAX: usize = 256;
 
-/// Logical blocks that one UNMAP may free, over all its descriptors: a PREEMPT waits for it.
+/// Logical blocks that one UNMAP may free, over all its descriptors. Limited because a PREEMPT waits for the
+/// UNMAP to finish.
 pub const UNMAP_BLOCKS_MAX: u32 = 1 << 20;
 
 /// Descriptors in one UNMAP: each is at least one change of an image's metadata, and a PREEMPT waits for all
@@ -225,11 +226,11 @@ pub const MAX_VHDX_OVERLAY_PAGES: usize = 16 << 10;
 /// a disk of 64 TiB with 32 MiB blocks.
 pub const MAX_VHDX_BAT_PAGES: usize = 4 << 10;
 
-/// Dirty pages of a VHDX block allocation table at which a write flushes first: 4 MiB, and as much again for
-/// their log copies.
+/// When this many pages of a VHDX block allocation table are dirty, a write flushes the image first. The
+/// pages take 4 MiB, and their log copies another 4 MiB.
 pub const MAX_VHDX_DIRTY_PAGES: usize = 1 << 10;
 
-/// Unmapped VHDX blocks awaiting release at which an unmap flushes first.
+/// When this many unmapped VHDX blocks are waiting to be freed, an unmap flushes the image first.
 pub const MAX_VHDX_FREED: usize = 4 << 10;
 
 /// Free block slots of a VHDX file that are tracked for reuse (8 MiB). Further slots are released to the
@@ -315,7 +316,8 @@ pub const TOKEN_RANGES_MAX: u16 = 64;
 /// timeouts.
 pub const TOKEN_TRANSFER_LEN_MAX: u64 = 256 << 20;
 
-/// Bytes that a slow disk can copy within the four seconds that Windows requires.
+/// Reported optimal length of a token copy, in bytes. A slow disk can copy this much within the four seconds
+/// that Windows allows.
 pub const TOKEN_TRANSFER_LEN_OPTIMAL: u64 = 64 << 20;
 
 /// Maximum inactivity timeout of a token, in seconds.
@@ -354,8 +356,8 @@ pub const LOGOUT_SECONDS: u16 = 2;
 /// reconnects.
 pub const EVENTS_KEPT_MAX: usize = 2048;
 
-/// Limits of the record of known disks: the number of I_T nexuses without a session, and their total number
-/// of LUNs.
+/// Limits for remembering which disks initiators last saw: the number of I_T nexuses without a session, and
+/// their total number of LUNs.
 pub(crate) const KNOWN_NEXUSES_MAX: usize = 4096;
 pub(crate) const KNOWN_DISKS_MAX: usize = 1 << 18;
 
@@ -392,7 +394,7 @@ pub const EVENTS_WAIT_MAX: u64 = 60;
 /// space, so without this limit a small file could keep a decompressor busy for days.
 pub(crate) const UNPACKED_LEN_DEFAULT: u64 = 1 << 40;
 
-/// Containers around one image. `app.ova.gz` with a compressed disk has three.
+/// Nested archive and compression layers around one image. `app.ova.gz` with a compressed disk has three.
 pub(crate) const CONTAINERS_MAX: usize = 4;
 
 /// Memory for a decompressor's window. `xz -9` needs 64 MiB, and `zstd --ultra -22` or `--long` 128 MiB.

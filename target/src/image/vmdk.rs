@@ -20,7 +20,7 @@ use super::{BlockFile, Disk, Lineage, MemoryFile, OpenError, OpenErrorKind};
 pub(super) const SIGNATURE: &[u8] = b"# Disk DescriptorFile";
 
 const DESCRIPTOR_LEN_MAX: u64 = 1 << 20;
-/// Each extent holds a file open. This allows for 8 TiB in pieces of 2 GiB.
+/// Maximum extents per image, since each keeps a file open. Enough for 8 TiB in extents of 2 GiB.
 const EXTENTS_MAX: usize = 4096;
 
 fn error(kind: OpenErrorKind, detail: impl ToString) -> OpenError {
@@ -69,7 +69,8 @@ fn reduce(descriptor: &str) -> Result<Option<String>, String> {
         match (words.next(), words.nth(1), setting) {
             (Some(access @ ("RW" | "RDONLY" | "NOACCESS")), kind, _) => {
                 extents += 1;
-                // QEMU would leave the extent out, and move the later ones (`vmdk_parse_extents`).
+                // QEMU would skip this extent and shift the later extents (`vmdk_parse_extents`), so the
+                // image is rejected below if it needs QEMU.
                 if access != "RW" || kind == Some("ZERO") {
                     skipped_by_qemu = Some(line);
                 }

@@ -26,7 +26,7 @@ use crate::limits::IMPORT_LEN_MAX;
 pub(crate) struct Selection {
     /// The names of the targets; empty: all.
     pub(crate) targets: Vec<String>,
-    /// Replaces the portals.
+    /// If not empty, the listen addresses to use instead of the imported portals.
     pub(crate) listen: Vec<SocketAddr>,
 }
 

@@ -1,4 +1,4 @@
-//! What both importers produce, and the checks that they share.
+//! The intermediate configuration that the LIO and tgt importers produce, and the checks that they share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -48,7 +48,7 @@ pub(super) struct Initiator {
     pub(super) chap: Chap,
 }
 
-/// Without users, no authentication is required.
+/// CHAP accounts. If `users` is empty, no authentication is required.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Chap {
     pub(super) users: Vec<Account>,
@@ -63,7 +63,7 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new(user: &str, secret: &str) -> Result<Self, String> {
-        // Such secrets would not survive a round trip through a secret file.
+        // Reject a secret that could not be read back unchanged from a secret file.
         if secret.trim().is_empty() || secret.contains(char::is_control) || secret.starts_with('\u{feff}') {
             return Err(format!("the secret of {user:?} is blank or has a control character"));
         }
@@ -76,7 +76,7 @@ pub(super) fn lun_number(number: u64) -> Result<u16, String> {
     valid.ok_or_else(|| format!("LUN {number} is above the highest number, {}", WireLun::NUMBER_MAX))
 }
 
-/// What is at the path of an image.
+/// The kind of file found at an image's path.
 pub(super) enum Found {
     Nothing,
     File { len: u64 },

@@ -97,7 +97,7 @@ fn numbers<'a>(all: impl IntoIterator<Item = &'a u16>) -> Item {
 struct Writer<'a> {
     name: &'a str,
     secrets: BTreeMap<Account, PathBuf>,
-    /// The first LUN of each image.
+    /// The address of the first LUN that uses each image. Later LUNs refer to that LUN with `same_as`.
     images: BTreeMap<ImageKey, String>,
 }
 

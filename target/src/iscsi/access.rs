@@ -76,7 +76,8 @@ impl Grant {
         }
     }
 
-    /// The granted part of a target's `luns`, under the initiator's numbers.
+    /// The subset of a target's `luns` that this grant allows, keyed by the LUN numbers that the initiator
+    /// sees.
     pub(crate) fn view<T: Clone>(&self, luns: &BTreeMap<u16, T>) -> BTreeMap<u16, T> {
         let Some(map) = &self.luns else { return luns.clone() };
         map.iter().filter_map(|(seen, own)| Some((*seen, luns.get(own)?.clone()))).collect()
@@ -109,7 +110,7 @@ impl Selector {
         (has_name && (prefix.is_some() || self.from.is_empty())).then_some((self.name.is_some(), prefix))
     }
 
-    /// Whether some login matches both equally well.
+    /// Whether a login could match this selector and `other` with equal rank.
     pub(crate) fn ties_with(&self, other: &Self) -> bool {
         self.name == other.name && (self.from == other.from || !self.from.is_disjoint(&other.from))
     }
@@ -169,7 +170,7 @@ impl<A> Rules<A> {
         }
     }
 
-    /// The value of `others` in a configuration that does not state it.
+    /// The default for `others` when the configuration omits that key.
     pub(crate) fn implied_others(&self) -> Others {
         if self.entries.is_empty() { Others::Allow } else { Others::Deny }
     }

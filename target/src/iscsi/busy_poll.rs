@@ -25,7 +25,8 @@ const MISSES_MAX: u32 = 10;
 pub(super) struct Activity {
     /// Incremented whenever any connection is served.
     count: AtomicU64,
-    /// On a single CPU, polling would keep the initiator from sending its next command.
+    /// False with only one event loop: on a single CPU, polling would keep a local initiator from sending its
+    /// next command.
     may_poll: bool,
 }
 

@@ -44,7 +44,7 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     }
     let reads_record = matches!(operation, Some(&(PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT)));
     if operation == Some(&INQUIRY) {
-        // The cache identifier changes at run time, for example after a failed sync.
+        // Refresh the cache identifier, since it can change at run time, for example after a failed sync.
         let cache_id = unit.config.disk.cache_id();
         unit.lock().set_cache_id(cache_id);
     }
@@ -159,7 +159,8 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
         task,
         |unit| unit.data_out(task, data),
         |step, waits| match step {
-            // For example, a PERSISTENT RESERVE OUT that changes nothing.
+            // The result may depend on the reservation record, as for a PERSISTENT RESERVE OUT that changes
+            // nothing, so confirm that the record is current before responding.
             Step::Done(answer) => unit.complete_confirmed(session.nexus, task, answer),
             step => take_step(session, unit, task, step, waits),
         },
@@ -254,8 +255,7 @@ impl Transport for Sessions {
             (None, step @ (Step::Fence(_) | Step::Record(_))) => {
                 reservations::resume(unit, Resumed { nexus, task, step }, waits);
             }
-            // The session has ended, which aborted its remaining kinds of task. Finish them without running
-            // them.
+            // I/O and copy tasks were aborted when their session ended, so finish them without running them.
             (None, Step::Media(_)) => {
                 let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));
                 unit.step(task, end, |_, _| unit.left_medium(task));

@@ -118,7 +118,7 @@ async fn log_in(
         login = login => login.map_err(|_| ConnectionError::LoginTimeout(limit))??,
     };
     let Some(completed) = completed else { return Ok(None) };
-    // Cancel-safe: it awaits only before it creates the session.
+    // `establish` is cancel-safe: it awaits only before it creates the session.
     let established = tokio::select! {
         () = shared.stop.cancelled() => return Ok(None),
         () = place.displaced() => return Err(ConnectionError::Displaced),
@@ -166,7 +166,7 @@ impl Connection {
         self.end(outcome).await;
     }
 
-    /// Ends with `Ok` after a logout, when the peer closes, and at shutdown.
+    /// Runs the full feature phase. Returns `Ok` after a logout, when the peer closes, and at shutdown.
     async fn full_feature(&mut self) -> Result<(), ConnectionError> {
         loop {
             self.receive().await?;

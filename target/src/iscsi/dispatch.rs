@@ -31,7 +31,8 @@ pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
     }
 }
 
-/// Fails a task that received invalid data. If its write is already in flight, the response waits for that.
+/// Fails a task that received invalid data. If the task has a write in flight, the response is sent after the
+/// write completes.
 fn abandon(session: &Arc<SessionHandle>, shared: &Arc<Shared>, handle: TaskHandle, lun: Lun, sense: Sense) {
     let task = TaskId(handle.0);
     let (seen, mut ended) = (session.view.now(), Ended::default());
@@ -52,7 +53,7 @@ fn abandon(session: &Arc<SessionHandle>, shared: &Arc<Shared>, handle: TaskHandl
     let session = session.clone();
     shared.tasks.spawn(async move {
         for (_, left) in draining {
-            // An error means that the unit is gone, and the task with it.
+            // Ignore the error: it means that the logical unit was dropped, along with the task.
             let _ = left.await;
         }
         session.complete(task, completion);

@@ -14,9 +14,9 @@ use lunkeep_common::name::{InitiatorPort, IscsiName};
 
 use crate::limits::DUPLICATE_INITIATORS_MAX;
 
-/// The time between two reports about one port.
+/// Minimum time between two warnings about the same initiator port.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// How long the status lists a port after its last replacement.
+/// How long the server status lists an initiator port after its session was last replaced.
 const LISTED_FOR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug)]

@@ -23,11 +23,11 @@ use crate::lun::unit::Unit;
 /// What a rule does to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FaultEffect {
-    /// Delay its first I/O by this long. Copies and erasures are not delayed.
+    /// Delay the command's first I/O by this long. Copies and erasures are not delayed.
     Delay(Duration),
-    /// Complete it with this result, without running it.
+    /// Complete the command with this result, without running it.
     Answer(Completion),
-    /// Neither run it nor respond.
+    /// Discard the command without running it or responding.
     Drop,
 }
 

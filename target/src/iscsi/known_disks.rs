@@ -18,7 +18,7 @@ use crate::limits::{KNOWN_DISKS_MAX, KNOWN_NEXUSES_MAX};
 use crate::lun::unit::Unit;
 use crate::store::known_disks::Disks;
 
-/// How long a login or a shutdown waits for the record, whose file system may hang.
+/// How long a login or a shutdown waits for the known disks to be saved, since the file system may hang.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of save requests that queue up for a hung saver thread.
@@ -122,7 +122,7 @@ impl SaveRequest {
 pub(crate) struct Savers(Mutex<Vec<SyncSender<SaveRequest>>>);
 
 impl Savers {
-    /// Adds a saver, and returns its requests.
+    /// Registers a saver thread, and returns the queue on which it receives save requests.
     pub(crate) fn add(&self) -> Receiver<SaveRequest> {
         let (saver, requests) = sync_channel(REQUESTS_MAX);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(saver);
@@ -135,7 +135,7 @@ impl Savers {
         let _ = timeout(SAVE_TIMEOUT, self.request().recv()).await;
     }
 
-    /// Waits until all copies are current.
+    /// Asks every saver thread to store the known disks, and waits up to `SAVE_TIMEOUT` for all to finish.
     pub(crate) async fn save_all(&self) {
         let mut saves = self.request();
         let _ = timeout(SAVE_TIMEOUT, async { while saves.recv().await.is_some() {} }).await;

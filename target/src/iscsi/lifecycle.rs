@@ -110,7 +110,7 @@ fn end_tasks(
 pub(super) fn supersede(session: &SessionHandle, shared: &Arc<Shared>) {
     let _paused = session.pumping();
     session.lock().end();
-    // The session's own teardown waits for these writes.
+    // Do not wait for the writes in flight here: the old session's teardown drains them.
     drop(detach(session, shared));
     shared.sessions.release_nexus(session);
 }
@@ -149,12 +149,13 @@ pub(super) fn log_out(
         };
         if !own && let Some(link) = session.link(subject) {
             link.cancel.cancel();
-            // The sender lives as long as `link`.
+            // This wait cannot fail, since the sender lives as long as `link`.
             let _ = link.closed.subscribe().wait_for(|&closed| closed).await;
         }
         let response = if drained { LogoutResult::Closed } else { LogoutResult::CleanupFailed };
         let ends = {
-            // Check and end under one lock, so that no connection joins in between.
+            // Check for the last connection and complete the logout under one lock, so that no connection
+            // joins in between.
             let mut machine = session.lock();
             let last = own && machine.is_last(cid);
             let ends = match reason {

@@ -210,7 +210,7 @@ pub(super) async fn establish(
 
 type Admitted = (Arc<SessionHandle>, Arc<Link>);
 
-/// A new session with its first connection.
+/// Creates a session with its first connection.
 async fn begin(
     shared: &Arc<Shared>,
     wire: &Wire,
@@ -360,11 +360,12 @@ async fn join(
     }
     let source = Arc::new(Peer { address: wire.route.initiator, alias: outcome.initiator_alias.clone() });
     {
-        // Hold the lock until the credentials and address are recorded, so that a concurrent rule change
-        // either comes before this login or checks it.
+        // Hold the lock until the credentials and address are recorded, so that a concurrent change to the
+        // access rules either applies to this login or sees the new connection.
         let topology = shared.topology();
         let target = topology.target(target)?;
-        // This connection's address may match a different access entry than the session's.
+        // Require the same LUNs and write protection as the session has, since this connection's address may
+        // match a different access entry.
         if !target.grants_agree(recheck_access(target, outcome, source.address.ip())?, &session.grant()) {
             return Err(LoginRefusal::CantIncludeInSession);
         }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
-/// The connections of one kind.
+/// A bounded set of connections of one kind, such as unfinished logins.
 #[derive(Debug)]
 pub(crate) struct Logins {
     places: Mutex<Places>,
@@ -18,7 +18,7 @@ pub(crate) struct Logins {
 
 #[derive(Debug, Default)]
 struct Places {
-    /// In arrival order.
+    /// Each connection's eviction token, in arrival order.
     taken: BTreeMap<u64, CancellationToken>,
     next: u64,
 }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_set_evicts_oldest_connection() {
+    fn new_connection_evicts_oldest_at_the_limit() {
         let logins = Arc::new(Logins::new(2));
         let first = logins.enter();
         let second = logins.enter();

@@ -53,7 +53,8 @@ impl Scan {
         if reads_capacity || matches!(cdb, [INQUIRY, 0, ..] | [INQUIRY, 1, vpd::DEVICE_IDENTIFICATION, ..]) {
             return (Self::Done, true);
         }
-        // Tools send these commands without attaching the disk, and the commands touch no data.
+        // Allow these commands without advancing the scan: tools send them without attaching the disk, and
+        // they touch no data.
         (
             self,
             matches!(cdb, [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..]),

@@ -46,14 +46,15 @@ pub(crate) enum Admission {
 }
 
 impl Sessions {
-    /// `known` is from the previous run of the server.
+    /// Creates an empty session table. `known` has the disks that initiators saw during the server's previous
+    /// run.
     pub(crate) fn new(max: usize, known: KnownDisks) -> Self {
         let mut tables = Tables::default();
         known.nexuses.into_iter().for_each(|(nexus, disks)| tables.absent.keep(nexus, disks));
         Self { tables: Mutex::new(tables), next_nexus: AtomicU64::new(1), max, savers: Arc::default() }
     }
 
-    /// The disks of all nexuses that have a session or may return.
+    /// The disks last seen by each nexus that is logged in or may log in again.
     pub(crate) fn known_disks(&self) -> KnownDisks {
         let tables = self.tables();
         let (mut nexuses, present): (BTreeMap<_, _>, _) =
@@ -126,7 +127,7 @@ impl Sessions {
         let siblings = tables.by_key.iter().filter(|(key, _)| is_sibling(key));
         let siblings: Vec<_> = siblings.map(|(_, sibling)| sibling.clone()).collect();
         tables.by_key.insert(key, session.clone());
-        // Lock order: a view must not be locked while the tables are.
+        // Lock order: release `tables` before locking a session's `View`.
         drop(tables);
         let mut disks = node.unwrap_or(own);
         siblings.iter().for_each(|sibling| sibling.view.now().add_to(&mut disks));

@@ -74,7 +74,7 @@ fn may_reset_cold(shared: &Shared, session: &SessionHandle) -> bool {
     }
 }
 
-/// The units for which the function also applies to the tasks of other gateways.
+/// The logical units on which `function` must also abort other gateways' tasks, each with the kind of abort.
 fn on_all_gateways(
     session: &SessionHandle,
     function: TaskManagementFunction,
@@ -110,7 +110,8 @@ fn abort(
                 ended.merge(unit.abort(|unit| unit.abort_task(nexus, task)));
             }
             if ended.draining.is_empty() {
-                // The device may have finished the task while its response is still queued.
+                // Drop the task from the session explicitly: the device may have finished it while its
+                // response is still queued.
                 ended.gone.push(AbortedTask { task, nexus, status: None });
             }
         }

@@ -31,9 +31,9 @@ pub(crate) struct Topology {
     pub(crate) port_numbers: PortNumbers,
     /// Targets removed since the server started. Logins to them get "target removed".
     removed: BTreeSet<IscsiName>,
-    /// Units that are no longer exported but have, or may still get, registrations, by NAA designator.
-    /// Non-persistent reservations are not stored, yet must survive removing and re-adding a LUN. Each unit
-    /// has state on the host, which bounds their number.
+    /// Units that are no longer exported but have, or may still get, registrations, by NAA designator. They
+    /// are kept because non-persistent reservations exist only in memory, yet must survive removing and
+    /// re-adding a LUN. The map is bounded by the number of units with state on this host.
     retired: BTreeMap<Vec<u8>, Arc<Unit>>,
     /// For each unit that is no longer exported, the initiators that may have lost writes on it. Their
     /// flushes fail if the unit is added again.
@@ -81,7 +81,7 @@ impl Topology {
         Nexus {
             initiator: initiator.clone(),
             target: port.clone(),
-            // Every port of a target that is served has a number.
+            // The default is never used: every port of a served target has a number.
             relative_target_port: self.port_numbers.of(port).unwrap_or_default(),
         }
     }
@@ -243,8 +243,8 @@ impl Topology {
         let last = !self.units().any(|other| Arc::ptr_eq(other, unit));
         if last {
             self.departures += 1;
-            // Sessions can still register until they end, so keep retired units that are referenced
-            // elsewhere.
+            // Drop retired units without registrations, unless they are referenced elsewhere: a session that
+            // has not ended yet can still register.
             self.retired.retain(|_, other| Arc::strong_count(other) > 1 || is_registered(other));
             self.retired.insert(unit.config.device.identity.naa.clone(), unit.clone());
             let affected = std::mem::take(unit.lock().with_lost_writes());
@@ -309,8 +309,9 @@ impl Topology {
             let own: Vec<_> =
                 export.places.keys().filter_map(|name| ports.get(name)).flatten().cloned().collect();
             let is_shared = export.unit.reservations.store.is_shared();
-            // Registrations through ports that are no longer served keep a unique port number. In a shared
-            // record, such ports belong to other gateways, which have numbered them.
+            // Keep unique relative port numbers for target ports that have registrations but are no longer
+            // served. Skip this if the reservation record is shared: the ports then belong to other gateways,
+            // which have numbered them.
             if !is_shared {
                 numbers.adopt(
                     registered.clone().map(|nexus| (nexus.target.clone(), nexus.relative_target_port)),

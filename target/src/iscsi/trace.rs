@@ -119,7 +119,7 @@ impl Tap {
 
     /// Records a PDU for the initiator.
     pub(crate) fn sent(&self, cid: Cid, route: Route, pdu: &TargetPdu) {
-        // A PDU that cannot be encoded is not sent either.
+        // Skip a PDU that cannot be encoded, since it is never sent.
         if let Ok(pdu) = pdu.encode(Digests::NONE) {
             self.keep(false, cid, route, pdu.to_bytes(), None);
         }
@@ -197,7 +197,7 @@ impl Traces {
         Ok(Some((tap, closed)))
     }
 
-    /// Whether a client still polls the trace. If not, this ends it.
+    /// Whether a client still polls the session's trace. Stops the trace if it has been idle too long.
     fn is_wanted(&self, tsih: Tsih) -> bool {
         let mut open = self.open();
         let Some(at) = open.iter().position(|open| open.tsih == tsih) else { return false };

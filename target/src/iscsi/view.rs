@@ -87,7 +87,7 @@ impl ViewState {
     }
 }
 
-/// The view of a session. Take its lock before a unit's.
+/// The LUNs that a session sees. Take this lock before a logical unit's lock.
 #[derive(Debug)]
 pub(crate) struct View(RwLock<Arc<ViewState>>);
 
@@ -96,12 +96,12 @@ impl View {
         Self(RwLock::new(Arc::new(ViewState::new(units))))
     }
 
-    /// A snapshot of the view.
+    /// A snapshot of the session's LUNs.
     pub(crate) fn now(&self) -> Arc<ViewState> {
         self.hold().clone()
     }
 
-    /// Locks the view against changes.
+    /// Prevents changes to the session's LUNs while the guard is held.
     pub(crate) fn hold(&self) -> RwLockReadGuard<'_, Arc<ViewState>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -154,7 +154,8 @@ impl View {
         seen.clone()
     }
 
-    /// Takes over the `disks` of the nexus's previous session.
+    /// Given the `disks` that the nexus's previous session saw, records which have since been replaced or
+    /// removed.
     pub(super) fn inherit(&self, mut disks: Disks) {
         self.update(|seen| {
             disks.retain(|number, disk| seen.units.get(number).is_none_or(|unit| disk_of(unit) != *disk));

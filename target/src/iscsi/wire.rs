@@ -86,8 +86,8 @@ impl Wire {
         }
     }
 
-    /// Moves PDUs that the session has ready into the queue, until that holds `most` bytes. True when the
-    /// session may have more.
+    /// Moves the session's ready PDUs into the transmit buffer, until the buffer holds `most` bytes. Returns
+    /// true if the session may have more PDUs.
     pub(super) fn fill(&mut self, session: &mut Session, tap: &Tap, cid: Cid, most: usize) -> bool {
         while self.out.len() < most {
             let Some(pdu) = session.poll_transmit(cid) else { return false };
@@ -98,7 +98,8 @@ impl Wire {
             }
             match pdu.encode(self.digests) {
                 Ok(pdu) => self.out.push(pdu),
-                // The session never builds such a PDU. The peer would time out and recover.
+                // Only log this: the session never builds an unencodable PDU, and if it did, the peer would
+                // time out and recover.
                 Err(error) => tracing::error!(%error, "cannot encode a PDU"),
             }
         }

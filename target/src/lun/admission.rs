@@ -127,7 +127,8 @@ async fn wait_for_memory(
     task: Option<TaskId>,
     lease: &mut Lease,
 ) -> Result<(), RequestError> {
-    // An initiator that is slow to read its data must not hold up other initiators' ORDERED tasks.
+    // Mark the task as waiting for its initiator, so that an initiator that is slow to read its data does not
+    // delay other initiators' ORDERED tasks.
     let mark = |device: &mut LogicalUnit, waits| {
         task.into_iter().for_each(|task| device.awaits_initiator(task, waits))
     };

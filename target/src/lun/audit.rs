@@ -15,10 +15,11 @@ use crate::store::AuditTrail;
 /// Maximum number of queued entries per logical unit.
 const BACKLOG_MAX: usize = 256;
 
-/// How long a successful command waits for its entry.
+/// How long a successful command waits for its audit entry to be written.
 const WAIT: Duration = Duration::from_secs(1);
 
-/// How long a failed command waits. It may have reached its deadline already.
+/// How long a failed command waits for its audit entry. Short, since the command may already have reached its
+/// deadline.
 const WAIT_AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 /// The audit trail of one logical unit.

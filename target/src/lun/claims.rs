@@ -76,8 +76,8 @@ pub(super) fn area_for<'a>(unit: &'a Unit, op: &MediaOp) -> Option<&'a dyn Backe
     unit.metadata.as_deref().filter(|_| offset >= Layout::METADATA_OFFSET && unit.lock().is_metadata(offset))
 }
 
-/// Performs an operation on the area. The caller holds its range lock, so the device sees records in the
-/// order in which they were written.
+/// Performs `op` on the LUN's metadata area. The caller holds the range lock, so the device sees claim
+/// records in the order in which they were written.
 pub(super) async fn perform(
     unit: &Unit,
     area: &dyn Backend,

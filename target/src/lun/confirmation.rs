@@ -10,7 +10,8 @@ use super::unit::Unit;
 use crate::device::{AbortedTask, Completion, NexusId, TaskId};
 
 impl Unit {
-    /// As [`Unit::complete`], once the answer is known to be current.
+    /// As [`Unit::complete`], but if `answer` may depend on the reservation record, first confirms that the
+    /// record is current.
     pub(crate) fn complete_confirmed(self: &Arc<Self>, nexus: NexusId, task: TaskId, answer: Completion) {
         let is_from_record = matches!(answer.status, Status::Good | Status::ReservationConflict);
         let confirmation = is_from_record.then(|| self.config.reservations.ownership.confirmation());

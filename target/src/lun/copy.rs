@@ -42,7 +42,7 @@ pub(crate) struct Origin {
     pub(crate) initiator: InitiatorPort,
     /// The logical units that it sees.
     pub(crate) units: Vec<Arc<Unit>>,
-    /// One permit for each copy that it may run at a time.
+    /// Limits the session's concurrent copies.
     pub(crate) copies: Arc<Semaphore>,
 }
 
@@ -386,7 +386,7 @@ impl Manager {
         Ok(all.freeze())
     }
 
-    /// Executes a leg, and returns the result of a read.
+    /// Executes one read or write of the copy (a leg). For a read, returns the data or hole.
     ///
     /// # Errors
     /// Returns the completion that an equivalent command would get.
@@ -423,7 +423,8 @@ fn granule(from: &Operand, to: &Operand) -> u64 {
     from.pass.medium.logical_block.max(to.pass.medium.logical_block).into()
 }
 
-/// Runs one operation of a leg. It needs no memory budget, because the number of copies is limited.
+/// Runs one media operation of a copy. It is not charged to the memory budget, because the number of copies
+/// is limited.
 async fn run(unit: &Arc<Unit>, task: TaskId, op: MediaOp) -> Result<MediaReply, MediaFailure> {
     request::run(unit, Some(task), op, Instant::now(), None).await.map_err(|error| {
         tracing::error!(%error, lun = %unit.health.label(), "I/O of a third-party copy failed");

@@ -36,7 +36,7 @@ impl Drains {
         }
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         for (_, sender) in waiting.extract_if(.., |(waited, _)| *waited == task) {
-            // The waiter may have timed out, and reports that itself.
+            // Ignore a dropped receiver: a waiter that timed out reports the timeout itself.
             let _ = sender.send(());
         }
         self.any.store(!waiting.is_empty(), Ordering::Relaxed);
@@ -47,7 +47,7 @@ impl Drains {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|(waited, _)| *waited == task)
     }
 
-    /// Whether a drain is pending. One that has just begun may be missed.
+    /// Whether a drain is pending. May miss a drain that has just begun.
     pub(super) fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }

@@ -25,7 +25,7 @@ pub(crate) fn start(nexus: NexusId, unit: &Arc<Unit>, erase: Erase, waits: Waits
     unit.context.tasks.spawn(async move {
         // Drain the writes in flight, so that none lands after the erase.
         for left in waits.unwrap_or_default().shut_out {
-            // An error means that the unit is gone, and the task with it.
+            // Ignore the error: it means that the logical unit was dropped, along with the task.
             let _ = left.await;
         }
         erasure.run(erase).await;
@@ -142,7 +142,7 @@ impl Erasure {
             self.submit(Io::Read, offset..offset + len as u64, |backend| backend.read(offset, len)).await;
         let runs: Vec<_> = match read {
             Ok(data) if data.len() == len => data_runs(&data).collect(),
-            // Unreadable blocks can often still be overwritten.
+            // If the read fails, zero the whole chunk: unreadable blocks can often still be overwritten.
             _ => std::iter::once(0..len).collect(),
         };
         for run in runs {

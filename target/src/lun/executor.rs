@@ -41,7 +41,7 @@ impl Executor {
     }
 }
 
-/// Ends when the executor is gone and its last request has ended.
+/// Polls the requests until the `Executor` is dropped and its last request has completed.
 async fn run(mut incoming: UnboundedReceiver<Task>) {
     let mut tasks = FuturesUnordered::new();
     std::future::poll_fn(|context| {

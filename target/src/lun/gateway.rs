@@ -144,7 +144,7 @@ impl Member {
         let (sender, finished) = mpsc::channel();
         self.runtime.spawn(async move {
             futures_util::future::join_all(finishing).await;
-            // The receiver is gone after a timeout.
+            // Sending fails only if the wait below has timed out.
             let _ = sender.send(());
         });
         finished

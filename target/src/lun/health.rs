@@ -153,7 +153,8 @@ pub(crate) struct Health {
 struct Inner {
     /// Names the LUN and its image in the log.
     label: String,
-    /// When each slot stopped taking requests, if it still has some.
+    /// For each in-flight counter, when it stopped counting new requests. Only meaningful while the counter
+    /// is non-zero.
     closed: [Option<Instant>; SLOTS],
     errors: [Option<SeenError>; Io::ALL.len()],
     finding: Finding,
@@ -188,7 +189,7 @@ impl Drop for InFlight {
     }
 }
 
-/// While it exists, this process is renaming, resizing or replacing the image.
+/// A guard that is held while this process renames, resizes or replaces the image.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Maintenance(Arc<Health>);
@@ -254,7 +255,7 @@ impl Health {
             Ok(()) if self.failing.load(Relaxed) & io.bit() != 0 => {
                 self.failing.fetch_and(!io.bit(), Relaxed);
             }
-            // A write to a read-only disk is the initiator's error.
+            // A write to a read-only disk is the initiator's error, so it does not affect the LUN's health.
             Ok(()) | Err(DiskError::ReadOnly) => {}
             Err(error @ DiskError::NoSpace) => self.record(io, State::LowSpace, error),
             Err(error) => self.record(io, State::Failed, error),
@@ -309,7 +310,7 @@ impl Health {
         Maintenance(self.clone())
     }
 
-    /// Identifies the period between two maintenance operations; `None` during one.
+    /// A counter that changes with each maintenance operation; `None` while maintenance is in progress.
     pub(crate) fn generation(&self) -> Option<u64> {
         let inner = self.lock();
         (inner.maintaining == 0).then_some(inner.generation)
@@ -331,7 +332,7 @@ impl Health {
         }
     }
 
-    /// The finding that is in force.
+    /// The current result of the health monitor's checks.
     pub(crate) fn finding(&self) -> Finding {
         self.lock().finding.clone()
     }
@@ -382,8 +383,8 @@ impl Health {
         Some(inner.report.clone())
     }
 
-    /// Moves new requests to an empty slot, and returns the kind of a request that has been in flight for too
-    /// long.
+    /// Switches new requests to an unused in-flight counter. If a request has been in flight for at least
+    /// `STALL_AFTER`, returns its kind.
     fn stalled(&self, inner: &mut Inner, now: Instant) -> Option<Io> {
         let busy =
             |slot: usize| Io::ALL.into_iter().find(|io| self.in_flight[slot][*io as usize].load(Relaxed) > 0);
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn one_hung_request_is_a_stall() {
+    fn hung_request_marks_lun_stalled_while_other_io_completes() {
         let (health, mut clock) = Clock::new();
         let mut running = health.admit(Io::Write).unwrap();
         let mut busy_for = |seconds, clock: &mut Clock| {
@@ -470,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn no_space_is_not_a_failure() {
+    fn no_space_error_is_reported_as_temporary_low_space() {
         let (health, mut clock) = Clock::new();
         health.observe(Io::Write, Err(&DiskError::NoSpace));
         assert_eq!(clock.after(1), State::LowSpace);
@@ -478,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn blocking_all_io_lasts_until_reset() {
+    fn failure_that_blocks_all_io_persists_until_reset() {
         let health = Arc::<Health>::default();
         let allowed = || [Io::Read, Io::Write, Io::Flush].map(|io| health.admit(io).is_ok());
         health.set_finding(0, failed(Block::Writes));
@@ -493,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn check_during_maintenance_is_discarded() {
+    fn file_check_result_is_discarded_if_it_overlaps_maintenance() {
         let health = Arc::<Health>::default();
         let before = health.generation().unwrap();
         let maintenance = health.maintenance();

@@ -17,8 +17,8 @@ pub(super) struct Pending {
     pub(super) task: TaskId,
     pub(super) ticket: SwapTicket,
     pub(super) record: Arc<Record>,
-    /// The callbacks that confirm this record once it is applied, and those of older records that arrived
-    /// after it.
+    /// The confirmation callbacks to run once this record is applied. Includes the callbacks of older records
+    /// that arrived out of order.
     pub(super) confirms: Vec<Confirm>,
 }
 

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expected_data_repeats_across_chunks() {
+    fn verify_pattern_repeats_across_chunks() {
         let parts = [Bytes::from_static(b"a"), Bytes::new(), Bytes::from_static(b"bc")];
         let mut expected = Expected::new(&parts);
         assert_eq!(expected.first_difference(b"abcab"), None);

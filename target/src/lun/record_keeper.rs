@@ -32,7 +32,7 @@ pub(crate) struct RecordKeeper {
     pub(super) fence: Mutex<Option<(TaskId, Instant)>>,
     /// Tracks writes in progress: each holds a receiver.
     pub(super) writes: watch::Sender<()>,
-    /// Set once another keeper has taken over the record.
+    /// Set once another `RecordKeeper` has taken over the reservation record.
     retired: AtomicBool,
 }
 
@@ -98,7 +98,8 @@ impl RecordKeeper {
         self.ticket() == earlier.ticket()
     }
 
-    /// Hands the record over to another keeper. Later changes through this one fail.
+    /// Makes later changes through this `RecordKeeper` fail, so that its replacement can take over the
+    /// reservation record.
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::SeqCst);
     }
@@ -152,7 +153,8 @@ impl RecordKeeper {
         let wanted = || timing.get() != Some(&Arrival::Overdue);
         let ticket = store.commit(expected, record, &change, &wanted).map_err(failed)?;
         let ticket = ticket.ok_or(FenceFailure::Persist)?;
-        // After a timeout, a newer record from another gateway may already have been applied.
+        // Update the cached record only if its version is unchanged: after a timeout, a newer record from
+        // another gateway may already have been applied.
         if let Some(mut stored) = Some(self.stored()).filter(|stored| stored.0 == expected) {
             *stored = (ticket, record.clone());
         }
@@ -203,7 +205,8 @@ impl RecordKeeper {
     }
 }
 
-/// Set once, by the writer or by its timer. Whichever is first completes the command.
+/// Whether a write of the record met its deadline. The writer and the timer race to set this, and the winner
+/// completes the command.
 pub(super) type Timing = OnceLock<Arrival>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Reports reservation changes to the log, the event stream, the audit trail and the status.
 //!
-//! Whoever sees a PREEMPT reported will assume that the fence is complete. So a change that gateways share is
-//! reported only once all of them enforce it, which may be long after this gateway has applied it.
+//! A reported PREEMPT implies that the fence is complete. So a change to a shared LUN is reported only once
+//! all gateways enforce it, which may be long after this gateway has applied it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -19,7 +19,7 @@ use crate::telemetry::events::{Event, EventKind, Events};
 const PENDING_MAX: usize = 256;
 const POLL: Duration = Duration::from_millis(10);
 
-/// The reports of one logical unit.
+/// Reports the reservation changes of one logical unit.
 #[derive(Debug)]
 pub(crate) struct Reports {
     lun: String,

@@ -34,7 +34,7 @@ pub(crate) async fn run(
     let counted = Operation::of(&op);
     let area = claims::area_for(unit, &op);
     let io = match &op {
-        // Metadata I/O and saved parameters go to the state directory, not to the image.
+        // Do not count metadata I/O or parameter saves as image I/O, since they go to the state directory.
         _ if area.is_some() => None,
         MediaOp::Save(_) => None,
         MediaOp::Flush => Some(Io::Flush),
@@ -121,7 +121,7 @@ fn schedule_background_flush(unit: &Arc<Unit>) {
         };
         unit.flush_scheduled.store(false, Ordering::Release);
         match flushed {
-            // More writes completed during the flush.
+            // Flush again, since more writes completed during this flush.
             Ok(()) if is_volatile().await => schedule_background_flush(&unit),
             Ok(()) => {}
             // Logging is enough: the initiator's next flush fails too.

@@ -34,7 +34,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
     aborted.gone.iter().chain(&aborted.reading).for_each(|task| unit.drop_task(task));
     let deadline = unit.fence_deadline(task, unit.context.drain_timeout);
     *unit.keeper.fence.lock().unwrap_or_else(PoisonError::into_inner) = Some((task, deadline));
-    // Another gateway's record cannot be refused, so its drain has no deadline.
+    // Drain without a deadline when applying another gateway's reservation change, which cannot be refused.
     let deadline = unit.keeper.notices.of(task).is_none().then_some(deadline);
     let unit = unit.clone();
     unit.context.tasks.clone().spawn(async move {
@@ -42,7 +42,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
         if let Err(failure) = outcome {
             unit.keeper.reports.failed(event.clone(), failure).await;
         }
-        // The drain may have finished just as the command was aborted.
+        // The command may have been aborted just as the drain finished. If so, report the fence as failed.
         let mut over = false;
         let drained = |unit: &mut LogicalUnit| {
             over = !unit.waits_with(task);
@@ -82,8 +82,8 @@ impl Recording {
         unit.steps(|unit| unit.committed(*task), |(resumed, waits)| resume(unit, resumed, waits));
     }
 
-    /// Fails the command while its write is still in progress, and allows further changes once that write
-    /// ends.
+    /// Fails a command whose write of the reservation record has timed out. Allows further changes once the
+    /// write ends.
     async fn overdue(self, event: ReservationEvent) {
         let Self { unit, task, .. } = &self;
         let lun = &unit.keeper.place;
@@ -106,7 +106,8 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     let is_heartbeat = is_shared && is_heartbeat(&change.event, unit.lock().reservation_record());
     let is_reported = move |outcome: Result<(), FenceFailure>| match outcome {
         Ok(()) => !is_heartbeat,
-        // After a lost race, the command is re-evaluated or retried by its initiator.
+        // Do not report losing a race with another gateway: the command is then re-evaluated, or retried by
+        // its initiator.
         Err(failure) => failure != FenceFailure::Replaced || !is_shared,
     };
     let is_tracked = unit.keeper.config.store.enforced().is_some();
@@ -131,7 +132,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         let (recording, timing, event) = (recording.clone(), timing.clone(), event.clone());
         let in_progress = unit.keeper.writes.subscribe();
         move || {
-            // Completing the change may spawn tasks.
+            // Enter the runtime, because completing the change may spawn tasks.
             let _context = runtime.enter();
             let held = (writing, in_progress);
             let keeper = &recording.unit.keeper;

@@ -76,7 +76,7 @@ impl Throttle {
         self.enabled.load(Ordering::Relaxed)
     }
 
-    /// Waits until a request of `bytes` may pass. Cancel safe.
+    /// Waits until the limits admit a request of `bytes`. Cancel safe.
     pub(super) async fn pass(&self, bytes: u64) {
         let _head = self.head.lock().await;
         loop {
@@ -95,7 +95,7 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    /// Requests of `bytes` that pass in ten simulated seconds.
+    /// The number of requests of `bytes` each that are admitted in ten simulated seconds.
     fn passed(iops: u64, bandwidth: u64, bytes: u64) -> u64 {
         let limits = IoLimits { iops: NonZeroU64::new(iops), bandwidth: NonZeroU64::new(bandwidth) };
         let (mut state, start) = (State { limits, ..State::default() }, Instant::now());
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_limit_sets_the_rate() {
+    fn stricter_of_iops_and_bandwidth_limits_applies() {
         assert_eq!(passed(1000, 0, 4096), 10_100);
         assert_eq!(passed(0, 1_000_000, 1000), 10_100);
         assert_eq!(passed(100, 1_000_000, 1000), 1010);
@@ -118,12 +118,12 @@ mod tests {
     }
 
     #[test]
-    fn request_larger_than_burst_passes() {
+    fn request_larger_than_burst_is_admitted() {
         assert_eq!(passed(0, 1 << 20, 4 << 20), 3);
     }
 
     #[tokio::test]
-    async fn lifting_limit_releases_waiters() {
+    async fn removing_limit_unblocks_waiting_requests() {
         let throttle = Throttle::default();
         throttle.set(IoLimits { iops: None, bandwidth: NonZeroU64::new(1) });
         throttle.pass(1 << 20).await;

@@ -61,7 +61,7 @@ pub(crate) struct Unit {
     /// Wakes requests that wait for admission, to check whether they were aborted or fenced.
     pub(super) interrupted: Notify,
     pub(super) flush_scheduled: AtomicBool,
-    /// The tasks in [`Unit::complete_confirmed`].
+    /// The tasks whose responses [`Unit::complete_confirmed`] is delaying.
     pub(super) unconfirmed: Mutex<Vec<(NexusId, TaskId)>>,
 
     /// Whether the operator is changing the medium.
@@ -86,7 +86,7 @@ pub(crate) type LunView = BTreeMap<u16, Arc<Unit>>;
 /// Aborted tasks that still have I/O in flight.
 pub(crate) type Draining = Vec<(AbortedTask, oneshot::Receiver<()>)>;
 
-/// What a fence or an erase waits for.
+/// The I/O that a fence or an erase must drain.
 #[derive(Debug, Default)]
 pub(crate) struct FenceWaits {
     /// I/O of the fenced nexuses or, for an erase, all writes. Operations that have begun complete normally.
@@ -97,7 +97,7 @@ pub(crate) struct FenceWaits {
     pub(crate) over: Option<oneshot::Receiver<()>>,
 }
 
-/// What a step waits for; `None` for most steps.
+/// The I/O that a state machine `Step` must drain; `None` for most steps.
 pub(crate) type Waits = Option<Box<FenceWaits>>;
 
 /// The result of an abort: the tasks that ended, and those that must be drained.
@@ -105,7 +105,7 @@ pub(crate) type Waits = Option<Box<FenceWaits>>;
 pub(crate) struct Ended {
     /// Tasks that their sessions can drop at once.
     pub(crate) gone: Vec<AbortedTask>,
-    /// Tasks that end when their receivers resolve.
+    /// Tasks with I/O in flight, each with a receiver that resolves when the I/O ends.
     pub(crate) draining: Draining,
     /// Commands that were waiting for an aborted task.
     pub(crate) resumed: Vec<(Arc<Unit>, Resumed, Waits)>,
@@ -125,7 +125,7 @@ pub(crate) struct Finishing {
 }
 
 impl Finishing {
-    /// Nothing was interrupted.
+    /// The result when no command was interrupted.
     pub(crate) fn nothing() -> Self {
         let answer = Completion::good();
         Self { refused: Vec::new(), finishing: Vec::new(), resumed: Vec::new(), answer }
@@ -377,7 +377,7 @@ impl Unit {
     }
 
     /// Whether a task may submit a request. The device is consulted only while a drain is pending; a request
-    /// that slips through is drained too.
+    /// that races with the start of a drain is drained too.
     pub(crate) fn may_begin(&self, task: TaskId) -> bool {
         !self.drains.any() || self.lock().may_begin(task)
     }
@@ -406,7 +406,7 @@ pub(crate) fn drop_later(
     left: oneshot::Receiver<()>,
 ) -> JoinHandle<()> {
     tokio::spawn(async move {
-        // An error means that the unit is gone, and the task with it.
+        // Ignore the error: it means that the logical unit was dropped, along with the task.
         let _ = left.await;
         if let Some(transport) = transport.upgrade() {
             transport.drop_task(&task);

@@ -161,7 +161,7 @@ impl Manager {
         Ok(changed)
     }
 
-    /// The rules after `request`, and warnings.
+    /// Applies `request` to a copy of `old`. Returns the new access rules and any warnings.
     fn changed(
         &self,
         old: &AccessRules,
@@ -260,7 +260,7 @@ fn selector(name: Option<&str>, from: &[String]) -> Result<Selector, Refusal> {
     Ok(Selector { name: name.map(iscsi_name).transpose()?, from })
 }
 
-/// `numbers` are the target's LUNs.
+/// Builds the `Grant` for an access entry, and validates it against the target's LUN `numbers`.
 fn grant(entry: &Initiator, numbers: &[u16]) -> Result<Grant, Refusal> {
     let luns: Option<LunMap> =
         entry.luns.as_ref().map(|all| all.iter().map(|own| (own.number, own.lun)).collect());

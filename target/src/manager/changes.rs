@@ -20,7 +20,7 @@ use crate::volume::snapshots::Progress;
 /// Polling interval when waiting for a change to finish.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What a change touches.
+/// An object that a change locks against conflicting changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// The active configuration as a whole.
@@ -43,7 +43,7 @@ impl Scope {
         Self::Image(real_name(path))
     }
 
-    /// Whether the outcome of one depends on the other.
+    /// Whether changes to these two scopes could affect each other, and so must not run concurrently.
     fn conflicts(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Configuration, Self::Configuration) => true,
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_overrides_stuck_change() {
+    fn lun_removal_invalidates_stuck_change_to_same_lun() {
         let changes = Changes::default();
         let (touched, other) = (Scope::Lun(lun("a", 1)), Scope::Lun(lun("b", 1)));
         let hangs = changes.begin(vec![touched.clone()]).unwrap();

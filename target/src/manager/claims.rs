@@ -70,11 +70,11 @@ impl Claims {
         }
         let all = async {
             for look in looks {
-                // After a panic the cached record stays.
+                // If the read panicked, keep the cached claim record.
                 let _ = look.await;
             }
         };
-        // A late result is reported by the next request.
+        // Ignore a timeout: the reads continue, and the next request reports their results.
         let _ = tokio::time::timeout(TIMEOUT, all).await;
     }
 

@@ -91,7 +91,7 @@ pub(crate) struct Additions {
     pub(crate) targets: BTreeSet<IscsiName>,
     /// Targets for which the next save must write `others = "deny"`, even if the file would imply it.
     pub(crate) denials: BTreeSet<IscsiName>,
-    /// Each LUN has its settings, unless it is `same_as` another LUN.
+    /// The added LUNs with their settings, which are `None` for a `same_as` LUN.
     pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
 }
 
@@ -106,7 +106,8 @@ impl Additions {
         self.luns.insert(address.clone(), (Arc::downgrade(lun), image));
     }
 
-    /// `Some` if `ctl` has added `lun` at this address.
+    /// The settings with which `ctl` added `lun` at `address`: `Some(None)` for a `same_as` LUN, and `None`
+    /// if `ctl` did not add it.
     pub(crate) fn lun(&self, address: &LunAddress, lun: &Arc<PreparedLun>) -> Option<Option<&LunSettings>> {
         let (added, image) = self.luns.get(address)?;
         added.ptr_eq(&Arc::downgrade(lun)).then_some(image.as_ref())

@@ -78,7 +78,7 @@ pub(crate) struct DrainGateway {
     pub(crate) off: bool,
 }
 
-/// `None` for a file, and for an RBD image that is served without `--gateway`.
+/// The status of the LUN's gateway group. `None` for a file, or an RBD image served without `--gateway`.
 fn group_status(lun: &PreparedLun) -> Option<LunStatus> {
     Some(gateway_of(lun)?.status()).filter(|status| !status.gateways.is_empty())
 }

@@ -123,7 +123,8 @@ impl Manager {
                 let (Head { version, id }, report) =
                     (*versions.borrow_and_update(), lock(&group.report).clone());
                 let mut pause = RETRY_PAUSE_MAX;
-                // Polls read only attributes, which do not show a damaged object. Applying it reports the error.
+                // Read the configuration object to detect damage, since polling reads only its attributes. If
+                // it is damaged, `apply_revision` reports the error.
                 let is_damaged = group
                     .call(|store| Ok(matches!(store.read_without_secrets(), Err(GatewayError::Refused(_)))));
                 if id != report.id || report.error.is_some() || is_damaged.await.unwrap_or(false) {
@@ -326,12 +327,13 @@ impl Manager {
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
         let current = luns_of(&self.configuration.current());
         let have_all_reported = are_all_updated && !lists.values().any(|list| list.restored);
-        // Check them all even then, since a server outside the group writes no reports.
+        // Check every LUN even if all gateways have reported, since a server outside the group writes no
+        // reports.
         let mut luns = &listed | &current;
         let (served, members) = (self.inventoried(), updated.clone());
         let is_limited = move |lun: &GatewayLun| match have_all_reported {
             true => Ok(!lun.is_fencing()),
-            // The last known state may lack a gateway that has just joined.
+            // Read the stored state, since the cached state may lack a gateway that has just joined.
             false => lun.is_limited_to(&members),
         };
         let check = move |(at, lun): (LunAddress, Arc<PreparedLun>)| {
@@ -397,7 +399,8 @@ impl Manager {
             };
             let behind = reports.iter().filter(|(_, report)| report.applied < version);
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));
-            // A gateway without an open LUN is visible only through its reports, so allow time for those.
+            // Allow time for progress reports to arrive: they are the only sign that a gateway without an
+            // open LUN is up.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the change
                 // is reported as complete.

@@ -114,7 +114,7 @@ pub(crate) struct FailedLun {
 pub(crate) struct Lun {
     #[serde(flatten)]
     pub(crate) lun: model::Lun,
-    // `ctl` may be talking to a server that is too old to report these.
+    // The fields below are optional, since `ctl` may query an older server that omits them.
     /// Its health.
     pub(crate) health: Option<LunHealth>,
     /// How it performs I/O.
@@ -153,8 +153,9 @@ impl LunHealth {
 }
 
 impl Manager {
-    /// The status code is 200 unless the client asks for `strict`: a liveness probe that restarted the server
-    /// for one failed LUN would interrupt the others, and lose the data of a deleted image.
+    /// Serves `/health`. The status code is 200 unless the client sets `strict`: a liveness probe that
+    /// restarted the server for one failed LUN would interrupt the healthy LUNs, and lose the data of an open
+    /// but deleted image.
     pub(crate) async fn health(self: Arc<Self>, asked: HealthAsked) -> Result<ServerHealth, Refusal> {
         let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
         let unopened = (!self.failed().is_empty()).then_some(State::Failed);

@@ -64,7 +64,8 @@ impl Manager {
         }))
     }
 
-    /// Refuses a [replaced disk](Self::replaced_disk), with `advice`.
+    /// Fails if one of `luns` would [take another disk's LUN number](Self::replaced_disk). Appends `advice`
+    /// to the error message.
     pub(super) async fn check_history(
         &self,
         target: &IscsiName,
@@ -85,7 +86,7 @@ impl Manager {
         replaced.map_or(Ok(()), |(old, new)| Err(Refusal::conflict(old.refusal(&at.target, &new))))
     }
 
-    /// The numbers of `target` that [`Self::check_history`] would refuse for `disk`.
+    /// The LUN numbers of `target` that [`Self::check_history`] would refuse for `disk`.
     pub(super) async fn numbers_in_history(
         &self,
         target: &IscsiName,
@@ -146,7 +147,7 @@ impl Manager {
         Ok(())
     }
 
-    /// As [`Self::record_numbers`], for the configuration in force.
+    /// As [`Self::record_numbers`], for the active configuration.
     pub(super) async fn record_active(
         &self,
         target: &IscsiName,

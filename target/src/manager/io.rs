@@ -60,8 +60,8 @@ impl Manager {
         Ok(LunLimits { lun: named.name(), iops: iops.map(u64::from), bandwidth: bandwidth.map(u64::from) })
     }
 
-    /// Limits a LUN that was just added. One that is `same_as` another has no settings, and keeps the limits
-    /// of that LUN.
+    /// Sets the I/O limits of a newly added LUN. A `same_as` LUN has no settings of its own, and keeps the
+    /// original LUN's limits.
     pub(crate) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), Refusal> {
         if io.limits != IoLimits::default() {
             self.server.set_io_limits(target, number, io.limits)?;
@@ -98,7 +98,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Applies the values that differ, so that a limit set by `ctl` stays until the file changes that limit.
+    /// Applies only the I/O settings that differ between `old` and `new`, so that a limit set by `ctl` stays
+    /// until that limit changes in the configuration file.
     pub(crate) async fn change_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), Refusal> {
         let named = self.named(&lun.to_string())?;
         let mut limits = self.server.io_status(&lun.target, lun.number)?.limits;

@@ -19,14 +19,14 @@ use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::volume::lun::{Prepared, PreparedLun, gateway_of};
 
-/// How often the records are compared. A login does not wait for that.
+/// How often the known disks are exchanged with other gateways. A login triggers an exchange immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The records of a gateway's targets.
+/// The shared record of known disks for each of this gateway's targets.
 #[derive(Default)]
 pub(crate) struct KnownRecords(BTreeMap<IscsiName, KnownRecord>);
 
-/// `None` without an RBD LUN.
+/// A RADOS client for each namespace that holds one of `luns`; `None` if there is no RBD LUN.
 fn places<'a>(luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>) -> Option<Places> {
     let luns = Vec::from_iter(luns.into_iter().filter_map(|lun| gateway_of(lun)));
     (!luns.is_empty()).then(|| Places::of(luns))
@@ -43,7 +43,8 @@ fn warn(target: &IscsiName, error: &str) {
 }
 
 impl KnownRecords {
-    /// Adds to `known` what other gateways have recorded. Call before the server accepts logins.
+    /// Adds to `known` the disks that initiators have used through other gateways. Call before the server
+    /// accepts logins.
     pub(crate) async fn read(spec: &ServeSpec, prepared: &Prepared, known: &mut KnownDisks) -> Self {
         let mut records = Self::default();
         for target in &prepared.targets {

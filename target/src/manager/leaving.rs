@@ -18,7 +18,7 @@ use crate::volume::lun::{PreparedLun, gateway_of};
 
 /// Timeout of one attempt to drain I/O.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a RADOS client is checked for its shutdown.
+/// Polling interval while waiting for a RADOS client with abandoned writes to shut down.
 const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The removed LUNs that are not closed yet.
@@ -85,7 +85,7 @@ impl Leaving {
             if matches!(disk, Err(ExchangeError::Work(_))) {
                 on_loss(&lun.naa.to_bytes());
             }
-            // The LUN still holds the file open.
+            // Close the LUN too, since it still holds the image file open.
             let file = lun.close();
             while gateway_of(&lun).is_some_and(GatewayLun::has_abandoned_writes) {
                 std::thread::sleep(SHUTDOWN_INTERVAL);
@@ -149,7 +149,7 @@ mod tests {
         assert!(leaving.wait(Instant::now() + TIMEOUT).is_empty());
         assert!(lun.image().file.is_none());
         leaving.refuse(&spec.path).unwrap();
-        // A reference to the old LUN still exists.
+        // The image can be reopened even though a reference to the old LUN still exists.
         OpenLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
             .unwrap();
         operation.join().unwrap().unwrap();

@@ -102,7 +102,8 @@ impl Manager {
             return rbd::grow_elsewhere(&named, size).await;
         }
         let geometry = named.lun.disk.geometry();
-        // Resizing would cut off a partial last block, which is not served.
+        // Skip resizing a raw image to its current size, which would cut off a partial last block that is in
+        // the file but not served.
         if named.lun.format == crate::image::Format::Raw && size == geometry.size && !geometry.read_only {
             return Ok(named.changed());
         }
@@ -146,7 +147,8 @@ impl Manager {
         Ok(named.changed())
     }
 
-    /// See [`Leaving::close`](super::leaving::Leaving::close).
+    /// Closes a removed LUN's image in the background; see
+    /// [`Leaving::close`](super::leaving::Leaving::close).
     pub(super) fn close_later(
         &self,
         lun: Arc<PreparedLun>,
@@ -344,7 +346,7 @@ impl Manager {
         self.change_as(named, change, change != MediumChange::Same, event, work).await
     }
 
-    /// As [`Self::change`]; `replaces_content` ends the claims on the LUN.
+    /// As [`Self::change`]. If `replaces_content` is set, also invalidates the claims on the LUN.
     pub(crate) async fn change_as<T: Send + 'static>(
         &self,
         named: &Named,

@@ -19,7 +19,7 @@ use crate::store::rules_version::RulesVersion;
 use crate::volume::{numbers, rbd};
 
 pub(super) const POLL: Duration = Duration::from_millis(250);
-/// Calls to OSDs have no timeout of their own.
+/// Timeout for Ceph calls, since OSD requests have no timeout of their own.
 const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// This server's membership in its gateway group.
@@ -47,7 +47,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Refuses the empty revision of a new group, where an existing one is expected.
+/// Fails if the group has no stored configuration (version 0). For callers that expect an existing group.
 pub(super) fn founded(revision: Revision) -> Result<Revision, Refusal> {
     if revision.version > 0 { Ok(revision) } else { Err(Refusal::conflict(lost().to_string())) }
 }
@@ -76,7 +76,8 @@ pub(super) fn luns_of(spec: &ServeSpec) -> BTreeSet<LunPlace> {
     luns
 }
 
-/// Guards against a gateway's own `file`, which has no targets, being given in place of the group's.
+/// Refuses a `file` without targets, unless forced: the operator may have given a gateway's local
+/// configuration file instead of the group's.
 pub(super) fn refuse_no_targets(file: &Path, loaded: &ServeSpec, force: bool) -> Result<(), String> {
     if loaded.targets.is_empty() && !force {
         return Err(format!("{} has no [[target]]; use --force to remove all targets", file.display()));
@@ -113,7 +114,8 @@ fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<Head
 }
 
 impl Group {
-    /// Replaces the shared part of `spec` with its group's, if that has stored one. Changes nothing in Ceph. Blocks.
+    /// Replaces the shared settings in `spec` with the group's stored configuration, if there is one. Changes
+    /// nothing in Ceph. Blocks.
     pub(crate) fn join(spec: &mut ServeSpec) -> Result<Option<Self>, String> {
         let (Some(name), Some(gateway)) = (spec.ceph.group.clone(), spec.ceph.gateway.clone()) else {
             return Ok(None);
@@ -152,7 +154,8 @@ impl Group {
         force: bool,
     ) -> Result<u64, String> {
         let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-        // The file may name stored secrets, which can be read only once the group is known.
+        // Load the file with placeholder secrets first, to get the group's name. The file may refer to stored
+        // secrets, which can be read only once the group is known.
         let CephSpec { client, group, .. } =
             Stored::default().with_text(&text)?.load(file, allow_short_secrets)?.ceph;
         let name = group.ok_or_else(|| format!("{} has no key `group`", file.display()))?;
@@ -209,8 +212,8 @@ impl Group {
         reading.await.map_err(|it: Refusal| format!("cannot read the group's configuration: {}", it.reason))
     }
 
-    /// Writes a report, so that later changes wait for this gateway. In a new group, first stores this server's
-    /// settings as version 1. Call it once the LUNs have been admitted.
+    /// Writes this gateway's progress report, so that later configuration changes wait for this gateway. In a
+    /// new group, first stores this server's settings as version 1. Call it once the LUNs have been admitted.
     pub(crate) async fn enrol(&self, spec: &ServeSpec) -> Result<(), String> {
         if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
@@ -255,7 +258,8 @@ impl Group {
         Ok(file.with_shared(active))
     }
 
-    /// Writes this gateway's reports, and announces each version that it finds. Never returns.
+    /// Periodically writes this gateway's progress report, and sends each new version of the group's
+    /// configuration to `versions`. Never returns.
     pub(super) async fn watch(self: Arc<Self>, versions: watch::Sender<Head>) {
         loop {
             let group = self.clone();

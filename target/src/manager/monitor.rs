@@ -122,7 +122,7 @@ impl Manager {
                 .health
                 .set_finding(generation, gateway.status().trouble.map(failed).unwrap_or_default());
         }
-        // An ejected image may be deleted or replaced at will.
+        // Watch files only while a medium is loaded, since an ejected image may be deleted or replaced.
         let wanted = self.server.has_medium(&address.target, address.number).then_some(generation);
         let closed = watched.health.finding().block == Block::Everything;
         if !closed && (watched.generation != wanted || !watched.files.iter().all(|file| file.is_open())) {
@@ -133,7 +133,7 @@ impl Manager {
         }
         let stalls: Vec<_> = watched.files.iter().filter_map(|file| volumes.stall(file)).collect();
         let findings: Vec<_> = watched.files.iter().filter_map(|file| file.finding()).collect();
-        // The last finding stands until every file has been checked.
+        // Keep the previous result until every file has been checked, unless a check has stalled.
         if findings.len() < watched.files.len() && stalls.is_empty() {
             return;
         }
@@ -162,7 +162,8 @@ impl Manager {
         }
     }
 
-    /// Ends the claims on a LUN that another process has overwritten. Saving that may block.
+    /// Invalidates the claims on a LUN that another process has overwritten. Uses a separate thread, since
+    /// saving the claim state may block.
     fn end_claims(&self, lun: LunAddress) {
         let server = self.server.clone();
         let work = move || {
@@ -269,7 +270,7 @@ fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
         lun.disk.exchange(DETACH_TIMEOUT, |disk| match health.finding().block {
             Block::Everything if is_intact => (None, disk.close()),
             Block::Everything => (None, Ok(())),
-            // The LUN was reopened in the meantime.
+            // Keep the disk, since the LUN was reopened in the meantime.
             _ => (Some(disk), Ok(())),
         })
     };

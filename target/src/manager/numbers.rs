@@ -1,4 +1,5 @@
-//! Keeps a LUN number from changing its disk under an initiator that has seen it.
+//! Prevents reusing a LUN number for a different disk while an initiator still associates it with the old
+//! disk.
 //!
 //! Linux and QEMU retry a command after a unit attention or a new login without comparing the LUN's identity,
 //! so writes for the old disk would land on the new one.
@@ -29,7 +30,7 @@ impl DiskId {
         let image = lun.image();
         let file = image.file.as_ref().filter(|_| image.spec.path == lun.path).and_then(|file| file.id());
         Self {
-            // An RBD image may have been renamed.
+            // Use an RBD image's current name, since it may have been renamed.
             path: if is_rbd(&lun.path) { image.spec.path.clone() } else { lun.path.clone() },
             naa: Some(lun.naa),
             file,
@@ -37,7 +38,7 @@ impl DiskId {
         }
     }
 
-    /// Whether `other` is the disk that was seen as `self`.
+    /// Whether `other` is the same disk as the previously seen `self`.
     pub(super) fn is(&self, other: &Self) -> bool {
         if self.naa.is_none() {
             return self.path == other.path;

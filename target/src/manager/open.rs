@@ -21,7 +21,7 @@ use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{Export, Logins};
 
 impl Manager {
-    /// Who may log in to a target that is served.
+    /// The login restrictions of a served target.
     pub(crate) fn logins(&self, target: &IscsiName) -> Result<Logins, Refusal> {
         let found = self.inventory().get(target).map(|own| Logins::new(&own.access));
         found.ok_or_else(|| Refusal::absent(format!("there is no target {target}")))
@@ -60,7 +60,7 @@ impl Manager {
         Ok(opened)
     }
 
-    /// The LUN of another target, to be exported by `target` too.
+    /// Looks up another target's LUN `same_as`, and checks that `target` may export it too.
     pub(crate) fn open_same(
         &self,
         target: &IscsiName,

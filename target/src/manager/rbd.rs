@@ -25,13 +25,14 @@ use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Export, Logins};
 
-/// Calls to OSDs have no timeout of their own.
+/// Timeout for a maintenance operation on an RBD image, since OSD requests have no timeout of their own.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Long enough for a silent gateway to be evicted.
+/// Timeout for `confirm_reservations`. Long enough for an unresponsive gateway to be evicted.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a standby waits to see a new size.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer than the timeout for joining a LUN, which gives a more specific error.
+/// Timeout for opening an RBD LUN. Longer than the timeout for joining the LUN's gateway group, which gives a
+/// more specific error.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(35);
 
 impl Named {
@@ -43,7 +44,7 @@ impl Named {
 }
 
 impl Manager {
-    /// Joins the group of an RBD image that is to be served at `place`.
+    /// Opens an RBD image to be served as the LUN `place`, and joins the image's gateway group.
     pub(crate) async fn open_rbd(
         &self,
         spec: LunSpec,
@@ -77,7 +78,8 @@ impl Manager {
             }
             Ok(OpenLun::New(Arc::new(lun), None))
         });
-        // Later changes to the group wait for this one. A LUN that opens too late is closed again.
+        // Limit the wait, since it blocks later changes to the group. A LUN that opens after the timeout is
+        // closed again.
         let Ok(opened) = tokio::time::timeout(OPEN_TIMEOUT, opening).await else {
             return Err(Refusal::failed(format!("{place}: Ceph or the state directory does not respond")));
         };
@@ -219,7 +221,7 @@ pub(super) async fn confirm_reservations(named: Named) -> Result<(), Refusal> {
     )))
 }
 
-/// Refuses a LUN with an unfinished revert, to `snapshot` or to any.
+/// Fails if the LUN has an unfinished revert to `snapshot`. `None` matches any snapshot.
 fn refuse_reverting(named: &Named, snapshot: Option<&str>) -> Result<(), Refusal> {
     let unfinished = gateway_of(&named.lun).and_then(GatewayLun::reverting);
     match unfinished.filter(|name| snapshot.is_none_or(|snapshot| snapshot == name)) {

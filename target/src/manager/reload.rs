@@ -43,12 +43,12 @@ use crate::volume::{media, probe};
 /// Time allowed for checking the images of a new configuration: there may be many, and a disk may hang.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The error when that time runs out.
+/// The error message when checking the images times out.
 const NO_ANSWER: &str = "the storage of a new or changed image does not respond";
 
 /// How an existing LUN uses an image that is to be served.
 enum Use {
-    /// The image is its medium.
+    /// The image is the LUN's loaded medium.
     Medium(Arc<PreparedLun>),
     /// The LUN holds only the image's state directory, because another medium is loaded.
     State,
@@ -185,7 +185,7 @@ impl Manager {
         }
     }
 
-    /// The plan's other scopes.
+    /// The scopes of the targets and LUNs that the plan affects. `images_touched_by` covers the images.
     fn touched_by(&self, plan: &Plan) -> Vec<Scope> {
         let targets = plan.removed_targets.iter().flat_map(|name| self.touched(name));
         let added = plan.added_targets.iter().map(|(name, _)| Scope::Target(name.clone()));
@@ -359,7 +359,7 @@ impl Manager {
             let own = LunAddress { target: name.clone(), number };
             let place = own.to_string();
             match self.in_use(image, plan, (name, number)) {
-                // `ctl` has added the LUN, and it stays open.
+                // Skip the check, since `ctl` has already added the LUN and its image stays open.
                 Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
                 Ok(None | Some(Use::State)) => {
                     // Never replace a working LUN with an optional one that fails to open.
@@ -675,7 +675,7 @@ impl Manager {
         self.serve_lun(&lun.target, lun.number, open, None).await.map(drop)
     }
 
-    /// Returns `None` if `ctl` has already added an identical LUN.
+    /// Opens `lun` as `config` describes it. Returns `None` if `ctl` has already added an identical LUN.
     async fn open_configured(
         &self,
         lun: &LunAddress,

@@ -24,7 +24,8 @@ async fn is_named(lun: Arc<PreparedLun>, path: &Path) -> Result<bool, Refusal> {
 }
 
 impl Manager {
-    /// Gives the LUNs of `old` the new names that their images have in `new`, so that a reload keeps them.
+    /// Updates the paths of renamed RBD images in `old` to match `new`, so that a reload does not replace
+    /// their LUNs.
     pub(super) async fn follow_renames(
         &self,
         old: &mut ServeSpec,

@@ -45,7 +45,7 @@ enum ReopenError {
     Volume(#[from] VolumeError),
 }
 
-/// What `--force` overrides.
+/// A reason to refuse a reopen, which `--force` overrides.
 #[derive(Debug, thiserror::Error)]
 enum Objection {
     #[error("{} is another file now, and reopening drops the one that initiators wrote to", .0.display())]
@@ -113,20 +113,21 @@ fn plan(
     force: bool,
 ) -> Result<Plan, ReopenError> {
     let LunImage { spec, format, file } = lun.image().clone();
-    // Initiators cannot follow a change of the block size.
+    // Keep the current block size, since initiators cannot handle a change.
     let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
     let path = &spec.path;
-    // The health monitor may not have seen the backend's failure yet.
+    // Check the NBD backend directly too, since the health monitor may not have seen its failure yet.
     let has_failed = health.report().state == State::Failed
         || lun.disk.with_nbd(|it| it.is_poisoned() || it.failure().is_some()) == Some(true);
     if format == DiskFormat::Nbd {
         if !has_failed && !force {
             return Err(ReopenError::NeedsForce(Objection::Healthy));
         }
-        // The server may export another disk by now.
+        // Treat the content as replaced, since the NBD server may now export a different disk.
         return Ok(Plan { spec, other: None, size: None, replaces_content: true });
     }
-    // Extents and backing files have no identity, so reopening would not detect that they were replaced.
+    // Check extents and backing files here. Unlike VHD and VHDX parents they have no identifier, so reopening
+    // would not detect that they were replaced.
     let has_identity = format == Format::Vhd || format == Format::Vhdx;
     let backing = lun.files(parents).into_iter().skip(1).filter(|_| !has_identity);
     let others: Vec<_> = backing.chain(lun.extents()).collect();
@@ -140,7 +141,8 @@ fn plan(
     // later writes.
     settle(path).map_err(VolumeError::from)?;
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
-    // The health monitor may not have seen this yet, or QEMU may have died before it could.
+    // Check the files for damage now: the health monitor may not have detected it yet, or QEMU may have died
+    // first.
     let damage =
         lun.disk.with_nbd(NbdBackend::check_files).and_then(Result::err).map(|error| error.to_string());
     let damage =
@@ -172,7 +174,8 @@ fn plan(
     let len = File::open(&spec.path).and_then(|mut file| file.seek(SeekFrom::End(0))).ok();
     let block = u64::from(lun.disk.geometry().logical_block);
     let size = len.filter(|_| format == Format::Raw).map(|len| len - len % block);
-    // A deleted parent can be read only as long as the disk stays open.
+    // Check that all parents can be opened before closing the disk: a deleted parent is readable only while
+    // the disk stays open.
     if let Some((file, format)) = file.zip(format.builtin()).filter(|_| lun.disk.chain_depth() > 1) {
         let lineage = parents.lineage(&file).map_err(at(path))?;
         let content: Arc<dyn BlockFile> = file;
@@ -200,7 +203,7 @@ impl Plan {
             let is_clean = old.is_some_and(|old| old.flush().and_then(|()| old.close()).is_ok());
             let file = lun.image().file.take();
             if let Some(file) = file.as_ref().filter(|_| !is_clean) {
-                // The sidecar's metadata may point at data that never reached the disk.
+                // Discard the sidecar file, since its metadata may point at data that never reached the disk.
                 file.drop_companion();
             }
             drop(file);

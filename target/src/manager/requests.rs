@@ -68,7 +68,7 @@ pub(crate) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> R
 
 pub(crate) fn secret_file(path: &Path, allow_short: bool) -> Result<Secret, Refusal> {
     absolute(path)?;
-    // Reading a pipe would block until it has a writer, and delay other changes.
+    // Accept only a regular file: reading a pipe would block until it has a writer, and delay other changes.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Refusal::conflict(format!("{} is not a regular file", path.display())));
     }

@@ -165,7 +165,8 @@ impl Manager {
                     Ok(number) => LunAddress { target: self.target(None)?, number },
                     Err(_) => parsed(lun)?,
                 };
-                // Limits belong to the unit, which several targets may export.
+                // Match I/O limit changes by logical unit, not by address, since several targets may export
+                // the unit.
                 let unit = |lun: &LunAddress| self.named(&lun.to_string()).ok().map(|named| named.lun.naa);
                 changes.retain(|change| match change {
                     Temporary::TargetAdded(name) => *name == lun.target,
@@ -201,7 +202,7 @@ impl Manager {
                 Temporary::Limits(_) | Temporary::Redirect(_) | Temporary::Access(_) | Temporary::Login(_)
             )
         };
-        // Changes to settings do not depend on any image.
+        // Skip the image check if only settings change, since they do not depend on any image.
         if !changes.iter().all(is_setting) {
             let names = self.real_names(&after, &in_force).map_err(SaveError::Unresolved)?;
             self.check_images(changes, &after, &names)
@@ -210,7 +211,8 @@ impl Manager {
         if after.credentials().any(|credential| credential.note().is_some()) {
             editor.allow_short_secrets();
         }
-        // A write that fails may still have replaced the file.
+        // Keep the new secret files even if the write below fails, since it may still have replaced the
+        // configuration file.
         secrets.keep();
         editor.write()?;
         secrets.remove_unused(&after);
@@ -325,7 +327,8 @@ impl Manager {
         })
     }
 
-    /// The canonical path for each path in `spec`. Those of open files are known, so a hung LUN is not accessed.
+    /// The canonical path for each path in `spec`. Uses the known paths of open files, to avoid accessing a
+    /// hung LUN's storage.
     fn real_names(&self, spec: &ServeSpec, in_force: &ServeSpec) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
         let (mut names, added) = (BTreeMap::new(), self.configuration.additions().clone());
         for (address, lun) in self.inventoried() {

@@ -32,8 +32,8 @@ impl Vhdx {
         })
     }
 
-    /// Whether a range lies within the disk. This keeps a caller's mistake from reaching another block's
-    /// data.
+    /// Whether a range lies within the disk. Without this check, an out-of-range request could access another
+    /// block's data.
     pub(super) fn in_range(&self, offset: u64, len: u64) -> bool {
         offset.checked_add(len).is_some_and(|end| end <= self.geometry().size)
     }
@@ -75,7 +75,8 @@ fn read_payload(disk: &Vhdx, buf: &mut [u8], at: u64) -> Result<(), DiskError> {
     if !there.is_empty() {
         disk.file.read_exact_at(there, at).map_err(DiskError::Read)?;
     }
-    // The part past the end of the file reads as zero. Opening the image has ruled out truncated data.
+    // Zero-fill the part past the end of the file. This hides no data loss, since opening the image checks
+    // for truncation.
     past.fill(0);
     Ok(())
 }
@@ -160,7 +161,7 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
     let piece =
         disk.pieces(offset, len).next().filter(|piece| piece.len == len && disk.in_range(offset, len))?;
     let _held = disk.try_lock_shared(piece.block)?;
-    // Map no write before the session has started, because the first write must update the headers.
+    // Map no write until `disk.started` is set, because the first write must update the VHDX headers.
     let writes = access == Access::ReadWrite;
     if !disk.health.allows(access) || writes && !disk.started.load(Ordering::Acquire) {
         return None;
@@ -176,7 +177,7 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
         whole => whole,
     };
     match mapping {
-        // The sidecar has failed, so writes must go through `write_at`, which flushes.
+        // The metadata sidecar file has failed, so writes must go through `write_at`, which flushes.
         Mapping::At(_) if writes && disk.is_unprotected() => None,
         Mapping::At(place) if (place + piece.within).saturating_add(len) <= disk.space.len() => {
             let extent = disk.pin(piece.block, disk.file.extent(place + piece.within, len)?)?;

@@ -54,7 +54,8 @@ impl Vhdx {
         match self.mapping(piece.block)? {
             Mapping::Zero => Ok(()),
             Mapping::Parent => self.set_entry(piece.block, Entry::ZERO, None),
-            // I/O through an extent may be in flight, so keep the slot and only punch a hole.
+            // I/O through a mapped `Extent` may be in flight, so keep the block allocated and only punch a
+            // hole.
             Mapping::At(_) | Mapping::Partial(_) if self.is_pinned(piece.block) => {
                 self.zero_allocated(piece, true).map(|_| ())
             }

@@ -241,7 +241,8 @@ impl Reader<'_> {
         Ok(target)
     }
 
-    /// The settings are `None` if the storage object has a problem.
+    /// Converts a LIO LUN to its number and settings. The settings are `None` if its storage object cannot be
+    /// imported.
     fn lun(&mut self, lun: &file::Lun, place: &str) -> Result<(u16, Option<LunSettings>), String> {
         refuse_unknown(&lun.rest, &["alias"], place, self.report);
         let (number, name) = (lun_number(lun.index)?, &lun.storage_object);
@@ -322,7 +323,7 @@ impl Reader<'_> {
         let keys = CREDENTIALS.map(|key| format!("{prefix}{key}"));
         let known: Vec<_> = keys.iter().map(String::as_str).chain(known.iter().copied()).collect();
         refuse_unknown(rest, &known, place, self.report);
-        // To the kernel, a value that starts with NULL is not set.
+        // Treat a value that starts with "NULL" as unset, as the kernel does.
         let [user, secret, own_user, own_secret] = keys
             .map(|key| rest.get(&key).map(text).filter(|text| !text.is_empty() && !text.starts_with("NULL")));
         let [user, mutual] = [user.zip(secret), own_user.zip(own_secret)].map(|pair| {
@@ -332,7 +333,7 @@ impl Reader<'_> {
     }
 }
 
-/// The role of CHAP in a login.
+/// Whether CHAP is required for a login, and whether the target offers it.
 #[derive(Clone, Copy)]
 struct Policy {
     required: bool,

@@ -76,7 +76,8 @@ fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<L
     Ok(lun)
 }
 
-/// LIO serves `size` bytes whatever the file's length is.
+/// Checks that the file's length matches the configured `size`, in whole blocks. LIO serves `size` bytes
+/// regardless of the file's length.
 fn same_size(path: &Path, len: u64, size: u64, block: u64) -> Result<(), String> {
     let (name, found) = (path.display(), format!("LIO serves {size} bytes, but the file has {len}"));
     match (len / block).cmp(&(size / block)) {

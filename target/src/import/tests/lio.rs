@@ -14,7 +14,7 @@ fn changed(change: impl FnOnce(&mut Value)) -> String {
 }
 
 #[test]
-fn unsupported_members_are_refused() {
+fn invalid_or_unsupported_settings_are_refused() {
     Host::new().assert_refuses(
         SAVECONFIG,
         &[
@@ -96,7 +96,7 @@ fn view(target: &Target, name: &str, secret: Option<&str>) -> Option<View> {
     }
 }
 
-/// LIO maps a LUN at most once in an ACL.
+/// Generates an ACL's LUN mappings. As in LIO, each LUN is mapped at most once.
 fn mapped_luns() -> impl Strategy<Value = View> {
     proptest::collection::btree_map(0..2u16, (0..4u16, any::<bool>()), 0..=2)
         .prop_map(|luns| luns.into_iter().map(|(own, (seen, protected))| (seen, (own, protected))).collect())
@@ -143,7 +143,7 @@ proptest! {
             }
         };
         for at in 0..4 {
-            // LIO's rules. Initiator 3 never has an ACL.
+            // Compute the access that LIO would give this initiator. Initiator 3 never has an ACL.
             let (own, required, luns) = match acls.get(at) {
                 Some((has_secret, own, luns)) => {
                     (secret(*has_secret, at), if *own < 0 { required } else { *own == 1 }, Some(luns.clone()))

@@ -12,7 +12,7 @@ use super::*;
 const TARGETS_CONF: &str = include_str!("../../../testdata/import/targets.conf");
 const SAVECONFIG: &str = include_str!("../../../testdata/import/saveconfig.json");
 
-/// The seed is `LUNKEEP_SEED`, or 1.
+/// A proptest configuration with a fixed seed: `LUNKEEP_SEED`, or 1 by default.
 fn seeded(cases: u32) -> ProptestConfig {
     let seed = std::env::var("LUNKEEP_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let cases = if std::env::var_os("LUNKEEP_FULL").is_some() { cases * 20 } else { cases };
@@ -88,7 +88,7 @@ fn encoding_and_line_ends_do_not_matter() {
 }
 
 #[test]
-fn unreadable_input_names_the_cause() {
+fn error_for_invalid_input_states_the_cause() {
     let host = Host::new();
     for (bytes, cause) in [
         (&b""[..], "no iSCSI target"),

@@ -58,7 +58,7 @@ fn unsupported_lines_are_refused() {
 }
 
 #[test]
-fn includes_and_ids_follow_tgt_admin() {
+fn include_handling_and_target_ids_match_tgt_admin() {
     let host = Host::new();
     let directory = host.0.path().join("conf.d");
     std::fs::create_dir(&directory).unwrap();
@@ -83,14 +83,14 @@ fn includes_and_ids_follow_tgt_admin() {
 }
 
 #[test]
-fn lun_numbering_skips_numeric_allow_in_use_value() {
+fn numeric_allow_in_use_option_reserves_that_lun_number() {
     let host = Host::new();
     let text = "<target iqn.a>\n<backing-store @DIR@/a.img>\nallow-in-use 1\n</backing-store>\n</target>";
     assert_eq!(naas(&host.read(&host.expand(text)).unwrap()), ["3000000100000002"]);
 }
 
 #[test]
-fn first_secret_of_a_user_wins() {
+fn duplicate_chap_user_gets_secret_of_first_target_by_name() {
     let text = "<target iqn.b>\nincominguser u second\n</target>\n<target iqn.a>\nincominguser u 'fir$t\\#'\n</target>";
     let setup = Host::new().read(text).unwrap();
     assert_eq!(setup.targets.iter().map(|it| &*it.chap.users[0].secret).collect::<Vec<_>>(), ["fir$t#"; 2]);
@@ -124,7 +124,7 @@ proptest! {
     #![proptest_config(seeded(32))]
 
     #[test]
-    fn numbers_and_access_match_the_model(
+    fn random_configs_keep_lun_numbers_and_access_rules(
         images in Just(vec!["a.img", "b.vhdx", "c.img", "d.img"]).prop_shuffle(),
         numbers in Just((1..7u16).collect::<Vec<_>>()).prop_shuffle(),
         stores in proptest::collection::vec(any::<(bool, bool)>(), 0..=4),

@@ -18,7 +18,7 @@ use super::{Report, Selection, login};
 /// having an effect.
 const IGNORED: &str = "is not known here, and tgt-admin ignores it; correct or remove it";
 
-/// `tgt-admin` passes names and secrets to a shell without quotes.
+/// Shell metacharacters. They matter because `tgt-admin` passes names and secrets to a shell unquoted.
 const SHELL_CHARACTERS: [char; 11] = ['$', '`', '\\', '"', '\'', '&', ';', '|', '<', '>', '('];
 
 pub(super) fn read(path: &Path, text: &str, selection: &Selection, report: &mut Report) -> Option<Setup> {
@@ -62,7 +62,7 @@ pub(super) fn read(path: &Path, text: &str, selection: &Selection, report: &mut 
     Some(setup)
 }
 
-/// An option that may appear only once.
+/// Looks up the option `key`, and reports a problem if it is repeated or has no value.
 fn single<'a>(block: &'a Block, key: &str, report: &mut Report) -> Option<&'a Setting> {
     let mut lines = block.options.iter().filter(|line| line.key == key);
     let first = lines.next()?;
@@ -83,7 +83,7 @@ fn positive(text: &str) -> Option<u32> {
 }
 
 struct Reader<'a> {
-    /// tgt has one secret for each user name.
+    /// The CHAP accounts by user name, since tgt keeps only one secret per name.
     accounts: BTreeMap<String, Account>,
     report: &'a mut Report,
 }
@@ -127,7 +127,7 @@ impl Reader<'_> {
             match key.as_str() {
                 "state" if value == "ready" => {}
                 "state" => self.report.problem(place, "a target that is not ready cannot be imported"),
-                // tgt falls back to no digest.
+                // Allow "None" too, because tgt falls back to no digest.
                 "HeaderDigest" | "DataDigest" if value.eq_ignore_ascii_case("CRC32C") => {
                     self.report.keep(place, login::set(&mut target.login, key, "CRC32C,None"));
                 }

@@ -175,7 +175,7 @@ impl Stores<'_> {
             return Err("an RBD snapshot cannot be served; clone it first".into());
         }
         lun.path = format!("rbd:{}{path}", if path.contains('/') { "" } else { "rbd/" }).into();
-        // An RBD LUN has no cache.
+        // Write-through does not apply, since an RBD LUN has no cache.
         lun.write_through = false;
         let mut keys = CephKeys::new();
         let options = self.value(store, "bsopts").unwrap_or_default();

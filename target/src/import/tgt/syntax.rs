@@ -32,7 +32,7 @@ impl Block {
     }
 }
 
-/// Returns the first error, as a place and a reason.
+/// Parses `text` and its includes. On failure, returns the location and reason of the first error.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Block, (String, String)> {
     let mut lexer = Lexer { files: BTreeSet::from([path.into()]), ..Lexer::default() };
     lexer.file(path, text, 0)?;
@@ -45,7 +45,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Block, (String, String)> 
 struct Lexer {
     /// Each line's `FILE:LINE` and text, with comments removed and includes expanded.
     lines: Vec<(String, String)>,
-    /// Each file is read once.
+    /// The files read so far, so that no file is included twice.
     files: BTreeSet<PathBuf>,
     bytes: u64,
 }
@@ -144,7 +144,7 @@ fn included(pattern: &str, is_optional: bool) -> Result<Vec<PathBuf>, String> {
     Ok(found.into_iter().filter(|path| path.is_file()).collect())
 }
 
-/// Adds `lines` to `block` up to its end.
+/// Parses `lines` into `block`, up to the block's closing tag.
 fn fill(
     block: &mut Block,
     lines: &mut impl Iterator<Item = (String, String)>,

@@ -90,7 +90,8 @@ pub(super) struct Watch {
 #[derive(Default)]
 struct History {
     file_system: Option<FileSystem>,
-    /// The last two lengths seen while this process was not writing. The smaller one counts.
+    /// The last two file lengths seen while this process was not writing. The truncation check compares
+    /// against the smaller.
     lengths: Option<[u64; 2]>,
     was_short: bool,
     /// [`Health::write_version`] at the last check.
@@ -127,8 +128,8 @@ fn is_gone(error: &io::Error) -> bool {
 }
 
 fn open_to_look(path: &Path) -> io::Result<File> {
-    // A FIFO may have taken the name. O_SYNC keeps an SMB client from reusing a handle instead of asking the
-    // server.
+    // O_NONBLOCK avoids a hang if the path is now a FIFO. O_SYNC makes an SMB client query the server instead
+    // of reusing a handle.
     let flags = OFlags::NONBLOCK | OFlags::SYNC;
     OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
@@ -148,7 +149,8 @@ fn sample(file: &File, len: u64) -> io::Result<u64> {
 fn is_same_file(own: &Statx, named: &Statx, file_system: FileSystem) -> bool {
     let id = |stat: &Statx| (stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino);
     let born = |stat: &Statx| (stat.stx_mask & StatxFlags::BTIME.bits() != 0).then(|| time(stat.stx_btime));
-    // With `noserverino` an SMB client makes inode numbers up, and may give one file a second number.
+    // On SMB, fall back to creation time and size: with `noserverino` the client generates inode numbers, and
+    // may give one file two different numbers.
     id(own) == id(named)
         || (file_system == FileSystem::Smb
             && born(own).is_some()
@@ -156,7 +158,7 @@ fn is_same_file(own: &Statx, named: &Statx, file_system: FileSystem) -> bool {
 }
 
 impl Watch {
-    /// Makes no system call: an open [`HostFile`] knows its key.
+    /// Creates a watch without any system call, since an open [`HostFile`] caches its key.
     pub(super) fn new(file: &HostFile, path: &Path, role: Role) -> Option<Self> {
         let (history, result) = Default::default();
         Some(Self {
@@ -183,12 +185,12 @@ impl Watch {
         }
     }
 
-    /// `None` before the first check.
+    /// The result of the last check; `None` before the first check.
     pub(super) fn finding(&self) -> Option<Finding> {
         lock(&self.result).as_ref().map(|(finding, _)| finding.clone())
     }
 
-    /// `None` before the first check.
+    /// Whether the last check found the file short of space; `None` before the first check.
     pub(super) fn is_low_on_space(&self) -> Option<bool> {
         lock(&self.result).as_ref().map(|(_, is_low)| *is_low)
     }
@@ -271,7 +273,7 @@ impl Watch {
         if is_device {
             return Ok(Finding::default());
         }
-        // A file that cannot be read may also have been deleted.
+        // Check the path even if the content cannot be read, since the file may also have been deleted.
         let unreadable =
             self.check_content(file, file_system, history).err().map(|error| self.check_failed(&error));
         let name = self
@@ -281,8 +283,9 @@ impl Watch {
         Ok(findings.into_iter().flatten().max_by_key(|found| (found.block, found.state)).unwrap_or_default())
     }
 
-    /// No format shortens its file while it is served, except to roll back a failed extension. So a length is
-    /// remembered only if it `is_settled`: no write was in flight when it was read.
+    /// Whether another process has truncated the file. No image format shortens a served file, except to roll
+    /// back a failed extension. So `len` is remembered only if no write was in flight when it was read
+    /// (`is_settled`).
     fn is_truncated(
         &self,
         len: u64,
@@ -327,7 +330,7 @@ impl Watch {
             // --dig-holes`), and failing the LUN would discard its unflushed writes.
             if same_sample == Some(false) || (is_local && !is_raw && (len != before.len || self.trusts_time))
             {
-                // A raw image has no cached metadata that could be stale.
+                // Keep serving a raw image, since it has no cached metadata that could be stale.
                 let block = if is_raw { Block::Nothing } else { Block::Everything };
                 history.modified = Some(self.overwritten(block, "modified"));
             } else if is_local && len == before.len {
@@ -347,7 +350,8 @@ impl Watch {
         history: &mut History,
     ) -> io::Result<Option<Finding>> {
         let look_up = |path: &Path| match file_system {
-            // The client answers stat(2) for a deleted file from its cache while the file is open.
+            // Open the path again: while a deleted file is open, the SMB client serves stat(2) from its
+            // cache.
             FileSystem::Smb => stat(&open_to_look(path)?, BASIC),
             _ => Ok(rustix::fs::statx(CWD, path, AtFlags::empty(), BASIC)?),
         };
@@ -407,7 +411,7 @@ mod tests {
     use crate::lun::health::Io;
     use crate::manager::monitor::volume::Volumes;
 
-    /// A watched parent, on what counts as the given kind of file system.
+    /// Creates a file and watches it as a parent image, as if it were on `file_system`.
     fn watch(path: &Path, file_system: FileSystem) -> (HostFile, Watch) {
         fs::write(path, [1; 8192]).unwrap();
         let file = HostFile::open(path, Access::ReadOnly).unwrap();
@@ -459,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_file_deletion_is_detected() {
+    fn deletion_is_detected_even_if_file_is_unreadable() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, mut watch) = watch(&path, FileSystem::Local);
@@ -472,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_rollback_is_not_truncation() {
+    fn rolled_back_file_growth_is_not_reported_as_truncation() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, mut watch) = watch(&path, FileSystem::Local);

@@ -22,7 +22,7 @@ const SLACK: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Volumes(HashMap<u64, Volume>);
 
-/// Its thread ends when this is dropped.
+/// A handle to the thread that checks one file system. Dropping it ends the thread.
 struct Volume {
     jobs: mpsc::Sender<Vec<Arc<Watch>>>,
     busy: Busy,
@@ -104,7 +104,7 @@ fn is_low_on_space(files: &[Arc<Watch>], was_low: bool) -> bool {
     is_low(free, total, was_low, || files.iter().map(|file| file.unallocated()).fold(0, u64::saturating_add))
 }
 
-/// Little free space matters only if the images can outgrow it.
+/// Whether free space is below the threshold, and the images could grow enough to exhaust it.
 fn is_low(free: u64, total: u64, was_low: bool, unallocated: impl FnOnce() -> u64) -> bool {
     let percent = if was_low { RECOVERED_PERCENT } else { LOW_PERCENT };
     free < total / 100 * percent && free / percent * LOW_PERCENT < unallocated()
