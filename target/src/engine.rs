@@ -1,4 +1,5 @@
-//! The paths of release 0.1.0. New code uses [`server`](crate::server) and [`backend`](crate::backend).
+//! Re-exports that preserve the module paths of release 0.1.0. New code uses [`server`](crate::server) and
+//! [`backend`](crate::backend).
 
 pub use crate::backend::file::{
     HostEnvironment, HostFile, HostFileError, ParentFolders, environment, host_children, host_file,

@@ -73,7 +73,7 @@ impl LogicalUnit {
         let ports = all.iter().map(port).collect();
         let logins = std::mem::take(&mut self.groups.logins);
         let old = std::mem::replace(&mut self.groups, PortGroups { own, all, ports, logins });
-        // Other gateways see only persisted reservations.
+        // Persist reservations regardless of APTPL, because other gateways see only the stored record.
         self.reservations.force_persist = true;
         self.establish_unit_attention(Asc::ASYMMETRIC_ACCESS_STATE_CHANGED, None);
         if old.ports == self.groups.ports {

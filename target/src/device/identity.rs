@@ -77,7 +77,7 @@ impl<const MAX: usize> fmt::Display for Ascii<MAX> {
     }
 }
 
-/// The identifiers that replace a LUN's generated ones.
+/// Operator-chosen identifiers that override a LUN's generated identifiers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ChosenIdentity {
     pub(crate) naa: Option<NaaDesignator>,
@@ -139,8 +139,8 @@ impl ChosenIdentity {
     /// `None` while it is unknown.
     pub(crate) fn unique(&self, serial: Option<&str>) -> Vec<String> {
         let mut all: Vec<_> = self.naas().map(|naa| format!("NAA designator {naa}")).collect();
-        // If both designators are chosen, none is derived from the serial number, which then need not be
-        // unique. tgt's serial numbers repeat.
+        // Allow a duplicate serial number if the operator chose both the NAA and the T10 designator, since
+        // neither is then derived from it. Serial numbers taken over from tgt are not unique.
         if self.naa.is_none() || self.t10_id.is_none() {
             all.extend(serial.map(|serial| format!("serial number {serial:?}")));
         }

@@ -200,12 +200,13 @@ pub enum MediaFailure {
 }
 
 impl From<MediaFailure> for Sense {
-    /// SBC-3 §4.18.1; for a lack of space §4.7.3.6.
+    /// Maps an I/O failure to sense data (SBC-3 §4.18.1, and §4.7.3.6 for a lack of space).
     fn from(failure: MediaFailure) -> Self {
         let (key, asc) = match failure {
             MediaFailure::NotServed(access) => {
                 let again = Self::new(SenseKey::NotReady, Asc::NOT_READY_CAUSE_NOT_REPORTABLE);
-                // If this process has regained ownership, the initiator may retry at once.
+                // Report the port's access state. If the port is active again, return a generic NOT READY,
+                // which the initiator may retry at once.
                 return access.refusal().unwrap_or(again);
             }
             MediaFailure::Read => (SenseKey::MediumError, Asc::UNRECOVERED_READ_ERROR),

@@ -111,7 +111,7 @@ impl LogicalUnit {
         let interrupted = self.tasks.withdraw(ids);
         let Interrupted { refused, finishing } = self.interrupted_by(interrupted);
         if finishing.is_empty() {
-            // These nexuses have no tasks left to abort.
+            // Ignore the result of `detach`, because these nexuses have no tasks left to abort.
             ids.iter().for_each(|&id| drop(self.detach(id)));
         }
         Interrupted { refused, finishing }
@@ -241,7 +241,7 @@ impl LogicalUnit {
         }
     }
 
-    /// Removes the refused tasks from the task order, so that they block no others.
+    /// Removes the refused tasks from `TaskOrder`, so that they no longer block other tasks.
     fn interrupted_by(&mut self, (refused, finishing): (Vec<AbortedTask>, Vec<TaskId>)) -> Interrupted {
         refused.iter().for_each(|task| self.leave_order(task.task));
         Interrupted { refused, finishing }
@@ -269,8 +269,8 @@ impl LogicalUnit {
         self.state.exchange = Exchange::None;
         let Some(shape) = shape else { return Ok(()) };
         let old = self.config.medium;
-        // A parent or child image may differ in allocation unit and UNMAP support. Keep the values that
-        // initiators already have: they are hints, and not worth a unit attention.
+        // Unless a new medium was loaded, adopt only the size. A parent or child image may differ in
+        // allocation unit and UNMAP support, but these are hints and not worth a unit attention.
         let shape = match change {
             MediumChange::Loaded => shape,
             MediumChange::Same | MediumChange::Replaced { .. } => MediumShape { size: shape.size, ..old },

@@ -43,7 +43,7 @@ impl LogicalUnit {
         self.config.removable = properties.removable;
         if !properties.removable {
             self.state.preventing.clear();
-            // A fixed medium is never stopped.
+            // Start a stopped medium, because a non-removable medium must always be ready.
             if self.state.medium == MediumState::Stopped {
                 self.state.medium = MediumState::Ready;
             }
@@ -63,7 +63,7 @@ impl LogicalUnit {
     /// medium must have been flushed and must refuse writes already.
     pub(crate) fn set_read_only(&mut self, read_only: bool) {
         if std::mem::replace(&mut self.config.medium.read_only, read_only) != read_only {
-            // WP is in the mode parameter header.
+            // Report a mode parameter change, because the WP bit is in the mode parameter header.
             self.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
         }
     }

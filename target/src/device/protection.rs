@@ -12,14 +12,15 @@ pub(super) fn sense() -> Sense {
     Sense::new(SenseKey::DataProtect, Asc::WRITE_PROTECTED)
 }
 
-/// EXTENDED COPY does not count: each of its writes is checked at the destination.
+/// Whether a command changes the LUN, and so is forbidden to a write-protected nexus. False for EXTENDED
+/// COPY, whose writes are each checked at the destination LUN.
 pub(super) fn changes_unit(config: &LogicalUnitConfig, info: &OperationInfo, cdb: &Cdb) -> bool {
     use Operation::{
         ModeSelect6, ModeSelect10, Reserve6, Reserve10, SanitizeExitFailureMode, SetIdentifyingInformation,
         SetTimestamp,
     };
     if let Cdb::StartStopUnit { start, load_eject, .. } = *cdb {
-        // A fixed medium always stays ready.
+        // START STOP UNIT changes only a removable medium, since a fixed medium always stays ready.
         return config.removable && (load_eject || !start);
     }
     matches!(info.access, MediumAccess::Write | MediumAccess::Erase)

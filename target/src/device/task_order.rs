@@ -75,8 +75,8 @@ struct Member {
     after: Option<TaskId>,
 }
 
-/// The tasks subject to ordering, as a linked list in arrival order. Every task is inserted and removed, but
-/// few need a traversal.
+/// The tasks subject to ordering, in arrival order. A linked list is used because every task is inserted and
+/// removed, while traversals are rare.
 #[derive(Debug, Default)]
 pub(super) struct TaskOrder {
     members: FxHashMap<TaskId, Member>,
@@ -92,9 +92,9 @@ pub(super) struct TaskOrder {
 /// Summary of the tasks that precede a position in the list.
 #[derive(Default)]
 struct Predecessors {
-    /// A preceding task blocks the ORDERED tasks of all nexuses.
+    /// Whether a preceding task blocks later ORDERED tasks of every nexus.
     any: bool,
-    /// A preceding ORDERED task blocks all nexuses.
+    /// Whether a preceding ORDERED task blocks later tasks of every nexus.
     ordered: bool,
     /// Nexuses with a preceding task that blocks only its own nexus. `stalled_ordered` is the subset for
     /// which that task is ORDERED.
@@ -111,7 +111,7 @@ impl Predecessors {
         }
     }
 
-    /// Whether the task is queued behind one of its own nexus that waits for the initiator.
+    /// Whether `member` is queued behind a task of the same nexus that is waiting for the initiator.
     fn stalls(&self, member: &Member) -> bool {
         match member.attribute {
             TaskAttribute::HeadOfQueue => false,

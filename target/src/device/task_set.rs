@@ -33,7 +33,7 @@ pub(super) enum Continuation {
     ReturnData,
     /// Run another operation.
     Run(Box<(MediaOp, Continuation)>),
-    /// Report a miscompare as the LBA at `offset` plus the position of the difference.
+    /// On a miscompare, report the LBA of the first block that differs.
     Compared {
         /// First byte of the range.
         offset: u64,
@@ -103,8 +103,8 @@ pub(super) struct DormantCommand {
     pub(super) attribute: TaskAttribute,
     pub(super) expected_in: u32,
     pub(super) expected_out: u32,
-    /// How many unit attentions had been reported to the nexus when the command arrived. `None` if the
-    /// initiator had not seen the last one.
+    /// Number of unit attentions reported to the nexus before the command arrived. `None` if the initiator
+    /// sent the command before it could have seen the latest unit attention.
     pub(super) knows: Option<u64>,
     /// The arrival time.
     pub(super) now_ms: u64,
@@ -364,8 +364,8 @@ impl TaskSet {
                 }
                 Phase::Medium { changes_medium, aborted: already, .. } => {
                     if std::mem::replace(already, true) {
-                        // The task was already aborted, and either abort may be the one that ends it. If the
-                        // first abort sends no status, this abort must not send any either.
+                        // The task is being aborted a second time, and either abort may end it. Send a status
+                        // only if both aborts call for one.
                         entry.status = entry.status.and(task.status);
                     } else {
                         task.status = entry.status;
@@ -389,7 +389,8 @@ impl TaskSet {
         self.interrupt(|task| match &task.phase {
             Phase::DataOut(of) => of.is_for_medium(),
             Phase::Medium { .. } => true,
-            // A dormant task is checked against the new state when it is enabled.
+            // Keep tasks in these phases. A dormant task is checked against the new medium state when it is
+            // enabled.
             Phase::Stepping
             | Phase::Queued
             | Phase::Dormant(_)

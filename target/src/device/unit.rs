@@ -66,7 +66,8 @@ pub(super) struct Attached {
     pub(super) leaving: bool,
     /// The nexus may not change the LUN; see `protection`.
     pub(super) is_read_only: bool,
-    /// The unit's abort generation when this nexus attached, or last had its task set aborted; see `copy`.
+    /// The value of `LogicalUnit::aborts` when this nexus attached or last had its task set aborted. A change
+    /// invalidates the nexus's `CopyPass`es.
     pub(super) aborts: u64,
 }
 
@@ -410,7 +411,8 @@ impl LogicalUnit {
         &self.config
     }
 
-    /// TASK ABORTED for tasks of nexuses other than `nexus` while TAS is one (SAM-5 §5.3.1).
+    /// Returns a function that maps an aborted task's nexus to the status to send: TASK ABORTED if TAS is set
+    /// and the task does not belong to `nexus`, otherwise none (SAM-5 §5.3.1).
     pub(super) fn status_for_others(&self, nexus: NexusId) -> impl Fn(NexusId) -> Option<Status> + use<> {
         let tas = self.state.mode.task_aborted_status;
         move |owner| (tas && owner != nexus).then_some(Status::TaskAborted)
@@ -466,7 +468,8 @@ impl LogicalUnit {
         if let Some(refusal) = self.reservations.refuses(command.nexus, nexus, *rule) {
             return refusal.into();
         }
-        // Multipath software needs the port group states to keep any path, even to repair a failed erasure.
+        // With gateways, allow REPORT TARGET PORT GROUPS in any medium state. Otherwise multipath software
+        // would drop every path, leaving no way to repair a failed erasure.
         let finds_path = info.operation == Operation::ReportTargetPortGroups && !self.groups.is_empty();
         if let Some(sense) = self.state.refusal(&self.config, info).filter(|_| !finds_path) {
             return Err(sense);
@@ -513,7 +516,8 @@ impl LogicalUnit {
 
     fn after_medium(&mut self, then: Continuation, reply: MediaReply) -> Outcome {
         match (then, reply) {
-            // Aborted commands never get here, so a reservation cancelled the I/O.
+            // Report cancelled I/O as a conflict. Aborted commands never get here, so the cause was a
+            // reservation.
             (_, MediaReply::GivenUp) => Refusal::Conflict.into(),
             (
                 Continuation::Complete
@@ -586,13 +590,13 @@ impl LogicalUnit {
                 if let Some(sense) = self.access_refusal() {
                     return Step::Done(Completion::check_condition(sense));
                 }
-                // Likewise for a medium change.
+                // Also reject the I/O if a medium change began while the task waited.
                 let on_medium = !matches!(op, MediaOp::Save(_));
                 if let Some(sense) = self.state.exchange.refusal().filter(|_| on_medium) {
                     return Step::Done(Completion::check_condition(sense));
                 }
-                // Skip the metadata area. A write there only renews a lock, and does not show that the
-                // initiator has dealt with lost data.
+                // Skip the lost-write check for the claim metadata area. A write there only renews a lock,
+                // and does not show that the initiator has dealt with lost data.
                 if !self.is_metadata(op.touches().start)
                     && let Some(sense) = self.check_lost_writes(nexus, &op, &then)
                 {

@@ -19,21 +19,21 @@ const NAME_LEN_MAX: usize = 63;
 pub(crate) struct LunConfig {
     pub(crate) image: ImageName,
     pub(crate) client: ClientConfig,
-    /// The size of the image to create if it is missing.
+    /// If the image is missing, create it with this size.
     pub(crate) create: Option<u64>,
-    /// The image and snapshot to clone if it is missing.
+    /// If the LUN's image is missing, clone it from this image and snapshot.
     pub(crate) golden: Option<(ImageName, String)>,
     /// Fail with [`GatewayError::New`](super::GatewayError::New) instead of creating the image or its state.
     pub(crate) existing_only: bool,
-    /// `None` keeps the LUN's block size, or 512 for a new one.
+    /// The logical block size. `None` selects the LUN's stored block size, or 512 for a new LUN.
     pub(crate) block_len: Option<u32>,
     pub(crate) read_only: bool,
     pub(crate) serial: Option<String>,
-    /// The options of a chosen identity that are set.
+    /// The identity overrides that the operator has set, as option name and value.
     pub(crate) identity: Vec<(&'static str, String)>,
-    /// `None` for the LUN's only server.
+    /// This gateway's name, or `None` if this is the LUN's only server.
     pub(crate) gateway: Option<String>,
-    /// The group whose configuration it follows.
+    /// The gateway group whose shared configuration this server follows.
     pub(crate) group: Option<String>,
     pub(crate) rules: RulesVersion,
     pub(crate) target: IscsiName,
@@ -41,12 +41,12 @@ pub(crate) struct LunConfig {
     /// The disks that initiators may have seen under this LUN's numbers. The LUN is refused if any of them is
     /// a different disk.
     pub(crate) predecessors: Vec<Binding>,
-    /// As `host:port`.
+    /// This server's portals, as `host:port`.
     pub(crate) portals: Vec<String>,
     /// Further settings that must be equal on all gateways. They are stored in RADOS and shown in errors, so
     /// they hold no secrets.
     pub(crate) settings: BTreeMap<String, String>,
-    /// A digest of the LUN masks that apply to this LUN, which must be equal too.
+    /// A digest of the LUN masks that apply to this LUN. Like `settings`, it must be equal on all gateways.
     pub(crate) masks: String,
 }
 
@@ -123,8 +123,8 @@ pub(crate) fn relative_port(gateway: &str, target: &IscsiName) -> u16 {
     number_of(&format!("{gateway}/{target}"))
 }
 
-/// From 256 to 32767: above the numbers of servers without gateways, and positive for initiators that use a
-/// signed type.
+/// Hashes `text` to a number from 256 to 32767. This range is above the port numbers of non-gateway servers,
+/// and stays positive for initiators that use a signed type.
 fn number_of(text: &str) -> u16 {
     u16::try_from(crc32c::crc32c(text.as_bytes()) % (0x8000 - 256) + 256).unwrap_or(u16::MAX)
 }

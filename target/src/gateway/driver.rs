@@ -16,7 +16,7 @@ use super::{image, numbers, reservations, resets};
 use crate::ceph::{Client, Watch};
 use crate::device::AccessState;
 
-/// Runs until the gateway has left.
+/// Checks periodically for a stalled heartbeat or coordinator, until the gateway has left the LUN's group.
 pub(super) async fn watchdog(shared: &Arc<Shared>) {
     while !shared.local.left.load(Ordering::SeqCst) {
         tokio::time::sleep(PERIOD).await;

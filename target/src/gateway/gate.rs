@@ -63,7 +63,7 @@ impl Access {
     }
 }
 
-/// The open image of an owner.
+/// The RBD image, while this gateway has it open as the LUN's owner.
 #[derive(Clone, Debug)]
 pub(super) struct OpenImage {
     pub(super) image: Arc<Image>,
@@ -76,14 +76,14 @@ pub(super) struct OpenImage {
 pub(super) struct Gate {
     pub(super) access: Arc<Access>,
     open: RwLock<Option<OpenImage>>,
-    /// Requests that find the image closed wait for this before they fail.
+    /// If set, requests that find the image closed fail only once this token is cancelled.
     hold: Mutex<Option<CancellationToken>>,
     /// The last known geometry, reported while the image is closed here.
     geometry: Mutex<Geometry>,
     /// Set while the image is a mix of a snapshot and later data.
     pub(super) is_reverting: AtomicBool,
     unmap_zeroes: bool,
-    /// For callers outside a runtime.
+    /// The runtime for requests that are submitted from outside a tokio runtime.
     runtime: Handle,
 }
 
@@ -150,8 +150,8 @@ impl Gate {
         lock(&self.geometry).size = size;
     }
 
-    /// Submits a request to the image. Its result is held until a probe has passed, unless `is_proven` shows
-    /// that it came from the OSDs.
+    /// Submits a request to the image. The result is delivered only after a `Probe` confirms that this client
+    /// is not blocklisted, unless `is_proven` shows that the result came from the OSDs.
     fn submit<T: Send + Unpin + 'static>(
         &self,
         is_read: bool,
@@ -259,7 +259,7 @@ impl Backend for Gate {
         data: Vec<Bytes>,
         fua: bool,
     ) -> Request<Option<u64>> {
-        // If the comparison matched, the OSDs have accepted the write.
+        // A match needs no probe, because it means that the OSDs have accepted the write.
         self.submit(
             false,
             |image| image.compare_and_write(offset, expected, data, fua),
@@ -271,7 +271,7 @@ impl Backend for Gate {
         self.submit(false, |image| image.block_status(offset, len), |_, _| false)
     }
 
-    /// Completed writes are durable, so no restart or change of owner loses any.
+    /// Returns a constant, because completed writes are durable and survive any restart or change of owner.
     fn cache_id(&self) -> Option<NonZeroU128> {
         Some(NonZeroU128::MIN)
     }

@@ -23,7 +23,7 @@ use crate::store::record::{self, Fault};
 
 type Result<T> = std::result::Result<T, GatewayError>;
 
-/// Room for tens of thousands of LUNs.
+/// Maximum size of the configuration object, enough for tens of thousands of LUNs.
 const LEN_MAX: usize = 8 << 20;
 const READ_ATTEMPTS_MAX: u32 = 3;
 const VERSION: &str = "version";
@@ -82,11 +82,11 @@ impl record::Record for Revision {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
-    /// Changes with every report.
+    /// A counter that changes with every report.
     pub(crate) count: u64,
-    /// The version that is fully in force.
+    /// The configuration version that the gateway has fully applied.
     pub(crate) applied: u64,
-    /// The [ID](Head::id) of that version.
+    /// The [ID](Head::id) of version `applied`.
     pub(crate) id: u64,
     /// The last version that the gateway tried to apply. `failures` counts the failed attempts.
     pub(crate) tried: u64,
@@ -110,7 +110,7 @@ fn refused(reason: impl ToString) -> GatewayError {
     GatewayError::Refused(reason.to_string())
 }
 
-/// The error for a group that has had a configuration, but has no objects any more.
+/// The error for a previously configured group whose RADOS objects are missing.
 pub(crate) fn lost() -> GatewayError {
     refused("the group's objects are lost; replace them with `lunkeep-target group restore FILE`")
 }
@@ -203,7 +203,8 @@ impl GroupStore {
         Err(refused(format!("its CHAP secrets are missing from the monitors' keys {}*", self.key_prefix())))
     }
 
-    /// Stores the version after `current`. Returns `None` if another gateway was faster.
+    /// Stores a new configuration version to follow `current`. Returns `None` if another gateway stored one
+    /// first.
     pub(crate) fn publish(
         &self,
         current: &Revision,
@@ -295,7 +296,8 @@ impl GroupStore {
         let report = |(name, json): (&String, &Vec<u8>)| {
             let (name, report) =
                 (name.strip_prefix(REPORT_PREFIX)?, serde_json::from_slice::<Report>(json).ok()?);
-            // A gateway that was paused may report a version from before the numbers started again.
+            // Disregard a reported version that is high enough but has the wrong ID. It may come from a
+            // gateway that was paused before version numbering restarted.
             let is_obsolete = report.applied >= version && report.id != head.id;
             Some((name.to_owned(), if is_obsolete { Report { applied: 0, ..report } } else { report }))
         };
@@ -303,7 +305,8 @@ impl GroupStore {
     }
 
     fn list_luns(&self, version: u64, mut list: LunList) -> Result<()> {
-        // Earlier lists may have been lost with the marker, so add every LUN that these targets have had.
+        // If the marker object is missing, earlier LUN lists may have been lost with it, so add every LUN
+        // that these targets have had.
         if self.marked_version()? == 0 {
             let targets = list.luns.iter().map(|(target, ..)| target.clone()).collect();
             list.luns.extend(numbers::luns_of(&self.client, targets)?);
@@ -337,7 +340,7 @@ impl GroupStore {
     }
 }
 
-/// Refuses a gateway that does not enforce its group's latest version.
+/// Fails unless this gateway has applied the latest version of its group's configuration.
 ///
 /// A change stores its version and then waits for the members of each LUN. A gateway becomes a member and then
 /// calls this before it serves the LUN. So either the change waits for the gateway, or the gateway is refused.
@@ -360,7 +363,7 @@ impl GatewayLun {
         Ok(state.to_blocklist.is_empty() && state.instances().all(|(name, _)| gateways.contains(name)))
     }
 
-    /// Whether only gateways of this one's group can join the LUN. Does not block.
+    /// Whether the LUN admits only members of this server's gateway group. Does not block.
     pub(crate) fn is_restricted(&self) -> bool {
         self.shared.config.is_named_by(&self.shared.state())
     }

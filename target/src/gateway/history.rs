@@ -59,7 +59,7 @@ impl Binding {
         )
     }
 
-    /// As `conflict`, with the remedy for commands that have no `--force`.
+    /// The `conflict` message followed by advice on resolving it, for commands that have no `--force`.
     pub(crate) fn refusal(&self, target: &IscsiName, image: &Path) -> String {
         format!(
             "{}. Restore the old numbers, or stop the initiators that use the old disk and run \
@@ -77,7 +77,7 @@ struct Stored {
     bindings: Vec<Binding>,
 }
 
-/// An object, and a client for its pool and namespace.
+/// A history object's content, with a client for its pool and namespace.
 type Placed = (Client, Stored);
 
 impl record::Record for Stored {
@@ -118,7 +118,7 @@ impl History {
         })
     }
 
-    /// The objects with their places, and the pools that did not respond.
+    /// Loads the history objects from all pools. Also returns the pools that did not respond.
     fn load_all(&self, timeout: Duration) -> Result<(Vec<Placed>, Vec<String>)> {
         let (history, Some(first)) = (self.clone(), self.homes.first()) else {
             return Ok(Default::default());

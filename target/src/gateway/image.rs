@@ -19,7 +19,7 @@ pub(super) fn check(shared: &Shared, link: &Link, block_len: u32) -> Result<()> 
     Ok(client.check_data_access(&image, !read_only)?)
 }
 
-/// Every former owner must have left or be blocklisted.
+/// Opens the image as the LUN's owner. Every former owner must have left the group or been blocklisted.
 pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<()> {
     let (config, client) = (&shared.config, &link.object.client);
     link.has_owned.store(true, Ordering::SeqCst);
@@ -35,8 +35,8 @@ pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<(
         other => other,
     };
     if !origin::is_recorded(config, &image)? {
-        // Serve the LUN even if marking fails, for example because the pool is full or the image is
-        // read-only.
+        // Serve the LUN even if the state's location cannot be written to the image's metadata, for example
+        // because the pool is full or the image is read-only.
         if let Err(error) = lock_is_free.and_then(|()| origin::record(config, &image)) {
             tracing::warn!(image = %config.image, %error, "cannot mark the image as served; a migration would go unnoticed");
         }
@@ -51,7 +51,7 @@ pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<(
     Ok(())
 }
 
-/// Breaks the lock of a former owner. Fails if another client has it.
+/// Breaks the image's exclusive lock if a former owner holds it. Fails if any other client holds it.
 fn break_own_locks(shared: &Shared, state: &State, image: &Image) -> Result<()> {
     if !image.has_exclusive_lock() {
         return Ok(());

@@ -70,7 +70,8 @@ _ if self.is_named_by(lun) => Ok(()),
                 "it belongs to the gateway group {group}; set `group` to that, or run `lunkeep-target image state ungroup {}`",
                 self.image
             ))),
-            // Its settings are the older ones, and must not return when the other servers stop.
+            // Refuse a rejoining server with outdated settings. Otherwise it would restore them once the
+            // other servers stop.
             None if is_rejoin && self.difference(lun).is_some() => Err(GatewayError::Refused(
                 "the LUN's settings have changed since this server was evicted; check its configuration and restart it".into(),
             )),
@@ -116,8 +117,8 @@ _ if self.is_named_by(lun) => Ok(()),
     }
 }
 
-/// Returns a `chosen` member that still sends heartbeats. If all are dead, returns `None` only after the
-/// failure detection timeout.
+/// Returns a member that matches `chosen` and still sends heartbeats. If all matching members are dead,
+/// returns `None` only after the failure detection timeout.
 pub(super) fn running(
     object: &StateObject,
     state: &State,

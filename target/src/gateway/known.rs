@@ -27,10 +27,10 @@ pub(crate) type InitiatorDisks = BTreeMap<String, Disks>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Use {
-    /// Microseconds since 1970, and later than the entry that this one replaces.
+    /// Time of use in microseconds since 1970. Always greater than that of the replaced entry.
     at: u64,
     gateway: String,
-    /// As in [`Disks`].
+    /// Identifies the disk, in the same way as in [`Disks`].
     disk: u64,
 }
 
@@ -55,7 +55,8 @@ impl Stored {
             .flat_map(|(name, uses)| uses.iter().map(move |(number, it)| (name, *number, it)))
     }
 
-    /// Takes the later entries of `other`, and forgets the oldest initiators.
+    /// Merges in the entries of `other` that are newer, then drops the oldest initiators beyond
+    /// `KNOWN_NEXUSES_MAX`.
     fn merge(&mut self, other: &Self) {
         for (initiator, number, new) in other.uses() {
             if self.get(initiator, number) < Some(new) {
@@ -71,7 +72,7 @@ impl Stored {
     }
 }
 
-/// A gateway's view of the record of one target.
+/// A gateway's local copy of the shared record of which disks a target's initiators last used.
 #[derive(Debug)]
 pub(crate) struct KnownRecord {
     object: String,
@@ -87,14 +88,14 @@ pub(crate) struct KnownRecord {
 pub(crate) struct Places(BTreeMap<ImageName, Client>);
 
 impl Places {
-    /// Does not block.
+    /// Collects the current RADOS clients of `luns`. Does not block.
     pub(crate) fn of<'a>(luns: impl IntoIterator<Item = &'a GatewayLun>) -> Self {
         let clients = luns.into_iter().filter_map(|lun| Some(lun.shared.link().ok()?.object.client.clone()));
         Self(clients.map(|client| (client.name_of(""), client)).collect())
     }
 }
 
-/// A damaged object counts as empty, and is replaced.
+/// Reads one copy of the record. A missing or damaged object is treated as empty, and is overwritten later.
 fn load(client: &Client, object: &str) -> Result<Stored> {
     match client.read(object, 0, LEN_MAX).map(|bytes| record::decode(&bytes)) {
         Err(error) if error.is_not_found() => Ok(Stored::default()),
@@ -106,7 +107,8 @@ fn load(client: &Client, object: &str) -> Result<Stored> {
 }
 
 impl KnownRecord {
-    /// Reads the copies in all pools, since an earlier configuration may have used others.
+    /// Reads and merges the record's copies from all pools, since an earlier configuration may have used
+    /// different pools.
     pub(crate) fn read(target: &IscsiName, gateway: String, places: &Places) -> Result<Self> {
         let object = format!("lunkeep.known.{target}");
         let (name, known) = (object.clone(), Vec::from_iter(places.0.keys().cloned()));
@@ -118,8 +120,8 @@ impl KnownRecord {
         Ok(Self { object, gateway, latest, taken, copies })
     }
 
-    /// Reads the copies that have changed, and adds the disks that this gateway's sessions are `using`. A write that
-    /// loses to another gateway's is repeated by the next call.
+    /// Merges the stored copies that have changed, adds the disks that this gateway's sessions are `using`,
+    /// and writes the result back. If another gateway writes first, the next call retries.
     pub(crate) fn exchange(&mut self, places: &Places, using: &InitiatorDisks) -> Result<()> {
         for (place, client) in &places.0 {
             let version = match client.xattrs(&self.object) {
@@ -161,7 +163,7 @@ impl KnownRecord {
         self.latest.merge(&new);
     }
 
-    /// What other gateways have recorded since the last call.
+    /// Returns the entries that other gateways have added or changed since the last call.
     pub(crate) fn take_news(&mut self) -> InitiatorDisks {
         let mut news = InitiatorDisks::new();
         for (initiator, number, new) in self.latest.uses() {

@@ -13,7 +13,8 @@ use super::sync::{self, run_blocking};
 use crate::ceph::{Client, DataPool};
 use crate::store::record::{self, Fault};
 
-/// Room for 1024 registrations with long names, and for the changes that removed them.
+/// Maximum size of the state object: enough for 1024 registrations with long names, and for the changes that
+/// removed them.
 const STATE_LEN_MAX: usize = 32 << 20;
 const FIRST_READ_LEN: usize = 64 << 10;
 const HEARTBEAT_PREFIX: &str = "gateway.";
@@ -27,8 +28,8 @@ pub(super) struct StateObject {
 }
 
 impl StateObject {
-    /// Named after the image's identifier, so that it survives a rename and is not inherited by a new image
-    /// of the same name.
+    /// Returns the state object of an image. Its name contains the image's identifier, so that it survives a
+    /// rename and is not inherited by a new image of the same name.
     pub(super) fn of(client: Client, image_id: &str) -> Self {
         Self { client, name: format!("lunkeep.lun.{image_id}") }
     }
@@ -57,7 +58,8 @@ impl StateObject {
         Ok(Some(state))
     }
 
-    /// Replaces the state that had version `expected`. Returns false if another gateway was faster.
+    /// Replaces the state if its version is still `expected`. Returns false if another gateway changed it
+    /// first.
     pub(super) fn swap(&self, expected: Option<u64>, state: &State) -> Result<bool> {
         self.replace(expected, state, &[])
     }
@@ -153,7 +155,7 @@ impl Link {
         run_blocking(protocol::read(self))
     }
 
-    /// As [`StateObject::update`], for a member.
+    /// Like [`StateObject::update`], but fails if this instance is no longer a member.
     pub(super) fn update(&self, change: impl FnMut(&mut State) -> Result<()>) -> Result<State> {
         run_blocking(protocol::update(self, change))
     }

@@ -36,13 +36,14 @@ pub(crate) struct GatewayLun {
 
 #[derive(Clone, Debug)]
 pub(crate) struct LunStatus {
-    /// `None` during a transition.
+    /// The gateway that serves the LUN; `None` during a change of owner, while this server is not a member,
+    /// or without `--gateway`.
     pub(crate) owner: Option<String>,
     pub(crate) access: AccessState,
     pub(crate) trouble: Option<String>,
-    /// How often this gateway has fenced another to serve the LUN.
+    /// Number of times this gateway has taken over the LUN by fencing another gateway.
     pub(crate) takeovers: u64,
-    /// Empty without `--gateway`.
+    /// The status of each of the LUN's gateways. Empty if the server runs without `--gateway`.
     pub(crate) gateways: Vec<GatewayStatus>,
 }
 
@@ -70,7 +71,8 @@ impl GatewayLun {
         let object = StateObject::of(client, &image_id);
         join::create_state(&object, &image_id, image.geometry().size, block_len)?;
         let stored = object.read()?.ok_or_else(|| object.missing())?;
-        // The LUN shows that the group has had changes, so this server's own rules must not become the group's.
+        // The LUN is restricted to the group, so the group once had a stored configuration. If it has none
+        // now, fail rather than let this server's local rules become the group's.
         if config.is_named_by(&stored) && config.rules.get() == 0 {
             return Err(group::lost());
         }
@@ -137,7 +139,7 @@ impl GatewayLun {
         })
     }
 
-    /// Records the new name of the LUN's image, so that the old one is free. Blocks.
+    /// Records the new name of the LUN's image, so that the old name can be reused. Blocks.
     pub(crate) fn record_name(&self, name: ImageName) -> Result<()> {
         let shared = self.shared.clone();
         bounded(CHANGE_TIMEOUT, move || match shared.config.gateway {
@@ -165,7 +167,7 @@ impl GatewayLun {
         let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
             link.may_write.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
         });
-        // A client that the state no longer lists has been blocklisted.
+        // Check only the former clients that the shared state still lists. The rest are already blocklisted.
         let (state, former) = (self.shared.state(), lock(&self.shared.former_clients));
         let listed = state.instances().map(|(_, instance)| &instance.address).chain(&state.to_blocklist);
         is_ending || listed.filter_map(|address| former.get(address)).any(FormerClient::may_write)
@@ -244,7 +246,8 @@ impl GatewayLun {
     pub(crate) fn move_to(&self, gateway: &str) -> std::result::Result<(), String> {
         let name = gateway.to_owned();
         let change = move |state: &mut State| state.request_move(&name);
-        // A gateway that fails to open the image withdraws the request.
+        // Also stop waiting if the move request is cleared, as happens when `gateway` fails to open the
+        // image.
         let has_ended =
             |state: &State| state.active().is_some_and(|it| it == gateway || !state.move_requested);
         match self.request(change, has_ended)?.active() {
@@ -323,8 +326,8 @@ impl Ownership for GatewayLun {
         });
         let confirmed = async move {
             let Some(pending) = membership.await.ok()?.ok()? else { return Some(()) };
-            // Do not wait on the state threads. This gateway needs them to apply a change that the other
-            // gateways may be waiting for.
+            // Wait on a separate thread. The threads that access the shared state must stay free to apply
+            // changes that other gateways may be waiting for.
             let guard = waiting.lock_owned().await;
             let wait = move || {
                 let _guard = guard;
@@ -346,7 +349,7 @@ impl Ownership for GatewayLun {
         }
         let owner =
             gateways.into_iter().find(|it| owner.as_ref() == Some(&it.name) && it.portal_group != own.0);
-        // A gateway publishes its portals just after it starts, so the list may still be empty.
+        // The list may be empty, because an owner that has just started has not published its portals yet.
         Some(owner.map(|owner| owner.portals).unwrap_or_default())
     }
 

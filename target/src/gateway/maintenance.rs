@@ -78,7 +78,8 @@ impl GatewayLun {
         removed.map(|()| true)
     }
 
-    /// Opens the image again, since an open one learns of other clients' changes only later.
+    /// Opens a new read-only handle to the image, because an existing handle sees other clients' changes only
+    /// after a delay.
     fn fresh_image(&self, client: &Client) -> Result<Image, CephError> {
         let block_len = self.shared.state().block_len;
         client.attach_image(&self.shared.image_id, block_len, true)
@@ -103,7 +104,7 @@ impl GatewayLun {
         Ok(protected?.then_some(id))
     }
 
-    /// Returns false if a deletion has begun.
+    /// Protects a snapshot for a revert. Returns false if the snapshot is already being deleted.
     fn protect(&self, client: &Client, id: u64, name: &str) -> Result<bool, GatewayError> {
         let image_id = &self.shared.image_id;
         if Mark::Deleting(id).is_set(client, image_id)? {
@@ -121,7 +122,8 @@ impl GatewayLun {
             Mark::Protected(id).set(client, image_id)?;
         }
         self.fresh_image(client)?.protect(name)?;
-        // A removal first moves the snapshot to the trash, where it can still be protected but is not listed.
+        // Check that the snapshot is still listed. A concurrent removal first moves it to the trash, where
+        // protecting it still succeeds.
         Ok(self.snapshot_id(client, name)? == Some(id))
     }
 
@@ -167,8 +169,8 @@ impl GatewayLun {
         let gate = &self.shared.gate;
         let (open, _token) = gate.enter().ok_or("another gateway has just taken the LUN; try again")?;
         let client = &open.link.object.client;
-        // While this gateway was paused and evicted, the user may have repeated the revert through another
-        // gateway.
+        // Refuse if this gateway was evicted after the command began, because the user may have repeated the
+        // revert through another gateway in the meantime.
         if instance != Some(client.address()) {
             return Err("this gateway was evicted after the command began; the LUN was not reverted".into());
         }
@@ -182,7 +184,8 @@ impl GatewayLun {
             recovery::record_revert(client, &self.shared.image_id, snapshot)?;
             open.link.update(change).map(drop)
         };
-        // Set the flag first, since a record whose write reports failure may still have been stored.
+        // Block I/O before recording the revert, because the record may be stored even if its write reports
+        // failure.
         gate.is_reverting.store(true, Ordering::SeqCst);
         let reverted: Result<bool, GatewayError> = record(Some(snapshot)).and_then(|()| {
             open.image.roll_back(snapshot)?;

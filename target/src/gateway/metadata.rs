@@ -67,7 +67,7 @@ impl ClaimStore for Metadata {
     }
 }
 
-/// The metadata area. One RADOS operation is atomic and durable.
+/// Exposes the claim metadata area as a disk. It relies on each RADOS operation being atomic and durable.
 impl Disk for Metadata {
     fn geometry(&self) -> Geometry {
         Geometry { size: Layout::RESERVED_LEN, thin: false, read_only: false, ..self.0.gate.geometry() }

@@ -17,7 +17,8 @@ use super::search::{TIMEOUT, everywhere};
 use super::state::State;
 use crate::ceph::{Client, ImageName, Presence};
 
-/// The state objects of images that were served under a number, by pool, namespace and object name.
+/// The state object and name of each image served under one LUN number, keyed by the object's pool, namespace
+/// and name.
 type Entries = BTreeMap<ImageName, (StateObject, String)>;
 
 fn object_name(target: &impl std::fmt::Display) -> String {
@@ -28,7 +29,8 @@ fn key_of(object: &StateObject) -> ImageName {
     object.client.name_of(&object.name)
 }
 
-/// The attributes are `NUMBER.GATEWAY`, and `NUMBER` for release 0.1.1. Their value is `IMAGE-ID IMAGE`.
+/// Reads the images listed under LUN `number` in the client's namespace. The attributes are named
+/// `NUMBER.GATEWAY`, or `NUMBER` for release 0.1.1, and have the value `IMAGE-ID IMAGE`.
 pub(super) fn entries(client: &Client, target: &IscsiName, number: u16) -> Result<Entries> {
     let attributes = match client.xattrs(&object_name(target)) {
         Err(error) if error.is_not_found() => BTreeMap::new(),
@@ -81,8 +83,9 @@ pub(super) fn check_history(config: &LunConfig, state: Option<&State>) -> Result
     }
 }
 
-/// Refuses a LUN whose number a running gateway uses for another image. `own` is the LUN's state object, if
-/// its image exists. Changes nothing, and returns the silent members that have another image.
+/// Fails if a running gateway serves a different image under this LUN number. Otherwise returns the
+/// conflicting members that have stopped sending heartbeats, without evicting them. `own` is the LUN's state
+/// object, if its image exists.
 pub(super) fn check(
     client: &Client,
     config: &LunConfig,
@@ -96,7 +99,8 @@ pub(super) fn check(
     let same_place = |state: &State| {
         ["target name", "LUN number"].iter().all(|key| state.settings.get(*key) == ours.get(*key))
     };
-    // A reload opens a LUN's new image before it closes the old one.
+    // Ignore conflicts with this gateway itself, because a reload opens a LUN's new image before it closes
+    // the old image.
     let is_other = |name: &str| name != config.member();
     for (_, (other, image)) in
         search(client, config)?.into_iter().filter(|(key, _)| Some(key) != own.as_ref())
@@ -138,7 +142,8 @@ pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) 
     )))
 }
 
-/// Undoes [`record_name`] for every number of `target` that had the image `name`. Returns whether one had.
+/// Undoes [`record_name`] for every LUN number of `target` that had the image `name`. Returns false if there
+/// was no such number.
 pub(super) fn forget_name(client: &Client, target: &IscsiName, name: &ImageName) -> Result<bool> {
     let object = object_name(target);
     let mut attributes = match client.xattrs(&object) {
@@ -146,7 +151,7 @@ pub(super) fn forget_name(client: &Client, target: &IscsiName, name: &ImageName)
         attributes => attributes?,
     };
     attributes.retain(|key, entry| !key.contains('.') && entry.ends_with(format!(" {name}").as_bytes()));
-    // An empty value counts as a missing entry, in release 0.1.1 too.
+    // Clear each entry by writing an empty value, which release 0.1.1 also treats as missing.
     attributes.keys().try_for_each(|number| client.set_xattr(&object, number, &[]))?;
     Ok(!attributes.is_empty())
 }
@@ -162,13 +167,13 @@ pub(super) fn record_name(
     Ok(client.set_xattr(&object_name(&config.target), &config.number.to_string(), entry.as_bytes())?)
 }
 
-/// Records the number of a LUN that this gateway has joined, and checks it again.
+/// Records the number of a LUN that this gateway has joined, then checks again for conflicting gateways.
 pub(super) fn claim(own: &StateObject, config: &LunConfig, image_id: &str) -> Result<()> {
     let Some(gateway) = &config.gateway else { return Ok(()) };
     let (object, entry) = (object_name(&config.target), format!("{image_id} {}", config.image));
     own.client.set_xattr(&object, &format!("{}.{gateway}", config.number), entry.as_bytes())?;
-    // Evict silent gateways that have another image under this number. One that was only paused must then
-    // rejoin, and is checked again.
+    // Evict unresponsive gateways that have a different image under this LUN number. A gateway that was
+    // merely paused must then rejoin, and is checked again.
     for (other, id) in check(&own.client, config, Some(own))? {
         other.update(|state| {
             state.evict(id);

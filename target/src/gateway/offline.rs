@@ -50,8 +50,8 @@ fn refused(reason: impl ToString) -> GatewayError {
     GatewayError::Refused(reason.to_string())
 }
 
-/// Refuses an image that is a mix of a snapshot and later data. One whose state cannot be read is accepted, so
-/// that its data can be rescued.
+/// Fails if an unfinished revert has left the image a mix of a snapshot and later data. Succeeds if the LUN
+/// state is unreadable, so that the image's data can be rescued.
 pub(crate) fn refuse_reverting(client: &Client, image_id: &str) -> Result<()> {
     let state = StateObject::of(client.clone(), image_id).read().ok().flatten();
     match state.and_then(|state| state.lun.reverting) {
@@ -145,7 +145,7 @@ fn find(client: &Client, name: &str) -> Result<(Objects, Option<ImageName>)> {
     Ok((Objects::new(client.clone(), &image.id()), origin::recorded(&image)?))
 }
 
-/// Members that did not leave may only be paused, so the next owner blocklists them.
+/// Evicts all members so that the next owner blocklists them, because they may be paused rather than dead.
 fn evict_all(state: &mut State) {
     let members: Vec<u64> = state.instances().map(|(_, instance)| instance.id).collect();
     members.into_iter().for_each(|id| state.evict(id));
@@ -169,7 +169,7 @@ pub(crate) fn shut_out(
     };
     for (object, _) in numbers::entries(&client, target, number)?.into_values() {
         let Some(mut state) = object.read()? else { continue };
-        // The entry may be old, and the image may belong to another target by now.
+        // Skip an image that now belongs to another target, unless it still has clients to blocklist.
         let is_reused = state.settings.get("target name").is_some_and(|name| *name != target.to_string());
         if is_reused && state.to_blocklist.is_empty() {
             continue;
@@ -204,7 +204,8 @@ pub(crate) fn shut_out(
 
 fn blocklist(object: StateObject, state: &State) -> Result<()> {
     let id = object.name.trim_start_matches(STATE_PREFIX);
-    // No gateway writes to an image that is removed, in the trash or being migrated.
+    // Skip blocklisting if the image is removed, in the trash or being migrated, because no gateway writes to
+    // it.
     if object.client.presence(id)? != Presence::Listed {
         return Ok(());
     }
@@ -219,8 +220,8 @@ fn blocklist(object: StateObject, state: &State) -> Result<()> {
     done.map(drop)
 }
 
-/// Lets other disks have the numbers under which `target` has served an image named `name`, which need not
-/// exist any more.
+/// Frees the LUN numbers under which `target` has served the image `name`, for use by other disks. The image
+/// need not exist any more.
 pub(crate) fn release(config: &ClientConfig, name: &ImageName, target: &IscsiName) -> Result<()> {
     let had_name = numbers::forget_name(&Client::connect(config, name)?, target, name)?;
     let history = History { client: config.clone(), homes: vec![name.clone()], target: target.clone() };
@@ -283,8 +284,8 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
         state.to_blocklist.extend(current.to_blocklist.iter().cloned());
         state.lock_holders.extend(current.lock_holders.iter().cloned());
     }
-    // Waiting gateways remember version numbers that the state no longer has, so continue above them. The
-    // time in microseconds suffices, since versions never rise faster than that.
+    // Choose a version above any that a waiting gateway may remember from the previous state. The time in
+    // microseconds suffices, since versions rise by at most one per microsecond.
     let now =
         std::time::UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0));
     state.version = now.max(state.version.max(version.unwrap_or(0)).saturating_add(1));
@@ -298,7 +299,8 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
     if objects.state.swap(version, &state)? { Ok(()) } else { Err(GatewayError::Contended) }
 }
 
-/// Multipath would take two images with one identity for one disk.
+/// Fails if `source` is a different image that still exists, because multipath software would treat two
+/// images with the same identity as one disk.
 fn refuse_twin(own: &Objects, source: &ImageName) -> Result<()> {
     let presence = match own.client().at(source) {
         _ if *source == own.location => return Ok(()),
@@ -340,8 +342,8 @@ fn lose_reservations(state: &mut State) -> Result<()> {
     Ok(())
 }
 
-/// Moves the state of the image from which `name` was migrated. That is the latest state, so the
-/// reservations stay.
+/// Transfers the LUN state to the image `name` from its migration source. Reservations are kept, because this
+/// state is up to date.
 pub(crate) fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
     let (own, origin) = find(&Client::connect(config, name)?, &name.image)?;
     if own.state.read()?.is_some() {
@@ -368,7 +370,7 @@ pub(crate) fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
     source.remove()
 }
 
-/// The objects of an image that is no longer listed.
+/// The RADOS objects left behind by an image that its pool no longer lists.
 #[derive(Debug, Serialize)]
 pub(crate) struct Leftover {
     /// The image's identifier.

@@ -3,8 +3,8 @@
 //!
 //! A LUN's state is named after the image's identifier, which `rbd migration` changes. So the owner writes
 //! the location of the state into the image's metadata, which a migration carries over. Clones and copies
-//! inherit the metadata too, but must get a new identity. Once the original image is gone, a migration cannot
-//! be told from a copy, so the administrator has to decide.
+//! inherit the metadata too, but must get a new identity. Once the original image is gone, a migration is
+//! indistinguishable from a copy, so the administrator has to decide.
 
 use super::config::LunConfig;
 use super::error::{GatewayError, Result};
@@ -12,7 +12,7 @@ use super::link::StateObject;
 use super::numbers;
 use crate::ceph::{Client, Image, ImageName, Presence};
 
-/// Its value is `rbd:POOL/[NAMESPACE/]IMAGE-ID`.
+/// The image metadata key that holds the location of the LUN state, as `rbd:POOL/[NAMESPACE/]IMAGE-ID`.
 const KEY: &str = "lunkeep.lun";
 
 fn location(config: &LunConfig, image: &Image) -> ImageName {
@@ -29,13 +29,14 @@ pub(super) fn is_recorded(config: &LunConfig, image: &Image) -> Result<bool> {
     Ok(image.metadata(KEY)? == Some(location(config, image).to_string()))
 }
 
-/// Records that `image` is served. librbd takes the exclusive lock for that, if we do not hold it.
+/// Writes the location of the LUN state into `image`'s metadata. librbd acquires the exclusive lock to do so,
+/// unless this client already holds it.
 pub(super) fn record(config: &LunConfig, image: &Image) -> Result<()> {
     Ok(image.set_metadata(KEY, &location(config, image).to_string())?)
 }
 
-/// Opens the image for reading, if it may be served. A missing one is created only after all checks. Also
-/// returns whether the image was created.
+/// Checks that the image may be served, and opens it read-only. A missing image is created only after all
+/// checks pass. Also returns whether the image was created.
 pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Result<(Image, bool)> {
     let open = || client.open_image(&config.image.image, block_len, true);
     let image = match open() {
@@ -90,7 +91,7 @@ fn check(config: &LunConfig, image: &Image) -> Result<()> {
     )))
 }
 
-/// Whether `origin` has been migrated or removed, and its state remains.
+/// Whether the image `origin` was migrated or removed but its LUN state object still exists.
 fn has_left_state(config: &LunConfig, origin: &ImageName) -> Result<bool> {
     let client = Client::connect(&config.client, origin)?;
     Ok(match client.presence(&origin.image)? {

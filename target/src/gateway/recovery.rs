@@ -35,14 +35,14 @@ pub(super) fn reverting(client: &Client, image_id: &str) -> Result<Option<String
     Ok(text(&attributes(client, image_id)?, REVERTING))
 }
 
-/// A record about the image's snapshots.
+/// A stored marker that coordinates snapshot deletions and reverts between gateways.
 #[derive(Clone, Copy)]
 pub(super) enum Mark<'a> {
     /// The snapshot with this identifier is being deleted.
     Deleting(u64),
     /// The snapshot with this identifier was protected by a revert, and not by an administrator.
     Protected(u64),
-    /// The client with this address is removing such protections.
+    /// The client with this address is unprotecting the snapshots that reverts have protected.
     Unprotecting(&'a str),
 }
 
@@ -80,7 +80,7 @@ fn text(attributes: &BTreeMap<String, Vec<u8>>, name: &str) -> Option<String> {
     String::from_utf8(attributes.get(name)?.clone()).ok().filter(|text| !text.is_empty())
 }
 
-/// Carries the records over into a new state.
+/// Copies the recovery records into a rebuilt `state`, and lists the last owner for blocklisting.
 pub(super) fn apply(client: &Client, image_id: &str, state: &mut State) -> Result<()> {
     let attributes = attributes(client, image_id)?;
     let text = |name| text(&attributes, name);

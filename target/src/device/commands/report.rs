@@ -14,7 +14,8 @@ use super::super::step::Completion;
 use super::{Context, Next, Outcome, data_in, supported};
 use crate::limits::{ERASE_PASSES_MAX, ERASE_RATE_NOMINAL, ERASE_RATE_SLOWEST};
 
-/// REPORT LUNS for an inventory. Also serves the well-known logical unit and an unused LUN 0.
+/// Builds the REPORT LUNS response that lists `luns`. Also used for the well-known logical unit and an unused
+/// LUN 0.
 pub(in super::super) fn report_luns(
     luns: &[Lun],
     select_report: u8,

@@ -37,7 +37,7 @@ const LIMITS: ListLimits = ListLimits {
 /// The supported descriptor types.
 const DESCRIPTORS: [u8; 2] = [BLOCK_TO_BLOCK, IDENTIFICATION_CSCD];
 
-/// A command that waits for its list.
+/// A copy command that is waiting for its parameter list.
 #[derive(Debug)]
 pub(in super::super) enum PendingCopy {
     Segments,
@@ -60,7 +60,7 @@ pub(super) fn token_command(pending: PendingCopy, parameter_list_length: u32) ->
     match u16::try_from(parameter_list_length) {
         Ok(0) => Ok(Next::Done(Completion::good())),
         Ok(len) => Ok(Next::DataOut { len: len.into(), of: PendingDataOut::Copy(pending) }),
-        // The list's own length field has only 16 bits.
+        // Reject a longer parameter list, because the length field in its header has only 16 bits.
         Err(_) => Err(Sense::invalid_field_in_cdb(10, None)),
     }
 }
@@ -137,7 +137,7 @@ pub(super) fn operating_parameters(allocation_length: u32) -> Outcome {
     Ok(Next::Done(data_in(parameters.encode(), allocation_length)))
 }
 
-/// No copy of this nexus has the list identifier (SPC-4 §6.25).
+/// The sense data for a list identifier that matches none of the nexus's copy operations (SPC-4 §6.25).
 const fn no_such_list() -> Sense {
     Sense::invalid_field_in_cdb(2, None)
 }

@@ -16,7 +16,8 @@ pub(in super::super) struct PendingWriteAndVerify {
     compare: bool,
 }
 
-/// Only the low bit of BYTCHK can be set here; the opcode table rejects the other.
+/// Validates a WRITE AND VERIFY and requests its data. The opcode table has already rejected CDBs that set
+/// the high bit of BYTCHK.
 pub(super) fn write_and_verify(config: &LogicalUnitConfig, cdb: Verify) -> Outcome {
     let extent = extent(&config.medium, cdb.lba, cdb.blocks)?;
     if extent.len > config.commands.transfer.into() {

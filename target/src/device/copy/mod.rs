@@ -62,12 +62,13 @@ impl Request {
     }
 }
 
-/// Grants one copy access to one logical unit, until the tasks of its nexus are aborted there.
+/// Permits a copy operation to access one logical unit, until the tasks of the copy's nexus are aborted on
+/// that unit.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyPass {
     nexus: NexusId,
     aborts: u64,
-    /// The geometry of that logical unit.
+    /// The geometry of the logical unit that issued this pass.
     pub medium: MediumShape,
 }
 
@@ -132,8 +133,8 @@ impl LogicalUnit {
         self.designators.contains(name)
     }
 
-    /// Admits a copy of this nexus; `None` if the nexus is not attached or the LUN is being withdrawn from
-    /// it.
+    /// Grants a copy operation sent by `nexus` access to this LUN. Returns `None` if the nexus is not
+    /// attached or is losing access to the LUN.
     #[must_use]
     pub fn join_copy(&self, nexus: NexusId) -> Option<CopyPass> {
         let attached = self.nexuses.get(&nexus).filter(|attached| !attached.leaving)?;
@@ -322,14 +323,14 @@ impl LogicalUnit {
             }
             Step::Done(completion) => (CopyStatus::Failed, completion),
             _ => {
-                // An aborted copy is never reported as completed.
+                // Record an aborted copy as failed, even if all its data was copied.
                 let failed = Completion::without_data(Status::TaskAborted);
                 self.copies.end(task, CopyStatus::Failed, failed.status, Vec::new(), None);
                 return step;
             }
         };
         if completion.status == Status::Busy {
-            // The copy never started.
+            // Keep no status for the copy, because BUSY means that it never started.
             self.copies.discard(task);
             return step;
         }

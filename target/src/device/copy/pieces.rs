@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_must_fit_both_media() {
+    fn unaligned_or_out_of_range_segment_is_rejected() {
         let (small, large) = (medium(65536, 512), medium(65536, 4096));
         let piece = |from, to, len| Ok(Some(Piece { from, to, len }));
         assert_eq!(of_segment(&segment(8, 1, 2, false), &small, &large), piece(512, 8192, 4096));

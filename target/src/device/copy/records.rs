@@ -16,9 +16,9 @@ use crate::limits::COPY_RECORDS_MAX;
 /// A list identifier. One-byte and four-byte identifiers are separate namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum ListId {
-    /// EXTENDED COPY(LID1).
+    /// The one-byte identifier of EXTENDED COPY(LID1).
     One(u8),
-    /// The token commands.
+    /// The four-byte identifier of POPULATE TOKEN and WRITE USING TOKEN.
     Four(u32),
 }
 
@@ -38,7 +38,7 @@ struct Record {
     reported: bool,
 }
 
-/// The records of a logical unit, oldest first.
+/// The status records of a logical unit's copy operations, oldest first.
 #[derive(Debug, Default)]
 pub(in super::super) struct CopyRecords {
     records: VecDeque<Record>,
@@ -111,7 +111,8 @@ impl CopyRecords {
         self.records.retain(|record| record.nexus != nexus);
     }
 
-    /// For RECEIVE COPY STATUS(LID1).
+    /// The response to RECEIVE COPY STATUS(LID1); `None` if the copy is unknown or its final status was
+    /// reported.
     pub(in super::super) fn status(&self, nexus: NexusId, list: u8) -> Option<TransferCount> {
         let record = self.find(nexus, ListId::One(list)).filter(|record| !record.reported)?;
         Some(TransferCount { status: record.status, ..record.totals.into() })
@@ -135,7 +136,7 @@ impl CopyRecords {
         Some((record.status == CopyStatus::Failed).then_some(record.sense.as_slice()))
     }
 
-    /// For RECEIVE ROD TOKEN INFORMATION.
+    /// The response to RECEIVE ROD TOKEN INFORMATION; `None` if the list identifier is unknown.
     pub(in super::super) fn token_information(
         &self,
         nexus: NexusId,

@@ -32,8 +32,8 @@ impl LogicalUnit {
         })
     }
 
-    /// The record of `task` was written to a shared store. [`Self::recorded`] follows when the other gateways
-    /// have confirmed it.
+    /// Activates the reservation change of `task`, which has been written to the shared store. Call
+    /// [`Self::recorded`] once the other gateways have confirmed the change.
     pub(crate) fn committed(&mut self, task: TaskId) -> Vec<Resumed> {
         let Some(mut recording) = self.take_recording(task) else { return Vec::new() };
         self.reservations.publishing.push((task, recording.command.origin.id));
@@ -51,15 +51,16 @@ impl LogicalUnit {
         let Some((_, nexus)) = publishing.extract_if(.., |(own, _)| *own == task).next() else {
             return Vec::new();
         };
-        // After a failure, force the next command through the store: a retry would change nothing locally,
-        // but must still wait for the other gateways.
+        // After a failure, make the next command store the record even if it changes nothing. Otherwise a
+        // retry of this command would succeed without waiting for the other gateways.
         self.reservations.suspect |= outcome.is_err();
         let alive = self.tasks.end_medium(task).is_some_and(|aborted| !aborted);
         let step = self.answer(alive, outcome);
         self.run_queue(vec![Resumed { nexus, task, step }])
     }
 
-    /// Whether the conflicting remote change has arrived and the command has retries left.
+    /// Whether a command can be retried after another gateway wrote the record first: that gateway's change
+    /// has arrived, and the command has retries left.
     pub(super) fn may_retry(&self, command: &Waiting) -> bool {
         self.reservations.is_behind() && command.origin.retries < RETRIES_MAX
     }

@@ -75,11 +75,12 @@ pub(in super::super) struct Reservations {
     pub(super) recording: Option<Recording>,
     /// Commands that have taken effect locally and await confirmation from the other gateways.
     pub(super) publishing: Vec<(TaskId, NexusId)>,
-    /// Remote changes first, then local commands in arrival order.
+    /// The queued reservation commands: changes from other gateways first, then local commands in arrival
+    /// order.
     pub(super) waiting: VecDeque<Waiting>,
-    /// A write of the record failed, so the disk may hold either version.
+    /// Saving the reservation record failed, so the store may hold either the old or the new version.
     pub(super) suspect: bool,
-    /// A write of the record timed out and is still running. No other may start.
+    /// A save of the reservation record has timed out but is still running, so no new save may start.
     pub(super) overdue: bool,
     /// No other gateway reports this unit's PRGENERATION, so a claim heartbeat, which changes only that
     /// counter, need not be stored.
@@ -174,7 +175,7 @@ impl Fencing {
         self.next = next;
     }
 
-    /// Whether the nexus sent this command, or would lose its key or the reservation through it.
+    /// Whether `nexus` sent the fencing command, or would lose its key or the reservation as a result.
     pub(super) fn concerns(&self, nexus: &Nexus) -> bool {
         *self.origin.nexus == *nexus || self.losers.contains(nexus)
     }
@@ -212,7 +213,8 @@ impl Reservations {
     ) -> Option<Refusal> {
         let known = &mut self.known;
         let refusal = self.gate.refuses(id, rule, |_| known.relation(&self.gate.record, id, nexus));
-        // Reservation commands are evaluated when they leave the queue.
+        // Do not check reservation commands against the pending state. Each is evaluated against the record
+        // that is current when it runs.
         let decided_later = matches!(
             rule,
             ReservationRule::PersistentIn
@@ -364,7 +366,8 @@ impl Reservations {
         let Some(fencing) = &self.fencing else { return true };
         let out = match request {
             Request::Out(out) => out,
-            // The change has already taken effect on another gateway.
+            // A remote change is already in effect on another gateway, so let it overtake unless it aborts
+            // commands.
             Request::Follow(_) => return decided.abort.is_empty(),
             Request::Reserve | Request::Release => return false,
         };
@@ -411,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_relation_is_refreshed_if_record_or_nexus_changes() {
+    fn cached_registrant_status_follows_record_and_nexus_changes() {
         let mut known = RelationCache::default();
         let (first, other) = (nexus(2), nexus(3));
         let registered = Arc::new(record());

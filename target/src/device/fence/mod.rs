@@ -206,8 +206,8 @@ impl LogicalUnit {
         }
     }
 
-    /// Whether this task's fence is still draining. False once the command was aborted or invalidated by
-    /// another.
+    /// Whether this task's fence is still draining. False once its command was aborted, or was invalidated by
+    /// a command that overtook it.
     #[must_use]
     pub fn waits_with(&self, task: TaskId) -> bool {
         self.reservations.fencing.as_ref().is_some_and(|fencing| fencing.origin.task == task)
@@ -292,8 +292,8 @@ impl LogicalUnit {
         admitted.is_some_and(|(nexus, rule)| self.check_reservations(nexus, rule).is_none())
     }
 
-    /// Whether a task's started I/O may continue. Only an abort stops it midway: a fenced command gets a
-    /// status, and no status can express partial completion.
+    /// Whether a task's I/O may continue once it has started. An abort stops the I/O midway, but a fence does
+    /// not: a fenced command must return a status, and no status expresses partial completion.
     #[must_use]
     pub fn may_go_on(&self, task: TaskId) -> bool {
         self.tasks.on_medium(task).is_some()
@@ -340,13 +340,15 @@ impl LogicalUnit {
 
     /// Starts a reservation command, or returns it if it must wait.
     fn start(&mut self, waiting: Waiting) -> Result<Step, Box<Waiting>> {
-        // This command must be evaluated against the record that is being written.
+        // Wait while a new reservation record is being saved, because this command must be evaluated against
+        // it.
         if self.reservations.recording.is_some() {
             return Err(waiting.into());
         }
         let fencing = self.reservations.fencing.as_ref();
         let is_remote = waiting.request.is_follow();
-        // Remote changes take effect in order, and a local change cannot be written until they have.
+        // A remote change waits for earlier remote changes. A local change also waits until the other
+        // gateways have confirmed earlier local changes.
         let is_early = if is_remote {
             fencing.is_some_and(|fencing| fencing.request.is_follow())
         } else {
@@ -500,7 +502,8 @@ impl LogicalUnit {
                     self.reservations.waiting.push_back(*waiting);
                 }
                 Ok(step) => {
-                    // A command that continues has already been reinserted into the task set.
+                    // Remove the task only if it has ended. Otherwise `start` has already moved it to its
+                    // next phase.
                     if matches!(step, Step::Done(_) | Step::Aborted) {
                         self.tasks.take_queued(task);
                     }
@@ -539,8 +542,8 @@ impl LogicalUnit {
                 if self.reservations.overdue { Err(failed(FenceFailure::Persist)) } else { Ok(decided) }
             }
             Request::Reserve | Request::Release => {
-                // SPC-4 §5.13.3: with registrations these are no-ops, and return GOOD only to nexuses that
-                // the reservation gives access.
+                // SPC-4 §5.13.3: while registrations exist, SPC-2 RESERVE and RELEASE change nothing. They
+                // return GOOD only if the persistent reservation gives the sender access.
                 if !gate.record.registrations.is_empty() {
                     let kind = gate.record.reservation.as_ref().map(|reservation| reservation.kind);
                     let good = kind.is_some_and(|kind| match gate.record.relation(nexus) {
@@ -580,7 +583,7 @@ impl LogicalUnit {
         let preempted = sessions.filter(|(_, nexus)| nexuses.contains(&***nexus));
         let ids: HashSet<NexusId> = preempted.map(|(id, _)| *id).collect();
         self.end_copies_of(|id| ids.contains(&id));
-        // SPC-4 §5.13.11.2.6: as if each had allowed the removal of the medium.
+        // Clear any medium removal prevention set by the preempted nexuses (SPC-4 §5.13.11.2.6).
         self.state.preventing.retain(|id| !ids.contains(id));
         let status = self.status_for_others(by);
         self.abort(|task, owner| task != except && ids.contains(&owner), status)

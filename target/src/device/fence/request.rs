@@ -38,7 +38,7 @@ pub(super) struct Origin {
     pub(super) id: NexusId,
     pub(super) nexus: Arc<Nexus>,
     pub(super) rule: ReservationRule,
-    /// How often another gateway changed the record first.
+    /// Number of times the command was retried because another gateway changed the reservation record first.
     pub(super) retries: u32,
 }
 
@@ -76,7 +76,7 @@ impl Decided {
     pub(super) fn follow(followed: &Followed) -> Self {
         let Followed { event, attentions, abort } = followed.clone();
         Self {
-            // An SPC-2 reservation cannot coexist with registrations.
+            // Drop any SPC-2 reservation, because it cannot coexist with registrations.
             next: Gate { record: event.record, reserved: None },
             attentions,
             abort,

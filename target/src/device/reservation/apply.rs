@@ -130,7 +130,7 @@ fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) 
     change.record.activate_persist = list.activate_persist;
     let Some(key) = Some(list.service_action_key).filter(|key| !key.is_zero()) else {
         own.iter().for_each(|nexus| unregister(&mut change, nexus));
-        // The sender gets no unit attention on its own ports.
+        // Raise no unit attention for the sender's own nexuses, which it has just unregistered.
         change.attentions.retain(|(recipient, _)| !own.contains(recipient));
         return Ok(change);
     };

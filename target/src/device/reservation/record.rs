@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_marked_lost_stays_lost_after_power_failure() {
+    fn information_lost_state_survives_power_failure() {
         assert!(Record::lost().survivor(false).lost && Record::lost().survivor(true).lost);
         assert!(!Record::default().survivor(false).lost);
     }

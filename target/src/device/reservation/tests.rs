@@ -76,7 +76,7 @@ fn renumbering_target_ports_keeps_rest_of_record() {
 }
 
 #[test]
-fn noop_unregister_keeps_aptpl() {
+fn unregister_from_unregistered_nexus_leaves_aptpl_set() {
     let mut record = Record { activate_persist: true, ..Record::default() };
     record.registrations.insert(nexus(0), Registration { key: Key(1), all_target_ports: false });
     let ports = ports();

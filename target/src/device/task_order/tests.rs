@@ -178,7 +178,7 @@ fn queries_and_reservations_bypass_ordering() {
 
 /// Without the early exit, a task set full of ORDERED tasks would make every completion expensive.
 #[test]
-fn scan_stops_at_first_ordered_task() {
+fn scan_for_runnable_tasks_stops_at_first_ordered_task() {
     let mut order = TaskOrder::default();
     assert!(order.enter(TaskId(0), NexusId(1), Simple));
     for task in 1..200_000 {

@@ -53,7 +53,7 @@ fn only_inquiry_request_sense_and_report_luns_are_accepted() {
 }
 
 #[test]
-fn well_known_lun_supports_four_commands() {
+fn well_known_lun_accepts_only_basic_queries() {
     let lun = Lun::REPORT_LUNS_WELL_KNOWN;
     assert_eq!(good(ask(lun, &[0x12, 0, 0, 0, 0xff, 0]))[0], 0x1e);
     good(ask(lun, &[0x00]));

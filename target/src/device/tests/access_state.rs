@@ -66,7 +66,7 @@ fn write_awaiting_data_fails_after_ownership_loss() {
 }
 
 #[test]
-fn not_served_error_maps_to_access_state_sense() {
+fn io_failed_by_ownership_loss_reports_alua_state() {
     let mut bench = Bench::new();
     for (access, asc) in [
         (AccessState::Standby, Asc::TARGET_PORT_IN_STANDBY_STATE),
@@ -82,7 +82,7 @@ fn not_served_error_maps_to_access_state_sense() {
 }
 
 #[test]
-fn erase_requires_ownership() {
+fn standby_port_rejects_sanitize() {
     let mut bench = Bench::new();
     bench.unit.set_access(AccessState::Standby);
     let done = bench.run(&[0x48, 0x02, 0, 0, 0, 0, 0, 0, 0, 0]);

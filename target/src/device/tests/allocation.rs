@@ -46,7 +46,7 @@ fn with_length(&(cdb, at, width): &(&[u8], usize, usize), length: usize) -> Vec<
 }
 
 #[test]
-fn allocation_length_only_truncates() {
+fn allocation_length_truncates_data_without_altering_it() {
     let mut bench = Bench::new();
     for command in COMMANDS {
         let whole = good(bench.run(&with_length(command, (1 << (8 * command.2)) - 1)));

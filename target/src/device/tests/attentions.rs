@@ -5,7 +5,7 @@ use super::*;
 const REQUEST_SENSE: [u8; 6] = [0x03, 0, 0, 0, 0xff, 0];
 
 #[test]
-fn new_nexus_gets_power_on_once() {
+fn new_nexus_gets_one_power_on_unit_attention() {
     let mut bench = Bench::new();
     bench.unit.attach(NexusId(2), nexus(2));
     assert_eq!(bench.take_attentions(2), [Asc::POWER_ON_RESET]);
@@ -13,7 +13,7 @@ fn new_nexus_gets_power_on_once() {
 }
 
 #[test]
-fn inquiry_and_report_luns_keep_attention() {
+fn inquiry_and_report_luns_leave_unit_attention_pending() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);
     good(bench.run(&[0x12, 0, 0, 0, 0xff, 0]));
@@ -33,7 +33,7 @@ fn request_sense_reports_and_clears_attention() {
 }
 
 #[test]
-fn malformed_request_sense_keeps_attention() {
+fn malformed_request_sense_leaves_unit_attention_pending() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);
     assert_eq!(sense(bench.run(&[0x03, 2, 0, 0, 0xff, 0])).asc, Asc::INVALID_FIELD_IN_CDB);
@@ -41,7 +41,7 @@ fn malformed_request_sense_keeps_attention() {
 }
 
 #[test]
-fn report_luns_clears_only_inventory_attention() {
+fn report_luns_clears_only_luns_changed_unit_attention() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::REPORTED_LUNS_CHANGED, None);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
@@ -50,7 +50,7 @@ fn report_luns_clears_only_inventory_attention() {
 }
 
 #[test]
-fn attention_precedes_cdb_errors() {
+fn unit_attention_takes_precedence_over_cdb_errors() {
     let mut bench = Bench::new();
     for cdb in [[0xee; 16], read_cdb(Form::Ten, u32::MAX.into(), 1)] {
         bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
@@ -93,7 +93,7 @@ fn resets_notify_all_nexuses() {
 }
 
 #[test]
-fn unseen_attention_is_repeated() {
+fn unit_attention_repeats_until_initiator_has_seen_it() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::REPORTED_LUNS_CHANGED, None);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);

@@ -118,7 +118,7 @@ fn short_write_stores_received_blocks() {
 }
 
 #[test]
-fn partial_block_writes_nothing() {
+fn write_with_partial_block_is_rejected_without_io() {
     let mut bench = Bench::new();
     for len in [1, 200, 511, 513, 1023] {
         let completion = bench.run_out(&write_cdb(Form::Sixteen, 8, 2), &vec![1; len]);
@@ -128,7 +128,7 @@ fn partial_block_writes_nothing() {
 }
 
 #[test]
-fn excess_data_writes_nothing() {
+fn write_with_excess_data_is_rejected() {
     let mut bench = Bench::new();
     let (task, step) = bench.begin(&write_cdb(Form::Ten, 0, 1), 1024);
     assert!(matches!(step, Step::DataOut(512)));
@@ -175,7 +175,7 @@ fn media_failure_maps_to_sense() {
 }
 
 #[test]
-fn mismatched_media_reply_fails_command() {
+fn command_fails_if_backend_reply_has_wrong_type() {
     let mut bench = Bench::new();
     let (task, _) = bench.begin(&read_cdb(Form::Ten, 0, 1), 0);
     let Step::Done(completion) = bench.unit.media_done(task, Ok(MediaReply::Done)) else {

@@ -55,7 +55,7 @@ fn read_only_disk_skips_flush() {
 }
 
 #[test]
-fn stopping_fixed_disk_only_flushes() {
+fn stop_unit_flushes_fixed_disk_but_leaves_it_ready() {
     let mut bench = Bench::new();
     bench.attach(2);
     // With IMMED, as Windows sends it at shutdown.
@@ -105,7 +105,7 @@ fn failed_flush_prevents_stop() {
 }
 
 #[test]
-fn no_flush_stop_skips_flush() {
+fn stop_unit_with_no_flush_bit_does_not_flush() {
     let mut bench = Bench::with(|config| config.removable = true);
     good(bench.run(&[0x1b, 0, 0, 0, 4, 0]));
     assert_eq!(bench.ops, []);

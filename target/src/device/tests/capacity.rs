@@ -41,7 +41,7 @@ fn nonzero_lba_is_rejected_and_pmi_is_ignored() {
 
 /// QEMU aborts if READ CAPACITY reports LBPRZ with 4096-byte blocks, as the `interop` suite shows.
 #[test]
-fn lbprz_only_in_vpd_for_4k_blocks() {
+fn disk_with_4k_blocks_reports_lbprz_only_in_vpd_page() {
     let mut bench = Bench::with(|config| config.medium.logical_block = 4096);
     assert_eq!(good(bench.run(&RC16))[14] & 0xc0, 0x80);
     assert_eq!(good(bench.run(&[0x12, 1, 0xb2, 0, 0xff, 0]))[5] & 0x04, 0x04);

@@ -93,7 +93,7 @@ fn write_status(bench: &mut Bench) -> Status {
 }
 
 #[test]
-fn content_change_blocks_writes_only_of_claim_holders() {
+fn replacing_disk_content_blocks_only_claim_holders_from_writing() {
     for (key, content_id, expected) in [
         (claim_key(KeyKind::Exclusive), 8, Status::ReservationConflict),
         (claim_key(KeyKind::Shared), 8, Status::ReservationConflict),
@@ -114,7 +114,7 @@ fn content_change_blocks_writes_only_of_claim_holders() {
 }
 
 #[test]
-fn claim_started_after_content_change_may_write() {
+fn new_claim_allows_writes_after_disk_content_is_replaced() {
     let key = claim_key(KeyKind::Shared);
     let mut bench = with_area(|_| {});
     register(&mut bench, key);
@@ -123,8 +123,8 @@ fn claim_started_after_content_change_may_write() {
     register(&mut bench, key);
     assert_eq!(write_status(&mut bench), Status::Good);
 
-    // If the content changes after a claim has registered, its writes conflict until it reads the claim
-    // record.
+    // If the content changes after the claim key was registered, the initiator's writes conflict until it
+    // reads the claim record.
     bench.unit.set_content_id(9);
     assert_eq!(write_status(&mut bench), Status::ReservationConflict);
     assert!(matches!(bench.begin(&cdb(0x88, FIRST, 1), 0).1, Step::Media(_)));

@@ -41,7 +41,7 @@ fn miscompare_reports_data_offset() {
 }
 
 #[test]
-fn transfer_length_must_cover_both_buffers() {
+fn wrong_data_length_or_block_count_is_rejected() {
     let mut bench = Bench::new();
     for len in [0, 512, 1536, 4 * 512] {
         let refused = sense(bench.run_out(&compare(0, 1), &vec![0; len]));

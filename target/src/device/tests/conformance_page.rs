@@ -37,7 +37,7 @@ fn command_table_matches_code() {
 }
 
 #[test]
-fn page_tables_match_code() {
+fn documented_vpd_log_and_mode_pages_match_code() {
     let codes = |heading| rows(&page(), heading).into_iter().map(|[_, code, ..]| code).collect::<Vec<_>>();
     let vital: Vec<_> = inquiry_page_codes().map(|code| format!("{code:02x}h")).collect();
     assert_eq!(codes("Vital product data"), vital);

@@ -10,7 +10,7 @@ fn send(flags: u8) -> [u8; 6] {
 }
 
 #[test]
-fn self_test_flushes_and_reads_both_ends() {
+fn self_test_flushes_and_reads_first_and_last_block() {
     let mut bench = Bench::new();
     good(bench.run(&send(0)));
     assert!(bench.ops.is_empty(), "nothing was asked for");

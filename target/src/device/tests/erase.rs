@@ -34,7 +34,8 @@ fn media_commands_get_not_ready_with_progress_during_erase() {
             (cdb[0], cdb[1]) = (info.opcode, info.service_action.unwrap_or(0));
             match bench.run(&cdb).sense {
                 Some(sense) if sense == busy => {
-                    // The erasure takes precedence over CDB errors.
+                    // Make the CDB invalid by setting NACA. The running erasure must still be reported
+                    // instead.
                     *cdb.last_mut().unwrap() |= 0x04;
                     assert_eq!(sense_of(bench.run(&cdb)), busy, "{info:?} with NACA");
                 }
@@ -62,7 +63,7 @@ fn media_commands_get_not_ready_with_progress_during_erase() {
 }
 
 #[test]
-fn erase_rejects_register_that_was_awaiting_data() {
+fn register_fails_if_sanitize_starts_before_its_data_arrives() {
     let mut bench = Bench::new();
     let (register, step) = bench.begin(&[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], 24);
     assert!(matches!(step, Step::DataOut(24)));
@@ -103,7 +104,7 @@ fn task_management_cannot_stop_erase() {
 }
 
 #[test]
-fn failed_erase_blocks_medium_until_retried() {
+fn medium_is_unreadable_until_failed_sanitize_is_retried() {
     let mut bench = Bench::new();
     let (task, _) = begin(&mut bench, &BLOCK_ERASE);
     let (answered, completion) = bench.unit.erase_done(Err(MediaFailure::Write)).unwrap();

@@ -16,7 +16,7 @@ enum Variant {
     Right,
     /// The fence completes without draining.
     NoDrain,
-    /// A command passes the gate first and enters the task set later.
+    /// A command's reservation check and its entry into the task set are not atomic.
     CheckBeforeEntering,
     /// PREEMPT AND ABORT does not abort the commands of registrants that are not holders.
     OnlyHolders,
@@ -28,7 +28,7 @@ struct Stalling {
     variant: Variant,
     /// Stalled writes: task, nexus and number.
     held: Vec<(TaskId, u64, u32)>,
-    /// Commands that passed the gate and are not in the task set yet.
+    /// Commands that have passed the reservation check but are not in the task set yet.
     late: Vec<(u64, u32)>,
     landed: Vec<(u64, u32)>,
     number: u32,
@@ -294,14 +294,14 @@ fn no_write_lands_after_fence() {
 }
 
 #[test]
-fn negative_control_write_passes_fence_without_drain() {
+fn negative_control_fenced_write_lands_if_drain_is_skipped() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::NoDrain), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn negative_control_write_passes_non_atomic_admission() {
+fn negative_control_fenced_write_lands_if_check_is_not_atomic() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::CheckBeforeEntering), [], "{}", scenario.name);
     }
@@ -376,7 +376,7 @@ fn pending_fence_enforces_old_and_new_reservations() {
     assert_eq!(status_of(&mut unit, 2, &WRITE), Status::Good);
 }
 
-/// Completes the record step of a drained change.
+/// Ends the drain of a fence, then completes its `Step::Record` with `outcome`.
 fn recorded(unit: &mut Stalling, task: TaskId, outcome: Result<(), FenceFailure>) -> Vec<Resumed> {
     let resumed = unit.bench.unit.fence_drained(task, Ok(()));
     let [Resumed { step: Step::Record(_), .. }] = &resumed[..] else { panic!("{resumed:?}") };
@@ -408,7 +408,7 @@ fn failed_fence_leaves_old_reservation_in_force() {
 }
 
 #[test]
-fn noop_command_saves_record_after_failed_save() {
+fn redundant_reserve_is_persisted_if_previous_save_failed() {
     let (mut unit, task) = half_fenced();
     unit.land(|_| true);
     recorded(&mut unit, task, Err(FenceFailure::Persist));
@@ -485,7 +485,7 @@ fn reset_cancels_pending_reserve() {
 }
 
 #[test]
-fn aborted_commands_get_status_or_attention() {
+fn preempted_nexus_gets_task_aborted_or_unit_attention_per_tas() {
     for tas in [false, true] {
         let mut unit = Stalling::new(Variant::Right);
         unit.bench.unit.state.mode.task_aborted_status = tas;

@@ -178,7 +178,7 @@ impl Simulation {
         let Some(Stage::Fence(waits)) = self.stages.get(&task) else { return };
         let quiet = self.held.iter().all(|(held, _)| !waits.contains(held));
         let outcome = if quiet { Ok(()) } else { Err(FenceFailure::DrainTimeout) };
-        // Treat it as queued until the device returns its next step.
+        // Treat the task as queued until the logical unit returns its next step.
         self.stages.insert(task, Stage::Queued);
         let resumed = self.bench.unit.fence_drained(task, outcome);
         self.resumed(resumed);
@@ -290,7 +290,7 @@ fn run(schedule: &[u32]) -> Simulation {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
     #[test]
-    fn histories_are_linearizable(
+    fn concurrent_reservation_commands_are_linearizable(
         schedule in prop::collection::vec(any::<u32>(), 0..160)
     ) {
         let sim = run(&schedule);
@@ -318,7 +318,7 @@ fn schedules() -> impl Iterator<Item = Vec<u32>> {
 }
 
 #[test]
-fn schedules_cover_overtaken_failed_and_aborted_fences() {
+fn test_schedules_include_overtaken_failed_and_aborted_fences() {
     let (mut fences, mut passed, mut failed, mut given_up) = (0, 0, 0, 0);
     for schedule in schedules() {
         let sim = run(&schedule);
@@ -339,7 +339,7 @@ fn schedules_cover_overtaken_failed_and_aborted_fences() {
 }
 
 #[test]
-fn negative_control_detects_stale_fence_decision() {
+fn negative_control_detects_fence_not_reevaluated_after_drain() {
     let mut found = 0;
     for schedule in schedules() {
         let sim = run(&schedule);

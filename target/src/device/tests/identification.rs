@@ -14,7 +14,7 @@ fn set(kind: u8, len: u16) -> [u8; 12] {
 }
 
 #[test]
-fn information_is_saved_and_raises_attention() {
+fn set_identifying_information_persists_and_raises_unit_attention() {
     let mut bench = Bench::new();
     bench.attach(2);
     assert_eq!(good(bench.run(&report(0))), [0, 0, 0, 0]);
@@ -33,7 +33,7 @@ fn information_is_saved_and_raises_attention() {
 }
 
 #[test]
-fn invalid_information_is_rejected() {
+fn invalid_identifying_information_is_rejected() {
     let mut bench = Bench::new();
     assert_eq!(sense(bench.run(&set(0, 65))), Sense::invalid_field_in_cdb(6, None));
     assert_eq!(sense(bench.run(&set(2, 257))), Sense::invalid_field_in_cdb(6, None));

@@ -27,7 +27,7 @@ const D_SENSE: [u8; 3] = [0x04, 0, 0];
 const SWP: [u8; 3] = [0, 0x08, 0];
 
 #[test]
-fn change_applies_and_notifies_others() {
+fn mode_change_takes_effect_and_notifies_other_nexuses() {
     let mut bench = Bench::new();
     bench.attach(2);
     let changed = control(&mut bench, SWP);
@@ -85,7 +85,7 @@ fn failed_save_changes_nothing() {
 }
 
 #[test]
-fn completed_save_applies_despite_abort() {
+fn aborted_mode_select_takes_effect_if_its_save_completes() {
     let mut bench = Bench::new();
     bench.attach(2);
     let changed = control(&mut bench, D_SENSE);
@@ -102,7 +102,7 @@ fn completed_save_applies_despite_abort() {
 }
 
 #[test]
-fn cancelled_save_has_no_effect() {
+fn aborted_mode_select_has_no_effect_if_its_save_is_cancelled() {
     let mut bench = Bench::new();
     let before = page(&mut bench, 0, 0x0a);
     let changed = control(&mut bench, D_SENSE);

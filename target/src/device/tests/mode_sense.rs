@@ -11,7 +11,7 @@ fn all_pages_match_snapshots() {
 }
 
 #[test]
-fn default_and_saved_values_start_as_current() {
+fn current_default_and_saved_values_are_initially_equal() {
     let mut bench = Bench::new();
     let values =
         |bench: &mut Bench, control: u8| good(bench.run(&[0x1a, 8, control << 6 | 0x3f, 0xff, 0xff, 0]));

@@ -1,4 +1,4 @@
-//! The table and the dispatcher agree, and everything that is not in the table is refused.
+//! Checks that every command in the opcode table is dispatched, and that all other commands are rejected.
 
 use lunkeep_common::scsi::opcode_table::{Operation, OperationInfo, ReservationRule, TABLE};
 
@@ -21,7 +21,7 @@ fn plain(info: &OperationInfo) -> Vec<u8> {
     cdb
 }
 
-/// The data-out for that CDB.
+/// The data-out for the CDB that `plain` builds.
 fn data(info: &OperationInfo) -> &'static [u8] {
     match info.operation {
         Operation::WriteSame10 | Operation::WriteSame16 => &[0x5a; 512],
@@ -33,7 +33,7 @@ fn data(info: &OperationInfo) -> &'static [u8] {
 }
 
 #[test]
-fn all_table_commands_are_dispatched() {
+fn every_command_in_opcode_table_is_dispatched() {
     let mut bench = Bench::with(|config| config.removable = true);
     for info in TABLE {
         let completion = bench.run_out(&plain(info), data(info));
@@ -83,7 +83,7 @@ fn unknown_service_actions_are_rejected() {
 }
 
 #[test]
-fn protection_and_naca_are_rejected() {
+fn rdprotect_and_naca_bits_are_rejected() {
     let mut bench = Bench::new();
     let one = read_cdb(Form::Ten, 0, 1);
     for (byte, value, bit) in [(1, 0x20, 7), (1, 0xe0, 7), (9, 0x04, 2)] {

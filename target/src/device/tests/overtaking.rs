@@ -50,7 +50,7 @@ impl Waiting {
         }
     }
 
-    /// The status of a command that must not be queued.
+    /// Runs a PERSISTENT RESERVE OUT and returns its status. Panics if the command has to wait.
     #[track_caller]
     fn at_once(&mut self, from: u64, action: OutAction, kind: u8, key: u64, other: u64) -> Status {
         let (task, step) = self.out(from, action, kind, key, other);
@@ -151,7 +151,7 @@ fn register_completes_while_fence_is_draining() {
 }
 
 #[test]
-fn fence_cancels_only_unstarted_io() {
+fn preempt_cancels_queued_io_but_only_abort_stops_running_io() {
     for abort in [false, true] {
         let mut unit = Waiting::new(REGISTRANTS_ONLY, abort);
         unit.write(1);
@@ -200,10 +200,10 @@ fn late_registrant_with_preempted_key_is_fenced() {
     }
 }
 
-/// Node 4 writes before there is a reservation, so its write is in flight when it registers the preempted
-/// key.
+/// Node 4 starts a write under its own key and then switches to the key being preempted, so the fence must
+/// drain that write too.
 #[test]
-fn nexus_registered_during_preempt_is_drained() {
+fn preempt_also_drains_nexus_that_switches_to_preempted_key() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.write(4);
@@ -218,7 +218,7 @@ fn nexus_registered_during_preempt_is_drained() {
     assert_eq!(unit.keys(), [1, 2]);
 }
 
-/// Each new node has a write in flight and registers the preempted key.
+/// In each round, a new node starts a write and switches to the key being preempted, forcing another drain.
 #[test]
 fn fence_cannot_be_overtaken_indefinitely() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
@@ -259,7 +259,7 @@ fn preempted_nexuses_cannot_overtake_fence() {
 }
 
 #[test]
-fn sender_cannot_overtake_own_fence() {
+fn reservation_commands_wait_for_preempt_from_same_nexus() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.waits(2, OutAction::Register, 0, 2, 0);
     unit.waits(2, OutAction::Release, 5, 2, 0);
@@ -275,7 +275,7 @@ fn sender_cannot_overtake_own_fence() {
 }
 
 #[test]
-fn clear_overtakes_and_invalidates_fence() {
+fn clear_during_drain_makes_pending_preempt_conflict() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     let (task, step) = unit.out(1, OutAction::Clear, 0, 1, 0);
     assert!(matches!(step, Step::Record(_)), "{step:?}");
@@ -342,7 +342,7 @@ fn aborted_fence_unblocks_queued_preempt() {
 }
 
 #[test]
-fn commands_queue_during_record_write() {
+fn reservation_commands_wait_while_a_change_is_being_saved() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     let (register, step) = unit.out(4, OutAction::Register, 0, 0, 4);
     assert!(matches!(step, Step::Record(_)));

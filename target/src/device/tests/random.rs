@@ -78,7 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn unused_lun_handles_any_cdb(cdb in prop::collection::vec(any::<u8>(), 0..32), lun: u64) {
+    fn unused_lun_responds_to_any_cdb(cdb in prop::collection::vec(any::<u8>(), 0..32), lun: u64) {
         let completion = crate::device::absent::answer(Lun(lun), &cdb, &[]);
         prop_assert_eq!(completion.status == Status::CheckCondition, completion.sense.is_some());
     }

@@ -114,7 +114,7 @@ const fn in_list(byte: u16, bit: Option<u8>) -> Sense {
     Sense::invalid_field_in_parameter_list(byte, bit)
 }
 
-/// A small, filled LUN in a state that accepts the row's command.
+/// Creates a small LUN, filled with a pattern, in a state that accepts `operation`.
 fn bench(operation: Operation, plain_unit: bool) -> Bench {
     let mut bench = Bench::with(|config| {
         config.medium.size = SMALL * 512;
@@ -209,7 +209,7 @@ fn every_evaluated_cdb_bit_has_a_test_case() {
 }
 
 #[test]
-fn unevaluated_cdb_bits_are_rejected_unless_listed_as_ignored() {
+fn unsupported_cdb_bits_are_rejected_unless_explicitly_ignored() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let mut bench_of_refused = bench(info.operation, false);
@@ -275,9 +275,9 @@ fn overtaken(operation: Operation, happens: impl FnOnce(&mut Bench)) -> Option<C
 }
 
 #[test]
-fn state_is_rechecked_after_data_transfer() {
+fn sanitize_or_eject_during_data_out_fails_command() {
     let mut with_data = 0;
-    // A LUN with lost reservations cannot be erased.
+    // Skip REPLACE LOST RESERVATION: it needs a LUN with lost reservations, which cannot be erased.
     let lost = Operation::PersistentReserveOutReplaceLostReservation;
     for info in TABLE.iter().filter(|info| info.operation != lost) {
         let erased = overtaken(info.operation, |bench| {

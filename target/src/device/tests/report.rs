@@ -31,7 +31,7 @@ fn report_luns_honours_select_report() {
 }
 
 #[test]
-fn reported_commands_match_table() {
+fn reported_commands_match_opcode_table() {
     let mut bench = Bench::with(|config| config.removable = true);
     let all = decode_all(&good(bench.run(&codes(0, 0, 0)))).unwrap();
     assert_eq!(all.len(), TABLE.len());
@@ -76,7 +76,8 @@ fn rctd_adds_timeout_descriptors() {
 #[test]
 fn erase_commands_report_timeouts() {
     let mut bench = Bench::with(|config| config.medium.size = 1 << 40);
-    // 1 TiB at 128 MiB/s and at 8 MiB/s; OVERWRITE up to 31 times.
+    // The timeouts are the time to erase 1 TiB at 128 MiB/s (nominal) and 8 MiB/s (recommended). SANITIZE
+    // OVERWRITE can make up to 31 passes.
     for (opcode, action, passes) in [(0x04, 0, 1), (0x48, 2, 1), (0x48, 1, 31)] {
         let options = if opcode == 0x48 { 0x82 } else { 0x81 };
         let one = good(bench.run(&codes(options, opcode, action)));
@@ -99,7 +100,7 @@ fn thick_disk_reports_no_unmap() {
 }
 
 #[test]
-fn only_removable_disk_reports_eject() {
+fn only_removable_disk_reports_support_for_eject() {
     for (removable, prevent, bits) in [(false, 1, 0x05), (true, 3, 0x07)] {
         let mut bench = Bench::with(|config| config.removable = removable);
         assert_eq!(good(bench.run(&codes(1, 0x1e, 0)))[1], prevent);

@@ -74,7 +74,7 @@ fn ordered_task_is_barrier_across_nexuses() {
 }
 
 #[test]
-fn read_blocks_ordered_task_until_sent() {
+fn ordered_task_waits_until_earlier_read_has_sent_its_data() {
     let mut bench = bench();
     let older = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 2, TaskAttribute::Ordered);
@@ -129,7 +129,7 @@ fn dormant_command_is_validated_when_enabled() {
 }
 
 #[test]
-fn dormant_task_is_counted_and_abortable() {
+fn dormant_task_is_in_task_set_and_can_be_aborted() {
     let mut bench = bench();
     let first = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 1, TaskAttribute::Ordered);
@@ -144,7 +144,7 @@ fn dormant_task_is_counted_and_abortable() {
 }
 
 #[test]
-fn every_kind_of_abort_unblocks_other_nexuses() {
+fn aborted_ordered_write_blocks_other_nexuses_until_drained() {
     let ways: [fn(&mut LogicalUnit) -> Aborted; 3] = [
         |unit| unit.abort_task_set(NexusId(1)),
         |unit| unit.detach(NexusId(1)),
@@ -157,7 +157,7 @@ fn every_kind_of_abort_unblocks_other_nexuses() {
         assert!(matches!(step, Step::Media(MediaOp::Write { .. })), "{step:?}");
         let other = dormant(&mut bench, 2, TaskAttribute::Simple);
         drop(way(&mut bench.unit));
-        // An aborted write blocks the others until it has drained.
+        // The ORDERED write, even if aborted, blocks the other nexus's task until its I/O completes.
         assert_eq!(resumed(&mut bench), []);
         finish(&mut bench, ordered);
         assert_eq!(resumed(&mut bench), [other], "{number}");
@@ -174,7 +174,7 @@ fn hung_aborted_read_does_not_block_other_tasks() {
 }
 
 #[test]
-fn reset_and_clear_end_dormant_tasks() {
+fn lun_reset_and_clear_task_set_abort_dormant_tasks() {
     let ways: [fn(&mut LogicalUnit) -> Aborted; 2] =
         [|unit| unit.reset(Reset::LogicalUnit, NexusId(1)), |unit| unit.clear_task_set(NexusId(1))];
     for way in ways {
@@ -189,7 +189,7 @@ fn reset_and_clear_end_dormant_tasks() {
 }
 
 #[test]
-fn stalled_initiator_blocks_only_itself() {
+fn ordered_write_awaiting_data_blocks_only_its_own_nexus() {
     let mut bench = bench();
     let (write, step) = begin(&mut bench, 1, TaskAttribute::Ordered, &write_cdb(Form::Ten, 0, 1), 512);
     assert!(matches!(step, Step::DataOut(512)));
@@ -252,7 +252,7 @@ fn ordered_task_waits_during_format_but_fails_during_sanitize() {
 }
 
 #[test]
-fn pages_report_task_ordering_support() {
+fn inquiry_and_mode_sense_report_task_attribute_support() {
     let mut bench = bench();
     let inquiry = good(bench.run(&[0x12, 0, 0, 0, 0xff, 0]));
     assert_eq!(inquiry[7] & 0x02, 0x02, "CMDQUE");
@@ -263,7 +263,7 @@ fn pages_report_task_ordering_support() {
 }
 
 #[test]
-fn lun_removal_ends_dormant_tasks() {
+fn removing_lun_from_nexus_fails_its_dormant_tasks() {
     let mut bench = bench();
     let first = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 2, TaskAttribute::Ordered);
@@ -277,7 +277,7 @@ fn lun_removal_ends_dormant_tasks() {
 }
 
 #[test]
-fn all_dormant_commands_report_attention_raised_meanwhile() {
+fn new_unit_attention_is_reported_by_every_dormant_command() {
     let mut bench = bench();
     let older = reading(&mut bench, 2, TaskAttribute::Ordered);
     for _ in 0..3 {

@@ -90,7 +90,7 @@ fn clear_task_set_notifies_affected_nexuses() {
 }
 
 #[test]
-fn clear_with_tas_returns_task_aborted() {
+fn clear_task_set_with_tas_sends_task_aborted_to_other_nexuses() {
     let mut bench = Bench::with(|config| config.task_aborted_status = true);
     bench.attach(2);
     let (own, other) = (waiting(&mut bench, 1), writing(&mut bench, 2));
@@ -138,7 +138,7 @@ fn write_aborted_twice_is_drained_and_gets_no_status() {
 }
 
 #[test]
-fn abort_skips_remaining_operations() {
+fn fua_read_aborted_during_flush_does_not_read() {
     let mut bench = Bench::new();
     let mut cdb = read_cdb(Form::Ten, 0, 1);
     cdb[1] |= 8;
@@ -149,7 +149,7 @@ fn abort_skips_remaining_operations() {
 }
 
 #[test]
-fn aborted_stop_has_no_effect() {
+fn aborted_stop_unit_leaves_disk_ready() {
     let mut bench = Bench::with(|config| config.removable = true);
     let (task, _) = bench.begin(&[0x1b, 0, 0, 0, 0, 0], 0);
     bench.unit.abort_task(NexusId(1), task);
@@ -166,7 +166,7 @@ fn data_or_io_result_for_task_in_wrong_phase_is_ignored() {
 }
 
 #[test]
-fn nexus_limit_returns_task_set_full() {
+fn exceeding_per_nexus_task_limit_returns_task_set_full() {
     let mut bench = Bench::new();
     let tasks: Vec<_> = (0..3).map(|_| waiting(&mut bench, 1)).collect();
     let completion = bench.run(&[0; 6]);
@@ -195,7 +195,7 @@ fn full_task_set_still_admits_a_few_tasks_per_nexus() {
 }
 
 #[test]
-fn task_set_full_keeps_unit_attention() {
+fn task_set_full_leaves_unit_attention_pending() {
     let mut bench = Bench::new();
     let tasks: Vec<_> = (0..3).map(|_| waiting(&mut bench, 1)).collect();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);

@@ -78,7 +78,7 @@ fn state_of(bench: &mut Bench, token: &RodToken) -> Option<Asc> {
 }
 
 #[test]
-fn valid_copy_reports_status_once() {
+fn status_of_completed_copy_can_be_read_only_once() {
     let mut bench = Bench::new();
     assert_eq!(sense(bench.run(&cdb(0x84, 0, 7, 1024))), Sense::invalid_field_in_cdb(2, None));
     good(extended_copy(&mut bench, &copy_list(7).encode()));
@@ -122,7 +122,7 @@ fn operating_parameters_report_limits() {
 }
 
 #[test]
-fn failure_details_can_be_read_repeatedly() {
+fn details_of_failed_copy_can_be_read_repeatedly() {
     let mut bench = Bench::new();
     let list = copy_list(3).encode();
     let (task, step) = bench.begin(&cdb(0x83, 0, 0, list.len()), list.len());
@@ -255,7 +255,8 @@ fn only_overlapping_changes_revoke_token() {
         (vec![0x42, 0, 0, 0, 0, 0, 0, 0, 40, 0], within),
         (or.to_vec(), vec![1; 512]),
         (verify.to_vec(), vec![1; 512]),
-        // This revokes the token even if it miscompares, because the outcome is unknown at admission.
+        // COMPARE AND WRITE revokes the token even on a miscompare, because tokens are revoked before the I/O
+        // starts.
         (compare.to_vec(), vec![9; 1024]),
         (vec![0x48, 2, 0, 0, 0, 0, 0, 0, 0, 0], vec![]),
     ];
@@ -281,7 +282,7 @@ fn write_in_flight_prevents_token_creation() {
     good(populate(&mut bench, 1, &one_range(9, 4)));
 }
 
-/// Starts a copy, and returns its task and its pass for the LUN.
+/// Starts an EXTENDED COPY, and returns its task and its `CopyPass` for the LUN.
 fn running_copy(bench: &mut Bench) -> (TaskId, CopyPass) {
     let list = copy_list(1).encode();
     let (task, _) = bench.begin(&cdb(0x83, 0, 0, list.len()), list.len());
@@ -294,7 +295,7 @@ fn write_leg() -> Leg {
 }
 
 #[test]
-fn lun_matches_only_own_designators() {
+fn copy_designator_matches_only_the_lun_it_identifies() {
     let bench = Bench::new();
     let name = |association, designator| bench.unit.is_named(&Designation { association, designator });
     let naa = config().identity.naa;
@@ -407,7 +408,7 @@ fn fence_drains_and_rejects_copy_io() {
 }
 
 #[test]
-fn copy_stops_if_fenced_on_lun_that_received_the_command() {
+fn copy_stops_when_another_nexus_reserves_the_copy_manager_lun() {
     for writes in [false, true] {
         let mut bench = Bench::new();
         bench.attach(2);

@@ -39,7 +39,7 @@ fn empty_unmap_succeeds() {
 }
 
 #[test]
-fn short_header_is_length_error() {
+fn truncated_header_returns_parameter_list_length_error() {
     let mut bench = Bench::new();
     for len in 1..8 {
         let completion = bench.run_out(&cdb(len), &list(&[(0, 1)])[..len.into()]);
@@ -79,7 +79,7 @@ fn invalid_range_fails_whole_command() {
 }
 
 #[test]
-fn limit_errors_point_at_field() {
+fn exceeding_unmap_limits_reports_offending_field() {
     let mut bench = Bench::new();
     good(unmap(&mut bench, &[(0, 1); 4]));
     assert_eq!(

@@ -46,7 +46,7 @@ fn byte_check_one_compares_every_block() {
 }
 
 #[test]
-fn byte_check_three_compares_one_block_with_all() {
+fn byte_check_three_compares_one_block_with_whole_range() {
     let mut bench = Bench::new();
     bench.medium[3 * 512] = 1;
     good(bench.run_out(&verify(Form::Ten, 0, 3, 3), &[0; 512]));

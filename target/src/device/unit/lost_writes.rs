@@ -15,7 +15,8 @@ use crate::device::step::NexusId;
 use crate::device::task_set::Continuation;
 use crate::limits::NEXUSES_REMEMBERED_MAX;
 
-/// Linux retries MEDIUM ERROR with this ASC, but passes HARDWARE ERROR on at once.
+/// The sense data for a flush after lost writes. It uses HARDWARE ERROR, which Linux reports at once, because
+/// Linux would retry a MEDIUM ERROR with this ASC.
 const LOST: Sense = Sense::new(SenseKey::HardwareError, Asc::WRITE_ERROR);
 
 #[derive(Debug, Default)]
@@ -43,7 +44,8 @@ impl LogicalUnit {
         &mut self.lost.affected
     }
 
-    /// Checks an operation that is about to start.
+    /// Returns the sense data to fail `op` with, if it is a SYNCHRONIZE CACHE from an initiator that may have
+    /// lost writes. A write after the failed flush clears that condition.
     pub(super) fn check_lost_writes(
         &mut self,
         nexus: NexusId,

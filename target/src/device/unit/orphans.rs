@@ -1,7 +1,8 @@
 //! Writes that outlive their session.
 //!
-//! An initiator may log in again while a write of its last session hangs. It takes the login as proof that the
-//! write has ended, so its commands for that LUN wait, and its aborts do too. Its other LUNs are not affected.
+//! An initiator may log in again while a write from its previous session hangs, and then assumes that the
+//! write has ended. So its new commands and aborts for that LUN wait for the write. Its other LUNs are not
+//! affected.
 
 use std::sync::Arc;
 
@@ -55,7 +56,7 @@ impl LogicalUnit {
         !self.orphans_of(id).is_empty() || self.orphans.delayed.iter().any(|(_, owner)| *owner == id)
     }
 
-    /// Starts the delayed commands whose nexus has no old write left.
+    /// Starts the delayed commands of each nexus whose earlier sessions have no more writes in flight.
     pub(super) fn resume_delayed(&mut self) -> Vec<Resumed> {
         let mut delayed = std::mem::take(&mut self.orphans.delayed);
         delayed.retain(|(task, _)| self.tasks.contains(*task));

@@ -5,7 +5,7 @@ use std::time::Duration;
 const DELAY_MIN: Duration = Duration::from_secs(2);
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// The default allows an attempt at once.
+/// The delay before the next retry. The default value allows an immediate attempt.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     delay: Duration,

@@ -12,7 +12,7 @@ use super::placement::{Candidate, FailureDetector, Placement};
 use super::rados::{Attributes, Member as _, Rados as _, StateOf, blocklist_evicted, modify, poll, read};
 use super::state::LunData as _;
 
-/// Number of missed heartbeats after which a standby is evicted even though no fence waits for it.
+/// Number of missed heartbeats after which a standby gateway is evicted even if it is not delaying a fence.
 const STANDBY_SILENCE_MAX: u64 = 20;
 /// Heartbeat periods for which another gateway must be the better owner before the LUN moves there.
 const MOVE_DELAY: u64 = 4;
@@ -30,9 +30,10 @@ pub(crate) struct Coordinator<H: Host> {
     link: H::Link,
     state: StateOf<H::Member>,
     detector: FailureDetector,
-    /// A gateway that would be a better owner, and our heartbeat count when that was first seen.
+    /// A gateway that would be a better owner, and this instance's heartbeat count when it was first found to
+    /// be better.
     better: Option<(String, u64)>,
-    /// Since when requests have been held for a planned move.
+    /// When this gateway began to hold back requests for a planned move of the LUN.
     holding_since: Option<Duration>,
     unserved_since: Option<Duration>,
     verified_at: Duration,
@@ -110,7 +111,8 @@ impl<H: Host + Clone> Coordinator<H> {
         host.local().left.store(true, SeqCst);
     }
 
-    /// Runs until this instance has left or is lost. Returns its identifier, and the former clients.
+    /// Runs until this instance has left the group or is lost. Returns its ID and the addresses of this
+    /// process's former RADOS clients.
     async fn serve(mut self) -> (u64, Vec<String>) {
         loop {
             let leaving = self.host.local().leaving.load(SeqCst);
@@ -337,8 +339,8 @@ impl<H: Host + Clone> Coordinator<H> {
         let fences = !self.state.to_blocklist.is_empty();
         if !self.host.is_open() {
             self.blocklist_evicted().await?;
-            // Another gateway may have done the blocklisting. With the latest map, our requests make each OSD
-            // catch up before it serves them.
+            // Fetch the latest OSD map, since another gateway may have done the blocklisting. Each OSD must
+            // then learn of the blocklist entries before it serves our requests.
             self.link.wait_for_latest_osdmap().await?;
             self.host.open_image(&self.link, &self.state).await?;
         }
@@ -373,7 +375,8 @@ impl<H: Host + Clone> Coordinator<H> {
             |state: &StateOf<H::Member>| Some(state.gateways.get(successor)?.instance.as_ref()?.id);
         let chosen = instance(&self.state);
         self.modify(|state, own| {
-            // The drain can take long enough for the successor to restart, and it may not be eligible now.
+            // Keep the LUN if the successor stopped or restarted during the drain, since it may no longer be
+            // eligible.
             if instance(state) != chosen {
                 return state.assign(Some(own));
             }
@@ -383,8 +386,8 @@ impl<H: Host + Clone> Coordinator<H> {
         .await
     }
 
-    /// Ends the hold on requests once the new owner serves, or reports the transitioning state if that takes
-    /// too long.
+    /// Releases the requests held for a planned move once the new owner is serving. After `HOLD_MAX`,
+    /// releases them anyway and reports the transitioning state.
     async fn finish_hand_over(&mut self) -> Result<()> {
         let Some(since) = self.holding_since else { return Ok(()) };
         let mut result = Ok(());
@@ -438,7 +441,7 @@ impl<H: Host + Clone> Coordinator<H> {
         }
     }
 
-    /// Leaves without being blocklisted, since nothing is in flight.
+    /// Drains and closes the image, then leaves the group. With no I/O in flight, no blocklisting is needed.
     async fn leave(&mut self) -> Result<()> {
         if self.catching_up_to.is_none() {
             self.host.set_active(&self.link, false);

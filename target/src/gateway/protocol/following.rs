@@ -3,8 +3,8 @@
 /// The unit's progress, in sequence numbers of reservation records.
 #[derive(Debug, Default)]
 pub(crate) struct Following {
-    /// The unit has begun to load a record. Before that it serves no commands, so every change can be
-    /// acknowledged.
+    /// Whether the logical unit has begun to load a reservation record. Until then it serves no commands, so
+    /// every change can be acknowledged at once.
     pub(crate) loaded: bool,
     pub(crate) applied: u64,
     /// The unit is applying a change.
@@ -14,13 +14,13 @@ pub(crate) struct Following {
     diverged_after: Option<u64>,
 }
 
-/// What to do about a record.
+/// The action to take after reading the stored reservation record.
 #[derive(Debug)]
 pub(crate) enum Next {
     Nothing,
-    /// Send a heartbeat.
+    /// Acknowledge the record by sending a heartbeat.
     Acknowledge,
-    /// Give the unit the changes after this record, and then call [`Following::end`].
+    /// Apply the changes since sequence number `after` to the logical unit, then call [`Following::end`].
     Apply {
         after: u64,
     },
@@ -52,7 +52,8 @@ impl Following {
         }
     }
 
-    /// Records that the change after record `after` may be stored although the unit has not applied it.
+    /// Notes that the change following sequence number `after` may have been stored although the logical unit
+    /// has not applied it.
     pub(crate) fn diverge(&mut self, after: u64) {
         self.diverged_after = Some(self.diverged_after.map_or(after, |before| before.min(after)));
     }

@@ -7,16 +7,17 @@ use super::error::GatewayError;
 use super::host::{Activity, Host, PERIOD};
 use super::rados::{Heartbeat, Member as _};
 
-/// Periods after which a gateway that cannot write its heartbeat asks the monitors whether it is fenced.
+/// Number of heartbeat periods after which a gateway that cannot write its heartbeat asks the monitors
+/// whether it is blocklisted.
 const HEARTBEAT_STALL_SUSPECT: u32 = 2;
 /// Heartbeat periods for which silent gateways are not evicted after the OSDs were slow. One RADOS client can
 /// take several seconds longer than another to learn that an OSD has been replaced.
 const GRACE: u32 = 20;
-/// Periods after which a gateway that reaches neither its OSD nor the monitors fails its requests. The others
-/// have evicted it by then.
+/// Number of heartbeat periods after which a gateway that reaches neither its OSD nor the monitors fails its
+/// requests. The other gateways have evicted it by then.
 const HEARTBEAT_STALL_MAX: u32 = 8;
-/// Periods after which a gateway fails its requests because its coordinator is stuck, for example on an image
-/// that does not drain or open.
+/// Number of heartbeat periods after which a gateway with a stuck coordinator fails its requests, for example
+/// when draining or opening the image hangs.
 const COORDINATOR_STALL_MAX: u32 = 60;
 /// Heartbeat periods for which an initiator still counts as logged in to a standby after its logout, because
 /// an initiator that finds only standby ports logs in to each in turn. This is less than `MOVE_DELAY`, so
@@ -52,7 +53,8 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
     }
 }
 
-/// Call it once per [`PERIOD`]. Returns an instance for which to run [`ask_monitors`] in the background.
+/// Checks for a stalled heartbeat or coordinator. Call it once per [`PERIOD`]. If it returns a link, run
+/// [`ask_monitors`] for that link in the background.
 ///
 /// A LUN's only gateway keeps waiting for Ceph, since initiators have no other path.
 pub(crate) fn watchdog_tick<H: Host>(host: &H) -> Option<H::Link> {
@@ -77,7 +79,7 @@ pub(crate) async fn ask_monitors<H: Host>(host: &H, link: &H::Link) {
     let local = host.local();
     match link.is_blocklisted().await {
         Ok(false) => {
-            // One slow heartbeat is no reason to report the LUN as failed.
+            // Report a timeout only if a heartbeat stalls again within the grace period.
             if local.grace.swap(GRACE, SeqCst) > 0 {
                 host.set_trouble(Some(&GatewayError::Timeout));
             }

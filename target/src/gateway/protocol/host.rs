@@ -11,7 +11,8 @@ use super::rados::{Member, StateOf};
 
 /// The time between two heartbeats, and between two polls of the state.
 pub(crate) const PERIOD: Duration = Duration::from_millis(500);
-/// Periods of silence after which an owner, or a gateway that holds up a fence, is evicted.
+/// Number of missed heartbeats after which the LUN's owner, or a gateway that is delaying a fence, is
+/// evicted.
 pub(crate) const SILENCE_MAX: u64 = 4;
 
 /// A background loop of the protocol that can be woken early.
@@ -36,10 +37,11 @@ pub(crate) struct Local {
     pub(crate) has_initiators: AtomicBool,
     /// This instance has opened the image or passed [`Host::check`], and has not failed to open it since.
     pub(super) fit: AtomicBool,
-    /// Periods since the heartbeat and the coordinator last finished a round.
+    /// Heartbeat periods since the heartbeat loop last completed an iteration. `coordinator_stall` counts the
+    /// same for the coordinator.
     pub(super) heartbeat_stall: AtomicU32,
     pub(super) coordinator_stall: AtomicU32,
-    /// Periods for which silent gateways are not evicted, because the OSDs were slow.
+    /// Remaining heartbeat periods during which silent gateways are not evicted, because the OSDs were slow.
     pub(super) grace: AtomicU32,
 }
 
@@ -63,7 +65,7 @@ pub(crate) trait Host {
     /// Waits for [`Host::wake`], but at most for `limit`. An earlier wake-up is not lost.
     async fn wait(&self, activity: Activity, limit: Duration);
     fn wake(&self, activity: Activity);
-    /// Sets the LUN's current problem.
+    /// Sets or clears the error shown in the LUN's status.
     fn set_trouble(&self, trouble: Option<&GatewayError>);
 
     /// Connects a new RADOS client and [joins](super::join) the group, replacing the instance `previous`.
@@ -90,11 +92,11 @@ pub(crate) trait Host {
     fn has_unit(&self) -> bool;
     /// Checksums of the names of the unit's initiators.
     fn initiators(&self) -> Vec<u32>;
-    /// As `host:port`.
+    /// This gateway's portals, as `host:port`.
     fn portals(&self) -> Vec<String>;
-    /// Gives the unit the reservation changes and resets of other gateways.
+    /// Applies other gateways' reservation changes and resets to the logical unit.
     fn follow(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Result<()>;
-    /// Makes the unit load what the previous owner has stored.
+    /// Makes the logical unit reload the state that the previous owner stored.
     async fn reload(&self) -> Result<()>;
     fn is_active(&self) -> bool;
     /// Sets the ports active or standby, unless `link` is lost.
@@ -103,8 +105,8 @@ pub(crate) trait Host {
     fn hold(&self, link: &Self::Link);
     fn release(&self);
 
-    /// Tests in the background whether `link` could take the LUN over. Starts a test if none is running, and
-    /// returns its result once.
+    /// Polls a background test of whether `link` could take over the LUN, and starts the test if none is
+    /// running. Each test's result is returned only once.
     fn check(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Option<Result<()>>;
     fn is_open(&self) -> bool;
     async fn open_image(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Result<()>;

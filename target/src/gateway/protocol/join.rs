@@ -21,7 +21,7 @@ pub(crate) trait Applicant<D> {
     fn shares_masks(&self, _lun: &D) -> bool {
         false
     }
-    /// Refuses the gateway whether or not another one is running.
+    /// Runs the admission checks that apply even if no other gateway is running.
     fn may_join(&self, _lun: &D, _is_rejoin: bool) -> Result<()> {
         Ok(())
     }
@@ -106,8 +106,8 @@ fn add_member<D>(
     Ok(id)
 }
 
-/// Returns a `chosen` member that still sends heartbeats. If all are dead, returns `None` only after the
-/// failure detection timeout.
+/// Returns a member that matches `chosen` and still sends heartbeats. If all matching members are dead,
+/// returns `None` only after the failure detection timeout.
 pub(crate) async fn running<R: Rados>(
     rados: &R,
     state: &State<R::Lun>,

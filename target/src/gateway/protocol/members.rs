@@ -16,7 +16,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(50);
 
-/// Returns when each other member has written a heartbeat that `acknowledges`, or is blocklisted.
+/// Waits until every other member has either written a heartbeat that satisfies `acknowledges` or been
+/// blocklisted.
 pub(crate) async fn wait_for_members(
     link: &impl Member,
     acknowledges: impl Fn(&Heartbeat) -> bool,
@@ -44,7 +45,7 @@ pub(crate) async fn wait_for_members(
     blocklist_evicted(link, &mut state, |_| None).await
 }
 
-/// Returns when no other gateway can make a write that the record `sequence` excludes.
+/// Waits until no other gateway can perform a write that reservation record number `sequence` forbids.
 pub(crate) async fn wait_for_record(link: &impl Member, sequence: u64) -> Result<()> {
     if link.enforced().load(SeqCst) < sequence {
         wait_for_members(link, |beat| beat.applied >= sequence).await?;
@@ -53,7 +54,7 @@ pub(crate) async fn wait_for_record(link: &impl Member, sequence: u64) -> Result
     Ok(())
 }
 
-/// Notes how far the other members enforce the record, without waiting for them or evicting any.
+/// Updates `link.enforced()` from the other members' heartbeats, without waiting for or evicting any member.
 pub(super) fn observe_enforced<M: Member>(link: &M, state: &StateOf<M>, attributes: &Attributes) {
     if state.to_blocklist.is_empty() {
         let others = state.instances().map(|(_, instance)| instance.id).filter(|id| *id != link.id());

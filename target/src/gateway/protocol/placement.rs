@@ -67,8 +67,8 @@ impl<'a> Placement<'a> {
             .map(|candidate| candidate.name)
     }
 
-    /// A better owner than `owner`, which has had the LUN since state version `since`. No initiator loses its
-    /// access by such a move.
+    /// Returns a better owner for the LUN, if moving it there would cost no initiator its access. `owner` has
+    /// had the LUN since state version `since`.
     pub(super) fn better_than(&self, owner: &Candidate<'_>, since: u64) -> Option<&'a str> {
         let idle = self.candidates.iter().all(|candidate| candidate.initiators.is_empty());
         let best = self.pick(&Vec::from_iter(&self.candidates))?;

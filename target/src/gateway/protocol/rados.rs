@@ -13,7 +13,8 @@ const SWAP_ATTEMPTS_MAX: u32 = 100;
 /// Blocklist entries last ten years. With Ceph's default of one hour, a gateway that was paused for longer
 /// could write again.
 const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// A blocklist entry that expires sooner than this was made by another program.
+/// Minimum remaining lifetime of a blocklist entry that can be relied on. A shorter entry was made by another
+/// program.
 const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
@@ -21,9 +22,10 @@ const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     pub(crate) instance: u64,
-    /// The number of periods since it joined.
+    /// The number of heartbeat periods since the instance joined.
     pub(crate) count: u64,
-    /// The reservation record that the gateway enforces. The writes that this record excludes have completed.
+    /// Sequence number of the reservation record that the gateway enforces. No write that this record forbids
+    /// is still in flight.
     pub(crate) applied: u64,
     /// The number of resets and CLEAR TASK SETs that the gateway has completed.
     #[serde(default)]
@@ -34,8 +36,8 @@ pub(crate) struct Heartbeat {
     pub(crate) initiators: BTreeSet<u32>,
 }
 
-/// The attribute that a gateway sets as it joins. It is kept outside the state's settings, because release
-/// 0.1.1 refuses to join a group that has an unknown setting.
+/// The digest of a gateway's LUN masks, stored in an attribute when it joins. It is kept outside the state's
+/// settings, because release 0.1.1 refuses to join a group that has an unknown setting.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Masks {
     pub(crate) instance: u64,
@@ -46,7 +48,7 @@ pub(crate) struct Masks {
 #[derive(Debug)]
 pub(crate) struct Attributes {
     pub(crate) version: Option<u64>,
-    /// By instance.
+    /// The latest heartbeats, by instance ID.
     pub(crate) heartbeats: BTreeMap<u64, Heartbeat>,
     /// The digests of the LUN masks, by instance. Older releases have none.
     pub(crate) masks: BTreeMap<u64, String>,
@@ -61,11 +63,11 @@ pub(crate) trait Rados {
     /// The time since an arbitrary instant.
     fn now(&self) -> Duration;
     async fn sleep(&self, time: Duration);
-    /// Fails if the object is missing.
+    /// Reads the shared state. Fails if the state object is missing.
     async fn read_state(&self) -> Result<State<Self::Lun>>;
     async fn read_attributes(&self) -> Result<Attributes>;
-    /// Replaces the state if it has version `expected`, together with the `masks` of a named gateway. Returns
-    /// false if another gateway was faster.
+    /// Replaces the state if its version is still `expected`, and stores the named gateway's `masks` with it.
+    /// Returns false if another gateway changed the state first.
     async fn swap_state(
         &self,
         expected: u64,
@@ -83,19 +85,21 @@ pub(crate) trait Member {
     fn rados(&self) -> &Self::Rados;
     fn name(&self) -> &str;
     fn id(&self) -> u64;
-    /// A lost instance serves and acknowledges nothing more, because its writes may still be in flight.
+    /// Whether this instance has been abandoned. It must then neither serve I/O nor acknowledge changes,
+    /// because its writes may still be in flight.
     fn is_lost(&self) -> bool;
-    /// The last reservation record that this instance has seen all others enforce.
+    /// Sequence number of the latest reservation record that all other members are known to enforce.
     fn enforced(&self) -> &AtomicU64;
     async fn write_heartbeat(&self, heartbeat: &Heartbeat) -> Result<()>;
-    /// Ceph does not extend an entry that exists.
+    /// Blocklists `address` for `time`. If it is already blocklisted, Ceph keeps the existing expiry time.
     async fn blocklist(&self, address: &str, time: Duration) -> Result<()>;
     /// The time for which `address` stays on the blocklist.
     async fn blocklisted_for(&self, address: &str) -> Result<Duration>;
-    /// Also succeeds if this client is not permitted to remove entries.
+    /// Removes `address` from the blocklist. Returns `Ok` even if this client lacks the permission to do so.
     async fn unblocklist(&self, address: &str) -> Result<()>;
     async fn is_blocklisted(&self) -> Result<bool>;
-    /// Afterwards an OSD serves this client only when it knows every blocklist entry made before the call.
+    /// Fetches the latest OSD map. An OSD then serves this client only once it has every blocklist entry made
+    /// before the call.
     async fn wait_for_latest_osdmap(&self) -> Result<()>;
     /// Returns when every OSD that accepts writes for the LUN has this client's OSD map.
     async fn spread_osdmap(&self) -> Result<()>;
@@ -146,7 +150,7 @@ pub(crate) async fn replace<R: Rados>(
     Err(GatewayError::Contended)
 }
 
-/// As [`replace`], for a member.
+/// Like [`replace`], but fails if `link` is no longer a member.
 pub(crate) async fn update<M: Member>(
     link: &M,
     mut change: impl FnMut(&mut StateOf<M>) -> Result<()>,
@@ -154,7 +158,7 @@ pub(crate) async fn update<M: Member>(
     replace(link.rados(), |state| check(link, state).and_then(|()| change(state))).await
 }
 
-/// As [`update`], for a change that cannot be refused.
+/// Like [`update`], but takes an infallible `change`.
 pub(super) async fn modify<M: Member>(
     link: &M,
     mut change: impl FnMut(&mut StateOf<M>),
@@ -201,7 +205,8 @@ pub(crate) async fn blocklist<M: Member>(
         }
     }
     link.wait_for_latest_osdmap().await?;
-    // An OSD can take seconds to learn of a new map by itself, and accepts the former owner's writes until then.
+    // If a former owner was blocklisted, make the OSDs fetch the new map. An OSD can otherwise take seconds
+    // to learn of it, and accepts that owner's writes until then.
     if !addresses.is_disjoint(&state.lock_holders) {
         link.spread_osdmap().await?;
     }

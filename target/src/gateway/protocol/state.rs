@@ -13,7 +13,7 @@ pub(crate) type UnknownFields = BTreeMap<String, serde_json::Value>;
 
 /// The part of the state that describes the LUN.
 pub(crate) trait LunData: Clone {
-    /// The number of the reservation record.
+    /// The sequence number of the current reservation record.
     fn sequence(&self) -> u64;
 }
 
@@ -31,7 +31,8 @@ pub(crate) struct State<D> {
     /// Evicted clients that may not be blocklisted yet. Until this is empty no gateway starts serving and no
     /// fence completes.
     pub(crate) to_blocklist: BTreeSet<String>,
-    /// Clients of present and former owners, whose RBD lock may be broken.
+    /// The client addresses of current and former owners. A new owner may break an RBD lock held by these
+    /// clients.
     pub(crate) lock_holders: BTreeSet<String>,
     #[serde(flatten)]
     pub(crate) lun: D,
@@ -81,7 +82,7 @@ pub(crate) struct Owner {
     pub(crate) since: u64,
     /// False while the owner is still opening the image.
     pub(crate) serving: bool,
-    /// In a planned move, the previous owner. It holds back new requests until this one serves.
+    /// The previous owner during a planned move. It holds back new requests until the new owner is serving.
     pub(crate) from: Option<String>,
     #[serde(flatten)]
     pub(crate) unknown: UnknownFields,
@@ -112,7 +113,7 @@ impl<D> State<D> {
         self.owner.as_ref().is_some_and(|owner| owner.name == name)
     }
 
-    /// The owner, once it serves.
+    /// The owner's name, or `None` if no owner is serving the LUN yet.
     pub(crate) fn active(&self) -> Option<&str> {
         self.owner.as_ref().filter(|owner| owner.serving).map(|owner| owner.name.as_str())
     }
@@ -168,7 +169,8 @@ impl<D> State<D> {
         self.gateways.iter().any(|(other, it)| other != name && it.instance.is_some() && !it.drained)
     }
 
-    /// Keeps the LUN off `name`, or allows it there again. Draining a gateway that is down removes it.
+    /// Sets whether gateway `name` is drained, that is, should not own the LUN. Draining a gateway that is
+    /// down removes its entry.
     pub(crate) fn set_drained(&mut self, name: &str, drained: bool) -> Result<()> {
         if drained && !self.has_alternative_to(name) {
             return Err(GatewayError::Refused(format!("no gateway other than {name} can serve the LUN")));

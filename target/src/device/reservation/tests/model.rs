@@ -153,7 +153,7 @@ fn negative_control_detects_preempt_with_stale_key() {
         let ask = ModelCommand { from, action, kind, key, other, to: 0, unregister: false };
         record = verdict(&record, ask).1.unwrap();
     }
-    // The stale key of an owner that another node has already preempted.
+    // Preempt key 3, which is not registered, as if another node had already preempted its owner.
     let stale = ModelCommand { from: 1, action: 4, kind: 1, key: 2, other: 3, to: 0, unregister: false };
     let model = seen(&record).answer(stale);
     assert_eq!(model, Verdict::Conflict);

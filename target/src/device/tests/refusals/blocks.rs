@@ -44,7 +44,7 @@ fn cdb_len(operation: Operation) -> usize {
     operation.info().usage.len()
 }
 
-/// One block at block 0.
+/// Starts a `Row` from a valid command that addresses one block at LBA 0.
 fn one(operation: Operation, data: Vec<u8>) -> Row {
     let one = range(cdb_len(operation), 0, 1).unwrap();
     Row::new(operation, &patches(&one), data)
@@ -84,7 +84,7 @@ fn beyond(mut row: Row, lbas_only: bool) -> Row {
     row
 }
 
-/// The row of a command that is subject to MAXIMUM TRANSFER LENGTH if it transfers data.
+/// The test cases for a block command, including MAXIMUM TRANSFER LENGTH cases if it transfers data.
 pub(super) fn row(operation: Operation, data: Data) -> Row {
     let len = cdb_len(operation);
     let out = if data == Data::Out { vec![0x5a; 512] } else { Vec::new() };
@@ -105,7 +105,7 @@ pub(super) fn row(operation: Operation, data: Data) -> Row {
     row.accept("the last block", &patches(&last), data)
 }
 
-/// Adds the cases around a limit of `max` blocks. The valid one sends `blocks` blocks of data.
+/// Adds a valid case for `max` blocks, with `blocks` blocks of data-out, and an invalid case for `max + 1`.
 fn bounded(row: Row, max: u32, blocks: u32) -> Row {
     let len = row.cdb.len();
     let [_, (count_at, _)] = places(len);
@@ -137,7 +137,7 @@ pub(super) fn write_same(operation: Operation) -> Row {
     let none = range(len, 0, 0).unwrap();
     let wrong = illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT);
     let mut row = bounded(beyond(one(operation, vec![0x5a; 512]), false), WRITE_SAME_MAX, 1)
-        // WSNZ (SBC-3 §6.5.3).
+        // A count of zero is invalid because the target reports WSNZ (SBC-3 §6.5.3).
         .refuse("a count of zero", &patches(&none), in_cdb(count_at.try_into().unwrap(), None))
         .refuse_on_plain_unit("UNMAP without provisioning", &[(1, &[0x08])], in_cdb(1, Some(3)));
     for announced in [0, 511, 513, 1024] {

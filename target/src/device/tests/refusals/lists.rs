@@ -12,7 +12,7 @@ pub(super) fn format_unit(operation: Operation) -> Row {
     const FMTDATA: u8 = 0x10;
     const LONG: u8 = 0x30;
     let row = Row::new(operation, &[], Vec::new())
-        // FMTDATA, and with it CMPLST.
+        // CMPLST is valid only together with FMTDATA.
         .accept("with a list", &[(1, &[FMTDATA | 0x08])], vec![0xe8, 0, 0, 0])
         .accept("with a long list", &[(1, &[LONG])], vec![0, 0xf0, 0, 0, 0, 0, 0, 0])
         .refuse("CMPLST without FMTDATA", &[(1, &[0x08])], in_cdb(1, Some(3)))
@@ -23,12 +23,12 @@ pub(super) fn format_unit(operation: Operation) -> Row {
     let lists: [(u8, &[u8], Sense); 9] = [
         (FMTDATA, &[0x01, 0, 0, 0], in_list(0, Some(2))),
         (FMTDATA, &[0x07, 0, 0, 0], in_list(0, Some(2))),
-        // DPRY, DCRT, STPF without FOV (SBC-3 §5.3.2.2); IP.
+        // DPRY, DCRT and STPF are invalid without FOV (SBC-3 §5.3.2.2). IP is rejected even with FOV.
         (FMTDATA, &[0, 0x40, 0, 0], in_list(1, Some(6))),
         (FMTDATA, &[0, 0x20, 0, 0], in_list(1, Some(5))),
         (FMTDATA, &[0, 0x10, 0, 0], in_list(1, Some(4))),
         (FMTDATA, &[0, 0x88, 0, 0], in_list(1, Some(3))),
-        // A list of defects; P_I_INFORMATION and PROTECTION INTERVAL EXPONENT.
+        // Defect lists are rejected, as is a nonzero P_I_INFORMATION or PROTECTION INTERVAL EXPONENT.
         (FMTDATA, &[0, 0, 0, 4], in_list(2, None)),
         (LONG, &[0, 0, 0, 0, 0, 0, 1, 0], in_list(4, None)),
         (LONG, &[0, 0, 0, 1, 0, 0, 0, 0], in_list(3, None)),
@@ -144,7 +144,7 @@ pub(super) fn mode_select(operation: Operation) -> Row {
     for len in [1, header.len() - 1] {
         row = row.refuse("a header that is cut", &[(at, &length(len))], length_error());
     }
-    // The largest length that the CDB can hold, without the data to match.
+    // Specify the largest possible PARAMETER LIST LENGTH, but send less data.
     let all = if six { vec![0xff] } else { vec![0xff, 0xff] };
     row = row.refuse("a length that nobody announced", &[(at, &all)], length_error());
     let exceptions: &[u8] = &[0x1c, 0x0a, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -181,7 +181,7 @@ pub(super) fn mode_select(operation: Operation) -> Row {
     descriptors(row, six, &length)
 }
 
-/// Block descriptors of MODE SELECT.
+/// Adds the cases for MODE SELECT block descriptors.
 fn descriptors(mut row: Row, six: bool, length: &dyn Fn(usize) -> Vec<u8>) -> Row {
     let (at, head, len_at) = if six { (4, 4u16, 3) } else { (7, 8, 6) };
     let header = |len: u8, long: bool| {

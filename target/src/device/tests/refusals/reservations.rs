@@ -47,7 +47,7 @@ pub(super) fn prepare(bench: &mut Bench, operation: Operation) {
     }
 }
 
-/// A service action other than REGISTER AND MOVE.
+/// The test cases for any PERSISTENT RESERVE OUT service action except REGISTER AND MOVE.
 pub(super) fn row(operation: Operation) -> Row {
     use Operation::*;
     let registers =
@@ -59,7 +59,8 @@ pub(super) fn row(operation: Operation) -> Row {
     };
     let right = list(key, service_action_key);
     let mut row = lengths(Row::new(operation, &[(2, &[KIND]), (5, &[0, 0, 0, 24])], right.clone()));
-    // The preempted registrant is not a holder, so SCOPE and TYPE are ignored (SPC-4 §5.13.11.2.5).
+    // PREEMPT is not listed: here it preempts a non-holder, so it ignores SCOPE and TYPE
+    // (SPC-4 §5.13.11.2.5).
     let scoped = matches!(
         operation,
         PersistentReserveOutReserve
@@ -73,7 +74,8 @@ pub(super) fn row(operation: Operation) -> Row {
         for kind in [0, 2, 4, 9, 0xf] {
             let what = format!("no such TYPE {kind}");
             let expected = if operation == PersistentReserveOutRelease {
-                // Not the type of the reservation (SPC-4 §5.13.11.2.2).
+                // RELEASE treats an unknown TYPE as a mismatch with the reservation's type
+                // (SPC-4 §5.13.11.2.2).
                 illegal(Asc::INVALID_RELEASE_OF_PERSISTENT_RESERVATION)
             } else {
                 in_cdb(2, Some(3))
@@ -130,7 +132,7 @@ fn lengths(mut row: Row) -> Row {
     )
 }
 
-/// SPEC_I_PT of REGISTER.
+/// Adds the cases for REGISTER with SPEC_I_PT set.
 fn initiator_ports(mut row: Row, right: &[u8]) -> Row {
     let with = |stated: u32, ids: &[u8]| {
         let mut list = [right, &stated.to_be_bytes(), ids].concat();

@@ -113,8 +113,8 @@ impl Interpreter {
             let new = self.seen.insert(id);
             self.bench.unit.attach(NexusId(id), nexus);
             self.bench.nexus = NexusId(id);
-            // Discard the power-on unit attention of a node's first login. Later logins keep all but the
-            // nexus loss.
+            // Discard the power-on unit attention at a node's first login. After later logins, `ua` reports
+            // every unit attention except I_T NEXUS LOSS.
             while new && self.take_attention().is_some() {}
         }
         self.bench.nexus = NexusId(id);
