@@ -55,7 +55,7 @@ fn example_configs_are_valid() {
 }
 
 #[test]
-fn node_check_matches_startup_errors() {
+fn node_check_reports_same_errors_as_startup() {
     let folder = Folder::new();
     let config = r#"
         cluster = "lab"
@@ -251,7 +251,8 @@ fn container_command_serves_unprivileged() {
     assert_eq!(health[0], "lunkeep-target");
     run(&mut command(&health[1..]), 60).expect_success();
     target.stop();
-    // The final build stage has only the libraries of Debian's smallest image.
+    // Check that the program needs only the libraries of Debian's smallest image, because the container's
+    // final stage has no others.
     let libraries = run(Command::new("ldd").arg(&program), 60).expect_success();
     let known = ["linux-vdso", "libc.so", "libm.so", "libgcc_s", "ld-linux"];
     for line in libraries.lines() {

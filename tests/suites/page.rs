@@ -148,7 +148,7 @@ fn page_follows_takeover() {
     browser.wait(&format!("document.querySelector('#events li').dataset.number == '{events}'"));
     drop(a);
     browser.wait("document.querySelectorAll('[data-session]').length == 1");
-    // Some seconds of load, for the charts.
+    // Generate I/O for two page refreshes, so that the charts have data.
     let rounds = browser.value("Number(document.body.dataset.rounds)").as_u64().unwrap();
     while browser.value("Number(document.body.dataset.rounds)").as_u64().unwrap() < rounds + 2 {
         assert_eq!(b.write_blocks(0, 0, &[7; 65536], 512).status, GOOD);

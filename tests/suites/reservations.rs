@@ -1,6 +1,6 @@
 //! Reservations over real sockets: fences with stalled storage, and persistence across kills and corruption.
 
-/// The model from the target's unit tests.
+/// The linearizability checker, shared with the target's unit tests.
 #[allow(dead_code, reason = "the target's tests read more of it")]
 #[path = "../../target/src/device/reservation/tests/history.rs"]
 mod history;

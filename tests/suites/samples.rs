@@ -230,7 +230,8 @@ fn samples_match_manifest_over_iscsi() {
     assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
 }
 
-/// Each compressed file is converted as it is. The copy has the content that QEMU reads from the image.
+/// Converts each sample without decompressing it first. The result must match the data that QEMU reads from
+/// the image.
 #[test]
 fn samples_are_converted_from_their_compressed_files() {
     let Some(folder) = folder().filter(|_| foreign::available(&["qemu-nbd"])) else { return };
@@ -279,7 +280,8 @@ fn verify_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<Str
     drop(disk);
     let (mut from, mut qemu_from, mut made) = (image.to_owned(), "", 0);
     for (name, options, qemu) in COPIES {
-        // Skip 4096-byte sectors if the size does not allow them, and formats that cannot keep them.
+        // Skip the conversion to 4096-byte sectors if the size is not a multiple of 4096. Convert a disk that
+        // already has 4096-byte sectors only to VHDX, which preserves the sector size.
         if options == ["--sector-size=4096"] && !size.is_multiple_of(4096)
             || format == 4096 && !name.ends_with("vhdx")
         {
@@ -348,7 +350,7 @@ fn samples_survive_format_conversions() {
 /// This sample's parent is not available. With an all-zero parent in its place, only the sample's own sectors
 /// are visible.
 #[test]
-fn windows_child_reads_over_empty_parent() {
+fn windows_differencing_vhd_is_readable_with_blank_parent() {
     const CHILD: &str = "dfvfs-win10-differencing-child.vhd.xz";
     let Some(folder) = folder() else { return };
     if !folder.join(CHILD).exists() {

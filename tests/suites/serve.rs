@@ -159,7 +159,7 @@ fn prints_connect_commands_and_stops() {
 
 /// Acknowledged but unflushed writes reach the image in each kind of shutdown.
 #[test]
-fn clean_shutdown_without_terminal_or_log() {
+fn shutdown_is_clean_on_sighup_or_with_unwritable_log() {
     let folder = Folder::new();
     for (byte, redirected, end) in
         [(1, "", Signal::HUP), (2, "2> /dev/full", Signal::INT), (3, "2> /dev/full", Signal::HUP)]
@@ -292,7 +292,7 @@ fn discovery_authenticates_and_filters_targets() {
 }
 
 #[test]
-fn empty_discovery_shows_initiator_name() {
+fn discovery_without_results_prints_initiator_name() {
     let folder = Folder::new();
     let disk = format!("{},size=1M", folder.name("disk.raw"));
     let allowed = ["--allow-initiator", "iqn.2026-11.org.example:other"];

@@ -66,7 +66,7 @@ fn write(peer: &mut Peer) -> u8 {
     past_attentions(|| peer.write_blocks(0, 0, &[7; 512], 512)).status
 }
 
-/// The holder with key 1 and a registrant with key 2.
+/// Logs in two nodes: the first holds the reservation with key 1, and the second is registered with key 2.
 fn two_nodes(target: &Target) -> (Peer, Peer) {
     let (mut holder, mut other) = (login(target, 1), login(target, 2));
     assert_eq!(reserve_out(&mut holder, REGISTER, 0, 1).status, GOOD);

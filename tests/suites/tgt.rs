@@ -23,7 +23,7 @@ use lunkeep_tests::{peers, programs};
 
 const SIZE: u64 = 16 << 20;
 
-/// A tgt that serves a sparse disk, unless tgt is missing.
+/// Starts tgt with a sparse disk. Returns `None` if tgt is not installed.
 fn serve(folder: &Folder) -> Option<Tgt> {
     if !foreign::available(&["tgtd", "tgtadm"]) {
         return None;

@@ -23,7 +23,7 @@ fn assert_none(violations: &[String]) {
 }
 
 #[test]
-fn imports_go_down_only() {
+fn modules_have_no_upward_or_cyclic_imports() {
     let tree = Tree::read();
     let files: Vec<_> = tree.files.iter().filter_map(layers::SourceFile::of).collect();
     assert!(files.len() > 20, "only {} source files found: the walk is broken", files.len());

@@ -1,4 +1,4 @@
-//! Reads and writes each format in place, with `qemu-img` as the judge.
+//! Reads and writes each image format in place, and verifies the result with `qemu-img`.
 
 use super::*;
 
@@ -16,7 +16,7 @@ const WRITABLE: [(&str, &str); 10] = [
     ("fixed.vdi", "-O vdi -o static=on"),
 ];
 
-/// Changes LUN 0 with each kind of command, and `model` alike.
+/// Modifies LUN 0 with each kind of write command, and applies the same changes to `model`.
 pub(super) fn exercise(peer: &mut Peer, model: &mut [u8]) {
     assert!(read_all(peer, model.len()) == model, "before any write");
     let mut random = Random::new(11);
@@ -33,7 +33,7 @@ pub(super) fn exercise(peer: &mut Peer, model: &mut [u8]) {
         assert_eq!(sense(&peer.command_out(0, &cdb, &[0; 512])), None);
         model[lba as usize * 512..][..300 * 512].fill(0);
     }
-    // COMPARE AND WRITE with FUA succeeds once.
+    // COMPARE AND WRITE with FUA succeeds the first time, and miscompares when repeated.
     let mut cdb = lunkeep_tests::wire::rw16(0x89, 1, 1);
     cdb[1] = 8;
     let data = [&model[512..1024], &[0xc7; 512]].concat();
@@ -170,7 +170,7 @@ fn read_only_qcow2_needs_no_qemu() {
 }
 
 #[test]
-fn check_changes_nothing() {
+fn serve_check_does_not_modify_or_create_files() {
     if !has_qemu() {
         return;
     }

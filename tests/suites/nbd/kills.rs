@@ -8,7 +8,7 @@ use lunkeep_tests::report::full;
 use super::*;
 
 const WRITERS: usize = 4;
-/// Each write goes to an allocation unit of its own.
+/// Writes per writer. Each write goes to a different allocation unit.
 const WRITES: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -24,7 +24,8 @@ struct Layout {
 }
 
 impl Layout {
-    /// Neighbouring units belong to different writers, so their tables are shared.
+    /// The LBA of a write. The writers' allocation units are interleaved, so that all writers update the same
+    /// allocation tables.
     fn lba(&self, writer: usize, write: usize) -> u32 {
         u32::try_from((write * WRITERS + writer) * self.unit / 512 + 8).unwrap()
     }
@@ -148,16 +149,16 @@ fn kill_repeatedly(layout: &Layout, rounds: usize) {
 }
 
 #[test]
-fn qcow2_keeps_flushed_writes_and_fences() {
+fn qcow2_flushed_writes_and_fencing_survive_kills() {
     kill_repeatedly(&Layout { name: "a.qcow2", unit: 64 << 10 }, if full() { 100 } else { 3 });
 }
 
 #[test]
-fn vmdk_keeps_flushed_writes_and_fences() {
+fn vmdk_flushed_writes_and_fencing_survive_kills() {
     kill_repeatedly(&Layout { name: "a.vmdk", unit: 64 << 10 }, if full() { 30 } else { 1 });
 }
 
 #[test]
-fn vdi_keeps_flushed_writes_and_fences() {
+fn vdi_flushed_writes_and_fencing_survive_kills() {
     kill_repeatedly(&Layout { name: "a.vdi", unit: MIB }, if full() { 30 } else { 1 });
 }

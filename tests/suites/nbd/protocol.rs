@@ -70,7 +70,7 @@ impl Server {
         self.put(&[&0x6744_6698_u32.to_be_bytes(), &error.to_be_bytes(), cookie]);
     }
 
-    /// Sends `len` bytes of the value 7 as read at `offset`.
+    /// Sends a structured read reply chunk for `offset`, with `len` bytes of the value 7.
     fn data(&mut self, cookie: &[u8], offset: u64, len: u32, is_last: bool) {
         let head = [0x66, 0x8e, 0x33, 0xef, 0, is_last.into(), 0, 1];
         self.put(&[&head, cookie, &(len + 8).to_be_bytes(), &offset.to_be_bytes(), &vec![7; len as usize]]);
@@ -116,7 +116,7 @@ fn read_reply_with_gap_or_overlap_fails() {
 }
 
 #[test]
-fn failed_flush_is_not_forgotten() {
+fn writes_and_flushes_keep_failing_after_failed_flush() {
     let folder = Folder::new();
     let (mut server, mut lab) = start(&folder);
     let script = || {
@@ -130,7 +130,7 @@ fn failed_flush_is_not_forgotten() {
 }
 
 #[test]
-fn fence_waits_for_the_server_to_close() {
+fn fence_waits_until_nbd_server_closes_broken_connection() {
     let folder = Folder::new();
     let (mut server, mut lab) = start(&folder);
     let mut other = login(&lab.target, 2);
@@ -139,7 +139,8 @@ fn fence_waits_for_the_server_to_close() {
     reserve_out(&mut other, REGISTER, 0, 2);
     send_write(&mut lab.peer, 0, &[1; 4096]);
     server.request(WRITE);
-    // The client gives the connection up, but the server may still perform the write.
+    // A reply with an unknown cookie makes the client abandon the connection, but the server may still
+    // perform the write.
     server.reply(b"unknown!", 0);
     assert_eq!(server.0.read(&mut [0]).unwrap(), 0);
     let is_closed = std::sync::atomic::AtomicBool::new(false);
@@ -158,7 +159,7 @@ fn fence_waits_for_the_server_to_close() {
 }
 
 #[test]
-fn export_without_flush_is_not_written() {
+fn export_without_flush_support_is_refused_for_writing() {
     let folder = Folder::new();
     let listener = UnixListener::bind(folder.file("nbd.sock")).unwrap();
     let serve = || refusal(&["--disk", &exports::url(&folder), "--state", &folder.name("state")]);

@@ -15,7 +15,7 @@ fn assert_refused(disk: &str, reason: &str) {
 }
 
 #[test]
-fn backing_files_obey_parent_dir() {
+fn external_backing_file_is_refused_without_parent_dir() {
     if !has_qemu() {
         return;
     }
@@ -55,7 +55,7 @@ fn raw_backing_file_is_not_probed() {
 }
 
 #[test]
-fn descriptor_reaches_only_its_own_extents() {
+fn vmdk_descriptor_with_foreign_or_bad_extents_is_refused() {
     if !has_qemu() {
         return;
     }
@@ -117,7 +117,7 @@ fn advice_for_unwritable_images_works() {
     qemu(&folder, "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized sample.raw a.vmdk")
         .expect_success();
     qemu(&folder, "qemu-img convert -f raw -O vdi sample.raw b.vdi").expect_success();
-    // The count of allocated blocks, as a power cut may leave it.
+    // Make the VDI header's count of allocated blocks too low, as a power cut can.
     patch(&folder.name("b.vdi"), 0x184, &1_u32.to_le_bytes());
     qemu(&folder, "qemu-img create -f vmdk -F vmdk -b a.vmdk c.vmdk").expect_success();
     for name in ["c.vmdk", "b.vdi", "a.vmdk"] {
@@ -137,7 +137,7 @@ fn advice_for_unwritable_images_works() {
 }
 
 #[test]
-fn parents_of_snapshots_are_not_written() {
+fn image_with_overlays_is_refused_for_writing() {
     if !has_qemu() {
         return;
     }
@@ -187,7 +187,7 @@ fn differencing_backing_file_is_refused() {
 }
 
 #[test]
-fn maintenance_commands_give_the_reason() {
+fn maintenance_commands_are_refused_for_images_served_by_qemu() {
     if !has_qemu() {
         return;
     }
@@ -367,7 +367,7 @@ fn extent_of_a_backing_file_is_protected() {
 }
 
 #[test]
-fn reload_refuses_direct_io_and_another_format() {
+fn reload_refuses_direct_io_or_format_change_for_qcow2() {
     if !has_qemu() {
         return;
     }

@@ -31,7 +31,7 @@ fn run_tests(mut pytest: Command, folder: &Folder) {
 }
 
 #[test]
-fn module_and_fixtures_work() {
+fn python_module_and_pytest_fixtures_pass_their_tests() {
     if !foreign::available(&["pytest"]) {
         return;
     }

@@ -12,7 +12,7 @@ use crate::{PROGRAMS, repository, run};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[test]
-fn programs_and_changelog_agree() {
+fn reported_version_matches_changelog() {
     let commit = lunkeep_console::COMMIT;
     let long = commit.map_or_else(|| VERSION.to_owned(), |commit| format!("{VERSION} ({commit})"));
     assert_eq!(PROGRAMS.target(["--version"]).expect_success(), format!("lunkeep-target {long}\n"));

@@ -29,7 +29,7 @@ use tokio::runtime::Runtime;
 
 const TARGET: &str = "iqn.2024-01.invalid.lunkeep:recovery";
 const BLOCK: u32 = 512;
-/// Blocks of one worker, which one command writes or reads.
+/// Number of blocks per worker. Each command writes or reads all of them.
 const BLOCKS: u32 = 48;
 const WORKERS: u64 = 6;
 
@@ -40,7 +40,7 @@ struct Plan {
     connections: u16,
     faults: Faults,
     without: Without,
-    /// Writes and reads of each worker.
+    /// How many times each worker writes its blocks and reads them back.
     rounds: u64,
     /// The timeout for a command, and then for its abort.
     command: Duration,
@@ -316,7 +316,7 @@ fn level_zero_fails_without_data_loss() {
     assert!(failures.load(Ordering::SeqCst) > 0, "nothing happened: the test shows nothing");
 }
 
-/// Writes and reads once, after a login where one is needed.
+/// Writes `data` and reads it back. Logs in first if there is no session.
 async fn once(
     session: &mut Option<Session>,
     login: impl AsyncFn() -> Result<Session, Error>,

@@ -289,7 +289,7 @@ impl World {
         self.pass_time()
     }
 
-    /// Whether something other than the clock can happen.
+    /// Whether the simulation can make progress without advancing the clock.
     fn can_move(&mut self) -> bool {
         // Check every connection, because the clock must not advance while a PDU waits to be sent.
         while (0..self.wires.len()).any(|at| self.transmit_up(at) || self.transmit_down(at)) {}

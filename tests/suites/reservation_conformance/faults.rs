@@ -1,4 +1,5 @@
-//! A relay injects bugs into the target's PDUs. Each must fail cases that otherwise pass.
+//! A relay simulates target bugs by modifying PDUs. Each bug must cause failures in conformance cases that
+//! otherwise pass.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -11,8 +12,8 @@ fn nothing() -> Twist {
     Box::new(|_| {})
 }
 
-/// Asserts that the cases `only` pass through a transparent relay, and that the injected bug fails one whose
-/// name starts with `red`.
+/// Asserts that the cases listed in `only` succeed with unmodified PDUs, and that a case whose name starts
+/// with `red` fails once the bug is injected.
 fn assert_detected(only: &[&str], red: &str, requests: Twist, responses: Twist) {
     let served = Served::ours();
     let arguments: Vec<&str> = only.iter().flat_map(|name| ["--only", name]).collect();
@@ -28,7 +29,7 @@ fn assert_detected(only: &[&str], red: &str, requests: Twist, responses: Twist) 
     served.assert_healthy();
 }
 
-/// Asserts that the cases `only` still pass with these modified responses.
+/// Asserts that the cases selected by `only` still pass when the relay modifies the responses.
 fn is_accepted(only: &str, responses: Twist) {
     let served = Served::ours();
     let other = Liar::to(served.portals[0], nothing(), responses);
@@ -47,7 +48,7 @@ fn about(opcode: u8, mut lie: impl FnMut(&mut Lie, [u8; 16]) + Send + 'static) -
     })
 }
 
-/// Data-In of PERSISTENT RESERVE IN with this service action.
+/// Modifies the Data-In payload of PERSISTENT RESERVE IN commands with this service action.
 fn parameter_data(action: u8, mut lie: impl FnMut(&mut Vec<u8>) + Send + 'static) -> Twist {
     about(0x5e, move |pdu, cdb| {
         if pdu.opcode() == 0x25 && cdb[1] & 0x1f == action {

@@ -135,7 +135,7 @@ impl Drop for Served {
     }
 }
 
-/// The cases with a verdict, as `name: reason`.
+/// Lists the cases that have the given verdict, each as `name: reason`.
 pub(crate) fn with_verdict(report: &Value, verdict: &str) -> Vec<String> {
     let cases = report["cases"].as_array().expect("cases");
     cases

@@ -53,7 +53,7 @@ fn each_change_is_logged_with_generation() {
     bench.disks[0].open();
     let (mut one, mut two) = (bench.login(1), bench.login(2));
     let good = |peer: &mut Peer, action, kind, key, other| {
-        // A unit attention may come first.
+        // Retry the command, because it may first get a unit attention.
         let mut answers = (0..3).map(|_| persistent_out(peer, 0, action, kind, key, other).status);
         let status = answers.find(|&status| status != CHECK_CONDITION);
         assert_eq!(status, Some(GOOD), "{action}");

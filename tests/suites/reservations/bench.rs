@@ -23,11 +23,11 @@ use super::{GOOD, persistent_out};
 
 /// The first target.
 pub(super) const TARGET: &str = "iqn.2024-01.invalid.lunkeep:fence";
-/// The second, which exports the same units.
+/// The second target, which exports the same logical units.
 pub(super) const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
 pub(super) const BLOCK: usize = 512;
 
-/// The options of a bench.
+/// The configuration of a `Bench` test server.
 pub(super) struct Setup {
     pub(super) settings: Settings,
     /// The targets. Each exports both LUNs, the second target in reverse order.
@@ -55,8 +55,8 @@ impl Default for Setup {
     }
 }
 
-/// A server whose LUN 0 stalls writes behind a closed gate, while LUN 1's gate is open. It has two I/O
-/// threads, so two stalled writes occupy both.
+/// A test server on which writes to LUN 0 stall until its `GatedDisk` is opened. LUN 1 does not stall. The
+/// server has two I/O threads, so two stalled writes occupy both.
 pub(super) struct Bench {
     runtime: Runtime,
     server: Option<Server>,

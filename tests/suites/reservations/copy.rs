@@ -67,7 +67,7 @@ pub(super) fn begin_copy(bench: &Bench, peer: &mut Peer, lun: u8) {
     bench.disks[0].await_writes(1);
 }
 
-/// The bytes of LUN 0 that are not zero.
+/// Counts the nonzero bytes in the copy's destination range on LUN 0.
 fn landed(bench: &Bench) -> usize {
     let mut data = vec![0; CHUNKS * CHUNK * BLOCK];
     bench.disks[0].read_at(&mut data, 0).unwrap();
@@ -200,7 +200,7 @@ fn copy_obeys_reservations_of_both_luns() {
         assert_eq!(copy(&mut one, 0, 1, 0).status, CONFLICT, "asked of the unit itself");
         assert_eq!(status_and_sense(&copy(&mut one, 1, 0, 1)), expected(from_it), "type {kind}");
         assert_eq!(bench.disks[1].passed(), before + usize::from(from_it), "type {kind}");
-        // The holder's own copies pass.
+        // A copy sent by the reservation holder succeeds.
         assert_eq!(status_and_sense(&copy(&mut two, 1, 1, 0)), (GOOD, None), "type {kind}");
         assert_eq!(bench.disks[0].passed(), 1, "type {kind}");
     }

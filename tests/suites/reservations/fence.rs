@@ -92,7 +92,8 @@ fn preempt_and_abort_drains_write_and_suppresses_its_response() {
     assert_write_conflicts(&mut one);
 }
 
-/// Sends eight WRITE SAMEs, each of which is written in two parts. Two reach the medium.
+/// Sends eight WRITE SAME commands that each take two disk writes, and waits until two writes have stalled at
+/// the disk.
 fn queue_long_writes(bench: &Bench, peer: &mut Peer) {
     for lba in 0..8 {
         let frame =
@@ -218,7 +219,7 @@ fn fence_timeout_keeps_old_holder() {
 }
 
 #[test]
-fn failed_record_write_changes_nothing() {
+fn reserve_has_no_effect_if_it_cannot_be_persisted() {
     let bench = Bench::new();
     bench.disks[0].open();
     let (mut one, _two) = bench.registered();
@@ -240,7 +241,7 @@ fn control_commands_work_with_all_threads_stalled() {
         begin_write(&mut one, 0, lba);
     }
     bench.disks[0].await_writes(2);
-    // None of these excludes a writer, so none needs a drain. Each is still persisted.
+    // These reservation commands exclude no writer, so they need no drain. They still have to be persisted.
     assert_eq!(persistent_out(&mut two, 0, 6, 0, 0, 3).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 0, 0, 0, 4).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 1, 1, 4, 0).status, GOOD);
@@ -319,7 +320,7 @@ fn cold_reset_cannot_drop_foreign_reservations() {
 }
 
 #[test]
-fn harmless_commands_overtake_stalled_fence() {
+fn register_and_release_complete_while_fence_is_stalled() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     let (mut third, mut fourth) = (bench.login(3), bench.login(4));
@@ -331,7 +332,7 @@ fn harmless_commands_overtake_stalled_fence() {
     bench.disks[0].await_writes(2);
     begin_basic(&mut two, 5, 5, 2, 1);
     assert_unanswered(&bench, &mut two);
-    // Each completes and is persisted while the fence is still draining.
+    // The following commands complete and are persisted while the fence is still draining.
     assert_eq!(persistent_out(&mut fourth, 0, 0, 0, 0, 4).status, GOOD);
     assert_eq!(persistent_out(&mut third, 0, 6, 0, 0, 0x33).status, GOOD);
     assert_eq!((keys(&mut fourth, 0), held(&mut fourth, 0)), (vec![1, 2, 4, 0x33], Some((5, 0x33))));
@@ -344,7 +345,7 @@ fn harmless_commands_overtake_stalled_fence() {
 }
 
 #[test]
-fn clear_overtakes_and_invalidates_fence() {
+fn clear_makes_pending_preempt_fail_with_conflict() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     let mut third = bench.login(3);

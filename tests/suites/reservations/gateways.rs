@@ -1,8 +1,9 @@
-//! Two servers that share one medium and one record, with the gateway interfaces implemented in memory.
+//! Two servers that share one medium and one reservation record, with the gateway interfaces implemented in
+//! memory.
 //!
-//! The store passes each record to the other gateway, waits for its confirmation, and fences it off the
-//! medium on timeout. A fenced gateway keeps running, but none of its writes lands. The control omits the
-//! fence.
+//! The store sends each new record to the other gateway and waits for confirmation. On timeout, that gateway
+//! is fenced off the medium: it keeps running, but none of its writes lands. The negative control test omits
+//! the fence.
 
 #[path = "gateways/alua.rs"]
 mod alua;
@@ -33,7 +34,7 @@ use super::bench::{BLOCK, Bench, Setup, memory_disk};
 use super::fence::{assert_write_conflicts, begin_basic, begin_write, response};
 use super::*;
 
-/// What the gateways share.
+/// The state shared by all gateways.
 #[derive(Debug)]
 struct Cluster {
     record: Mutex<(Record, SwapTicket)>,
@@ -43,17 +44,17 @@ struct Cluster {
     /// The fenced members. A write holds the read lock, so it is atomic with respect to a fence.
     fenced: RwLock<Vec<MemberId>>,
     medium: Arc<dyn Disk>,
-    /// How long a member may take to confirm a record.
+    /// How long a gateway may take to confirm a new reservation record.
     confirm_timeout: Mutex<Duration>,
     /// For the negative control test: fences are reported but not enforced.
     skips_fence: AtomicBool,
-    /// Drop all notices.
+    /// If set, `publish` does not notify the other gateways of new reservation records.
     drops_notices: AtomicBool,
-    /// Every notice that was published.
+    /// All published notices of new reservation records.
     notices: Mutex<Vec<Notice>>,
-    /// While it is locked, A's calls of `publish` do not return.
+    /// Lock this to keep gateway A's `publish` calls from returning.
     slow_publish: Mutex<()>,
-    /// While it is locked, A's writes of the record do not begin.
+    /// Lock this to block gateway A before it writes the reservation record.
     slow_write: Mutex<()>,
     /// Number of record writes that A has requested.
     writes_of_a: AtomicU64,
@@ -142,7 +143,7 @@ impl LunStateStore for Gateway {
     }
 
     fn join(&self, follower: Arc<dyn Follower>) {
-        // A bench's second LUN uses another store, so each gateway joins once.
+        // Each gateway must join only once, since only LUN 0 uses this store.
         assert!(self.cluster.followers.lock().unwrap().insert(self.id, follower).is_none());
     }
 
@@ -189,7 +190,7 @@ impl LunStateStore for Gateway {
     }
 }
 
-/// The medium as a gateway reaches it.
+/// A gateway's access to the shared medium. Writes fail once the gateway is fenced.
 impl Disk for Gateway {
     fn geometry(&self) -> Geometry {
         let whole = self.cluster.medium.geometry();
@@ -232,7 +233,8 @@ impl Disk for Gateway {
 const A: MemberId = MemberId(1);
 const B: MemberId = MemberId(2);
 
-/// Two gateways; A owns the medium. Their gates are closed.
+/// Starts gateways A and B, with A owning the medium. On each, writes to LUN 0 stall until its `GatedDisk` is
+/// opened.
 fn gateways() -> (Arc<Cluster>, Bench, Bench) {
     gateways_with(&Settings::default())
 }
@@ -331,8 +333,8 @@ fn stalled_gateway_is_fenced_before_response() {
     assert_eq!(first_block(&cluster), [0; BLOCK]);
     a.disks[0].open();
     one.ping();
-    // The stalled write was either rejected by the fence or aborted. A new command from the same node shows
-    // which.
+    // The stalled write was either rejected by the fence or aborted. Use a new write from the same node to
+    // check that gateway A now reports its port as unavailable.
     let refused = (0..4)
         .map(|_| one.write_blocks(0, 1, &[7; BLOCK], BLOCK))
         .find(|answer| answer.sense_code() == Some((2, 4, 0x0c)));
@@ -362,7 +364,8 @@ fn healthy_gateway_confirms_and_is_not_fenced() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
     begin_basic(&mut two, 4, 1, 2, 1);
-    // Wait until A reports the new record. B's command must still be pending then.
+    // While the write is stalled, A must still report the old keys, and the PREEMPT sent to B must stay
+    // pending.
     let mut reader = login(&a, 3);
     two.ping();
     assert_eq!((keys(&mut reader, 0), first_block(&cluster)), (vec![1, 2], vec![0; BLOCK]));
@@ -427,7 +430,7 @@ fn queued_write_is_dropped_on_ownership_loss() {
 }
 
 #[test]
-fn fenced_gateway_writes_no_record() {
+fn fenced_gateway_cannot_change_reservations() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
@@ -438,7 +441,7 @@ fn fenced_gateway_writes_no_record() {
 }
 
 #[test]
-fn outdated_gateway_returns_busy() {
+fn gateway_with_stale_reservations_returns_busy() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     cluster.drops_notices.store(true, Ordering::SeqCst);

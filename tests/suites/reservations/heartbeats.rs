@@ -1,5 +1,5 @@
-//! A claim's heartbeat increments PRGENERATION without a write to the store, unless other gateways must see
-//! it.
+//! A claim's heartbeat increments PRGENERATION. It is written to the reservation store only if other gateways
+//! share that store.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -65,7 +65,7 @@ fn beat(peer: &mut Peer, key: u64) -> u8 {
 }
 
 #[test]
-fn heartbeats_are_stored_only_for_gateways() {
+fn heartbeats_are_persisted_only_if_store_is_shared() {
     for (shared, writes) in [(false, 2), (true, 12)] {
         let (store, folder) =
             (Arc::new(Counting { shared, ..Counting::default() }), tempfile::tempdir().unwrap());
@@ -85,7 +85,7 @@ fn heartbeats_are_stored_only_for_gateways() {
 }
 
 #[test]
-fn heartbeats_overtake_slow_record_write() {
+fn heartbeats_complete_while_reservation_write_hangs() {
     let store = Arc::new(Counting::default());
     let bench = bench_with(&store, None);
     let (mut one, mut two) = registered(&bench);
@@ -103,7 +103,7 @@ fn heartbeats_overtake_slow_record_write() {
 }
 
 #[test]
-fn heartbeats_cannot_defeat_fence() {
+fn preempt_succeeds_despite_concurrent_heartbeats() {
     let bench = Bench::new();
     let (mut one, mut two) = registered(&bench);
     assert_eq!(persistent_out(&mut one, 0, 1, 1, ONE, 0).status, GOOD);

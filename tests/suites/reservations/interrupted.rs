@@ -107,7 +107,7 @@ fn abort_task_cancels_draining_fence() {
 }
 
 #[test]
-fn abort_task_set_cancels_fence_and_starts_next() {
+fn queued_fence_runs_after_abort_task_set_cancels_first() {
     let bench = Bench::new();
     let (mut one, mut two, _) = waiting(&bench, PREEMPT);
     let mut third = bench.login(3);
@@ -125,7 +125,7 @@ fn abort_task_set_cancels_fence_and_starts_next() {
 }
 
 #[test]
-fn third_party_reset_cancels_fence_and_drains() {
+fn third_party_reset_cancels_fence_and_waits_for_write() {
     for kind in [LOGICAL_UNIT_RESET, CLEAR_TASK_SET] {
         let bench = Bench::new();
         let (mut one, mut two, _) = waiting(&bench, PREEMPT_AND_ABORT);
@@ -197,7 +197,7 @@ fn fence_drains_despite_victim_logout_or_abort() {
 }
 
 #[test]
-fn victim_relogin_waits_and_stays_fenced() {
+fn fence_drains_disconnected_victim_and_survives_relogin() {
     let bench = Bench::new();
     let (one, mut two, _) = waiting(&bench, PREEMPT);
     drop(one);

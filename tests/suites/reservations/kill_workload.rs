@@ -18,7 +18,8 @@ use super::history::{Call, Outcome, State, is_linearizable};
 use super::rules::{Model, ModelCommand, NODES};
 use super::*;
 
-/// Commands per node and process run. The search needs one bit for each command of all nodes.
+/// Maximum commands per node in one run of the server. The linearizability check needs one bit per command,
+/// across all nodes.
 const COMMANDS_MAX: usize = 40;
 
 const REGISTER_AND_MOVE: u8 = 7;

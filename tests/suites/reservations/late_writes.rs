@@ -1,4 +1,4 @@
-//! A record write that finishes after its command has timed out is rolled back.
+//! If a write of the reservation record finishes after its command has timed out, the change is rolled back.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -252,12 +252,14 @@ fn multipath_hosts_hold_move_and_lose_reservation() {
     assert_eq!(out(&mut second[0], RESERVE, TYPE, key(0), 0), CONFLICT);
     assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD, "it does nothing there");
     assert_eq!(holder(&mut second[0]), Some((TYPE, key(0))));
-    // The holding path dies. A live one preempts its own key, releases, and all register again.
+    // The path that holds the reservation dies. The host's other path takes the reservation by preempting its
+    // own key, and releases it.
     first.remove(0).logout();
     assert_eq!(out(&mut second[0], PREEMPT, TYPE, key(0), key(0)), GOOD);
     assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD);
     assert_eq!(holder(&mut second[0]), None);
-    // The path returns. The host's key must exist on another path both before and after it registers.
+    // The dead path returns and registers. To rule out a fence, the host checks before and after that its key
+    // is still registered on another path.
     let mut back = bench.login(1);
     let before = all_keys(&mut back);
     assert!(before.contains(&key(0)));

@@ -11,8 +11,8 @@ use super::bench::{BLOCK, Bench, OTHER, Setup, TARGET};
 use super::fence::{assert_waits, begin_basic, begin_out, begin_write, response};
 use super::*;
 
-/// The relative identifiers of the four ports: the portal group tag if it was free, otherwise the lowest free
-/// number.
+/// The relative target port identifiers of the four ports. A port gets its portal group tag if that number is
+/// free, and otherwise the lowest free number.
 const PORTS: [u16; 4] = [1, 7, 2, 3];
 
 /// A bench and the same initiator port logged in through all four target ports, in the order of [`PORTS`].
@@ -90,7 +90,7 @@ fn reservation_moves_across_targets() {
     let mut id = port_name(1).into_bytes();
     id.resize((id.len() + 1).next_multiple_of(4), 0);
     let mut list = [5u64.to_be_bytes(), 9u64.to_be_bytes()].concat();
-    // UNREG, and port 3: portal group 7 of the other target.
+    // Set UNREG, and move the reservation to relative port 3, which is portal group 7 of the second target.
     list.extend([0, 2, 0, 3]);
     list.extend(u32::try_from(id.len() + 4).unwrap().to_be_bytes());
     list.extend([0x45, 0]);
@@ -200,7 +200,7 @@ fn port_numbers_survive_restart_and_reconfiguration() {
     assert_eq!(before.iter().map(|found| (found.0, found.2)).collect::<Vec<_>>(), [(1, false), (2, true)]);
     target.kill();
 
-    // Now another target owns the image, a new target is listed first, and A is gone.
+    // Restart without target A: B now owns the image, and a new target is listed first.
     let target = configured(&folder, &(same(NEW, B) + &own(B)));
     let (mut new, mut b) = (login(&target, NEW), login(&target, B));
     assert_eq!(full_status(&mut new, 0), before);

@@ -17,12 +17,12 @@ const MEMORY: u64 = 400 << 20;
 /// LUN of the peers that misbehave.
 pub(super) const LUN: u8 = 0;
 
-/// LUN of the bystander.
+/// The LUN of the bystander, the well-behaved session that must stay unaffected.
 const BYSTANDERS_LUN: u8 = 1;
 
 const BLOCK: usize = 512;
 
-/// A target, and a bystander that uses it.
+/// A running target, and a bystander session that keeps writing and verifying data on it.
 pub(super) struct Scene {
     pub(super) target: Target,
     pub(super) iqn: String,
@@ -33,7 +33,7 @@ pub(super) struct Scene {
 }
 
 impl Scene {
-    /// Starts both.
+    /// Starts the target and the bystander session.
     pub(super) fn new() -> Self {
         let folder = Folder::new();
         let disks = ["a.vhdx", "b.vhdx"].map(|name| format!("{},size=64M", folder.name(name)));
@@ -49,12 +49,12 @@ impl Scene {
         scene
     }
 
-    /// A session of a peer on [`LUN`], without digests.
+    /// Logs in a peer without digests, and checks that [`LUN`] is ready.
     pub(super) fn peer(&self, isid: u16) -> Peer {
         self.peer_with(isid, &[])
     }
 
-    /// A session of a peer on [`LUN`] with more login keys.
+    /// Logs in a peer with additional login keys, and checks that [`LUN`] is ready.
     pub(super) fn peer_with(&self, isid: u16, keys: &[(&str, &str)]) -> Peer {
         let mut peer = Peer::login_with(self.target.portal(), &self.iqn, isid, keys).expect("login");
         assert!(peer.is_ready(LUN));

@@ -94,7 +94,7 @@ fn protocol_error_log_is_bounded() {
 }
 
 #[test]
-fn writes_without_data_block_no_others() {
+fn writes_awaiting_data_do_not_block_other_sessions() {
     let scene = Scene::new();
     let mut peers: Vec<Peer> = (1..=4).map(|isid| scene.peer(isid)).collect();
     for peer in &mut peers {

@@ -142,7 +142,7 @@ fn stray_data_out_changes_nothing() {
 }
 
 #[test]
-fn truncated_pdu_closes_quietly() {
+fn truncated_pdu_closes_only_its_connection() {
     let scene = Scene::new();
     for cut in [1, 47, 48, 49, 300] {
         let mut peer = scene.peer(1);

@@ -26,7 +26,7 @@ fn non_iscsi_bytes_close_connection() {
 }
 
 #[test]
-fn huge_login_is_rejected_unread() {
+fn oversized_login_is_rejected_without_reading_its_data() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
     peer.send(&login_request(0x87, 1, &[]).lie(0, 0x00ff_ffff));
@@ -37,7 +37,7 @@ fn huge_login_is_rejected_unread() {
 }
 
 #[test]
-fn each_login_error_has_its_status() {
+fn login_errors_return_correct_status_codes() {
     let scene = Scene::new();
     let iqn = scene.iqn.as_str();
     let name = ("InitiatorName", INITIATOR);
@@ -103,7 +103,7 @@ fn byte_by_byte_login_works() {
 fn endless_login_is_disconnected() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
-    // Text that is always continued: the C bit, without T.
+    // Set C (continue) and clear T (transit) in every request, so that the login text never ends.
     let first = login_request(0x44, 1, &[("InitiatorName", INITIATOR), ("TargetName", &scene.iqn)]);
     let mut exp_stat_sn = 0;
     for number in 0..100_000_u32 {

@@ -183,7 +183,7 @@ fn read_only_initiator_cannot_modify_lun() {
 }
 
 #[test]
-fn revoked_session_ends_only_on_request() {
+fn revoking_access_keeps_sessions_without_end_sessions_flag() {
     let lab = Lab::new(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}]"), &[]);
     let (mut stays, mut revoked) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
     assert!(lab.refused(&format!("access allow {A} --lun 0=1")).contains("--force"), "another disk as LUN 0");
@@ -213,7 +213,7 @@ fn revoked_session_ends_only_on_request() {
 }
 
 #[test]
-fn added_connection_needs_same_access_and_can_be_kicked() {
+fn second_connection_must_have_same_access_and_can_be_dropped() {
     let lab = Lab::new("others = 'allow'\ninitiator = [{ from = ['127.0.0.4'], read_only = true }]", &[]);
     let (mut first, mut other) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
     assert_eq!(lab.join(A, 4, 2, first.tsih).err(), Some(Refused { class: 2, detail: 8 }));
@@ -232,7 +232,7 @@ fn added_connection_needs_same_access_and_can_be_kicked() {
 }
 
 #[test]
-fn sent_secrets_are_hidden_and_saved() {
+fn chap_secrets_set_via_api_are_saved_but_not_shown() {
     let keys = "# The first user.\n[[target.chap]]\nuser = 'old'  # stays\nsecret_file = 'old.secret'";
     let lab = Lab::new(keys, &["--allow-short-secrets", "--log", "trace"]);
     let account = |user: &str, secret: &str| json!({"user": user, "secret": secret});
@@ -290,7 +290,7 @@ fn sent_secrets_are_hidden_and_saved() {
 }
 
 #[test]
-fn short_secret_needs_flag() {
+fn short_chap_secret_is_refused_by_default() {
     let lab = Lab::new("", &[]);
     let file = lab.folder.write("short", "sixsix");
     assert!(
@@ -348,7 +348,7 @@ fn saved_default_deny_survives_removal_of_last_initiator() {
 }
 
 #[test]
-fn allow_that_omits_a_restriction_needs_force() {
+fn access_allow_refuses_to_drop_restriction_without_force() {
     let lab = Lab::new("", &[]);
     lab.ctl(&format!("access allow {A} --lun 1 --read-only"));
     assert!(lab.refused(&format!("access allow {A} --lun 1")).contains("write protection"));

@@ -31,7 +31,7 @@ enum Override {
 struct Lab {
     target: Target,
     peer: Peer,
-    /// The device identification page under each number that the session has seen.
+    /// The Device Identification VPD page that the session has seen for each LUN number.
     seen: BTreeMap<u8, Vec<u8>>,
     root: PathBuf,
 }
@@ -211,7 +211,7 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
 }
 
 #[test]
-fn commands_change_only_what_they_name() {
+fn random_commands_leave_unrelated_images_unchanged() {
     let first = seed("administration");
     for round in 0..if report::full() { 40 } else { 2 } {
         let format = if round % 2 == 0 { Format::Vhdx } else { Format::Vhd };

@@ -230,7 +230,7 @@ fn every_route_matches_openapi() {
         ("POST", "/v1/gateways/move", Some(r#"{"lun": "0", "gateway": "a"}"#), 409),
         ("POST", "/v1/gateways/drain", Some(r#"{"gateway": "a"}"#), 404),
         ("GET", "/v1/group", None, 409),
-        // `backup.rs` has the requests that succeed.
+        // Successful backup requests are tested in `backup.rs`.
         ("POST", "/v1/backups/freeze", Some("{}"), 400),
         ("POST", "/v1/backups/release", Some("{}"), 400),
         ("POST", "/v1/group", Some(r#"{"file": "/site.toml"}"#), 409),
@@ -395,7 +395,7 @@ fn flood_of_long_polls_does_not_disconnect_running_post() {
     let lab = Lab::new();
     let waiting = pages(&lab, "/v1/events?after=999&wait=60", 60);
     assert_eq!(lab.remote().ask("GET", "/metrics", None).status, 200);
-    // A slow change has the oldest connection, and must still not be evicted.
+    // Start a slow POST. The flood below makes its connection the oldest, but must not evict it.
     let _peer = lab.login(1);
     let web = lab.web;
     let change = std::thread::spawn(move || {
@@ -420,7 +420,7 @@ fn refusals_are_logged_with_rate_limit() {
     assert!(log.contains("peer=127.0.0.1:"), "{log}");
     let log = lab.target.log();
     let refused: Vec<_> = log.lines().filter(|line| line.contains("Bearer TOKEN")).collect();
-    // The rate limit's minute may have rolled over.
+    // Allow up to twice the limit of 60 lines per minute, because the test may span two periods.
     assert!((60..=120).contains(&refused.len()) && refused[0].contains("peer=127.0.0.1:"), "{log}");
     lab.target.stop();
 }
@@ -513,7 +513,7 @@ fn events_report_holder_change() {
     let last = ctl(&lab.target, &["events"])["last"].as_u64().unwrap();
     let (local, path) = (lab.socket.clone(), format!("/v1/events?after={last}&wait=60"));
     let waiting = std::thread::spawn(move || Door::Socket(&local).ask("GET", &path, None).json());
-    // PREEMPT of the first by the second.
+    // Initiator b preempts initiator a.
     assert_eq!(reserve(&mut b, 0, 4, 5, 0xb, 0xa), GOOD);
     let told = waiting.join().unwrap()["events"][0].clone();
     let holder = told["holder"].as_str().unwrap().to_owned();

@@ -1,4 +1,4 @@
-//! `backup`: what a restore holds, and how little later backups copy.
+//! Tests of `backup`: the content of restored LUNs, and the size of incremental backups.
 
 #[path = "backup/failures.rs"]
 mod failures;
@@ -82,7 +82,7 @@ fn login(target: &Target, lun: u8) -> Peer {
     peer
 }
 
-/// What a LUN should hold.
+/// The expected content of a LUN.
 #[derive(Clone)]
 struct Model {
     lun: u8,
@@ -134,7 +134,7 @@ impl Model {
     }
 }
 
-/// Restores a copy, and serves it.
+/// Restores a backup into `copy` with new LUN identities, and serves it.
 fn serve_copy(folder: &Folder, line: &str) -> Target {
     drop(fs::remove_dir_all(folder.file("copy")));
     backup(folder, &format!("restore {line} --to copy --new-identities"));
@@ -194,8 +194,8 @@ fn each_backup_restores_its_own_content() {
     target.stop();
 }
 
-/// One writer counts up through three LUNs of two targets, so at any instant their counters differ by at most one,
-/// and none is ahead of an earlier one.
+/// Takes backups while one writer stores an increasing counter on three LUNs of two targets in turn. At any
+/// instant the counters differ by at most one, and no LUN is ahead of an earlier LUN.
 fn ordered_writes_restore_consistently(folder: &Folder, disks: [&str; 3], rounds: usize) {
     let [a, b, c] = disks.map(|disk| format!("{{ path = \"{disk}\", size = \"4M\" }}"));
     let config = format!(
@@ -269,7 +269,8 @@ fn reflink_and_snapshot_backup_is_consistent_across_luns() {
     assert_eq!(names(host.path().as_ref()), ["a.raw", "a.raw.lunkeep", "c.raw", "c.raw.lunkeep"]);
 }
 
-/// All LUNs are raw, so no snapshot pauses the writer and hides a missing pause for the reflinks.
+/// Uses only raw LUNs. A snapshot of another format would pause the writer, and so hide a failure to pause
+/// I/O for the reflinks.
 #[test]
 fn reflink_only_backup_pauses_all_luns() {
     let folder = Folder::new();
@@ -279,7 +280,7 @@ fn reflink_only_backup_pauses_all_luns() {
 }
 
 #[test]
-fn raw_lun_stores_only_differences() {
+fn second_backup_of_raw_lun_stores_only_differences() {
     let folder = Folder::new();
     let Some(_host) = xfs(&folder) else { return };
     let target = serve(&folder, &["xfs/a.raw,size=16M,block=4096"]);
@@ -394,7 +395,8 @@ fn small_change_makes_small_backup() {
         "of {size} bytes: command read {client}, server read {server}, stored {stored}, length {}",
         file.len()
     );
-    // The tables of a VHDX take a few MiB whatever its size, and the server opens its images several times.
+    // Allow for fixed overhead in a quick run: the tables of a VHDX take a few MiB regardless of its size,
+    // and the server opens its images several times.
     let fixed = if report::full() { 0 } else { 8 * MIB };
     assert!(client + server < size / 20 + 3 * fixed && stored < size / 20 + fixed);
     target.stop();

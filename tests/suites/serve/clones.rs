@@ -75,7 +75,7 @@ fn verify(target: &Target, count: usize, write: bool) {
 fn clones_are_writable_and_independent() {
     let folder = goldens();
     image(&["create", "--parent", &folder.name("gold/g.vhdx"), &folder.name("gold/child.vhdx")]);
-    // Clone, golden image, further keys, and the length of the clone's chain.
+    // Each case: the clone, its golden image, extra configuration keys, and the expected image chain length.
     let mut cases = vec![
         ("a.vhdx", "g.vhdx", "", 2),
         ("b.vhd", "g.vhd", "", 2),
@@ -181,7 +181,7 @@ fn interrupted_clone_is_never_served() {
     if !foreign::available(&["strace"]) {
         return;
     }
-    // Kill the server at its second write, which is that of the far block.
+    // Kill the server at its second write, which copies block `FAR` to the clone.
     let mut command = foreign::command("strace");
     command.args(["-f", "-o", "/dev/null", "-e", "inject=pwrite64,pwritev,pwritev2:signal=KILL:when=2"]);
     command.args([PROGRAMS.target, "serve", "--listen", "127.0.0.1:0", "--disk", &disk]);
@@ -210,7 +210,8 @@ fn raw_clone_reflinks_on_xfs() {
     let Some(mount) = Mount::new(folder.file("xfs"), &["-o", "loop", &backing]) else { return };
     let [golden, clone] = ["g.raw", "a.raw"].map(|name| mount.name(name));
     raw_golden(&golden, SIZE);
-    // A copy would omit these zeros, while a reflink shares their blocks.
+    // Write zeros to distinguish a reflink from a copy: a reflink shares their blocks, while a copy leaves a
+    // hole.
     std::fs::File::options()
         .write(true)
         .open(&golden)

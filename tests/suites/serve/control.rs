@@ -107,7 +107,7 @@ fn count_up(peer: &mut Peer, acknowledged: &AtomicU32, stop: &AtomicBool) {
     }
 }
 
-/// The counter in that block of an image.
+/// Reads the counter that `count_up` wrote from the image at `path`.
 fn number_in(folder: &Folder, path: &str) -> u32 {
     let raw = folder.name("number.raw");
     let converted = image(&["convert", path, &raw, "--format", "raw"]);
@@ -186,7 +186,7 @@ fn failed_snapshot_keeps_image_served() {
 }
 
 #[test]
-fn missing_parent_prevents_changes() {
+fn snapshot_grow_and_reset_are_refused_if_parent_is_missing() {
     for format in ["vhdx", "vhd"] {
         let folder = Folder::new();
         let target = serve(&[format!("{},size=4M", folder.name(&format!("a.{format}")))]);
@@ -210,7 +210,7 @@ fn missing_parent_prevents_changes() {
 }
 
 #[test]
-fn replaced_image_is_not_modified() {
+fn snapshot_and_reset_are_refused_if_image_was_replaced() {
     let folder = Folder::new();
     let (disk, restored) = (folder.name("a.vhdx"), folder.name("restored"));
     let target = serve(&[format!("{disk},size=4M")]);
@@ -270,7 +270,7 @@ fn stdout_write_error_fails_command() {
 }
 
 #[test]
-fn reset_restores_parent_and_notifies() {
+fn lun_reset_restores_parent_data_and_raises_unit_attention() {
     let folder = Folder::new();
     for (format, lun) in [("vhdx", "disk.vhdx"), ("vhd", "disk.vhd")] {
         let disk = folder.name(lun);
@@ -360,7 +360,7 @@ fn eject_and_insert_change_medium() {
 }
 
 #[test]
-fn reinsert_applies_new_options() {
+fn reinserting_medium_applies_new_options() {
     let folder = Folder::new();
     let disk = folder.name("a.vhdx");
     let target = serve(&[format!("{disk},size=4M,removable")]);
@@ -388,7 +388,7 @@ fn reinsert_applies_new_options() {
 }
 
 #[test]
-fn replaced_medium_needs_explicit_path() {
+fn reinserting_replaced_file_is_refused_without_its_path() {
     let folder = Folder::new();
     let (disk, new) = (folder.name("a.raw"), folder.write("new.raw", vec![0x99; 1 << 20]));
     let target = serve(&[format!("{disk},size=1M,removable")]);
@@ -434,7 +434,7 @@ fn insert_cannot_bypass_fence() {
 }
 
 #[test]
-fn missing_state_prevents_writable_insert() {
+fn writable_insert_is_refused_if_state_directory_is_missing() {
     let folder = Folder::new();
     let (disk, state) = (folder.name("b.raw"), folder.name("state"));
     Target::serve(PROGRAMS, ["--state", &state, "--disk", &format!("{disk},size=1M")]).stop();
@@ -527,7 +527,7 @@ fn control_socket_is_private_and_reusable() {
 }
 
 #[test]
-fn control_socket_does_not_affect_other_files() {
+fn control_socket_never_replaces_or_deletes_other_files() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     folder.write("a.raw", [7; 512]);

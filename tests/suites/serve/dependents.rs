@@ -81,7 +81,7 @@ fn parent_is_served_only_read_only() {
 }
 
 #[test]
-fn snapshot_is_not_written() {
+fn snapshot_file_cannot_be_served_writable_or_merged_into() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhd"))]);
     for line in ["create first", "create leaf", "revert first"] {
@@ -96,7 +96,7 @@ fn snapshot_is_not_written() {
 }
 
 #[test]
-fn children_are_known_after_moves() {
+fn parent_stays_protected_after_files_are_moved_or_copied() {
     for (moved, parent) in [
         ("mv lab new", "new/gold/g.vhdx"),
         ("cp -a lab new", "new/gold/g.vhdx"),
@@ -134,7 +134,7 @@ fn missing_child_protects_parent_until_image_forget() {
 }
 
 #[test]
-fn overwritten_child_still_protects_parent() {
+fn parent_stays_protected_if_child_file_is_overwritten() {
     for change in ["truncate -s 1M one.vhdx", "cp other.vhdx one.vhdx"] {
         let folder = family("vhdx");
         shell(&folder, change);
@@ -143,7 +143,7 @@ fn overwritten_child_still_protects_parent() {
 }
 
 #[test]
-fn forget_keeps_a_child_that_has_snapshots() {
+fn image_forget_does_not_treat_snapshotted_child_as_missing() {
     let folder = family("vhdx");
     run(&folder, "image snapshot one.vhdx").expect_success();
     assert!(
@@ -157,7 +157,7 @@ fn parent_is_not_served_as_raw() {
 }
 
 #[test]
-fn snapshots_stay_with_their_image() {
+fn snapshots_are_protected_from_merge_and_image_name_reuse() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
     ctl(&target, &["snapshot", "create", "good"]);
@@ -182,7 +182,7 @@ fn clone_takes_recorded_block_size() {
 }
 
 #[test]
-fn replacement_keeps_acl() {
+fn image_keeps_its_acl_after_snapshot() {
     const ACL: &str = "system.posix_acl_access";
     // Tag, permissions and ID of each entry (acl(5)): the owner, one more user, no group, the mask, no others.
     let entries =
@@ -203,7 +203,7 @@ fn replacement_keeps_acl() {
 }
 
 #[test]
-fn raw_file_keeps_its_block_size() {
+fn raw_file_block_size_is_remembered_across_restarts() {
     let folder = Folder::new();
     for (options, block) in [(",size=1M,block=4096", 4096), ("", 4096), (",block=512", 512), ("", 512)] {
         let target = Target::serve(PROGRAMS, ["--disk", &format!("{}{options}", folder.name("a.raw"))]);
@@ -281,7 +281,7 @@ fn child_refuses_a_vhd_that_another_program_wrote_to() {
 }
 
 #[test]
-fn snapshots_of_another_disk_are_left_alone() {
+fn foreign_snapshots_cannot_be_reverted_to_or_deleted() {
     let folder = Folder::new();
     let serve = || Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("d.vhdx"))]);
     let target = serve();

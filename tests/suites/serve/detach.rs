@@ -1,4 +1,4 @@
-//! `lun detach`. The suite `storage` cancels it and makes it fail.
+//! Tests of `lun detach`. Cancellation and failures are tested in the `storage` suite.
 
 use lunkeep_tests::random::{Random, seed};
 

@@ -1,4 +1,5 @@
-//! An image that is unmounted or was moved is not created again, but one that was deleted is.
+//! `serve` recreates a missing image if it was deleted, but not if it was moved or its file system is
+//! unmounted.
 
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process;
@@ -56,7 +57,7 @@ fn moved_clone_protects_its_parent_once_served_from_new_path() {
     assert_creates(&folder, "lab/a.vhdx,from=gold/g.vhdx");
     shell(&folder, "mv lab moved");
     Target::start(serve(&folder, "--disk moved/a.vhdx,from=gold/g.vhdx")).stop();
-    // The copy has no extended attributes.
+    // Strip the parent's extended attributes by replacing it with a plain copy.
     shell(&folder, "cp gold/g.vhdx copy; mv copy gold/g.vhdx");
     run(&folder, "image forget gold/g.vhdx").expect_success();
     let error = run(&folder, "image resize --size 16M gold/g.vhdx").expect_failure();
@@ -80,7 +81,7 @@ fn served_overlay_protects_base_in_another_directory() {
 }
 
 #[test]
-fn disk_is_not_created_below_an_earlier_mount_point() {
+fn disk_is_not_recreated_after_its_file_system_is_unmounted() {
     let (folder, disk) = (Folder::new(), "tmpfs/a.raw,size=1M");
     let Some(host) = Mount::tmpfs(&folder, "8M") else { return };
     assert_creates(&folder, disk);

@@ -164,7 +164,7 @@ fn read_of_dropped_session_does_not_block_ordered_write() {
 /// A fence must wait for a delayed write. The delayed read is the control: it shows that the test can see a
 /// fence that does not wait.
 #[test]
-fn fence_waits_only_for_writes() {
+fn preempt_waits_for_delayed_write_but_not_delayed_read() {
     let folder = Folder::new();
     let target = lab(&folder);
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));
@@ -184,7 +184,7 @@ fn fence_waits_only_for_writes() {
     send(&mut a, &rw10(0x2a, 0, 1), 0xa1, 512, &[7; BLOCK]);
     until_tasks(&target, 1);
     let fence = thread::spawn(move || (reserve(&mut b, 0, 4, 0xb, 0xa, 0), byte(&mut b, 0), b));
-    // Both are in flight now: the fence waits for the write.
+    // Wait until both the write and the PREEMPT are in flight. The PREEMPT must wait for the write.
     until_tasks(&target, 2);
     assert!(!fence.is_finished());
     ctl(&target, &["fault", "remove"]);
@@ -200,7 +200,7 @@ fn fence_waits_only_for_writes() {
 }
 
 #[test]
-fn lun_reset_ends_dropped_command() {
+fn lun_reset_aborts_command_dropped_by_injected_fault() {
     let folder = Folder::new();
     let target = lab(&folder);
     let mut a = login(&target, 1);
@@ -324,7 +324,7 @@ fn discovery_logout_logs_no_warning() {
         let mut peer = Peer::login_with(portal, IQN, 9, &keys).unwrap();
         let logout = Frame::new(opcode::LOGOUT | 0x40).flags(0x80).word(16, 0x99);
         peer.send(&logout.word(24, peer.cmd_sn).word(28, peer.exp_stat_sn));
-        // The Logout Response may hit a closed socket.
+        // Close without reading, so that the target may send its Logout Response to a closed socket.
         drop(peer);
     }
     while !ctl(&target, &["session", "list"])["sessions"].as_array().unwrap().is_empty() {}

@@ -91,7 +91,8 @@ fn fence_waits_for_hung_write() {
 
 #[test]
 fn hung_luns_do_not_affect_healthy_one() {
-    // The number of hung LUNs. With 8 writes each, they have more requests than their device has threads.
+    // The number of hung LUNs. At 8 writes each, the requests outnumber the I/O threads for their backing
+    // device.
     const HUNG: u8 = 70;
     for engine in ENGINES {
         let folder = Folder::new();
@@ -117,12 +118,12 @@ fn hung_luns_do_not_affect_healthy_one() {
 }
 
 #[test]
-fn orphaned_write_blocks_restart() {
+fn write_in_flight_from_killed_server_blocks_restart() {
     if let Some(error) = IoEngine::io_uring_error() {
         return report::skip("", &format!("no io_uring: {error}"));
     }
-    // The image is on a loop device whose backing file system freezes, so a direct write hangs in the block
-    // layer and in no thread of the target.
+    // Put the image on a loop device and freeze its backing file system. A direct write then hangs in the
+    // block layer without blocking any thread of the target.
     let (folder, upper_folder) = (Folder::new(), Folder::new());
     let Some(lower) = Mount::ext4(&folder, &folder.name("device")) else { return };
     let Some(upper) = Mount::ext4(&upper_folder, &lower.name("device")) else { return };
@@ -134,8 +135,9 @@ fn orphaned_write_blocks_restart() {
     let device = fs::metadata(&image).unwrap().dev();
     let in_flight =
         format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
-    // A write that must first renew the cache record runs in a thread, and would then keep the killed process
-    // from exiting. The record is renewed every 100 ms, so retry until the freeze comes before a renewal.
+    // `HostFile` renews its cache record every 100 ms. A write that triggers a renewal runs in a thread,
+    // which would hang and keep the killed process from exiting. Retry until the write hangs without a
+    // thread.
     let frozen = (0..100).find_map(|_| {
         for mount in [&upper, &lower] {
             rustix::fs::syncfs(fs::File::open(mount.path()).unwrap()).unwrap();
@@ -169,8 +171,8 @@ fn orphaned_write_blocks_restart() {
     assert!(refused(&arguments, 1).contains("is in use"));
     assert!(started.elapsed() >= Duration::from_secs(5), "it did not wait for the lock");
     drop(frozen);
-    // The control: the write does land after the death of its process, so a fence completed meanwhile would
-    // have been broken.
+    // Confirm the hazard: the write lands after its process has died, so it would have violated any fence
+    // completed in the meantime.
     let target = serve(&folder, "io_uring", &disk);
     assert_eq!(login(&target, 1, 0).read_blocks(0, 0, 8, 512).data, [7; 4096]);
     target.stop();

@@ -99,7 +99,7 @@ fn tgt_disks_and_access_are_kept() {
 }
 
 #[test]
-fn secrets_are_private_and_nothing_is_replaced() {
+fn import_keeps_secrets_private_and_overwrites_no_files() {
     let folder = Folder::new();
     let input = prepare(&folder, "targets.conf");
     let outcome = import(&folder, &input);
@@ -117,13 +117,13 @@ fn secrets_are_private_and_nothing_is_replaced() {
 }
 
 #[test]
-fn refusal_lists_every_cause_and_writes_nothing() {
+fn failed_import_lists_all_errors_and_writes_nothing() {
     let folder = Folder::new();
     let input = prepare(&folder, "targets.conf");
     let good = std::fs::read_to_string(&input).unwrap();
     let bad = good.replace("initiator-address", "initiator_address").replace("lun 5", "device-type cd");
-    // The second error is found only when the imported result is validated: no secret may serve both
-    // directions.
+    // The second case uses one secret for both CHAP directions, which is detected only when the generated
+    // configuration is validated.
     for (text, causes) in [
         (bad, &["targets.conf:7: `initiator_address`", "targets.conf:14: the device type cd"][..]),
         (good.replace("incominguser", "outgoinguser bob wonder\nincominguser"), &["would be invalid"]),

@@ -1,4 +1,4 @@
-//! Names, URLs, sizes, paths and files as users and their systems write them.
+//! Handling of real-world input: unusual forms of names, URLs, sizes, paths and files.
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::process::run;
@@ -22,7 +22,7 @@ fn serve(folder: &Folder, keys: &str) -> Target {
 }
 
 #[test]
-fn nonstandard_name_keeps_reservation() {
+fn reservation_of_nonstandard_initiator_name_survives_restart() {
     const NAME: &str = r#"iqn.PC79:Windows 10 <b>"it's"\,i,0x"#;
     let folder = Folder::new();
     let keys = format!("lun = [{{ path = 'a.raw', size = '1 MiB' }}]\ninitiator = [{{ name = {NAME:?} }}]");
@@ -58,7 +58,7 @@ fn nonstandard_name_keeps_reservation() {
 }
 
 #[test]
-fn high_lun_url_works() {
+fn url_can_address_lun_above_255() {
     let folder = Folder::new();
     let target = serve(&folder, "lun = [{ path = 'a.raw', size = '1.5MB', number = 300 }]");
     let url = target.url(0);
@@ -131,7 +131,7 @@ fn urls_and_secrets_match_libiscsi() {
 }
 
 #[test]
-fn plus_sign_grows_disk() {
+fn size_with_plus_sign_grows_disk_by_that_amount() {
     let folder = Folder::new();
     let target =
         serve(&folder, "lun = [{ path = 'a.raw', size = '1MB' }, { path = 'b.raw', size = '4 MiB' }]");

@@ -162,7 +162,7 @@ fn reload_changes_io_without_reopen() {
     let mut peer = login(&target);
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
 
-    // A limit from `ctl` stays while the file's value is the same.
+    // A limit set with `ctl` survives a reload if its value in the configuration file has not changed.
     ctl(&target, &["lun", "limit", "0", "--iops", "800"]);
     config(&folder, top, &lun("a.raw", "iops = 900\ncache = \"none\""));
     let changed = |told: Value| json!([told["changed"], told["added"], told["removed"]]);
@@ -172,7 +172,7 @@ fn reload_changes_io_without_reopen() {
     assert_eq!(changed(ctl(&target, &["reload"])), expected);
     assert_eq!(settings(&target), json!([["none", 800, null]]));
     assert!(is_direct(&target, &folder.name("a.raw")));
-    // A reopened LUN would report a unit attention.
+    // Check that the LUN was not reopened, in which case this read would get a unit attention.
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
     assert_eq!(changed(ctl(&target, &["reload"])), json!([[], [], []]));
 
@@ -294,7 +294,7 @@ fn direct_io_survives_grow_snapshot_kill() {
         ctl(&target, &["lun", "grow", "0", "16M"]);
         write(&target, 2, [32767, 16380, 8150]);
         target.kill();
-        // QEMU does not replay the log of a VHDX that it only reads.
+        // Serve the image once to replay any VHDX log, because QEMU does not replay it on a read-only open.
         serve().stop();
         compare(format, &image);
         if extension == "raw" {

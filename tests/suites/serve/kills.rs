@@ -25,8 +25,8 @@ const SECTOR: usize = 512;
 /// Number of writers, each with its own part of the disk.
 const WRITERS: u64 = 4;
 
-/// Sectors of one writer. Its part is longer than a few blocks of the image, so that blocks are allocated all
-/// the time.
+/// Number of sectors per writer. The range spans several image blocks, so that writes keep allocating new
+/// blocks.
 const PART: u64 = (16 << 20) / SECTOR as u64;
 
 /// The versions that a sector may hold. A version is the number of a write; 0 means never written.
@@ -48,7 +48,7 @@ struct Writer {
     sectors: HashMap<u64, Sector>,
 }
 
-/// The content of a sector in a version.
+/// Generates the data for the given version of sector `lba`.
 fn content(lba: u64, version: u64) -> [u8; SECTOR] {
     let mut sector = [0; SECTOR];
     if version != 0 {
@@ -257,10 +257,10 @@ fn writes_survive_kill_without_sidecar() {
     }
 }
 
-/// Formats with block tables cache their updates in memory, and an initiator may flush only after it has
-/// reconnected.
+/// Block table updates are cached in memory. They must reach the image without a flush, because an initiator
+/// might not flush until after it has reconnected.
 #[test]
-fn unflushed_writes_survive_later_kill() {
+fn unflushed_writes_survive_kill_after_idle_period() {
     let folder = Folder::new();
     let runtime = Runtime::new().unwrap();
     for name in ["disk.vhdx", "disk.vhd"] {

@@ -46,7 +46,7 @@ fn lists_show_space_and_clones() {
 }
 
 #[test]
-fn snapshots_form_a_tree_and_have_events() {
+fn snapshots_are_listed_as_tree_and_emit_events() {
     let folder = Folder::new();
     let target = start(&folder);
     for line in ["create base", "create left", "revert base", "create right", "revert left", "create leaf"] {

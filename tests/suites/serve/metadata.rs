@@ -30,7 +30,7 @@ const SHARED: u64 = 3;
 const WHOLE: u64 = 4;
 const PROBE: u64 = 15;
 
-/// A key of node 9.
+/// Builds the reservation key of a claim by node 9.
 const fn key(cluster: u64, kind: u64, epoch: u64) -> u64 {
     cluster << 48 | 9 << 36 | kind << 32 | epoch
 }
@@ -153,7 +153,7 @@ fn inserted_medium_gets_new_content_id() {
 }
 
 #[test]
-fn area_obeys_reservation() {
+fn metadata_area_access_is_subject_to_reservation() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     let claim = || PROGRAMS.ctl(&target, &["reservations", "0"])["luns"][0]["claim"].clone();
@@ -273,7 +273,7 @@ fn resize_is_refused_while_claim_keeps_metadata_in_last_mib() {
     }
     assert_eq!(folder.file("disk.raw").metadata().unwrap().len(), 7 << 20);
 
-    // As after `lvextend`.
+    // Grow the backing file externally, as `lvextend` would grow a volume.
     let image = fs::OpenOptions::new().write(true).open(folder.file("disk.raw")).unwrap();
     image.set_len(8 << 20).unwrap();
     assert!(is_refused(try_ctl(&target, &["lun", "reopen", "0", "--force"])));
@@ -281,7 +281,7 @@ fn resize_is_refused_while_claim_keeps_metadata_in_last_mib() {
     try_ctl(&target, &["lun", "reopen", "0", "--force"]).expect_success();
 
     peer.logout();
-    // The session ends just after its logout response.
+    // Retry, because the session still exists briefly after its logout response.
     assert!((0..100).any(|_| grow("8M").code() == Some(0)));
     target.stop();
 }

@@ -1,4 +1,4 @@
-//! The directory of a served image is renamed.
+//! Tests that rename an image's directory while the image is being served.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ fn fence_is_recorded_in_renamed_directory() {
         assert_eq!(status(peer), GOOD);
     }
     fs::rename(folder.file("old"), folder.file("new")).unwrap();
-    // Another directory under the old name must not get the record.
+    // Create a new state directory at the old path. The reservation record must not be written there.
     fs::create_dir_all(folder.file("old/a.vhdx.lunkeep")).unwrap();
     send_reserve_out(&mut other, PREEMPT_AND_ABORT, 2, 1);
     assert_eq!(status(&mut other), GOOD);
@@ -32,7 +32,7 @@ fn fence_is_recorded_in_renamed_directory() {
     let record = fs::read_to_string(folder.file("new/a.vhdx.lunkeep/reservations.json")).unwrap();
     assert_eq!(record.matches("\"isid\"").count(), 1, "{record}");
     drop((victim, other));
-    // A shutdown that reported lost data would fail.
+    // `stop` also checks that the server does not exit with a data loss error.
     target.stop();
     assert_eq!(fs::read_dir(folder.file("old/a.vhdx.lunkeep")).unwrap().count(), 0);
 

@@ -1,4 +1,4 @@
-//! A LUN number keeps its disk while an initiator that has seen it is logged in.
+//! A LUN number must refer to the same disk for as long as an initiator that has seen the disk is logged in.
 
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -23,7 +23,7 @@ fn start(folder: &Folder, more: &str) -> (Target, Peer) {
 }
 
 #[test]
-fn reload_does_not_renumber_under_a_session() {
+fn reload_refuses_to_renumber_luns_while_logged_in() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
     configure(&folder, &["a", "c"], "");
@@ -43,7 +43,7 @@ fn reload_does_not_renumber_under_a_session() {
 }
 
 #[test]
-fn mask_does_not_swap_disks_under_a_session() {
+fn reload_refuses_lun_mask_that_swaps_disk_while_logged_in() {
     let folder = Folder::new();
     let mask = |lun| format!("[[target.initiator]]\nname = '{INITIATOR}'\nluns = {{ 0 = {lun} }}\n");
     let (target, _peer) = start(&folder, &mask(1));
@@ -52,7 +52,7 @@ fn mask_does_not_swap_disks_under_a_session() {
 }
 
 #[test]
-fn added_lun_skips_numbers_a_session_knows_as_other_disks() {
+fn lun_add_skips_numbers_that_sessions_saw_for_other_disks() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
     let new = |name| format!("{},size=1M", folder.name(name));
@@ -68,7 +68,7 @@ fn added_lun_skips_numbers_a_session_knows_as_other_disks() {
 }
 
 #[test]
-fn added_lun_is_updated_in_place() {
+fn lun_added_by_ctl_can_be_updated_in_place() {
     let folder = Folder::new();
     let (target, mut peer) = start(&folder, "");
     ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("d.raw"))]);
@@ -113,7 +113,7 @@ fn replaced_file_counts_as_another_disk() {
 }
 
 #[test]
-fn returning_initiator_must_scan_a_swapped_lun() {
+fn reconnected_initiator_cannot_write_swapped_lun_until_rescan() {
     for readds_target in [false, true] {
         let folder = Folder::new();
         let (target, peer) = start(&folder, "");
@@ -160,7 +160,7 @@ fn fixed_portal() -> String {
 }
 
 #[test]
-fn swap_by_a_restart_is_refused_until_a_scan() {
+fn disk_swapped_during_restart_rejects_writes_until_rescan() {
     for logs_out in [false, true] {
         let folder = Folder::new();
         let portal = fixed_portal();
@@ -188,7 +188,7 @@ fn swap_by_a_restart_is_refused_until_a_scan() {
 }
 
 #[test]
-fn version_1_known_disks_are_read() {
+fn version_1_initiators_file_is_still_readable() {
     let (folder, portal) = (Folder::new(), fixed_portal());
     std::fs::create_dir(folder.file("state")).unwrap();
     let record = folder.file(&format!("state/initiators-{}.json", portal.replace(':', "-")));
@@ -218,7 +218,7 @@ fn changed_block_size_counts_as_another_disk() {
 }
 
 #[test]
-fn sessions_of_one_initiator_share_their_scans() {
+fn lun_rescan_applies_to_other_sessions_of_same_initiator() {
     let folder = Folder::new();
     let (target, peer) = start(&folder, "");
     let evict = || ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
@@ -256,7 +256,7 @@ fn write_at_start(folder: &Folder, portals: &[&str], disk: &str) -> (Target, Pee
 }
 
 #[test]
-fn swap_is_refused_after_an_immediate_kill() {
+fn write_to_swapped_disk_is_refused_after_server_kill() {
     let (folder, portal) = (Folder::new(), fixed_portal());
     let (target, _peer, status) = write_at_start(&folder, &[&portal], "a.raw");
     target.kill();
@@ -275,7 +275,7 @@ fn scan_of_swapped_disk_is_remembered_after_immediate_kill() {
 }
 
 #[test]
-fn swap_is_refused_when_other_portals_change() {
+fn swapped_disk_is_detected_after_another_portal_changes() {
     let (folder, [first, new, kept]) = (Folder::new(), [(); 3].map(|()| fixed_portal()));
     let (target, peer, status) = write_at_start(&folder, &[&first, &kept], "a.raw");
     drop(peer);

@@ -27,7 +27,8 @@ enum Step {
     Reset,
 }
 
-/// Flushed and unflushed writes before each change; they allocate two new image blocks and rewrite one.
+/// The workload, with flushed and unflushed writes before each snapshot or reset. The writes allocate two new
+/// image blocks and rewrite one.
 const STEPS: [Step; 16] = [
     Step::Write(3),
     Step::Flush,
@@ -130,7 +131,7 @@ fn judge(format: Format, done: &[Done], cut: &Cut) -> Result<(), String> {
             Step::Flush | Step::Snapshot(_) => {}
         }
     }
-    // Each block may be old or new, but a reset must be atomic.
+    // Each block may hold old or new data, but a LUN's reset to its parent must apply to all blocks or none.
     let blocks = seen.chunks(BLOCK).enumerate();
     let mut wrong =
         blocks.filter(|(n, block)| !allowed.iter().any(|old| old[n * BLOCK..][..BLOCK] == **block));

@@ -1,4 +1,5 @@
-//! Pressure slows a healthy LUN down, but never fails its commands. Needs root and QEMU.
+//! A shortage of memory, threads or file descriptors may slow a healthy LUN down, but must never fail its
+//! commands. Needs root and QEMU.
 
 use std::fs;
 use std::time::Duration;
@@ -16,7 +17,7 @@ const OTHERS: u8 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pressure {
-    /// Writes that wait for a bandwidth limit add up to more data than the memory budget.
+    /// Writes throttled by a bandwidth limit queue up more data than the memory budget allows.
     Limit,
     /// The other LUNs hang with full queues.
     Hung,
@@ -104,7 +105,7 @@ fn qemu_sees_no_error(pressure: Pressure) {
         let clients = if pressure == Pressure::Limit { 6 } else { 2 };
         for client in (0..clients).map(|_| scope.spawn(|| bench(()))).collect::<Vec<_>>() {
             let outcome = client.join().unwrap();
-            // QEMU reports each TASK SET FULL and BUSY that it retries.
+            // Check that QEMU got no TASK SET FULL or BUSY status: it logs a retry for each.
             assert!(outcome.success() && !outcome.stderr.contains("retry"), "{outcome}");
         }
     });
@@ -140,7 +141,7 @@ macro_rules! pressures {
 pressures!(limit: Limit, hung: Hung, hung_with_few_tasks: HungWithFewTasks, few_descriptors: FewDescriptors);
 
 #[test]
-fn threads_do_not_grow_with_luns() {
+fn server_uses_fewer_threads_than_luns() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "64M") else { return };
     let disks =

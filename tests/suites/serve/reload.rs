@@ -35,7 +35,7 @@ impl Lab {
         Self::inside(Folder::new(), changed, "")
     }
 
-    /// With a secret for each of [`USERS`].
+    /// Starts a server after writing a secret file for each of [`USERS`].
     fn guarded(changed: &str, more: &str) -> Self {
         let folder = Folder::new();
         for (user, secret) in USERS {
@@ -77,7 +77,7 @@ const CAROL: (&str, &str) = ("carol", "carol's own secret");
 /// Credentials of the CHAP users and of the target itself.
 const USERS: [(&str, &str); 4] = [ALICE, BOB, CAROL, ("target", "secret of the target")];
 
-/// [`ONE`], for these users only.
+/// Returns the configuration [`ONE`], restricted to these CHAP users.
 fn guarded(users: &[(&str, &str)]) -> String {
     let entry =
         |(user, _): &(&str, &str)| format!("{{ user = \"{user}\", secret_file = \"{user}.secret\" }}");
@@ -113,7 +113,7 @@ fn reload_applies_only_differences() {
     assert_eq!(sense(&mut own, 0), Some((6, 0x3f, 0x0e)), "REPORTED LUNS DATA HAS CHANGED");
     assert_eq!(sense(&mut own, 1), Some((6, 0x29, 0)));
     assert_eq!(sense(&mut other, 0), None);
-    // Another image under the same number: the LUN is removed and added again.
+    // Changing a LUN's image makes the reload remove the LUN and add it again.
     lab.write(&TWO.replace("b.raw", "c.raw").replace("2M", "4M"), "");
     let told = ctl(&lab.target, &["reload", "--force"]);
     assert_eq!(
@@ -223,7 +223,7 @@ fn sighup_drops_only_excluded_initiators() {
 }
 
 #[test]
-fn changed_user_loses_only_own_sessions() {
+fn changing_chap_user_drops_only_that_users_sessions() {
     let lab = Lab::guarded(&guarded(&[ALICE, BOB]), "");
     let (mut alice, mut bob) = (lab.login_as(ALICE, 1), lab.login_as(BOB, 2));
     let own = |users: &[_]| {
@@ -348,7 +348,7 @@ fn enabling_chap_fails_login_in_progress() {
 }
 
 #[test]
-fn conflicting_change_is_rejected() {
+fn changes_to_target_are_rejected_during_its_removal() {
     let lab = Lab::new(ONE);
     let mut held = lab.login(CHANGED, 1);
     thread::scope(|scope| {
@@ -394,7 +394,7 @@ fn sighup_waits_for_conflicting_change() {
 }
 
 #[test]
-fn refused_change_removes_new_images() {
+fn failed_target_add_deletes_only_images_it_created() {
     let lab = Lab::new(ONE);
     let files = |folder: &str| {
         let entries = std::fs::read_dir(lab.folder.file(folder)).unwrap();
@@ -418,7 +418,7 @@ fn refused_change_removes_new_images() {
 }
 
 #[test]
-fn replacement_image_reuses_serial() {
+fn reload_can_replace_image_and_keep_serial_number() {
     let lun = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
     let lab = Lab::new(&lun("a"));
     lab.write(&lun("b"), "");
@@ -530,7 +530,7 @@ fn conflict_with_ctl_addition_is_rejected() {
 }
 
 #[test]
-fn config_can_adopt_lun_that_ctl_added_to_two_targets() {
+fn lun_shared_via_ctl_can_be_added_to_config_file() {
     for other in ["iqn.2026-11.org.example:a", "iqn.2026-11.org.example:z"] {
         let lab = Lab::new(ONE);
         ctl(
@@ -571,7 +571,7 @@ fn shared_lun_options_cannot_change() {
         assert!(reason.contains(&format!("{late}/0")) && reason.contains("nothing was changed"), "{reason}");
     }
     assert_eq!(ctl(&lab.target, &["status"])["targets"], before);
-    // A LUN that `ctl` has added stays open, and the file can adopt it.
+    // A shared LUN that `ctl` added can be added to the configuration file, because the reload keeps it open.
     ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
     ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
     lab.write(TWO, "");
@@ -685,7 +685,7 @@ fn ctl_redirect_survives_unrelated_reload() {
 
 /// The SendTargets list spans several Text Responses.
 #[test]
-fn many_targets_discover_and_reload() {
+fn discovery_and_reload_work_with_many_targets() {
     let many = if full() { 500 } else { 150 };
     let folder = Folder::new();
     let config = |extra: &str| {

@@ -47,7 +47,7 @@ fn byte(peer: &mut Peer) -> u8 {
 }
 
 #[test]
-fn slow_removal_does_not_affect_other_export() {
+fn stalled_lun_removal_does_not_affect_target_sharing_lun() {
     let folder = Folder::new();
     let shared = format!("{{ same_as = \"{ONE}/0\" }}");
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), &shared);
@@ -67,7 +67,7 @@ fn slow_removal_does_not_affect_other_export() {
 }
 
 #[test]
-fn busy_target_can_be_readded() {
+fn target_removed_with_write_in_flight_can_be_added_again() {
     let folder = Folder::new();
     let other = "{ path = \"b.raw\", size = \"1M\" }";
     let file = folder.write("lab.toml", config(&one("{ path = \"a.raw\", size = \"1M\" }"), other));
@@ -142,7 +142,7 @@ fn close_failure_does_not_affect_other_images() {
 }
 
 #[test]
-fn volatile_reservations_survive_readding() {
+fn non_aptpl_reservations_survive_lun_remove_and_add() {
     let folder = Folder::new();
     let text = |serial: &str| {
         format!(
@@ -198,7 +198,7 @@ fn state_of(folder: &Folder, image: &str) -> std::path::PathBuf {
 }
 
 #[test]
-fn reservations_during_removal_are_kept() {
+fn reservation_made_during_target_removal_is_kept() {
     let folder = Folder::new();
     let text = forgetful("{ path = \"a.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
@@ -240,14 +240,14 @@ fn unblock(spare: &Path) {
 }
 
 #[test]
-fn pending_reservation_write_blocks_readding() {
+fn lun_cannot_be_added_again_while_reservation_write_hangs() {
     let folder = Folder::new();
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), "{ path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let (winner, _loser, spare) = begin_preempt(&target, &folder);
     assert!(ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]).contains("has not completed"));
 
-    // Another server that took the lock now would load the old reservations.
+    // The state directory must stay locked, or another server could load the old reservations.
     let lock = std::fs::File::open(state_of(&folder, "a.raw").join("lock")).unwrap();
     let (locked, is_locked) = std::sync::mpsc::channel();
     let other = std::thread::spawn(move || {
@@ -269,7 +269,7 @@ fn pending_reservation_write_blocks_readding() {
 }
 
 #[test]
-fn last_removal_waits_for_reservation_write() {
+fn removing_last_export_waits_for_reservation_write() {
     let lun = format!("{OTHER}/0");
     for second in [&["lun", "remove", &lun][..], &["target", "remove", OTHER, "--within", "0"]] {
         let folder = Folder::new();
@@ -308,7 +308,7 @@ fn reservations_survive_failed_target_add() {
 }
 
 #[test]
-fn reload_replaces_busy_image() {
+fn reload_replaces_image_despite_write_in_flight() {
     let folder = Folder::new();
     let text = |image: &str| {
         let lun = one(&format!("{{ path = \"{image}.raw\", size = \"1M\" }}"));

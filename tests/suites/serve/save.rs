@@ -128,7 +128,8 @@ fn saved_changes_survive_restart() {
     assert!(lab.folder.file("lab.toml").is_symlink());
     assert_eq!(real.metadata().unwrap().permissions().mode() & 0o777, 0o640);
     let lab = lab.assert_saved();
-    // The clone's parent is in another directory, so `from` has to be written again.
+    // When the clone is added again, its saved entry must include `from`, because its parent is in another
+    // directory.
     for line in [
         "target remove B",
         "target redirect A --off",

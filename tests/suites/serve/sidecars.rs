@@ -38,7 +38,7 @@ fn first_bytes(folder: &Folder, image: &str) -> [u8; 2] {
 }
 
 #[test]
-fn restored_backup_is_not_altered() {
+fn sidecar_is_not_applied_to_restored_older_copy() {
     for extension in ["vhdx", "vhd"] {
         let (folder, target, mut peer) = start(extension);
         write(&mut peer, 0, 2);
@@ -46,23 +46,24 @@ fn restored_backup_is_not_altered() {
         write(&mut peer, 8, 3);
         target.kill();
         shell(&folder, &format!("cp backup lab/child.{extension}"));
-        // The sidecar would expose block 8 of the backup, which was never written.
+        // The sidecar must not be applied: it would map block 8, which was never written in the backup.
         let bytes = first_bytes(&folder, &format!("lab/child.{extension}"));
         assert!(matches!(bytes, [1 | 2, 1]), "{extension}: {bytes:?}");
     }
 }
 
 #[test]
-fn unflushed_writes_follow_a_copied_directory() {
+fn unflushed_writes_are_recovered_in_copied_directory() {
     for extension in ["vhdx", "vhd"] {
         let (folder, target, mut peer) = start(extension);
         write(&mut peer, 0, 2);
         write(&mut peer, 8, 3);
         target.kill();
-        // The original stays, so that the copy gets other inode numbers.
+        // Keep the original directory, so that the copy cannot reuse its inode numbers.
         shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
         assert_eq!(first_bytes(&folder, &format!("new/child.{extension}")), [2, 3], "{extension}");
-        // The original's sidecar stays, but is not applied again.
+        // The sidecar copied from the original stays in the new directory, but must not be applied a second
+        // time.
         shell(&folder, "test $(ls -A new | grep -c lunkeep-open) = 1");
         let (target, mut peer) = serve(&folder, &format!("new/child.{extension}"));
         write(&mut peer, 0, 4);
@@ -108,7 +109,8 @@ fn image_that_lacks_its_sidecar_is_not_served_read_only() {
     target.kill();
     let check = || run(&folder, "serve --check --disk lab/child.vhd,ro");
     assert!(check().expect_failure().contains("image check --repair"));
-    // The sidecar must not be applied to a parent whose child was created while the sidecar was missing.
+    // Hide the sidecar while creating a child of the image. The image is then a parent, so the sidecar must
+    // not be applied to it.
     shell(&folder, "mkdir away; mv lab/.lunkeep-open-* away");
     run(&folder, "image create --parent lab/child.vhd lab/top.vhd").expect_success();
     shell(&folder, "mv away/.lunkeep-open-* lab");

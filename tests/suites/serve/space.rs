@@ -1,4 +1,4 @@
-//! Commands on a file system that is full, or would be.
+//! Commands that run on a full file system, or that would fill it.
 
 use std::io::Write as _;
 
@@ -49,7 +49,7 @@ fn merge_of_overwritten_blocks_needs_no_space() {
 }
 
 #[test]
-fn full_file_system_can_be_freed() {
+fn snapshot_revert_and_delete_work_on_full_file_system() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
     let target = serve(&host);
@@ -105,7 +105,7 @@ fn fill(host: &Mount) {
 }
 
 #[test]
-fn claim_without_space_for_its_record_leaves_the_lun_free() {
+fn claim_fails_on_full_state_disk_and_leaves_lun_writable() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "4M") else { return };
     let disk = format!("{},size=8M", folder.name("a.raw"));
@@ -120,7 +120,7 @@ fn claim_without_space_for_its_record_leaves_the_lun_free() {
 }
 
 #[test]
-fn sidecar_that_cannot_be_copied_can_be_renamed() {
+fn suggested_sidecar_rename_recovers_writes_on_full_disk() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "16M") else { return };
     std::fs::create_dir(folder.file("lab")).unwrap();

@@ -56,7 +56,8 @@ impl Stalled {
         Self::by(&["lun", "add"])
     }
 
-    /// Stalls the `ctl` command `change`, to which the image is appended.
+    /// Runs `ctl` with the arguments `change` and an image path, and stalls it on one of the image's state
+    /// files.
     fn by(change: &[&str]) -> Self {
         let folder = Folder::new();
         let disk = |name: &str| format!("{},size=1M", folder.name(name));
@@ -88,7 +89,7 @@ fn command_of(target: &Target, arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn stalled_change_blocks_no_initiator() {
+fn stalled_lun_add_does_not_block_login_or_io() {
     let stalled = Stalled::new();
     let mut peer = Peer::login(stalled.target.portal(), &stalled.target.iqn(), 1);
     // The first command of a session gets the power-on unit attention.
@@ -101,7 +102,7 @@ fn stalled_change_blocks_no_initiator() {
 }
 
 #[test]
-fn stalled_add_allows_other_luns() {
+fn stalled_lun_add_does_not_block_other_lun_changes() {
     let stalled = Stalled::new();
     let added = format!("{},size=1M", stalled.folder.name("c.raw"));
     // Number 1 is reserved for the LUN that is being added.
@@ -115,7 +116,7 @@ fn stalled_add_allows_other_luns() {
 }
 
 #[test]
-fn stalled_add_allows_other_targets() {
+fn stalled_target_add_does_not_block_other_target_changes() {
     let stalled = Stalled::by(&["target", "add", "iqn.2026-11.org.example:stalled", "--disk"]);
     let other = "iqn.2026-11.org.example:other";
     ctl(&stalled.target, &["target", "add", other]);
@@ -124,7 +125,7 @@ fn stalled_add_allows_other_targets() {
 }
 
 #[test]
-fn stalled_reload_allows_target_add() {
+fn stalled_reload_does_not_block_target_add() {
     let folder = Folder::new();
     Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M", folder.name("b.raw"))]).stop();
     let gate = Gate::in_place_of(folder.file("b.raw.lunkeep/ports.json"));

@@ -43,7 +43,8 @@ impl Made {
     }
 
     fn loop_device(backing: &str, size: u64, sector: &str) -> Option<Self> {
-        // Access to the device node is enough to attach a file, but not to reconfigure the device.
+        // Require root: access to the loop device node is enough to attach a file, but not to reconfigure the
+        // device.
         if !rustix::process::geteuid().is_root() {
             report::skip("", "only root can reconfigure a loop device");
             return None;
@@ -191,7 +192,7 @@ fn device_without_discard_is_thick() {
     assert_eq!(provisioning(&mut login(&target)), (false, false));
 }
 
-/// zram stands for dm-thin here: it discards, and does not report that write-zeroes deallocates.
+/// Uses zram in place of dm-thin: it supports discard, but does not report that write-zeroes deallocates.
 #[test]
 fn discard_only_device_clears_lbprz() {
     let folder = Folder::new();
@@ -241,13 +242,13 @@ fn device_sector_size_is_remembered() {
     let luns = fs::read_dir(folder.file("state/luns")).unwrap().next().unwrap().unwrap();
     let record = luns.path().join("sector-size.json");
     assert!(record.exists());
-    // Version 1 of the record must stay readable.
+    // Version 1 of `sector-size.json` must stay readable.
     fs::write(&record, include_bytes!("../../../fixtures/compat/0.1.1/sector-size.json")).unwrap();
     set_sector("512");
     let target = device.serve(&folder, "");
     assert_eq!(block_size(&target), 4096);
     target.stop();
-    // Remove the record, which release 0.1.0 did not write.
+    // Simulate state from release 0.1.0, which did not write `sector-size.json`.
     fs::remove_file(record).unwrap();
     // `image.json` may be missing too, since a failure to write it does not stop the LUN.
     fs::remove_file(luns.path().join("image.json")).unwrap();

@@ -1,4 +1,4 @@
-//! `ctl` changes to healthy LUNs while another file system answers nothing. Needs root.
+//! Changing healthy LUNs with `ctl` while another LUN's file system is unresponsive. Needs root.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -42,7 +42,7 @@ fn errors_hide_url_secrets() {
         folder.write("node.toml", config);
         for outcome in [
             PROGRAMS.initiator(["info", &url]),
-            // Discovery needs no LUN, so the port makes the URL invalid.
+            // Use port 0 to make the URL invalid, because `discover` accepts a URL without a LUN.
             PROGRAMS.initiator(["discover", &url.replace("127.0.0.1", "127.0.0.1:0")]),
             PROGRAMS.initiator([&url]),
             PROGRAMS.initiator(["copy", &url, &folder.name("copy")]),

@@ -1,4 +1,4 @@
-//! Reservation commands without descriptors, without space, and with a state directory that hangs.
+//! Reservation commands when file descriptors or disk space run out, or when the state directory hangs.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -21,7 +21,7 @@ fn idle_connections_cannot_exhaust_descriptors() {
     let target = serve(&folder, &folder.file("state"), 60, "ulimit -n 128");
     let (mut holder, mut other) = two_nodes(&target);
     let _idle: Vec<_> = (0..300).map(|_| TcpStream::connect(target.portal()).unwrap()).collect();
-    // This login is accepted after all the idle connections.
+    // A new login must succeed although it is queued behind all the idle connections.
     assert_eq!(write(&mut login(&target, 3)), CONFLICT);
     assert_fences(&mut holder, &mut other);
     PROGRAMS.ctl(&target, &["status"]);
@@ -36,7 +36,7 @@ fn fencing_works_without_free_descriptors() {
     let lowest_free = (0..).find(|fd| std::fs::read_link(format!("/proc/{id}/fd/{fd}")).is_err());
     let limit = Rlimit { current: lowest_free, maximum: lowest_free };
     prlimit(Pid::from_raw(id.try_into().unwrap()), Resource::Nofile, limit).unwrap();
-    // More commands than there are spare descriptors.
+    // Send more commands than the server keeps file descriptors in reserve.
     for _ in 0..12 {
         assert_eq!(reserve_out(&mut holder, REGISTER, 0, 1).status, GOOD);
     }
@@ -69,7 +69,7 @@ fn timed_out_reservation_write_never_takes_effect() {
 }
 
 #[test]
-fn hung_audit_trail_catches_up() {
+fn hung_audit_log_does_not_block_fencing_or_lose_entries() {
     let folder = Folder::new();
     let target = serve(&folder, &folder.file("state"), 60, "");
     let (mut holder, mut other) = two_nodes(&target);
@@ -114,7 +114,7 @@ fn reservations_work_on_full_disk() {
         let target = serve(&folder, Path::new(&mount.name("state")), 60, "");
         fill(&mount);
         let (mut holder, mut other) = two_nodes(&target);
-        // Use up any space that those commands have freed.
+        // Fill any space that the reservation commands in `two_nodes` have freed.
         let more = File::options().append(true).open(mount.name("filler"));
         assert!(more.unwrap().write_all(&vec![1; 16 << 20]).is_err(), "{kind} is not full");
         assert_fences(&mut holder, &mut other);

@@ -52,11 +52,11 @@ const fn kept(name: &'static str, pieces: &'static Pieces) -> Image {
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
     Offline,
-    /// A `serve`, which is stopped once it is ready. The image `disk` has a persistent registration.
+    /// Runs `serve`, and stops it once it is ready. The image `disk` has a persistent registration.
     Start,
-    /// A `ctl` command while `disk` is served and has that registration.
+    /// Runs a `ctl` command while `disk` is served with a persistent registration.
     Online,
-    /// No command line: the initiator changes the key of that registration.
+    /// Runs no command line. Instead, the initiator changes its registered key on `disk`.
     Register,
 }
 
@@ -171,7 +171,7 @@ impl Bench {
         Ran { success, said, written, flushed }
     }
 
-    /// Checks that the data is where the outcome in `ran` implies.
+    /// Checks that each image has the content expected after the success or failure recorded in `ran`.
     fn verify(&self, case: &Case, ran: &Ran, lasting: bool) -> Result<(), String> {
         for Image(name, before, after, size) in case.images {
             let holds = |path: &Path, pieces: &Pieces| {
@@ -196,8 +196,8 @@ impl Bench {
             } else if path.exists()
                 && !self.root.path().join("pristine").join(path.file_name().unwrap()).exists()
             {
-                // A new image must be complete or missing. A snapshot name that could not be rolled back is a
-                // hard link to the image.
+                // A newly created image must be complete or absent. Tolerate other content after a persistent
+                // fault, because a failed rollback leaves the snapshot's name as a hard link to the image.
                 holds(&path, after).or_else(|error| if lasting { Ok(0) } else { Err(error) })?;
             }
         }
@@ -219,7 +219,7 @@ impl Bench {
 struct Ran {
     success: bool,
     said: String,
-    /// Whether the LUN accepted [`LATER`] afterwards, and whether it was flushed.
+    /// Whether the write of [`LATER`] after the command succeeded, and whether it was flushed.
     written: bool,
     flushed: bool,
 }
@@ -302,7 +302,8 @@ fn survives_every_fault(case: &Case) {
             }
         }
         println!("{}, {format}: {tried} faults, {fired} met, {failed} failed the command", case.line);
-        // A server may distribute the calls among its threads differently in each run.
+        // Do not require every fault to fire, because a server may distribute its system calls among threads
+        // differently in each run.
         assert!(if report::full() { fired * 2 > tried } else { tried > 0 }, "seed {seed}");
     }
     assert!(violations.is_empty(), "seed {seed}:\n{}", violations.join("\n"));

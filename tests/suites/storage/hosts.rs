@@ -48,7 +48,7 @@ impl Host {
         Some(Self::Local { holder, _input: input, folder: Folder::new() })
     }
 
-    /// A guest of the lab, in `--full` only.
+    /// Boots a `Lab` guest to act as the host. Without `--full`, skips the test and returns `None`.
     pub(crate) fn guest() -> Option<Self> {
         if !report::full() {
             report::skip("", "it runs with --full");

@@ -22,13 +22,13 @@ const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,sta
                            readlinkat,getdents64,read,pread64,preadv,preadv2,write,pwrite64,pwritev,pwritev2,lseek,ftruncate,fallocate,\
                            fsync,fdatasync,flock,fcntl,fchmod,fchown,copy_file_range,sendfile";
 
-/// What the file system can do.
+/// The features of the simulated file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Features {
     All,
-    /// Like exFAT. The programs then take the same steps as on SMB.
+    /// Hard links are unsupported, as on exFAT. The programs then take the same steps as on SMB.
     NoHardLinks,
-    /// Like NFS.
+    /// `renameat2` flags are unsupported, as on NFS.
     NoRenameFlags,
 }
 
@@ -47,7 +47,7 @@ impl Features {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Effect {
     Nothing,
-    /// A rename has unlinked its destination, as on SMB.
+    /// The failed rename has already unlinked its destination, as can happen on SMB.
     Unlinked,
     /// A rename or link has succeeded but its reply was lost, as on NFS (rename(2), "BUGS").
     Done,
@@ -57,13 +57,13 @@ pub(crate) enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fault {
     call: String,
-    /// The file, for `read` and `write`. These are counted per file, because the programs also use them on
-    /// other descriptors.
+    /// The file that a `read` or `write` accesses. These two calls are counted per file, because the programs
+    /// also use them on other descriptors.
     file: Option<String>,
-    /// The call's ordinal among such calls of its thread, from 1.
+    /// Which occurrence of the system call fails, counted per thread from 1.
     number: usize,
     pub(crate) effect: Effect,
-    /// Whether all later such calls fail too, which can break a rollback.
+    /// Whether all later occurrences of the system call fail too, which can break a rollback.
     pub(crate) lasting: bool,
 }
 
@@ -196,7 +196,7 @@ impl Tracer<'_> {
         for (thread, call, arguments) in trace.lines().filter_map(parse) {
             let file = arguments.split(['<', '>']).nth(1).filter(|_| matches!(call, "read" | "write"));
             let number = *counts.entry((thread, call, file)).and_modify(|n| *n += 1).or_insert(1);
-            // Debug builds check each descriptor with F_GETFD before they close it.
+            // Ignore F_GETFD, which debug builds call to check each descriptor before closing it.
             let is_ours = arguments.contains(folder) && !arguments.contains("F_GETFD");
             if !is_ours || self.features.missing().is_some_and(|(missing, _)| missing == call) {
                 continue;
@@ -221,13 +221,14 @@ impl Tracer<'_> {
                 });
             }
         }
-        // The other calls do not depend on the features, so they are tested only once.
+        // Only `fsync` and calls that change file names depend on the file system's features. Test the other
+        // calls only with `Features::All`.
         let differs = |fault: &Fault| fault.changes_names() || fault.call == "fsync";
         faults.into_iter().filter(|fault| self.features == Features::All || differs(fault)).collect()
     }
 }
 
-/// Thread, name and arguments of a line that begins a call.
+/// Parses an strace line that begins a system call into its thread ID, call name and arguments.
 fn parse(line: &str) -> Option<(&str, &str, &str)> {
     let (thread, rest) = line.split_once(' ')?;
     let (call, arguments) = rest.trim_start().split_once('(')?;

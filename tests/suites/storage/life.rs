@@ -29,7 +29,7 @@ const CAUSES: &[(&str, &str)] = &[
 struct Life<'a> {
     host: &'a mut Host,
     name: String,
-    /// What follows the path in the command line of `serve`.
+    /// The text appended to the image path in `serve --disk PATH`.
     flags: String,
     document: Value,
     /// The byte that fills each MiB; `None` after an UNMAP that promises no zeros.
@@ -70,7 +70,7 @@ impl Life<'_> {
         self.host.client(PROGRAMS.initiator, &[arguments, &["--json", &url]].concat())
     }
 
-    /// With the cache mode `unsafe` QEMU sends no flush.
+    /// Runs `qemu-io` commands on the LUN. If `cache` is `unsafe`, QEMU sends no flush.
     #[track_caller]
     fn qemu(&mut self, cache: &str, commands: &[String]) {
         let url = self.url();

@@ -32,7 +32,8 @@ fn smb_locks_exclude_this_host_and_others() {
     let document: serde_json::Value = serde_json::from_str(&document).unwrap();
     host.run("\"$TARGET\" ctl --socket control.sock lun snapshot 0");
     host.client(crate::PROGRAMS.initiator, &["discover", host.portal()]);
-    // Try this host first: neither a refused process nor a departing reader may release the holder's locks.
+    // Try the server's own mount first. The second mount then shows that neither a refused open nor a
+    // reader's exit has released the server's locks.
     for mount in ["mount", "other"] {
         for (name, command, is_free) in [
             ("a.vhdx", WRITE, false),

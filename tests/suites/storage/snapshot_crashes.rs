@@ -1,5 +1,5 @@
-//! `ctl snapshot` with `kill -9` or an error at each step: all LUNs have the old state or the new one. The
-//! default run tries a sample.
+//! Interrupts `ctl snapshot` at each step with `kill -9` or an error. Afterwards the LUNs must all be in the
+//! old state or all in the new state. The default run tests only a sample of the steps.
 
 use std::fs;
 use std::path::Path;
@@ -51,7 +51,7 @@ impl Bench {
         Self { pristine, work, luns }
     }
 
-    /// Serves [`OLD`], with writes that are not flushed. Also returns the process.
+    /// Serves LUNs in the state [`OLD`], including unflushed writes. Also returns the server's PID.
     fn serve(&self) -> (Lab<'_>, u32) {
         fs::remove_dir_all(self.work.path()).unwrap();
         copy(self.pristine.path(), self.work.path());
@@ -150,7 +150,8 @@ fn survives_errors(line: &str, new: State) {
         let (is_new, tracer) = attempt(None);
         assert!(is_new);
         let mut faults = tracer.faults(bench.work.path());
-        // The tracer can apply a side effect for only one thread at a time.
+        // Inject faults with side effects only in single-LUN runs, because the tracer can apply a side effect
+        // for only one thread at a time.
         faults.retain(|fault| fault.changes_files() && (luns == 1) == (fault.effect != Effect::Nothing));
         if !report::full() {
             faults = (0..2).map(|_| faults[random.index(faults.len())].clone()).collect();
@@ -200,7 +201,7 @@ fn leave_a_mix(bench: &Bench) {
 }
 
 #[test]
-fn revert_recovery_needs_first_lun_and_keeps_later_writes() {
+fn revert_recovery_fails_without_first_lun_and_keeps_later_writes() {
     if !traced_folder::available() {
         return;
     }

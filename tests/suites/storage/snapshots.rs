@@ -294,7 +294,7 @@ fn revert_keeps_fenced_node_out() {
 }
 
 #[test]
-fn ineligible_lun_fails_unless_read_only() {
+fn raw_lun_prevents_snapshot_unless_read_only() {
     let folder = Folder::new();
     let lab = Lab::with_history(&folder, 3);
     let raw = folder.name("more.raw");
@@ -469,8 +469,8 @@ fn writes_during_merge_are_kept() {
         let folder = Folder::new();
         let lab = Lab::serve(&folder, lun + 1);
         let (outcome, model) = slow_merge(&lab, lun, |peer, model| {
-            // Write behind and ahead of the merge cursor. A byte of 0 unmaps, including whole blocks of the
-            // image.
+            // Write behind and ahead of the merge cursor. Entries with `byte` 0 unmap their range, which in
+            // some cases covers whole image blocks.
             for (mib, byte, blocks) in
                 [(0, 3, 4), (1, 0, 4), (2, 0, 4096), (2, 4, 1), (140, 5, 4), (144, 0, 4096)]
             {

@@ -9,7 +9,7 @@ use lunkeep_tests::{foreign, programs};
 use super::front_end::node;
 use super::rig::Rig;
 
-/// Expects a refusal with `advice`, and with no other option or command.
+/// Asserts that `tgtadm` fails with an error that contains `advice` and suggests no other option or command.
 #[track_caller]
 fn advises(rig: &Rig, line: &str, advice: &str) {
     let error = rig.adm(line).expect_failure();
@@ -19,7 +19,7 @@ fn advises(rig: &Rig, line: &str, advice: &str) {
 }
 
 #[test]
-fn base_image_is_served_read_only() {
+fn error_for_backing_file_suggests_serving_it_read_only() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }
@@ -40,7 +40,7 @@ fn base_image_is_served_read_only() {
 }
 
 #[test]
-fn lun_number_reuse_needs_force() {
+fn lun_number_reuse_is_refused_without_force() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.disk("other");
@@ -82,7 +82,7 @@ fn advice_for_moved_state_directory_works() {
 }
 
 #[test]
-fn outgoing_secret_differs_from_every_incoming_one() {
+fn same_secret_for_incoming_and_outgoing_chap_is_refused() {
     for incoming in ["-m account -o bind -t 1 -u in", "-m account -o bind -u in"] {
         let rig = Rig::ours();
         for (tid, user) in [(1, "in"), (2, "out")] {

@@ -1,4 +1,4 @@
-//! Debian's `tgt-admin` and resource agents, on our front end.
+//! Runs Debian's `tgt-admin` and resource agents against Lunkeep's `tgtd` and `tgtadm`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

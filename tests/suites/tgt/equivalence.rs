@@ -1,4 +1,4 @@
-//! One list of `tgtadm` calls, run on tgt and on our front end.
+//! Runs the same `tgtadm` calls against tgt and against Lunkeep's `tgtd`, and compares the results.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -145,7 +145,7 @@ const ONLY_IN_TGT: [&str; 5] = [
 struct Run {
     rig: Rig,
     held: Option<Peer>,
-    /// The id of its session. tgt's differs from the TSIH in byte order.
+    /// The ID of the `held` session. In tgt, this ID differs from the TSIH in byte order.
     sid: String,
 }
 
@@ -218,7 +218,7 @@ impl Run {
     }
 }
 
-/// What a host learns about a LUN, and whether it can write.
+/// Describes a LUN as an initiator sees it, including whether it is writable.
 fn disk(mut peer: Peer, lun: u8) -> String {
     assert!(peer.is_ready(lun));
     let mut inquiry = |evpd, page| peer.command_in(lun, &[0x12, evpd, page, 4, 0, 0], 1024).data;

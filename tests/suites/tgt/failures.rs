@@ -27,7 +27,7 @@ fn refused_setting_does_not_widen_access() {
     rig.ok("-m account -o bind -t 2 -u other");
     rig.ok("-m target -o bind -t 2 -I ALL");
 
-    // Target 1 already admits everyone, so the refused account must close it to new logins.
+    // Target 1 already admits every initiator, so it must reject new logins after the account fails to bind.
     rig.refused("-m account -o bind -t 1 -u in", "must differ");
     assert!(rig.login("iqn.2026-11.org.example:b").is_err());
     rig.ok("-m account -o bind -t 1 -u other");
@@ -49,7 +49,7 @@ fn revoked_session_cannot_access_reused_lun_number() {
 }
 
 #[test]
-fn luns_leave_descriptors_for_logins() {
+fn lun_add_is_refused_before_logins_run_out_of_descriptors() {
     let mut rig = Rig::new();
     let mut tgtd = rig.command("prlimit");
     tgtd.args(["--nofile=256", "tgtd"]);

@@ -53,7 +53,7 @@ fn copy_is_refused_after_its_directory_was_renamed() {
 }
 
 #[test]
-fn copy_is_refused_after_a_blank_disk_had_the_lun() {
+fn copy_of_fenced_disk_is_refused_after_blank_disk_used_its_lun() {
     for blank in ["blank", "lab/disk"] {
         let rig = lab();
         reserve(&rig);
@@ -104,7 +104,7 @@ fn deleted_disk_is_forgotten_unless_it_had_registrations() {
 }
 
 #[test]
-fn note_says_how_to_discard_reservations() {
+fn tgtadm_explains_how_to_discard_kept_reservations() {
     let mut rig = lab();
     reserve(&rig);
     rig.start();
@@ -113,7 +113,7 @@ fn note_says_how_to_discard_reservations() {
     let (_, advice) = note.split_once("To discard them").unwrap();
     let paths = Vec::from_iter(advice.split([' ', ',', '\n']).filter(|word| word.starts_with('/')));
     fs::remove_dir_all(paths[0]).unwrap();
-    // Deleting the state directory is not enough, because `tgtd` cannot tell that from a move.
+    // Deleting the state directory is not enough, because `tgtd` cannot distinguish a deletion from a move.
     rig.refused(&add("lab/disk"), paths[1]);
     fs::remove_file(paths[1]).unwrap();
     rig.ok(&add("lab/disk"));
@@ -121,10 +121,10 @@ fn note_says_how_to_discard_reservations() {
 }
 
 #[test]
-fn returning_initiator_does_not_use_a_replaced_file() {
+fn reconnected_initiator_cannot_write_replaced_file_until_rescan() {
     let rig = lab();
     let mut isids = 1..;
-    // QEMU returns with a new ISID, and does not scan.
+    // Reconnect and write as QEMU does: with a new ISID, and without rescanning the LUN.
     let mut returns = || {
         let mut peer = Peer::login(rig.portal, TARGET, isids.next().unwrap());
         peer.is_ready(1);

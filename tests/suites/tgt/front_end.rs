@@ -33,7 +33,7 @@ pub(super) fn reserve(rig: &Rig) {
     peer.logout();
 }
 
-/// Whether node b is refused a write of zeros.
+/// Whether a write from node b gets RESERVATION CONFLICT. Writes zeros, so that a blank disk stays blank.
 pub(super) fn is_fenced(rig: &Rig) -> bool {
     let mut peer = node(rig, "b");
     let status = peer.write_blocks(1, 9, &[0; 512], 512).status;
@@ -66,7 +66,8 @@ fn fence_persists_until_image_is_replaced_by_blank_file() {
     assert!(stays_fenced(&|| fill(&rig.disk("disk"))));
     assert!(!stays_fenced(&|| drop(rig.disk("disk"))));
     reserve(&rig);
-    // Moving the image away keeps the fence, because the old file may come back.
+    // If the old image was renamed instead of deleted, the fence must persist, because the image may be
+    // renamed back.
     assert!(stays_fenced(&|| {
         fs::rename(rig.folder.file("disk"), rig.folder.file("backup")).unwrap();
         rig.disk("disk");
@@ -95,7 +96,7 @@ impl Drop for Loop {
     }
 }
 
-/// Puts data on the disk `path`, so that it is not taken for a new one.
+/// Writes data to the disk at `path`, so that `tgtd` does not treat it as a new, blank disk.
 pub(super) fn fill(path: &Path) {
     File::options().write(true).open(path).unwrap().write_all_at(b"x", 5 << 20).unwrap();
 }
@@ -118,7 +119,7 @@ pub(super) fn advice(rig: &Rig, line: &str) -> Advice {
 }
 
 #[test]
-fn block_device_keeps_fence_under_any_name() {
+fn fence_persists_when_block_device_path_changes() {
     let mut rig = Rig::ours();
     let disk = rig.disk("disk");
     fill(&disk);
@@ -165,7 +166,8 @@ fn loop_device_and_its_file_share_a_fence() {
     rig.ok(&add(1, &device.0));
     assert!(is_fenced(&rig));
 
-    // The file still points to the state, and takes it back once the device is not served.
+    // The backing file still refers to the reservation state. It can be served with that state again once the
+    // loop device is no longer served.
     rig.refused(&add(2, "disk"), "stop serving the other image");
     rig.ok("-m lu -o delete -t 1 -l 1");
     rig.ok(&add(1, "disk"));
@@ -212,7 +214,7 @@ fn moved_or_copied_file_does_not_lift_fence() {
     advice(&rig, "-m lu -o update -t 1 -l 3 --params scsi_id=ABC");
     rig.ok("-m lu -o delete -t 1 -l 3");
 
-    // Declaring the copy to be another disk leaves the original's fence in force.
+    // Discarding the reservations for the copy, as the error suggests, leaves the original's fence in force.
     fs::remove_dir_all(&copied.record).unwrap();
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/copy");
     assert!(!is_fenced(&rig));
@@ -240,7 +242,7 @@ fn lun_update_keeps_pending_commands_and_reservation() {
     };
     assert_eq!(peer.command_in(1, &[0x16, 0, 0, 0, 0, 0], 0).status, 0);
 
-    // A write that waits for its data outlasts the updates.
+    // A write that is waiting for its Data-Out must survive the LUN updates.
     let command = peer.command_frame(1, &rw10(0x2a, 0, 1), 0xa1, 512);
     peer.send(&command);
     let r2t = peer.expect(0x31);
@@ -283,7 +285,7 @@ fn fence_persists_if_image_directory_is_not_writable() {
         return skip("", "needs root, to change the user");
     }
     let mut rig = Rig::new();
-    // The build directory may be closed to other users.
+    // Link or copy the program, because other users may not have access to the build directory.
     let copy = rig.folder.file("lunkeep-target");
     fs::hard_link(programs!().target, &copy)
         .or_else(|_| fs::copy(programs!().target, &copy).map(drop))
@@ -407,7 +409,7 @@ fn missing_state_directory_does_not_drop_fence() {
 }
 
 #[test]
-fn concurrent_calls_lose_nothing() {
+fn concurrent_tgtadm_calls_lose_no_updates() {
     const CALLERS: usize = 6;
     let rig = &Rig::ours();
     (0..CALLERS).for_each(|at| drop(rig.disk(&format!("disk{at}"))));

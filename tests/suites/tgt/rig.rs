@@ -80,7 +80,8 @@ impl Rig {
         self.portal = portal.trim().trim_start_matches("Portal: ").trim_end_matches(",1").parse().unwrap();
     }
 
-    /// A command that finds this rig's programs first, and reaches no other daemon.
+    /// Builds a command with this rig's programs first in `PATH`, and with the rig's own `tgtd` socket and
+    /// state.
     pub(super) fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.folder.path());
@@ -127,7 +128,8 @@ impl Rig {
         self.folder.file(name)
     }
 
-    /// Serves `path` to everyone as LUN 1 of [`TARGET`], and returns what `tgtadm` remarks.
+    /// Serves `path` to all initiators as LUN 1 of [`TARGET`]. Returns the standard error of the `tgtadm`
+    /// call that adds the LUN.
     pub(super) fn serve(&self, path: &str) -> String {
         self.ok(&format!("-m target -o new -t 1 -T {TARGET}"));
         let added = self.adm(&format!("-m lu -o new -t 1 -l 1 -b {path}"));

@@ -1,4 +1,4 @@
-//! Fenced disks that move between `tgtd`, imported configurations and other names.
+//! A fence must persist when its disk is renamed, or moves between `tgtd` and an imported configuration.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -54,7 +54,7 @@ fn start_tgtd(rig: &mut Rig) {
 }
 
 #[test]
-fn imported_device_needs_the_reservations_from_tgtd() {
+fn imported_device_is_refused_until_tgtd_state_is_moved() {
     for is_deleted in [false, true] {
         let mut rig = Rig::ours();
         let Some(device) = Loop::attach(&rig.disk("disk")) else {
@@ -75,7 +75,7 @@ fn imported_device_needs_the_reservations_from_tgtd() {
 }
 
 #[test]
-fn fence_follows_conversions_between_tgtd_and_serve() {
+fn fence_survives_image_conversion_between_tgtd_and_serve() {
     for state in STATES {
         let mut rig = Rig::ours();
         fill(&rig.disk("a.img"));
@@ -86,7 +86,7 @@ fn fence_follows_conversions_between_tgtd_and_serve() {
         configure(&rig, state, "a.vhdx", NAAS[0]);
         needs_state_move(&mut rig);
 
-        // Without its index, tgtd has only what `serve` has recorded.
+        // Delete the state index of `tgtd`, so that it must rely on the state that `serve` recorded.
         fs::remove_dir_all(rig.folder.file("state")).unwrap();
         start_tgtd(&mut rig);
         rig.refused("-m lu -o new -t 1 -l 1 -b a.vhdx", "only raw files");
@@ -99,7 +99,7 @@ fn fence_follows_conversions_between_tgtd_and_serve() {
 }
 
 #[test]
-fn loop_device_under_tgtd_gets_the_state_of_its_file() {
+fn state_move_carries_fence_from_file_to_its_loop_device() {
     for state in STATES {
         let mut rig = Rig::new();
         let disk = rig.disk("disk");
@@ -115,7 +115,7 @@ fn loop_device_under_tgtd_gets_the_state_of_its_file() {
 }
 
 #[test]
-fn disks_that_swap_names_keep_both_fences() {
+fn both_fences_survive_swapping_two_disk_names() {
     for (state, are_devices) in [(STATES[0], false), (STATES[1], false), (STATES[1], true)] {
         let (mut rig, mut devices) = (Rig::new(), Vec::new());
         for (name, naa) in ["a", "b"].into_iter().zip(NAAS) {
@@ -159,7 +159,7 @@ fn reload_refuses_a_copy_of_a_fenced_image() {
 }
 
 #[test]
-fn state_move_refuses_sources_that_would_lift_a_fence() {
+fn state_move_refuses_sources_that_would_undo_fencing() {
     let mut rig = Rig::new();
     let shell = |rig: &Rig, line| run(rig.command("sh").args(["-ec", line]), PATIENCE).expect_success();
     let refuses = |rig: &Rig, from, to, reason| {

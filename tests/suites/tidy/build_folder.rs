@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 /// such a name would silently be left out of every commit.
 const HIDDEN: &[&str] = &["debug", "release", "dist", "doc", "package", "tmp", "nextest"];
 
-/// `tmpdir` is Cargo's directory for test files, inside the build directory.
+/// Reports build output inside the `target/` crate. `tmpdir` is Cargo's directory for test files, which lies
+/// in the build directory.
 pub(crate) fn output_violations(root: &Path, tmpdir: &Path) -> Vec<String> {
     let inside = tmpdir.starts_with(root.join("target"));
     inside
@@ -34,7 +35,7 @@ pub(crate) fn config_violations(text: &str) -> Vec<String> {
     vec![".cargo/config.toml must set [build] target-dir = \".build\"".to_owned()]
 }
 
-/// `.gitignore` must not hide the crate's directory, as the line that `cargo new` writes would.
+/// `.gitignore` must not ignore the `target/` crate. The default entry from `cargo new` would do so.
 pub(crate) fn ignore_violations(text: &str) -> Vec<String> {
     let hides = |line: &&str| {
         matches!(line.trim(), "target" | "/target" | "target/" | "/target/" | "**/target" | "**/target/")
@@ -42,7 +43,8 @@ pub(crate) fn ignore_violations(text: &str) -> Vec<String> {
     text.lines().filter(hides).map(|line| format!(".gitignore hides the crate folder: `{line}`")).collect()
 }
 
-/// `folders` are paths from the root.
+/// Reports source directories in `target/` that `.gitignore` hides. `folders` are relative to the repository
+/// root.
 pub(crate) fn folder_violations(folders: &[PathBuf]) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for folder in folders {

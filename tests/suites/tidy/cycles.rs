@@ -51,7 +51,7 @@ fn imports(files: &[SourceFile], layer: &str) -> Imports {
     imports
 }
 
-/// Describes the modules that remain after pruning those outside every cycle.
+/// Repeatedly removes modules that have no imports or no importers, and reports the rest as a cycle.
 fn cycle(mut imports: Imports) -> Option<String> {
     for _ in 0..imports.len() {
         let left = imports.clone();

@@ -206,8 +206,8 @@ fn references(file: &SourceFile) -> Vec<Reference> {
                 while word(path) == Some("::") && word(path + 1) == Some("super") {
                     (climbed, path) = (climbed + 1, path + 2);
                 }
-                // Inside an inline module `super` climbs less far than it appears to. A path that may reach
-                // the root counts only if it names a top-level module.
+                // Skip paths with too few `super`s to reach the crate root. Inside an inline module even a
+                // longer path may not reach the root, so it counts only if it names a top-level module.
                 if climbed < file.module.len() {
                     continue;
                 }

@@ -1,4 +1,5 @@
-//! What the workspace depends on: licences, registry, and the purity of `lunkeep-common`.
+//! Rules for dependencies: permitted licences, the public registry, and no runtime, clock, sockets or
+//! randomness in `lunkeep-common`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -189,7 +190,7 @@ fn one(words: &[&str], at: &mut usize) -> bool {
     ALLOWED.contains(word)
 }
 
-/// Impure packages among the transitive normal dependencies of `lunkeep-common`.
+/// Reports packages listed in `IMPURE` among the transitive normal dependencies of `lunkeep-common`.
 pub(crate) fn common_violations(metadata: &Value) -> Vec<String> {
     let packages = metadata["packages"].as_array().expect("packages");
     let nodes = metadata["resolve"]["nodes"].as_array().expect("resolve");

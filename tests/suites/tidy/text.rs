@@ -31,7 +31,7 @@ pub(crate) fn machine_path_violations(name: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (number, line) in text.lines().enumerate() {
         for path in MACHINE_PATHS {
-            // A match that follows a name is part of a relative path, which is allowed.
+            // Allow a match directly after a directory name, because it is then part of a relative path.
             let relative =
                 |at: usize| line[..at].ends_with(|c: char| c.is_alphanumeric() || "_-.)}".contains(c));
             if line.match_indices(path).any(|(at, _)| !relative(at)) {

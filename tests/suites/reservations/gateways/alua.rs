@@ -10,7 +10,7 @@ use super::*;
 const REPORT_GROUPS: [u8; 12] = [0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0];
 
 fn announced() -> (Arc<Cluster>, Bench, Bench) {
-    // Gateways store the record whatever `force_aptpl` says.
+    // Gateways must store the reservation record even with `force_aptpl` off.
     let (cluster, a, b) = gateways_with(&Settings { force_aptpl: false, ..Settings::default() });
     cluster.announce([Optimized, Standby]);
     a.disks[0].open();
@@ -56,7 +56,7 @@ fn gateways_report_consistent_port_groups() {
 }
 
 #[test]
-fn state_change_notifies_once_and_fencing_works() {
+fn alua_change_raises_one_unit_attention_and_allows_register() {
     let (cluster, a, b) = announced();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     cluster.announce([Optimized, Standby]);

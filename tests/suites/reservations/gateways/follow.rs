@@ -1,4 +1,4 @@
-//! Records of other gateways that arrive late, twice, or during a change of this gateway.
+//! Reservation updates from other gateways that arrive late, twice, or during a local reservation change.
 
 use super::super::fence::begin_out;
 use super::takeover::SANITIZE;
@@ -44,7 +44,7 @@ fn remote_records_apply_in_order_despite_timeout() {
 }
 
 #[test]
-fn conflicting_write_is_retried() {
+fn reservation_write_is_retried_after_concurrent_update() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     let slow = cluster.slow_write.lock().unwrap();
@@ -61,7 +61,7 @@ fn conflicting_write_is_retried() {
 }
 
 #[test]
-fn waiting_gateway_still_applies_remote_changes() {
+fn gateway_applies_remote_changes_while_publishing_its_own() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     let slow = cluster.slow_publish.lock().unwrap();

@@ -26,7 +26,7 @@ fn fenced_under(begin: impl FnOnce(&Bench, &mut Peer), is_told: bool) -> Option<
 }
 
 #[test]
-fn fenced_io_gets_alua_sense() {
+fn io_in_flight_on_fenced_gateway_fails_with_standby_sense() {
     let compare_and_write = [0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0];
     let commands: [(&[u8], &[u8]); 5] = [
         (&rw10(0x2a, 0, 1), &[1; BLOCK]),
@@ -110,7 +110,7 @@ fn pending_write_fails_after_ownership_is_lost_and_regained() {
 }
 
 #[test]
-fn takeover_waits_for_own_old_write() {
+fn takeover_fails_while_gateway_has_old_write_in_flight() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
     begin_write(&mut one, 0, 0);

@@ -14,7 +14,8 @@ fn traced(folder: &Folder, line: &str, (call, nth): (&str, usize), signal: &str)
     command
 }
 
-/// Calls `attempt` for each step, until it reports that the command has ended by itself.
+/// For each tested system call, runs `attempt` with occurrence 1, 2, and so on, until it returns true because
+/// the command finished without being killed.
 fn at_each_step(mut attempt: impl FnMut((&str, usize)) -> bool) {
     for call in if report::full() { &STEPS[..] } else { &STEPS[..1] } {
         let kills = (1..200).position(|nth| attempt((call, nth))).unwrap();
@@ -30,7 +31,7 @@ fn succeeds(folder: &Folder, line: &str, step: (&str, usize)) -> bool {
 }
 
 #[test]
-fn killed_create_harms_nothing() {
+fn killed_backup_create_leaves_backups_and_lun_intact() {
     if !foreign::available(&["strace"]) {
         return;
     }
@@ -59,7 +60,7 @@ fn killed_create_harms_nothing() {
 }
 
 #[test]
-fn killed_prune_and_restore_leave_whole_backups() {
+fn killing_prune_or_restore_leaves_consistent_files() {
     if !foreign::available(&["strace"]) {
         return;
     }
@@ -103,7 +104,7 @@ fn paused_create(folder: &Folder, target: &Target) -> (Daemon, impl Fn() + use<>
 }
 
 #[test]
-fn backup_outlasts_changes_to_its_server() {
+fn backup_completes_despite_lun_grow_and_server_kill() {
     if !foreign::available(&["strace"]) {
         return;
     }
@@ -163,14 +164,14 @@ fn killing_server_during_backup_loses_no_data() {
 }
 
 #[test]
-fn full_disk_harms_nothing() {
+fn running_out_of_space_leaves_backups_and_lun_intact() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "64M") else { return };
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=32M"]), Model::new(0, 32));
     model.write(&target, 0, 16 << 10, 1);
     create(&folder, &target, "tmpfs/dir");
     create(&folder, &target, "tmpfs/dir --full");
-    // This would just fit, and leave no room for other files.
+    // The next backup would just fit, but must be refused because it would leave no room for other files.
     model.write(&target, 0, 16 << 10, 2);
     let before = names(&folder.file("tmpfs/dir"));
     assert_fails(&try_create(&folder, &target, "tmpfs/dir"), "`backup prune`");
@@ -189,7 +190,7 @@ fn full_disk_harms_nothing() {
     target.stop();
 }
 
-/// Flips one bit, as failing media do: without a new modification time.
+/// Flips one bit and preserves the modification time, to simulate media corruption.
 fn flip(path: &Path, at: u64) {
     let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
     let time = file.metadata().unwrap().modified().unwrap();
@@ -215,7 +216,7 @@ fn verify_finds_a_flipped_byte() {
             places.push(fs::read_to_string(&path).unwrap().find("1,").unwrap() as u64);
             places.extend((0..len).filter(|_| report::full()));
         } else {
-            // A header, the log, the BAT and the first block.
+            // Also corrupt a VHDX header, the log, the BAT and the first data block.
             places.extend([(64 << 10) + 100, MIB + 5, 3 * MIB, 4 * MIB + 8192]);
         }
         places.extend((0..if report::full() { 100 } else { 2 }).map(|_| random.below(len)));
@@ -233,7 +234,7 @@ fn verify_finds_a_flipped_byte() {
 }
 
 #[test]
-fn backup_that_cannot_be_opened_is_not_called_damaged() {
+fn unopenable_backup_is_reported_as_unchecked_not_damaged() {
     let folder = Folder::new();
     let target = serve(&folder, &["a.vhdx,size=4M"]);
     create(&folder, &target, "dir");

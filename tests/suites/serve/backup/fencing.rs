@@ -26,7 +26,7 @@ fn qemu_writes(target: &Target) -> bool {
 }
 
 #[test]
-fn node_fenced_after_the_backup_stays_out() {
+fn node_fenced_after_backup_stays_fenced_after_restore() {
     let folder = Folder::new();
     folder.write("cd.iso", vec![7; 1 << 20]);
     let target = serve(&folder, &["a.vhdx,size=4M", "cd.iso,ro"]);
@@ -35,7 +35,8 @@ fn node_fenced_after_the_backup_stays_out() {
         peer.is_ready(0);
         peer
     };
-    // Backup 1 has no registration, and in backup 2 the later victim holds the reservation.
+    // Backup 1 has no registrations. In backup 2, the reservation is held by the node that is fenced
+    // afterwards.
     create(&folder, &target, "dir");
     let (mut victim, mut survivor) = (node(&target, 1), node(&target, 2));
     assert_eq!(
@@ -80,7 +81,7 @@ fn node_fenced_after_the_backup_stays_out() {
 }
 
 #[test]
-fn no_epoch_is_granted_twice() {
+fn claim_epoch_is_not_reused_after_restore() {
     for layout in ["whole-disk", "last-mib"] {
         let folder = Folder::new();
         let claim = |target: &Target, more: &[&str]| {
@@ -103,7 +104,7 @@ fn no_epoch_is_granted_twice() {
 }
 
 #[test]
-fn settings_in_force_are_restored() {
+fn restore_reproduces_running_configuration() {
     let folder = Folder::new();
     let secret = folder.write("alice.secret", "correct horse battery\n");
     folder.write("token", "0123456789abcdef");
@@ -139,7 +140,7 @@ fn settings_in_force_are_restored() {
     let created = create(&folder, &target, "dir --exclude iqn.2026-11.org.example:a/1");
     assert!(modes(&created).len() == 2 && created["notes"].to_string().contains("[web]"), "{created}");
 
-    // The response has the secrets, which no token may read.
+    // The freeze response contains secrets, so the request must be refused over TCP even with a valid token.
     let web = target.document()["web"].as_str().unwrap().trim_start_matches("http://").trim_end_matches('/');
     let (mut stream, mut reply) = (std::net::TcpStream::connect(web).unwrap(), String::new());
     let head =
@@ -183,7 +184,7 @@ fn settings_in_force_are_restored() {
 }
 
 #[test]
-fn original_and_restore_cannot_be_served_together() {
+fn original_and_restored_lun_cannot_be_served_together() {
     let folder = Folder::new();
     let command = |line: &str| {
         let mut command = Command::new(PROGRAMS.target);

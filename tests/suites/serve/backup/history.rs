@@ -1,4 +1,4 @@
-//! What happens to a LUN or a backup directory between backups.
+//! Tests in which a LUN or the backup directory changes between backups.
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn backups_survive_snapshots_and_restarts() {
 }
 
 #[test]
-fn clone_is_reset_to_its_golden_image() {
+fn backed_up_clone_can_be_reset_to_its_golden_image() {
     let folder = Folder::new();
     fs::create_dir(folder.file("gold")).unwrap();
     fs::create_dir(folder.file("vm")).unwrap();
@@ -81,7 +81,7 @@ fn modified_snapshot_forces_full_backup() {
 }
 
 #[test]
-fn directories_are_independent_and_can_move() {
+fn backup_directories_are_independent_and_movable() {
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
     for (round, mode) in [(1, "full"), (2, "incremental"), (3, "incremental")] {
@@ -149,7 +149,7 @@ fn prune_keeps_the_newest_backups_of_each_lun() {
 }
 
 #[test]
-fn chains_stay_within_their_limit() {
+fn backup_and_snapshot_chains_are_limited_to_64_images() {
     if !report::full_only() {
         return;
     }
@@ -193,7 +193,7 @@ fn prune_keeps_data_of_remaining_backups() {
 }
 
 #[test]
-fn renamed_images_keep_their_earlier_writes() {
+fn rebase_and_reset_after_rename_do_not_lose_snapshot_data() {
     let folder = Folder::new();
     run(&folder, "image create --size 1M gold.vhdx").expect_success();
     let (target, mut model) = (serve(&folder, &["a.vhdx,from=gold.vhdx"]), Model::new(0, 1));
@@ -215,7 +215,7 @@ fn renamed_images_keep_their_earlier_writes() {
 }
 
 #[test]
-fn lost_reservations_of_a_read_only_lun_stay_lost() {
+fn restored_lun_still_rejects_writes_after_read_only_backup_and_restore() {
     let folder = Folder::new();
     let target = serve(&folder, &["a.vhdx,size=1M", "b.vhdx,size=1M"]);
     create(&folder, &target, "dir");
