@@ -1,5 +1,5 @@
-//! Comparisons of long byte strings. Slices are compared with `memcmp`, many times faster than by a loop that can
-//! stop at each byte.
+//! Comparisons of long byte strings. They use slice comparison (`memcmp`), which is many times faster than a
+//! byte-by-byte loop with an early exit.
 
 /// Whether all bytes are zero.
 #[must_use]
@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_changed_byte_is_found() {
+    fn difference_is_detected_at_every_offset() {
         let zeros = [0; 1100];
         assert!(is_zero(&zeros) && is_zero(&[]) && !is_zero(&[1; 9]));
         for at in 0..zeros.len() {

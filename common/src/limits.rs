@@ -1,4 +1,5 @@
-//! The protocol's limits, each with its reason. Each program has its own `limits` module for the rest.
+//! Protocol limits and their rationale. The target and the initiator have their own `limits` modules for
+//! other limits.
 
 /// Longest iSCSI name in bytes (RFC 7143 §4.2.7.1).
 pub const ISCSI_NAME_LEN_MAX: usize = 223;
@@ -15,12 +16,12 @@ pub const DATA_SEGMENT_LEN_MAX: u32 = (1 << 24) - 1;
 /// Largest TotalAHSLength: an 8-bit count of four-byte words (RFC 7143 §11.2.1.5).
 pub const AHS_LEN_MAX: usize = 255 * 4;
 
-/// Bytes of text that one side may send in a login or text exchange, over all its PDUs. RFC 7143 §6.2
-/// requires support for at least 8192; eight times that holds every key with its longest value.
+/// Maximum bytes of text that one side may send in a login or text exchange, over all its PDUs. RFC 7143 §6.2
+/// requires support for at least 8 KiB; 64 KiB is enough for every key with its longest value.
 pub const TEXT_LEN_MAX: usize = 64 * 1024;
 
-/// Maximum key=value pairs per text. A normal login has about thirty. The limit also bounds the reply, which
-/// is longer than the request for each unknown key.
+/// Maximum key=value pairs per text message. A normal login has about thirty. This also bounds the reply,
+/// which can be longer than the request because each unknown key is answered with `NotUnderstood`.
 pub const TEXT_PAIRS_MAX: usize = 256;
 
 /// Maximum bytes of a SendTargets response, over all its PDUs. This holds about 10,000 targets with several

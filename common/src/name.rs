@@ -73,17 +73,17 @@ fn allowed_instead_of(character: char) -> &'static str {
 }
 
 impl IscsiName {
-    /// Accepts a peer's name, which may be any printable text. QEMU appends the guest's name, spaces
-    /// included, and firmware does not validate names.
+    /// Parses a peer's name, accepting any printable text. Nonstandard names occur because QEMU appends the
+    /// guest's name, spaces included, and firmware does not validate names.
     ///
-    /// The name cannot break a line or control a terminal, but must be quoted for a shell, a URL or a metrics
-    /// label.
+    /// The result has no line breaks or terminal control characters, but must still be quoted for a shell, a
+    /// URL or a metrics label.
     ///
     /// # Errors
     /// Fails if the name is empty, too long or not printable.
     pub fn foreign(text: &str) -> Result<Self, NameError> {
         let name = text.to_lowercase();
-        // Lowercasing can change the length in either direction.
+        // Check the length of both spellings, because lowercasing can make UTF-8 text longer or shorter.
         let len = text.len().max(name.len());
         if len > ISCSI_NAME_LEN_MAX {
             return Err(NameError::TooLong { len });
@@ -150,8 +150,8 @@ impl FromStr for IscsiName {
     fn from_str(text: &str) -> Result<Self, NameError> {
         let parsed = Self::foreign(text)?;
         let name = parsed.as_str().to_owned();
-        // RFC 3722 §6.2 allows only these ASCII characters, and other scripts after stringprep. It excludes
-        // the underscore, but real initiator names inherit one from host names, and other targets accept it.
+        // RFC 3722 §6.2 allows ASCII letters, digits, `-`, `.` and `:`, and non-ASCII characters after
+        // stringprep. Also allow `_`, as other targets do, because names derived from host names contain it.
         let allowed = |c: char| {
             c.is_ascii_alphanumeric()
                 || matches!(c, '-' | '.' | ':' | '_')
@@ -235,7 +235,7 @@ pub struct PortalGroupTag(pub u16);
 pub struct InitiatorPort {
     /// The initiator node.
     pub name: IscsiName,
-    /// The port on that node.
+    /// The ISID, which identifies the port within the initiator node.
     pub isid: Isid,
 }
 
@@ -316,7 +316,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn name_length_limit_is_exact() {
+    fn names_are_limited_to_223_bytes() {
         let longest = format!("iqn.2026-11.org:{}", "x".repeat(223 - 16));
         assert_eq!(longest.len(), 223);
         assert!(longest.parse::<IscsiName>().is_ok());
@@ -327,7 +327,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn nonstandard_names_need_only_be_printable() {
+    fn nonstandard_peer_names_are_accepted_if_printable() {
         for text in ["iqn.2008-11.org.linux-kvm:Windows 10", "iqn.PC79", "iqn.2020-01:n1", "<b>\"a\"/\\,i,0x"]
         {
             let name = IscsiName::foreign(text).unwrap();

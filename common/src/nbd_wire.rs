@@ -5,7 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// First bytes of a server, "NBDMAGIC".
+/// "NBDMAGIC": the first bytes that a server sends.
 pub const NBDMAGIC: u64 = 0x4e42_444d_4147_4943;
 /// "IHAVEOPT": follows NBDMAGIC in the greeting, and precedes each option.
 pub const IHAVEOPT: u64 = 0x4948_4156_454f_5054;
@@ -169,7 +169,7 @@ impl Request {
 /// Length of an option header.
 pub const OPTION_LEN: usize = 16;
 
-/// Option and length of its data; `None` without the magic number.
+/// Decodes an option header into the option code and data length. `None` on a bad magic number.
 pub fn option_header(bytes: &[u8; OPTION_LEN]) -> Option<(u32, u32)> {
     let mut fields = Fields(bytes);
     (fields.u64()? == IHAVEOPT).then_some(())?;
@@ -189,7 +189,8 @@ pub fn option_request(option: u32, data: &[u8]) -> Bytes {
 /// Length of the header of a reply to an option.
 pub const OPTION_REPLY_LEN: usize = 20;
 
-/// Option, reply type and length of the data; `None` without the magic number.
+/// Decodes an option reply header into the option code, reply type and data length. `None` on a bad magic
+/// number.
 pub fn read_option_reply(bytes: &[u8; OPTION_REPLY_LEN]) -> Option<(u32, u32, u32)> {
     let mut fields = Fields(bytes);
     (fields.u64()? == OPTION_REPLY).then_some(())?;
@@ -237,17 +238,18 @@ pub mod chunk {
     pub const ERROR: u16 = ERROR_BIT + 1;
 }
 
-/// Flags, type and cookie from the first [`REPLY_LEN`] bytes of a chunk, which its 32-bit length follows.
-/// `None` on a bad magic number.
+/// Decodes the flags, type and cookie from the first [`REPLY_LEN`] bytes of a chunk. The 32-bit payload
+/// length comes after those bytes. `None` on a bad magic number.
 pub fn read_chunk_header(bytes: &[u8; REPLY_LEN]) -> Option<(u16, u16, u64)> {
     let mut fields = Fields(bytes);
     (fields.u32()? == STRUCTURED_REPLY).then_some(())?;
     Some((fields.u16()?, fields.u16()?, fields.u64()?))
 }
 
-/// Structured replies of one chunk each ("Structured reply chunk message"), so each has NBD_REPLY_FLAG_DONE.
+/// A structured reply ("Structured reply chunk message"). Every reply is sent as a single chunk, so
+/// NBD_REPLY_FLAG_DONE is always set.
 pub enum Chunk<'a> {
-    /// Done, without data.
+    /// A successful reply without a payload.
     None,
     /// The header for `len` bytes of read data at `offset`.
     Data { offset: u64, len: u32 },

@@ -28,8 +28,8 @@ impl NodeId {
         if number <= Self::MAX { Some(Self(number)) } else { None }
     }
 
-    /// Derives a default node number from an initiator name. Two nodes may get the same number. A claim that
-    /// knows its own initiator port detects the collision and fails.
+    /// Derives a default node number from a hash of the initiator name, so two nodes may get the same number.
+    /// Claiming detects such a collision and fails, provided that the node's own initiator port is known.
     #[must_use]
     pub fn of_name(name: &IscsiName) -> Self {
         let [high, low, ..] = crc32c::crc32c(name.as_str().as_bytes()).to_be_bytes();
@@ -53,9 +53,9 @@ impl fmt::Display for NodeId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum KeyKind {
-    /// An exclusive claim, or an attempt at one.
+    /// The node holds an exclusive claim, or is trying to acquire it.
     Exclusive = 1,
-    /// A released claim. Its writes are drained and flushed, and any node may preempt the key.
+    /// The owner has drained and flushed its writes and given up the claim. Any node may preempt the key.
     Parked = 2,
     /// A shared claim.
     Shared = 3,
@@ -63,12 +63,12 @@ pub enum KeyKind {
     Probe = 15,
 }
 
-/// Properties of a claim that every node can read from its key. Release 0.1.0 treats a flagged key as
-/// belonging to other software.
+/// Properties of a claim that are encoded in its reservation key, where every node can read them. Release
+/// 0.1.0 treats a key with any flag set as belonging to other software.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyFlags {
-    /// The claim exposes the whole LUN. Otherwise the last MiB holds its metadata.
+    /// The whole LUN is available for user data. If false, the last MiB is reserved for claim metadata.
     pub whole_disk: bool,
     /// The owner sends heartbeats, so a standby may take over when they stop. Only for
     /// [`KeyKind::Exclusive`].
@@ -85,7 +85,7 @@ impl KeyFlags {
         Self { whole_disk, heartbeat }
     }
 
-    /// The flags of a key. Probes and other software's keys have none.
+    /// Extracts the flags from a key. Probe keys and other software's keys have no flags.
     #[must_use]
     pub fn of(key: Key) -> Self {
         let flagged = ClaimKey::of(key).is_some_and(|known| known.kind != KeyKind::Probe);
@@ -102,8 +102,8 @@ pub struct ClaimKey {
     pub node: NodeId,
     /// The kind of claim.
     pub kind: KeyKind,
-    /// The epoch of an exclusive claim. For a shared claim the incarnation, which differs between runs of a
-    /// node.
+    /// For an exclusive claim, the epoch. For a shared claim, the node's incarnation number, which changes
+    /// when the node restarts.
     pub epoch: u32,
 }
 
@@ -151,7 +151,7 @@ pub fn who(key: Key) -> String {
     named(key, ClaimKey::of(key))
 }
 
-/// Like [`who`], for a key that is already parsed.
+/// Describes a key's owner like [`who`], given the already parsed key in `claim`.
 #[must_use]
 pub fn named(key: Key, claim: Option<ClaimKey>) -> String {
     match claim {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_have_their_own_bits() {
+    fn each_flag_is_decoded_from_the_correct_bit() {
         let key = |kind| ClaimKey { cluster: NonZeroU16::MIN, node: NodeId(2), kind, epoch: 3 };
         let both = KeyFlags::new(true, true);
         for (kind, bits, flags) in [
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_keys_are_not_claims() {
+    fn keys_of_other_software_do_not_parse_as_claim_keys() {
         assert_eq!(ClaimKey::of(Key(0)), None);
         assert_eq!(ClaimKey::of(Key(0x0000_1231_0000_0001)), None, "a cluster is never zero");
         assert_eq!(ClaimKey::of(Key(0xabcd_1234_0000_0001)), None, "there is no kind 4");

@@ -4,7 +4,7 @@
 //! locks have the rest. The area is either the last MiB of the LUN ([`Layout::new`]) or the metadata area of
 //! a Lunkeep target ([`Layout::metadata`]).
 
-/// The division of a LUN into data, claim record and locks.
+/// The block ranges of a LUN's user data, claim record and lock area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     data_blocks: u64,
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layout_partitions_the_lun() {
+    fn data_record_and_locks_cover_the_lun_without_overlap() {
         for (blocks, block_len) in [(2049, 512), (4096, 512), (257, 4096), (1 << 40, 65536)] {
             let layout = Layout::new(blocks, block_len).unwrap();
             let (first, count) = layout.locks();

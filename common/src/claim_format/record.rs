@@ -23,14 +23,14 @@ const LEN: usize = 32;
 pub struct ClaimRecord {
     /// The claim's key.
     pub key: Key,
-    /// Its epoch, which is higher than that of all earlier claims.
+    /// The claim's epoch, which is higher than the epochs of all earlier claims.
     pub epoch: u32,
 }
 
 /// Why a block cannot be decoded as a claim record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The block holds other data.
+    /// The block is not empty, but holds something other than a claim record.
     #[error(
         "the block for the claim record holds other data; `claim URL --migrate` switches to a whole-disk claim"
     )]

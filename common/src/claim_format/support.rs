@@ -15,8 +15,8 @@ const MAGIC: [u8; 8] = *b"LUNKEEP1";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClaimSupport {
-    /// Changes when the LUN's content is replaced by something other than a SCSI command, and survives
-    /// restarts.
+    /// Identifies the LUN's content. The value survives target restarts, and changes when the content is
+    /// replaced by something other than a SCSI command.
     pub content_id: u64,
     /// Identifies the write cache. If the value is the same before and after a restart of the target, no
     /// acknowledged write was lost. With `None`, any restart may have lost writes.

@@ -9,12 +9,12 @@ pub struct Ids {
     pub group: u32,
 }
 
-/// A warning for the secret file `name` if its mode and owner give more access than a process running as
-/// `process` needs.
+/// Returns a warning if the secret file `name` has broader permissions than a process with the user and group
+/// IDs in `process` needs.
 #[must_use]
 pub fn note(name: &str, mode: u32, owner: Ids, process: Ids) -> Option<String> {
-    // An unprivileged service can read a root-owned file only through the group permissions. So allow its
-    // group to read the file, but not to write it.
+    // An unprivileged service needs group permissions to read a root-owned file. So accept read access for
+    // the service's group, but not write access.
     let serves_group = owner.user == 0 && process.user != 0;
     let (allowed, command) = if serves_group && owner.group == process.group {
         (0o740, format!("chmod 640 {name}"))

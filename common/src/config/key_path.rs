@@ -1,6 +1,6 @@
 //! Finds the table and key at a position in TOML text, which need not be valid.
 
-/// The table and key at a position.
+/// The table and key that contain a given position in TOML text.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyPath {
     /// The dotted name of the innermost table, including inline tables and dotted keys.
@@ -26,8 +26,8 @@ impl KeyPath {
             match c {
                 '[' if starts_header => {
                     let name = line().trim_start_matches('[');
-                    // If `at` is inside the header, the table is the part before it: `a` for the `b` of
-                    // `[a.b]`.
+                    // If `at` is inside the table header, use only the part of the name before `at`. For
+                    // example, the `b` of `[a.b]` is in table `a`.
                     let within = text.get(offset + line().len() - name.len()..at);
                     let within = within.filter(|part| !part.contains([']', '\n']));
                     header = within.or(name.split(']').next()).unwrap_or_default();
@@ -64,8 +64,8 @@ impl KeyPath {
     }
 }
 
-/// The length of the string at the start of `text`. An unclosed string ends with its line, or with the text
-/// if it is a multi-line string.
+/// The length of the quoted string at the start of `text`. An unterminated string extends to the end of the
+/// line or, if it is a multi-line string, to the end of `text`.
 fn string_len(text: &str, quote: char) -> usize {
     let triple = quote.to_string().repeat(3);
     let delimiter = if text.starts_with(&triple) { &triple[..] } else { &triple[..1] };
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn follows_inline_and_dotted_tables() {
+    fn key_path_includes_inline_tables_and_dotted_keys() {
         for (text, table, key) in [
             ("a = 1\n|b = 2", "", None),
             ("[a]\nb = |2", "a", Some("b")),
@@ -107,7 +107,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn random_text_yields_a_key_only_after_a_delimiter(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
+        fn no_key_is_reported_before_first_delimiter(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
             for (at, _) in text.char_indices() {
                 assert!(KeyPath::at(&text, at).key.is_none() || text[..at].contains(['=', ']', '}']));
             }

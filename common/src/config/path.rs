@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-/// Explains why `path`, which does not exist, is unlikely to be a file to create. `is_dir` tests whether an
-/// ancestor exists.
+/// Checks the path of a file that is about to be created, and returns an explanation if the path looks like a
+/// mistake. `is_dir` tests whether an ancestor directory exists.
 #[must_use]
 pub fn mistake(path: &Path, is_dir: impl Fn(&Path) -> bool) -> Option<&'static str> {
     const OPTIONS: [&str; 7] = ["file", "path", "disk", "image", "size", "format", "from"];
@@ -13,7 +13,7 @@ pub fn mistake(path: &Path, is_dir: impl Fn(&Path) -> bool) -> Option<&'static s
     let starts = |part: &str, words: &[&str], separator: char| {
         part.split_once(separator).is_some_and(|(word, _)| words.contains(&word))
     };
-    // An existing directory is intentional, whatever its name.
+    // Skip the components that exist as directories, since those are not mistakes even if they look odd.
     let existing = path.ancestors().find(|up| is_dir(up)).map_or(0, |up| up.iter().count());
     let missing = || parts().skip(existing);
     let is_drive =

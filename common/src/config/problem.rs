@@ -34,7 +34,8 @@ pub struct Dictionary {
     pub keys: &'static [(&'static str, &'static [&'static str])],
     /// Keys that users may expect, for example from other programs, each with advice on what to use instead.
     pub elsewhere: &'static [(&'static str, &'static str)],
-    /// Pairs of table prefixes: tables under the first have the same keys as those under the second.
+    /// Pairs of table name prefixes. Tables under the first prefix accept the same keys as tables under the
+    /// second.
     pub same_as: &'static [(&'static str, &'static str)],
 }
 
@@ -126,13 +127,13 @@ fn hide_secret(line: &str) -> Cow<'_, str> {
         Some(shown) => format!("{shown}...").into(),
         None => Cow::from(line),
     };
-    // A mask of the same width keeps the carets aligned.
+    // Replace each character of a URL secret with one `*`, so that the error's carets stay aligned.
     mask(&line, |secret| "*".repeat(secret.chars().count())).into()
 }
 
 /// Whether the line that contains `at` may belong to a secret that began on an earlier line. The text may not
-/// parse, so this is a heuristic: the line is inside a multi-line string, or follows a secret key whose value
-/// is such a string or an array.
+/// parse, so this is a heuristic: it is true inside any multi-line string, and anywhere after a secret whose
+/// value is a multi-line string or an array.
 fn may_continue_secret(text: &str, at: usize) -> bool {
     let before = text.get(..at).and_then(|before| before.rsplit_once('\n')).unwrap_or_default().0;
     let lines = || before.lines().map(str::trim).filter(|line| !line.starts_with('#'));
@@ -144,8 +145,8 @@ fn may_continue_secret(text: &str, at: usize) -> bool {
     is_open("\"\"\"") || is_open("'''") || lines().any(continues)
 }
 
-/// The offset of the first value of a secret key. The line may be malformed, so the `=` is optional, and any
-/// word that looks like such a key hides the rest of the line.
+/// The offset of the first secret value in `line`. The line may be malformed, so a word that contains one of
+/// `HIDDEN_KEYS` counts as a key even if no `=` follows it.
 fn secret_value(line: &str) -> Option<usize> {
     let lower = line.to_ascii_lowercase();
     let keys = HIDDEN_KEYS.iter().flat_map(|key| lower.match_indices(key));
@@ -173,12 +174,13 @@ const HIDDEN_KEYS: [&str; 3] = ["secret", "passw", "token"];
 const NO_SECRET_HERE: &str = "secrets are not allowed in this file: use a separate file (`secret_file`) or an \
     environment variable (`secret_env`)";
 
-/// Advice for secret keys, which applies to every kind of file.
+/// Advice for users who put a secret directly in a configuration file. It applies to every `Dictionary`.
 const ELSEWHERE: [(&str, &str); 2] = [(SECRET_KEYS[0], NO_SECRET_HERE), (SECRET_KEYS[1], NO_SECRET_HERE)];
 
 /// Rewrites a toml or serde error as a message with advice.
 fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictionary) -> Problem {
-    // For a missing field, the span starts at the inline table's `{`. Skip it to get that table's path.
+    // A "missing field" error points at the inline table's `{`. Look up the position after the brace, to get
+    // the path of the inline table itself.
     let is_inside = |at: usize| message.starts_with("missing field") && text[at..].starts_with('{');
     let start = at.as_ref().map(|at| at.start + usize::from(is_inside(at.start)));
     let KeyPath { table, key } = start.map(|start| KeyPath::at(text, start)).unwrap_or_default();
@@ -226,7 +228,7 @@ fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictiona
     Problem::new(at, message, help)
 }
 
-/// Advice for typographic characters, Windows paths and unquoted sizes.
+/// Suggests a fix for syntax errors caused by typographic characters, Windows paths or unquoted sizes.
 fn syntax_help(message: &str, line: &str, here: &str, key: &str) -> &'static str {
     let is_size = ["size", "bandwidth", "session_memory", "memory_budget"].contains(&key);
     if here.contains(['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}']) {
@@ -315,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_in_lines_are_hidden() {
+    fn secrets_are_redacted_from_displayed_config_lines() {
         for (line, shown) in [
             ("secret = 'hunter2'", "secret = ..."),
             (

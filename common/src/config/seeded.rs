@@ -2,7 +2,7 @@
 
 use proptest::test_runner::{Config, RngSeed};
 
-/// The same cases in every run, unless `PROPTEST_RNG_SEED` is set.
+/// A proptest configuration that generates the same cases in every run, unless `PROPTEST_RNG_SEED` is set.
 pub(crate) fn config() -> Config {
     let config = Config { failure_persistence: None, ..Config::default() };
     match config.rng_seed {

@@ -2,7 +2,7 @@
 //! and QEMU.
 
 const UNITS: [&str; 7] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-/// The largest block size of a LUN.
+/// The largest block size of a LUN. `parse` rounds large fractional sizes up to a multiple of this.
 const BLOCK: u128 = 4096;
 const DECIMALS_MAX: usize = 15;
 
@@ -86,7 +86,8 @@ impl NewSize {
         }
     }
 
-    /// The new size of a disk that has `current` bytes. Saturates at `u64::MAX`, which no format accepts.
+    /// The new size of a disk that has `current` bytes. On overflow, returns `u64::MAX`, which every image
+    /// format rejects.
     #[must_use]
     pub const fn of(self, current: u64) -> u64 {
         match self {
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_cause() {
+    fn invalid_sizes_get_specific_error_messages() {
         for text in ["", "G", "-1G", "1.G", ".5G", "1.2.3G", "1X", "1é", "1e3", "1 0G", "1Gbit", "1GG"] {
             assert!(parse(text).unwrap_err().contains("such as 512M"), "{text}");
         }
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn plus_sign_adds_to_size() {
+    fn size_with_plus_sign_is_added_to_current_size() {
         assert_eq!(NewSize::parse("+1M").unwrap().of(512), (1 << 20) + 512);
         assert_eq!(NewSize::parse("1M").unwrap().of(512), 1 << 20);
         assert_eq!(NewSize::parse("+15E").unwrap().of(1 << 63), u64::MAX);
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_in_bytes() {
+    fn rate_parser_accepts_byte_units_and_rejects_bit_units() {
         assert_eq!((parse_rate("1 MiB/s"), parse_rate("1Mib")), (Ok(1 << 20), Ok(1 << 20)));
         assert!(parse_rate("1Gb/s").unwrap_err().contains("bits"));
     }

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-/// Only one slash, because a URL that was normalised as a path loses the second.
+/// The URL prefixes to search for. They have only one slash, because path normalisation turns `//` into `/`.
 const SCHEMES: [&str; 2] = ["iscsi:/", "iser:/"];
 
 const TARGET_PASSWORD: &str = "target_password=";
@@ -47,7 +47,7 @@ pub(super) fn mask(text: &str, replacement: impl Fn(&str) -> String) -> String {
 /// The byte ranges of the secrets, ordered by start. They may overlap.
 fn secrets(line: &str) -> Vec<Range<usize>> {
     let lower = line.to_ascii_lowercase();
-    // The end of this value is unknown, so hide the rest of the line.
+    // It is not known where a `target_password` value ends, so hide the rest of the line.
     let mut spans =
         Vec::from_iter(lower.find(TARGET_PASSWORD).map(|at| at + TARGET_PASSWORD.len()..line.len()));
     for (at, scheme) in SCHEMES.iter().flat_map(|scheme| lower.match_indices(scheme)) {
@@ -59,9 +59,9 @@ fn secrets(line: &str) -> Vec<Range<usize>> {
     spans
 }
 
-/// Finds the password in `rest`, the text after a scheme, which may extend beyond the URL.
+/// Finds the password in `rest`, the text after a URL scheme. `rest` may continue past the end of the URL.
 fn password(rest: &str) -> Option<Range<usize>> {
-    // Handle credentials that contain a slash. Text after another `iscsi://` belongs to the next URL.
+    // First look for credentials that contain a slash. Stop at the next `iscsi://`, which starts a new URL.
     let own = rest.split("iscsi://").next()?;
     let slashed = own.rsplit_once('@').filter(|(before, after)| before.contains('/') && after.contains('/'));
     if let Some(separator) = slashed.and_then(|(before, _)| before.find(['%', ':'])) {
@@ -70,13 +70,13 @@ fn password(rest: &str) -> Option<Range<usize>> {
     let authority = rest.split('/').next()?;
     // As in the URL parser, both the user and the password may contain an `@`.
     let (credentials, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-    // The `[user[%password]@]` of a usage message.
+    // Do not redact the `[user[%password]@]` placeholder in a usage message.
     if credentials.starts_with('[') && credentials.ends_with(']') && host.starts_with(']') {
         return None;
     }
     let start = authority.find(['%', ':'])? + 1;
     let in_host = start > credentials.len();
-    // An IPv6 address.
+    // A `:` or `%` in a bracketed IPv6 address does not start a password.
     if in_host && host.starts_with('[') {
         return None;
     }
@@ -87,7 +87,7 @@ fn password(rest: &str) -> Option<Range<usize>> {
         && (1..=5).contains(&digits)
         && !rest[start + digits..].starts_with(char::is_alphanumeric)
         && !rest[start..word_end].contains('@');
-    // A password may contain spaces, slashes and `@`.
+    // Hide everything up to the last `@`, because a password may contain spaces, slashes and `@`.
     let end = rest.rfind('@').filter(|&at| at >= start).unwrap_or(word_end);
     (!is_port && start < end).then_some(start..end)
 }
@@ -137,7 +137,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn redaction_preserves_lines_and_prefix(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
+        fn redaction_keeps_newlines_and_start(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
             assert_eq!(redact(&text).matches('\n').count(), text.matches('\n').count());
             assert!(text.starts_with(redact_argument(&text).trim_end_matches("...")));
         }

@@ -121,7 +121,7 @@ impl NegotiationError {
 /// Number of characters of an over-long value that an error shows.
 const SHOWN_CHARS: usize = 40;
 
-/// The result of processing one text from the peer.
+/// The result of processing one complete set of key=value pairs from the peer.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Received {
     /// The replies to send.
@@ -130,7 +130,7 @@ pub struct Received {
     pub authentication: Vec<(Key, String)>,
 }
 
-/// The state of all keys.
+/// Tracks the offers, replies and results of all keys in one login or text exchange.
 #[derive(Clone, Debug)]
 pub struct Negotiation {
     role: Role,
@@ -215,8 +215,8 @@ impl Negotiation {
     /// Fails if a key violates the protocol or has no acceptable value. The negotiation must then end.
     pub fn receive(&mut self, phase: Phase, text: &Pairs) -> Result<Received, NegotiationError> {
         let mut received = Received::default();
-        // FirstBurstLength depends on MaxBurstLength, and MaxOutstandingR2T on ErrorRecoveryLevel, so process
-        // those two last.
+        // Process FirstBurstLength and MaxOutstandingR2T last, because they depend on MaxBurstLength and
+        // ErrorRecoveryLevel respectively.
         let bounded = |pair: &&Pair| {
             pair.name == Key::FirstBurstLength.name() || pair.name == Key::MaxOutstandingR2T.name()
         };
@@ -322,7 +322,7 @@ impl Negotiation {
             let (key, value) = (pair.name.clone(), pair.value.clone());
             return Err(NegotiationError::AnswerToNothing { peer, key, value });
         }
-        // Unknown keys and private extensions: RFC 7143 §6.2 and §13.22.
+        // Reply `NotUnderstood` to unknown keys and private extensions (RFC 7143 §6.2, §13.22).
         let Some(key) = key else { return Ok(Some(NOT_UNDERSTOOD.into())) };
         let row = key.row();
         let allowed = |when: Option<Use>| when.is_some_and(|when| when.allows(phase));
@@ -346,7 +346,7 @@ impl Negotiation {
     }
 
     fn respond(&mut self, row: &'static KeyRow, offered: &str) -> Result<String, NegotiationError> {
-        // Every negotiated key has a rule; a test walks the table.
+        // The `else` branch is never taken: a test checks that every negotiated key has a rule.
         let Some(rule) = self.rule(row.key) else { return Ok(REJECT.into()) };
         let rule = match (row.key, rule) {
             (Key::FirstBurstLength, Rule::Minimum(ours)) => Rule::Minimum(ours.min(self.max_burst_length())),
@@ -390,8 +390,8 @@ impl Negotiation {
             Form::Text { len_max } => {
                 (value.len() > len_max).then(|| format!("text of at most {len_max} bytes"))
             }
-            // These values are validated where they are used. An invalid SessionType has its own login
-            // status.
+            // Leave these values to be validated where they are used. For example, an invalid SessionType
+            // must be reported with a specific login status.
             Form::OneOf(_) | Form::Name | Form::Address => None,
         };
         if let Some(expected) = expected {
@@ -402,8 +402,8 @@ impl Negotiation {
         Ok(())
     }
 
-    /// Our rule for a key. With error recovery and in-order sequences, only the last sequence can be retried,
-    /// so MaxOutstandingR2T must be 1 (RFC 7143 §13.19).
+    /// Our negotiation rule for a key. With error recovery and DataSequenceInOrder=Yes, MaxOutstandingR2T is
+    /// limited to 1, because only the last sequence can be retried (RFC 7143 §13.19).
     fn rule(&self, key: Key) -> Option<Rule> {
         let rule = Rule::of(key, &self.offer)?;
         let recovers = match self.results.get(&Key::ErrorRecoveryLevel) {
@@ -444,7 +444,8 @@ fn is_authentication(key: Key) -> bool {
     key == Key::AuthMethod || matches!(key.row().kind, Kind::Authentication { .. })
 }
 
-/// Limits the length of an authentication value. The longest encoding is `0x` and two digits per byte.
+/// Rejects an overlong authentication value. The limit allows for hexadecimal, the longest encoding: `0x` and
+/// two digits per byte.
 fn check_len(peer: Role, row: &'static KeyRow, value: &str) -> Result<(), NegotiationError> {
     let Kind::Authentication { len_max, .. } = row.kind else { return Ok(()) };
     if value.len() <= 2 * len_max + 2 {
@@ -457,7 +458,7 @@ fn check_len(peer: Role, row: &'static KeyRow, value: &str) -> Result<(), Negoti
 
 /// Fails if the key's default is unacceptable to this side.
 fn require_default(row: &KeyRow, rule: &Rule) -> Result<(), NegotiationError> {
-    // The defaults of these keys are always tolerable.
+    // For these keys our offer is only a preference, so always accept the default.
     let soft = matches!(
         row.key,
         Key::DefaultTime2Wait | Key::DefaultTime2Retain | Key::TaskReporting | Key::IscsiProtocolLevel

@@ -12,13 +12,13 @@ use crate::text::keys::{Key, Kind};
 /// One side's policy for a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DigestPolicy {
-    /// Never use it.
+    /// Never use the digest.
     Refuse,
-    /// Use it only if the peer prefers it.
+    /// Use the digest only if the peer prefers it.
     Accept,
-    /// Use it unless the peer cannot.
+    /// Use the digest unless the peer does not support it.
     Prefer,
-    /// Always use it, and refuse a peer that cannot.
+    /// Always use the digest, and fail the login if the peer does not support it.
     Require,
 }
 
@@ -128,9 +128,9 @@ impl Offer {
         }
     }
 
-    /// An initiator's defaults. Time2Retain is 0 too, so that a takeover need not wait. A data segment may be
-    /// as long as a burst, since fewer PDUs per read cost less and Linux sizes the socket's receive buffer by
-    /// how much is read at a time.
+    /// An initiator's defaults, which differ from a target's in two keys. DefaultTime2Retain is 0, so that a
+    /// takeover need not wait. MaxRecvDataSegmentLength equals MaxBurstLength, because fewer PDUs per read
+    /// cost less and Linux sizes the socket's receive buffer by how much is read at a time.
     #[must_use]
     pub const fn initiator() -> Self {
         let target = Self::target();

@@ -5,7 +5,8 @@ use super::parameters::TaskReporting;
 use crate::text::grammar::{boolean, encode_boolean, list, number};
 use crate::text::keys::{Key, KeyRow, Kind};
 
-/// The reply that refuses a value, as if the key had not been sent (RFC 7143 §6.2).
+/// The reply that refuses an offered value. The key is then treated as if it had not been sent (RFC 7143
+/// §6.2).
 pub const REJECT: &str = "Reject";
 /// The reply to an unknown key.
 pub const NOT_UNDERSTOOD: &str = "NotUnderstood";
@@ -40,7 +41,7 @@ pub enum Outcome {
     Unchanged,
 }
 
-/// A responder's reaction to an offered value.
+/// The responder's reply to an offered value, and the resulting value of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
     /// The value to reply with.
@@ -58,7 +59,8 @@ impl Reply {
 }
 
 impl Rule {
-    /// The rule of a key with the values of an offer. `None` for keys that are not negotiated by an offer.
+    /// Builds the rule for `key`, taking this side's value from `offer`. `None` if `Offer` has no value for
+    /// the key.
     #[must_use]
     pub fn of(key: Key, offer: &Offer) -> Option<Self> {
         Some(match key {
@@ -93,7 +95,7 @@ impl Rule {
         }
     }
 
-    /// Whether this side can accept `value`, a key's default, and so need not originate the key.
+    /// Whether the key's default, `value`, is acceptable to this side. If so, we need not offer the key.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
         match self {
@@ -143,7 +145,7 @@ impl Rule {
     /// protocol error by the responder (RFC 7143 §6.2.1, §6.2.2).
     #[must_use]
     pub fn conclude(&self, row: &KeyRow, answered: &str) -> Option<Outcome> {
-        // A target that does not know a newer key, or cannot use it, leaves the default in force.
+        // Keep the default if the responder does not know the key or cannot use it.
         if matches!(answered, REJECT | NOT_UNDERSTOOD | IRRELEVANT) {
             return Some(Outcome::Unchanged);
         }

@@ -24,9 +24,9 @@ pub enum ConnectionState {
     InLogout,
     /// S7: the target has requested a logout, which the initiator has not yet sent.
     LogoutRequested,
-    /// S8, R1: lost; its tasks wait for another connection.
+    /// S8, R1: the connection was lost, and its tasks are waiting to be reassigned to another connection.
     CleanupWait,
-    /// R2: lost, and being removed for recovery.
+    /// R2: the connection was lost, and is being logged out for recovery.
     InCleanup,
 }
 

@@ -87,7 +87,7 @@ fn target_without_auth_fails_only_mutual_chap_logins() {
 }
 
 #[test]
-fn redirects_reach_the_initiator() {
+fn initiator_reports_temporary_and_permanent_redirects() {
     let moved = Policy::moved();
     for (refusal, permanent) in [
         (LoginRefusal::MovedTemporarily(moved.clone()), false),
@@ -158,14 +158,16 @@ prop_compose! {
     }
 }
 
-/// The expected digest: the initiator's first value that the target accepts.
+/// Whether negotiation should enable the digest, based on the initiator's first value that the target
+/// accepts. `None` if there is no common value.
 fn digest_of(initiator: DigestPolicy, target: DigestPolicy) -> Option<bool> {
     let common = initiator.values().iter().find(|value| target.values().contains(value));
     common.map(|value| *value == "CRC32C")
 }
 
 proptest! {
-    /// For any offers, both sides get the parameters that RFC 7143 §13 prescribes, or fail over a digest.
+    /// For any offers, both sides get the parameters that RFC 7143 §13 prescribes. The login fails only if
+    /// the digest policies are incompatible.
     #[test]
     fn both_sides_agree_on_parameters(ours in offer(), theirs in offer(), chap in any::<bool>()) {
         let (config, policy) = if chap {

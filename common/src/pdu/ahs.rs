@@ -31,7 +31,7 @@ pub enum Ahs {
 const EXTENDED_CDB: u8 = 1;
 /// AHSType of a bidirectional read expected data transfer length.
 const BIDIRECTIONAL_READ_LENGTH: u8 = 2;
-/// AHSLength and AHSType.
+/// Combined length of the AHSLength and AHSType fields.
 const HEAD_LEN: usize = 3;
 /// Maximum number of CDB bytes beyond the 16 in the basic header segment.
 const EXTENDED_CDB_MAX: usize = CDB_LEN_MAX - 16;
@@ -82,7 +82,8 @@ impl Ahs {
         Ok(segments)
     }
 
-    /// `body` begins with the AHS-specific byte, which both known types reserve.
+    /// Decodes one segment. The first byte of `body` is skipped for both known types, in which it is
+    /// reserved.
     fn decode(kind: u8, body: Bytes) -> Result<Self, AhsFault> {
         let wrong = AhsFault::WrongLength { kind, ahs_len: body.len() };
         match (kind, &body[..]) {
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn chain_decodes_ignoring_padding() {
+    fn multiple_segments_are_decoded_and_padding_is_ignored() {
         let chain = decode(&[
             0, 17, 1, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, // a 32-byte CDB
             0, 5, 2, 0, 0, 1, 0, 0, // 64 KiB
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn extended_cdb_limit_is_exact() {
+    fn extended_cdb_is_limited_to_244_bytes() {
         let chain = |len: u8| {
             let mut bytes = vec![0, len + 1, 1, 0];
             bytes.resize(4 + usize::from(len).next_multiple_of(4), 7);

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn incremental_digest_matches_whole() {
+    fn incremental_digest_equals_one_shot_digest() {
         let bytes: Vec<u8> = (0..=255).collect();
         for cut in [0, 1, 7, 128, 255, 256] {
             let (a, b) = bytes.split_at(cut);

@@ -120,13 +120,13 @@ pub enum EncodeError {
     /// The data segment's length does not fit in 24 bits.
     #[error("a data segment of {len} bytes does not fit the 24 bits of DataSegmentLength")]
     DataTooLong {
-        /// Its length in bytes.
+        /// The data segment's length in bytes.
         len: usize,
     },
     /// The additional header segments are longer than 255 words.
     #[error("additional header segments of {len} bytes do not fit TotalAHSLength")]
     AhsTooLong {
-        /// Their length in bytes, with padding.
+        /// The segments' total length in bytes, with padding.
         len: usize,
     },
     /// The PDU has no data segment, but the caller gave one.
@@ -134,7 +134,7 @@ pub enum EncodeError {
     UnexpectedData {
         /// Name of the PDU.
         pdu: &'static str,
-        /// Bytes given.
+        /// The length of the supplied data in bytes.
         len: usize,
     },
     /// Additional header segments were given for a PDU other than SCSI Command.

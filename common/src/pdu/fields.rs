@@ -1,12 +1,12 @@
 //! Accessors for the fields of a basic header segment.
 //!
-//! Offsets are literals in the calling codecs, so a wrong one fails that codec's tests and cannot be
-//! triggered by a peer.
+//! The codecs pass only literal offsets, so a peer cannot cause an out-of-bounds access. A wrong offset fails
+//! the codec's tests.
 
 use super::{BHS_LEN, Bhs, InitiatorTaskTag, TargetTransferTag};
 use crate::scsi::Lun;
 
-/// Bit 7 of byte 1: F, or T in login, or always one.
+/// Bit 7 of byte 1: the F bit, or the T bit in login PDUs. PDUs that have neither always set it.
 pub(super) const FINAL: u8 = 0x80;
 /// Bit 6 of byte 1: C in login and text, A in Data-In.
 pub(super) const CONTINUE: u8 = 0x40;
@@ -56,7 +56,7 @@ pub(super) fn bit(on: bool, mask: u8) -> u8 {
 pub(super) struct Fields(Bhs);
 
 impl Fields {
-    /// Bytes 0 and 1. `first` is the opcode, with the I bit where the PDU has one.
+    /// Starts a header by setting bytes 0 and 1. `first` is the opcode, including the I bit if applicable.
     pub(super) fn new(first: u8, flags: u8) -> Self {
         let mut bhs = [0; BHS_LEN];
         bhs[0] = first;

@@ -29,12 +29,12 @@ use placed::Placed;
 /// small enough to keep idle connections cheap.
 pub const READ_CHUNK: usize = 64 * 1024;
 
-/// A PDU of at least this length gets a buffer of its own, so that following data need not be copied out of
-/// it.
+/// A PDU of at least this length gets its own buffer. This avoids copying the data that follows the PDU to
+/// another buffer.
 const LARGE_PDU: usize = 32 * 1024;
 
-/// Read-ahead beyond a large PDU, enough for the next PDU's headers and so its length. Also the read size on
-/// a quiet connection, about forty commands without data.
+/// Bytes to read past the end of a large PDU: enough for the next PDU's headers, which give its length. Also
+/// the read size on a low-traffic connection, where it holds about forty commands without data.
 const READ_AHEAD: usize = 2 * 1024;
 
 /// Buffers kept for reuse, enough for the large PDUs that initiators keep in flight. A newly allocated buffer
@@ -121,7 +121,8 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Whether framing is lost. [`Framer::next_pdu`] keeps returning a fatal error.
+    /// Whether the framer can no longer find PDU boundaries. If so, every later call to [`Framer::next_pdu`]
+    /// returns the same error.
     #[must_use]
     pub const fn is_fatal(&self) -> bool {
         !matches!(self, Self::DataDigest { .. })
@@ -132,7 +133,7 @@ impl FrameError {
 #[derive(Debug, Default)]
 pub struct Framer {
     buffer: BytesMut,
-    /// Earlier buffers. Each can be reused once all slices of it are dropped.
+    /// Previous receive buffers. A buffer can be reused once all PDU slices that refer to it are dropped.
     spares: Vec<BytesMut>,
     limits: FrameLimits,
     digests: Digests,
@@ -140,7 +141,7 @@ pub struct Framer {
     headers_checked: bool,
     /// The last PDU was large, so the next one probably is too.
     after_large: bool,
-    /// The connection has been quiet so far, so small reads suffice.
+    /// The connection has had little traffic, so use small reads and a small buffer.
     quiet: bool,
     /// The PDU whose data segment is being received into the caller's memory.
     placed: Option<Placed>,
@@ -182,9 +183,9 @@ impl Framer {
 
     /// The buffer for the next read, limited to the preferred read size.
     ///
-    /// While a large PDU is arriving, the preferred size is the rest of that PDU. It is small on a quiet
-    /// connection and after a large PDU. Otherwise it is the free part of a [`READ_CHUNK`] buffer, at least a
-    /// quarter of the buffer.
+    /// While a large PDU is arriving, the preferred size is the rest of that PDU. On a low-traffic connection
+    /// and after a large PDU, reads are kept small. Otherwise a read may fill the free space, which is at
+    /// least a quarter of [`READ_CHUNK`].
     pub fn room(&mut self) -> Limit<&mut BytesMut> {
         let missing = self.placed.as_ref().map_or(0, Placed::missing);
         let limit = if missing > 0 { missing } else { self.prepare() };
@@ -207,7 +208,7 @@ impl Framer {
             (READ_CHUNK / 4, READ_CHUNK, usize::MAX)
         };
         if self.buffer.is_empty() {
-            // If no slices remain, rewind to the start of the buffer, which is probably still in the CPU
+            // If no PDU still refers to the buffer, rewind to its start, which is probably still in the CPU
             // cache.
             let _ = self.buffer.try_reclaim(self.buffer.capacity() + 1);
         }
@@ -279,7 +280,7 @@ impl Framer {
         }
         let Some(layout) = self.layout() else { return Ok(None) };
         if !self.check_headers(&layout)? || self.buffer.len() < layout.end {
-            // If the headers are complete, a data segment is still arriving, so stop using small reads.
+            // Stop using small reads if the headers are complete but the data segment is still arriving.
             self.quiet &= !self.headers_checked;
             return Ok(None);
         }
@@ -320,8 +321,8 @@ impl Framer {
 
     /// Checks the headers' digest and lengths. Returns `false` if more bytes are needed.
     ///
-    /// Without a header digest, the lengths are checked as soon as they arrive. With one, they are checked
-    /// only after the digest, which is at most 1024 bytes later.
+    /// Without header digests, the lengths are checked as soon as they arrive. Otherwise the digest is
+    /// verified first, which means waiting for at most 1024 more bytes.
     fn check_headers(&mut self, layout: &Layout) -> Result<bool, FrameError> {
         if self.headers_checked {
             return Ok(true);

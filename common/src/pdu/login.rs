@@ -170,7 +170,7 @@ impl LoginStatus {
         Self::OutOfResources,
     ];
 
-    /// The status of a class (high byte) and detail (low byte).
+    /// Decodes Status-Class (high byte) and Status-Detail (low byte). `None` for an undefined status.
     #[must_use]
     pub fn from_code(code: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|&status| status as u16 == code)
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_forward_transitions_decode() {
+    fn invalid_stage_transitions_are_rejected() {
         let flags = |byte| {
             let mut wire = request().encode();
             wire[1] = byte;

@@ -54,7 +54,7 @@ pub struct LogoutRequest {
     pub reason: LogoutReason,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// The connection to close; meaningful unless the session is closed.
+    /// The connection to close. Unused if `reason` is `CloseSession`.
     pub cid: Cid,
     /// CmdSN.
     pub cmd_sn: CmdSn,

@@ -131,7 +131,8 @@ impl<H, D> Pdu<H, D> {
 }
 
 impl<H> Pdu<H, Segment> {
-    /// Reads any mapped data into memory, which gives the PDU as an initiator would receive it.
+    /// Converts to a PDU with an in-memory data segment, as an initiator would receive it. Mapped file pages
+    /// are copied.
     ///
     /// # Errors
     /// As [`Pages::read`].

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_have_their_own_bits() {
+    fn each_flag_is_decoded_from_the_correct_bit() {
         let flags = |first, second| {
             let mut wire = command().encode();
             (wire[0], wire[1]) = (first, second);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn data_without_direction_is_rejected() {
+    fn inconsistent_flags_and_transfer_length_are_rejected() {
         let reject = |flags: u8, len: u32| {
             let wire = ScsiCommand { expected_data_transfer_length: len, ..command() }.encode();
             let mut wire = wire;

@@ -106,7 +106,7 @@ impl Residual {
         }
     }
 
-    /// The flag bits, given which bit means overflow and which underflow, and the count.
+    /// Encodes the residual as flag bits and a count. `overflow` and `underflow` are the bit masks to use.
     pub(super) const fn to_bits(self, overflow: u8, underflow: u8) -> (u8, u32) {
         match self {
             Self::None => (0, 0),
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn residual_bits_match_their_counts() {
+    fn normal_and_bidirectional_residuals_are_decoded_separately() {
         let wire =
             bhs("21940000 0 0 0 10111213 00000007 20212223 30313233 40414243 50515253 00000001 00000002");
         let decoded = ScsiResponse::decode(&wire).unwrap();

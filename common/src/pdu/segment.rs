@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn mapped_pages_slice_like_bytes() {
+    fn slicing_works_the_same_for_mapped_pages_and_buffers() {
         let mut both = [Segment::lent(Arc::new(Letters), 8), Bytes::from_static(b"abcdefgh").into()];
         for segment in &mut both {
             segment.truncate(9);

@@ -380,7 +380,7 @@ fn small_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
 }
 
-/// Chains with each known type at most once.
+/// Generates lists of additional header segments, in which each known type occurs at most once.
 pub(super) fn ahs_chain() -> impl Strategy<Value = Vec<Ahs>> {
     let cdb = prop::option::of(small_bytes(1..245).prop_map(Ahs::ExtendedCdb));
     let read = prop::option::of(any::<u32>().prop_map(Ahs::BidirectionalReadLength));

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn final_with_continue_is_rejected() {
+    fn pdu_with_final_and_continue_bits_is_rejected() {
         let wire = bhs("04c00000 0 0 0 0 0 0 0 0 0 0 0");
         assert!(matches!(
             TextRequest::decode(&wire),

@@ -20,7 +20,7 @@ pub struct WirePdu<D = Bytes> {
     tail: Tail,
 }
 
-/// Padding and data digest: at most three and four bytes.
+/// The bytes after the data segment: up to three bytes of padding, and an optional four-byte data digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 struct Tail {
     bytes: [u8; 3 + DIGEST_LEN],
@@ -33,7 +33,8 @@ impl Tail {
         Self { len: padding(len), ..Self::default() }
     }
 
-    /// The data digest covers the padding; an empty data segment has neither (RFC 7143 §11.2.3).
+    /// The padding and digest for `data`. The digest also covers the padding. Not used for an empty data
+    /// segment, which has no padding or digest (RFC 7143 §11.2.3).
     fn with_digest(data: &[u8]) -> Self {
         let mut tail = Self::of(data.len());
         let pad = tail.len;

@@ -17,7 +17,7 @@ pub struct AscInfo {
     pub asc: Asc,
     /// The standard's text.
     pub text: &'static str,
-    /// The clause that specifies when it is sent.
+    /// The clause of the standard that specifies when this code is sent.
     pub clause: &'static str,
 }
 

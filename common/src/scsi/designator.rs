@@ -46,14 +46,14 @@ pub enum Designator {
 /// A designation descriptor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Designation {
-    /// The entity that it identifies.
+    /// The entity that the designator identifies.
     pub association: Association,
     /// The identifier.
     pub designator: Designator,
 }
 
 impl Designation {
-    /// Encodes the descriptor. A designator is truncated to 255 bytes, which exceeds any iSCSI name.
+    /// Encodes the descriptor. The designator is truncated to 255 bytes, which is enough for any iSCSI name.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // CODE SET: 1 binary, 2 ASCII, 3 UTF-8.
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn protocol_set_for_ports_and_devices() {
+    fn only_port_and_device_designators_have_a_protocol_identifier() {
         let heads: Vec<_> = every_kind().iter().map(|d| d.encode()[..2].to_vec()).collect();
         let expected = [[0x02, 0x01], [0x01, 0x03], [0x51, 0x94], [0x51, 0x95], [0x53, 0xa8], [0x01, 0x06]];
         assert_eq!(heads, expected);

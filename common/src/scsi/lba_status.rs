@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptors_round_trip_with_truncation() {
+    fn complete_and_truncated_descriptor_lists_are_decoded() {
         let all = [
             LbaStatus { lba: 1 << 40, blocks: 8, status: ProvisioningStatus::Mapped },
             LbaStatus { lba: (1 << 40) + 8, blocks: u32::MAX, status: ProvisioningStatus::Deallocated },

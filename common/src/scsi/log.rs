@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_round_trip_with_truncation() {
+    fn complete_and_truncated_log_pages_are_decoded() {
         let parameters =
             vec![Parameter::counter(5, 1 << 40), Parameter { code: 0, format: 3, value: vec![1, 2, 3] }];
         let page = encode_page(WRITE_ERROR_COUNTERS, 0, &encode_parameters(&parameters));

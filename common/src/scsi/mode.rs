@@ -35,7 +35,7 @@ pub struct BlockDescriptor {
     pub blocks: u64,
     /// LOGICAL BLOCK LENGTH.
     pub block_len: u32,
-    /// Whether it has the 16-byte form, with a 64-bit block count.
+    /// Whether the descriptor has the 16-byte form, with a 64-bit block count.
     pub long: bool,
 }
 
@@ -178,7 +178,7 @@ impl Page {
                 out[6] = max_sense_len;
                 out
             }
-            // DEXCPT.
+            // Set DEXCPT, which disables the reporting of informational exceptions.
             Self::InformationalExceptions => page_0(0x1c, 0x0a, &[(2, 0x08)]),
         }
     }
@@ -236,10 +236,11 @@ impl Page {
     }
 }
 
-/// The multi-bit fields of each page. Here: READ RETRY COUNT, WRITE RETRY COUNT, RECOVERY TIME LIMIT.
+/// Multi-bit fields of the Read-Write Error Recovery page: READ RETRY COUNT, WRITE RETRY COUNT and RECOVERY
+/// TIME LIMIT.
 const RECOVERY_FIELDS: &[Field] = &[Field::bytes(3, 1), Field::bytes(8, 1), Field::bytes(10, 2)];
-/// The two retention priorities, four lengths of pre-fetching, SYNC_PROG, NUMBER OF CACHE SEGMENTS, CACHE
-/// SEGMENT SIZE.
+/// Multi-bit fields of the Caching page: the two retention priorities, the four pre-fetch lengths, SYNC_PROG,
+/// NUMBER OF CACHE SEGMENTS and CACHE SEGMENT SIZE.
 const CACHING_FIELDS: &[Field] = &[
     Field::bits(3, 0xf0),
     Field::bits(3, 0x0f),
@@ -251,8 +252,8 @@ const CACHING_FIELDS: &[Field] = &[
     Field::bytes(13, 1),
     Field::bytes(14, 2),
 ];
-/// TST, QUEUE ALGORITHM MODIFIER, QERR, UA_INTLCK_CTRL, AUTOLOAD MODE, BUSY TIMEOUT PERIOD, EXTENDED
-/// SELF-TEST COMPLETION TIME.
+/// Multi-bit fields of the Control page: TST, QUEUE ALGORITHM MODIFIER, QERR, UA_INTLCK_CTRL, AUTOLOAD MODE,
+/// BUSY TIMEOUT PERIOD and EXTENDED SELF-TEST COMPLETION TIME.
 const CONTROL_FIELDS: &[Field] = &[
     Field::bits(2, 0xe0),
     Field::bits(3, 0xf0),
@@ -262,9 +263,9 @@ const CONTROL_FIELDS: &[Field] = &[
     Field::bytes(8, 2),
     Field::bytes(10, 2),
 ];
-/// INITIAL COMMAND PRIORITY, MAXIMUM SENSE DATA LENGTH.
+/// Multi-bit fields of the Control Extension page: INITIAL COMMAND PRIORITY and MAXIMUM SENSE DATA LENGTH.
 const CONTROL_EXTENSION_FIELDS: &[Field] = &[Field::bits(5, 0x0f), Field::bytes(6, 1)];
-/// MRIE, INTERVAL TIMER, REPORT COUNT.
+/// Multi-bit fields of the Informational Exceptions Control page: MRIE, INTERVAL TIMER and REPORT COUNT.
 const EXCEPTIONS_FIELDS: &[Field] = &[Field::bits(3, 0x0f), Field::bytes(4, 4), Field::bytes(8, 4)];
 
 fn page_0(code: u8, len: u8, bytes: &[(usize, u8)]) -> Vec<u8> {
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_split_by_length() {
+    fn mode_data_is_split_into_complete_pages() {
         let bytes: Vec<u8> = PAGES.iter().flat_map(Page::encode).collect();
         let found: Vec<_> = pages(&bytes).map(|(page, subpage, _)| (page, subpage)).collect();
         assert_eq!(found, PAGES.map(|page| page.code()));

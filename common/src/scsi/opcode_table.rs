@@ -95,13 +95,13 @@ pub enum Operation {
 pub enum MediumAccess {
     /// No access, so the medium need not be ready.
     None,
-    /// Reads it.
+    /// Reads the medium.
     Read,
-    /// May modify it.
+    /// May modify the medium.
     Write,
     /// Makes earlier writes durable.
     Flush,
-    /// Erases all of it, and is allowed after an earlier erase failed.
+    /// Erases the whole medium. Allowed even after an earlier erase has failed.
     Erase,
 }
 
@@ -115,9 +115,10 @@ pub enum ReservationRule {
     Allowed,
     /// Allowed if the nexus may read.
     Read,
-    /// Allowed only for holders, and for registrants under the types that admit them.
+    /// Allowed only for reservation holders and, under a Registrants Only or All Registrants reservation, for
+    /// registrants.
     Write,
-    /// START STOP UNIT: `Allowed` when it starts, `Write` when it stops.
+    /// START STOP UNIT: treated as `Allowed` when starting the unit, and as `Write` when stopping it.
     StartStop,
     /// PERSISTENT RESERVE IN: allowed under any persistent reservation.
     PersistentIn,
@@ -147,9 +148,9 @@ pub struct OperationInfo {
     pub ignored: &'static [(usize, u8)],
     /// Unsupported multi-bit fields, listed so that sense data can point at the start of the field.
     pub refused: &'static [Field],
-    /// How it accesses the medium.
+    /// How the command accesses the medium.
     pub access: MediumAccess,
-    /// How other nexuses' reservations affect it.
+    /// How another nexus's reservation affects the command.
     pub reservation: ReservationRule,
     /// Where the command is defined.
     pub clause: &'static str,
@@ -202,8 +203,8 @@ impl OperationInfo {
         ignored.fold(self.usage.get(index).copied().unwrap_or(0), |allowed, bits| allowed | bits)
     }
 
-    /// The sense field pointer for a bit that must be zero: the start of its unsupported field, or the
-    /// reserved bit itself.
+    /// The sense field pointer for a CDB bit that is set but must be zero. If the bit is in an unsupported
+    /// field, this points at the start of the field, and otherwise at the bit itself.
     #[must_use]
     pub fn pointer(&self, byte: usize, bit: u8) -> (u16, Option<u8>) {
         let itself = (u16::try_from(byte).unwrap_or(u16::MAX), Some(bit));
@@ -284,15 +285,15 @@ impl OpcodeSet {
     }
 }
 
-/// RELADR of SBC-2 in byte 1, and FUA_NV of SBC-3 before revision 36.
+/// Obsolete bits of byte 1, which are ignored: RELADR (SBC-2) and FUA_NV (SBC-3 before revision 36).
 const RELADR: (usize, u8) = (1, 0x01);
 const FUA_NV: (usize, u8) = (1, 0x02);
 /// SYNC_NV of SBC-3 before revision 36.
 const SYNC_NV: (usize, u8) = (1, 0x04);
 /// PBDATA and LBDATA of SBC-2.
 const LBDATA_PBDATA: (usize, u8) = (1, 0x06);
-/// The PMI bit of READ CAPACITY (SBC-2). A non-zero LOGICAL BLOCK ADDRESS is still rejected: without PMI it
-/// is invalid in SBC-2, and with PMI it requests a query that we do not support.
+/// The PMI bit of READ CAPACITY (SBC-2), which is ignored. A non-zero LOGICAL BLOCK ADDRESS is still
+/// rejected: SBC-2 allows it only with PMI, and we do not support that query.
 const PMI_10: (usize, u8) = (8, 0x01);
 const PMI_16: (usize, u8) = (14, 0x01);
 
@@ -311,7 +312,8 @@ const PROTECT: Field = Field::bits(1, 0xe0);
 /// FMTPINFO and DEFECT LIST FORMAT of FORMAT UNIT.
 const FMTPINFO: Field = Field::bits(1, 0xc0);
 const DEFECT_LIST_FORMAT: Field = Field::bits(1, 0x07);
-/// POWER CONDITION MODIFIER and POWER CONDITION of START STOP UNIT: there is no power condition page.
+/// POWER CONDITION MODIFIER and POWER CONDITION of START STOP UNIT. Both must be zero, because the Power
+/// Condition page is not supported.
 const POWER_CONDITION_MODIFIER: Field = Field::bits(3, 0x0f);
 const POWER_CONDITION: Field = Field::bits(4, 0xf0);
 /// LOGICAL BLOCK ADDRESS of READ CAPACITY.
@@ -323,8 +325,8 @@ const NO_LIST: Field = Field::bytes(7, 2);
 const THIRD_PARTY_6: Field = Field::bits(1, 0x0e);
 /// EXTENT LIST LENGTH of RESERVE(6).
 const EXTENT_LIST_6: Field = Field::bytes(3, 2);
-/// PF, DEVOFFL and UNITOFFL of SEND DIAGNOSTIC. No parameter list is accepted, and the self-test is not
-/// disruptive.
+/// PF, DEVOFFL and UNITOFFL of SEND DIAGNOSTIC. They are ignored, because no parameter list is accepted and
+/// the self-test is not disruptive.
 const DIAGNOSTIC_PERMISSIONS: (usize, u8) = (1, 0x13);
 /// SELF-TEST CODE and PARAMETER LIST LENGTH of SEND DIAGNOSTIC. Only the default self-test is supported,
 /// without diagnostic pages.
@@ -332,7 +334,8 @@ const SELF_TEST_CODE: Field = Field::bits(1, 0xe0);
 const DIAGNOSTIC_LIST: Field = Field::bytes(3, 2);
 /// RESERVATION IDENTIFICATION.
 const RESERVATION_IDENTIFICATION: Field = Field::bytes(2, 1);
-/// THIRD-PARTY DEVICE ID of RESERVE(10) and RELEASE(10), and the length of the list that holds a long ID.
+/// THIRD-PARTY DEVICE ID of RESERVE(10) and RELEASE(10), and PARAMETER LIST LENGTH, which is used for long
+/// device IDs. Both must be zero.
 const THIRD_PARTY_10: Field = Field::bytes(3, 1);
 const THIRD_PARTY_LIST_10: Field = Field::bytes(7, 2);
 /// PARAMETER DATA FORMAT of REPORT TARGET PORT GROUPS.
@@ -558,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_distinguishes_opcode_from_action() {
+    fn lookup_distinguishes_unknown_opcode_and_unknown_service_action() {
         assert!(matches!(lookup(0x9e, 0x10), Lookup::Found(i) if i.operation == Operation::ReadCapacity16));
         assert!(matches!(lookup(0x28, 0x1f), Lookup::Found(i) if i.operation == Operation::Read10));
         assert!(matches!(lookup(0x9e, 0x11), Lookup::UnknownServiceAction));

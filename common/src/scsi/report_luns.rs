@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_round_trip_with_truncation() {
+    fn complete_and_truncated_lun_lists_are_decoded() {
         let luns = [Lun(0), Lun(1 << 48)];
         let bytes = encode(luns);
         assert_eq!(decode(&bytes), Some((luns.to_vec(), 16)));

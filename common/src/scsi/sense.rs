@@ -102,7 +102,7 @@ pub struct Sense {
     pub information: Option<u64>,
     /// COMMAND-SPECIFIC INFORMATION field. With COPY ABORTED, the zero-based segment number.
     pub command_specific: Option<u64>,
-    /// The invalid field, with ILLEGAL REQUEST.
+    /// For ILLEGAL REQUEST, the position of the invalid field.
     pub field: Option<FieldPointer>,
     /// PROGRESS INDICATION in units of 1/65536, with NO SENSE and NOT READY (SPC-4 §4.5.2.4.4).
     pub progress: Option<u16>,
@@ -267,7 +267,8 @@ impl Sense {
         let asc = Asc { code: u8_at(bytes, 12).unwrap_or(0), qualifier: u8_at(bytes, 13).unwrap_or(0) };
         let valid = bytes.first()? & 0x80 != 0;
         let information = u32_at(bytes, 3).filter(|_| valid).map(u64::from);
-        // This field has no valid bit. Only COPY ABORTED is known to define it.
+        // COMMAND-SPECIFIC INFORMATION has no VALID bit, so read it only for COPY ABORTED, the one sense key
+        // that is known to define it.
         let command_specific = u32_at(bytes, 8).filter(|_| key == SenseKey::CopyAborted).map(u64::from);
         let specific = bytes.get(15..18);
         let (field, progress) = (FieldPointer::decode(key, specific), decode_progress(key, specific));
@@ -320,7 +321,8 @@ fn decode_progress(key: SenseKey, bytes: Option<&[u8]>) -> Option<u16> {
 }
 
 impl fmt::Display for Sense {
-    /// `05/24/00 INVALID FIELD IN CDB (CDB byte 1 bit 4)`, `deferred error 03/0c/00 WRITE ERROR`.
+    /// Prints, for example, `05/24/00 INVALID FIELD IN CDB (CDB byte 1 bit 4)` or `deferred error 03/0c/00
+    /// WRITE ERROR`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.deferred { "deferred error " } else { "" })?;
         write!(f, "{:02x}/{:?}", self.key as u8, self.asc)?;
@@ -347,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn fixed_format_omits_large_information() {
+    fn fixed_format_omits_information_field_above_32_bits() {
         let sense = Sense::illegal_request(Asc::LBA_OUT_OF_RANGE).with_information(0xffff_ffff);
         assert_eq!(sense.encode(SenseFormat::Fixed)[..7], [0xf0, 0, 5, 0xff, 0xff, 0xff, 0xff]);
         let sense = sense.with_information(0x1_0000_0000);
@@ -374,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_errors_are_distinguished() {
+    fn deferred_errors_have_distinct_response_codes_and_text() {
         let sense = Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR);
         let earlier = Sense { deferred: true, ..sense.clone() };
         for (format, current, deferred) in

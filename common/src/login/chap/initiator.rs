@@ -54,7 +54,7 @@ enum InitiatorState {
 }
 
 impl ChapInitiator {
-    /// Offers CHAP_A.
+    /// Starts the exchange. Returns the state machine and the CHAP_A key to send.
     #[must_use]
     pub fn start(identity: ChapIdentity, random: ChapRandom) -> (Self, Pairs) {
         let mut pairs = Pairs::new();
@@ -68,7 +68,7 @@ impl ChapInitiator {
         matches!(self.state, InitiatorState::Done)
     }
 
-    /// Whether our response is sent, so that the target may end the stage.
+    /// Whether we have sent our CHAP response, after which the target may end the security stage.
     #[must_use]
     pub const fn has_responded(&self) -> bool {
         !matches!(self.state, InitiatorState::Challenge)

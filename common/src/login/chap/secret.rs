@@ -15,10 +15,10 @@ pub struct ChapSecret {
     verbatim: Option<Box<Self>>,
 }
 
-/// The form of a secret that a peer used.
+/// How a peer read its copy of the secret file: as raw bytes or as decoded text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// The file's raw bytes, or the secret's only form.
+    /// The file's raw bytes. Also used for a secret that has only one form.
     Verbatim,
     /// The decoded text of the file.
     Typed,
@@ -65,8 +65,8 @@ impl ChapSecret {
         self.verbatim.as_deref().filter(|_| form == Form::Verbatim).unwrap_or(self)
     }
 
-    /// The form of the secret that `response` matches, if any. Both are always computed, so that timing
-    /// reveals nothing.
+    /// Checks `response` against the verbatim and decoded forms of the secret, and returns the form that
+    /// matches. Both hashes are always computed, so that timing reveals nothing.
     pub(super) fn verify(
         &self,
         algorithm: ChapAlgorithm,

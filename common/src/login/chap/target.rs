@@ -61,7 +61,7 @@ enum TargetState {
 }
 
 impl ChapTarget {
-    /// Waits for CHAP_A.
+    /// Creates the state machine, which first expects CHAP_A from the initiator.
     #[must_use]
     pub const fn new(policy: ChapPolicy, random: ChapRandom) -> Self {
         Self { policy, random, state: TargetState::Algorithms }
@@ -137,8 +137,8 @@ impl ChapTarget {
                 return Err(ChapError::SameSecret);
             }
             pairs.push(Key::ChapN, mutual.name.as_str());
-            // An initiator reads both secret files in the same way, either decoded or verbatim. So respond
-            // with the form that it used for its own secret.
+            // Use our secret in the same form, decoded or verbatim, as the initiator used for its secret,
+            // because an initiator reads both secret files in the same way.
             let own = mutual.secret.in_form(form);
             pairs.push(Key::ChapR, hexadecimal(&algorithm.respond(identifier, own, &theirs)));
         }

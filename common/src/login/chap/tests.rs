@@ -34,7 +34,7 @@ fn list_of(pairs: &[(Key, &str)]) -> Vec<(Key, String)> {
     pairs.iter().map(|&(key, value)| (key, value.to_owned())).collect()
 }
 
-/// Runs both sides against each other, and returns the first failure with its side.
+/// Runs a CHAP exchange between initiator and target. On failure, returns the side that failed and its error.
 fn run(
     mut target: ChapTarget,
     initiator: (ChapInitiator, Pairs),
@@ -47,7 +47,8 @@ fn run(
     Ok(target)
 }
 
-/// The expected values come from an independent hash implementation, over 27h, the secret and 00h to 0Fh.
+/// The expected values were computed with an independent hash implementation, from identifier 27h, `SECRET`
+/// and the challenge bytes 00h to 0Fh.
 #[test]
 fn responses_match_known_vectors() {
     let challenge: Vec<u8> = (0..16).collect();
@@ -88,7 +89,7 @@ fn wrong_name_and_wrong_secret_get_the_same_error() {
 }
 
 #[test]
-fn mutual_chap_needs_target_secret() {
+fn mutual_chap_fails_if_target_secret_is_wrong_or_missing() {
     let (side, error) = run(target(Some("not the one")), initiator(SECRET, Some(MUTUAL))).unwrap_err();
     assert!(side == "initiator" && matches!(error, ChapError::Denied { .. }), "{error}");
     let (side, error) = run(target(None), initiator(SECRET, Some(MUTUAL))).unwrap_err();
@@ -129,7 +130,7 @@ fn unoffered_algorithm_is_rejected() {
     assert!(matches!(initiator.receive(&answer), Err(ChapError::NoAlgorithm { .. })));
 }
 
-/// A target that has sent its challenge for MD5, and that challenge.
+/// Returns a target that has sent an MD5 challenge, along with the CHAP identifier and the challenge.
 fn challenged() -> (ChapTarget, u8, Vec<u8>) {
     let mut target = target(Some(MUTUAL));
     let asked = keys(&target.receive(&list_of(&[(Key::ChapA, "5")])).unwrap());
@@ -206,7 +207,7 @@ fn missing_or_unexpected_keys_rejected() {
 }
 
 #[test]
-fn identifiers_and_challenges_are_bounded() {
+fn out_of_range_identifier_or_challenge_length_is_rejected() {
     let answer = |identifier: &str, challenge_len: usize| {
         let challenge = hexadecimal(&vec![7; challenge_len]);
         let keys = list_of(&[(Key::ChapA, "5"), (Key::ChapI, identifier), (Key::ChapC, &challenge)]);
@@ -221,7 +222,7 @@ fn identifiers_and_challenges_are_bounded() {
 }
 
 #[test]
-fn secrets_hidden_and_short_ones_flagged() {
+fn debug_output_hides_secrets_and_short_secrets_are_detected() {
     assert_eq!(
         format!("{:?}", credentials(ALICE, SECRET)),
         "ChapCredentials { name: \"alice\", secret: ChapSecret(..) }"

@@ -33,7 +33,7 @@ pub enum InitiatorLoginError {
     /// The target refused the login.
     #[error("the target refused the login: {} ({:04x}h)", status_text(*status), *status as u16)]
     Refused {
-        /// Its status.
+        /// The status in the Login Response.
         status: LoginStatus,
     },
     /// The response's text is malformed.
@@ -50,7 +50,7 @@ pub enum InitiatorLoginError {
     Method {
         /// Our offer.
         offered: String,
-        /// The answer.
+        /// The method that the target chose.
         answered: String,
     },
     /// In mutual CHAP, the target gave the wrong name or response, or ended the stage without authenticating.
@@ -99,7 +99,7 @@ pub enum InitiatorLoginError {
         /// The key's name.
         key: String,
     },
-    /// The target sent text before our continued text was complete.
+    /// The target sent keys while we were still sending a request that spans several PDUs (C bit).
     #[error("the target answers before our text is complete (RFC 7143 6.2)")]
     TextInsteadOfContinuation,
     /// The final TSIH is zero, or differs from that of the session to join.

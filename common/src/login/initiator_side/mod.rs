@@ -48,7 +48,7 @@ const VERSION: u8 = 0;
 /// What to do after a response.
 #[derive(Debug)]
 pub enum InitiatorStep {
-    /// Send this and wait for the next response.
+    /// Send this request and wait for the next response.
     Send(Pdu<LoginRequest>),
     /// The full feature phase begins.
     Done(Box<EstablishedLogin>),
@@ -74,9 +74,9 @@ pub struct InitiatorLogin {
     negotiation: Negotiation,
     receiver: TextReceiver,
     sender: TextSender,
-    /// Whether to set T on the last piece of the current text.
+    /// Whether to set the T bit on the last PDU of the text that is being sent.
     wants_transit: bool,
-    /// Whether the last request that was sent had T.
+    /// Whether the last request had the T bit set.
     sent_transit: bool,
     /// The expected StatSN, known after the first response.
     exp_stat_sn: Option<StatSn>,
@@ -130,7 +130,7 @@ impl InitiatorLogin {
             negotiation.set_not_leading();
         }
         text.push(Key::AuthMethod, config.authentication.methods().join(","));
-        // If None is acceptable, request the next stage right away.
+        // If we accept AuthMethod=None, set the T bit in the very first request.
         let ready = config.authentication.allows_none();
         let mut login = Self {
             random,
@@ -282,7 +282,7 @@ impl InitiatorLogin {
     fn check_authenticated(&self) -> Result<(), InitiatorLoginError> {
         let done = match &self.authentication {
             AuthenticationState::Chap(chap) => chap.is_done(),
-            // The target may skip the AuthMethod reply if None was among the offered methods.
+            // The target did not reply to AuthMethod. Accept that only if our offer included `None`.
             AuthenticationState::Offered => self.config.authentication.allows_none(),
             AuthenticationState::NotNeeded => true,
         };
@@ -300,7 +300,8 @@ impl InitiatorLogin {
         Ok(InitiatorStep::Send(self.send(&answers, true)))
     }
 
-    /// Enters the stage that the target agreed to. `text` has our pending replies, which must be empty.
+    /// Enters the stage that the target agreed to. Fails if `text`, our replies to the target's last keys, is
+    /// not empty, because the stage for those replies has ended.
     fn enter(&mut self, header: &LoginResponse, text: Pairs) -> Result<InitiatorStep, InitiatorLoginError> {
         if let Some(pair) = text.iter().next() {
             return Err(InitiatorLoginError::KeysWithTransit { key: pair.name.clone() });
@@ -332,7 +333,7 @@ impl InitiatorLogin {
         })))
     }
 
-    /// Starts sending a text, with T on its last piece if `transit` is set.
+    /// Starts sending `text` and returns its first PDU. If `transit` is true, the last PDU has the T bit set.
     fn send(&mut self, text: &Pairs, transit: bool) -> Pdu<LoginRequest> {
         self.sender.begin(text);
         self.wants_transit = transit;

@@ -69,7 +69,7 @@ fn operational() -> InitiatorLogin {
 }
 
 #[test]
-fn first_request_has_names_and_methods() {
+fn first_request_has_target_name_and_auth_methods() {
     let (_, first) = start(config(Offer::initiator()));
     assert_eq!((first.header.current_stage, first.header.next_stage, first.header.transit), (Sec, Op, true));
     assert_eq!((first.header.isid, first.header.tsih, first.header.cmd_sn), (ISID, Tsih(0), CmdSn(0x20)));
@@ -115,7 +115,7 @@ fn invalid_configuration_is_rejected() {
 }
 
 #[test]
-fn requests_track_stat_sn() {
+fn exp_stat_sn_advances_with_each_response() {
     let (mut login, first) = start(config(Offer::initiator()));
     assert_eq!(first.header.exp_stat_sn, StatSn(0));
     let second = next(&mut login, &response(0, Sec, Some(Op), "AuthMethod=None"));
@@ -138,7 +138,7 @@ fn transit_is_requested_until_granted() {
 }
 
 #[test]
-fn endless_login_fails() {
+fn login_fails_after_too_many_exchanges() {
     let (mut login, _) = start(config(Offer::initiator()));
     for number in 0..LOGIN_EXCHANGES_MAX {
         next(&mut login, &response(number, Sec, None, ""));
@@ -164,7 +164,7 @@ fn key_offered_in_final_response_fails_login() {
 }
 
 #[test]
-fn unanswered_key_fails() {
+fn login_fails_if_target_does_not_answer_a_key() {
     let all_but_one = ANSWERS.replace("MaxBurstLength=1048576 ", "");
     let error = failed(&mut operational(), &response(1, Op, Some(Full), &all_but_one));
     assert!(
@@ -198,16 +198,16 @@ fn continued_response_is_reassembled() {
 }
 
 #[test]
-fn skipped_mutual_authentication_fails() {
+fn login_fails_if_target_skips_mutual_chap() {
     let mutual = || with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET));
-    // The target never replies to AuthMethod.
+    // Simulate a target that never replies to AuthMethod.
     let run = run_with(mutual(), &Policy::chap(), Offer::target(), |mut response| {
         response.header.transit = false;
         response.data = Bytes::new();
         response
     });
     assert!(run.initiator.is_err());
-    // The target accepts our response but omits its own.
+    // Simulate a target that accepts our CHAP response but does not answer our challenge.
     let run = run_with(mutual(), &Policy::chap(), Offer::target(), |mut response| {
         if response.header.transit {
             response.data = Bytes::new();
@@ -241,7 +241,7 @@ fn tampered_headers_are_rejected() {
 }
 
 #[test]
-fn added_connection_skips_session_keys() {
+fn additional_connection_does_not_offer_session_wide_keys() {
     let joining = InitiatorLoginConfig { tsih: Tsih(7), ..config(Offer::initiator()) };
     let (mut login, first) = start(joining.clone());
     assert_eq!(first.header.tsih, Tsih(7));
@@ -262,7 +262,7 @@ fn added_connection_skips_session_keys() {
 }
 
 #[test]
-fn redirect_needs_an_address() {
+fn redirect_without_valid_target_address_fails_login() {
     let moved = |pairs: &str| {
         let mut moved = response(0, Sec, None, pairs);
         moved.header.status = LoginStatus::TargetMovedTemporarily;
@@ -277,7 +277,7 @@ fn redirect_needs_an_address() {
 }
 
 #[test]
-fn only_transient_refusals_are_temporary() {
+fn unavailable_and_out_of_resources_are_temporary_errors() {
     let refused = |status| InitiatorLoginError::Refused { status };
     assert!(refused(LoginStatus::ServiceUnavailable).is_temporary());
     assert!(refused(LoginStatus::OutOfResources).is_temporary());

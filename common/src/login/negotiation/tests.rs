@@ -77,14 +77,14 @@ fn unknown_keys_get_not_understood() {
 }
 
 #[test]
-fn obsolete_markers_get_fixed_replies() {
+fn obsolete_marker_keys_are_declined() {
     let offered = "IFMarker=Yes OFMarker=No IFMarkInt=1~2048 OFMarkInt=2048~8192";
     let expected = "IFMarker=No OFMarker=No IFMarkInt=Reject OFMarkInt=Reject";
     assert_eq!(answers(&mut target(|_| {}), offered), expected);
 }
 
 #[test]
-fn discovery_makes_keys_irrelevant() {
+fn discovery_session_replies_irrelevant_to_inapplicable_keys() {
     let mut discovery = target(|_| {});
     discovery.set_discovery();
     let offered =
@@ -122,7 +122,7 @@ fn repeated_key_is_rejected() {
 }
 
 #[test]
-fn misplaced_key_is_rejected() {
+fn key_in_wrong_phase_or_from_wrong_side_is_rejected() {
     use Phase::{FullFeature, Operational, Security};
     let cases = [
         (Security, "HeaderDigest=None"),
@@ -182,7 +182,7 @@ fn first_burst_clamped_to_max_burst() {
 }
 
 #[test]
-fn conflicting_burst_lengths_fail() {
+fn negotiation_fails_if_first_burst_exceeds_max_burst() {
     let mut target = target(|_| {});
     answers(&mut target, "FirstBurstLength=262144");
     answers(&mut target, "MaxBurstLength=1024");
@@ -210,7 +210,7 @@ fn target_offers_key_only_if_default_is_unacceptable() {
 }
 
 #[test]
-fn unavailable_required_digest_fails() {
+fn negotiation_fails_if_peer_lacks_a_required_digest() {
     let strict = || target(|offer| offer.data_digest = DigestPolicy::Require);
     let found = error(&mut strict(), Phase::Operational, "DataDigest=None");
     assert!(matches!(found, NegotiationError::NoCommonValue { key: Key::DataDigest, .. }), "{found}");
@@ -248,7 +248,7 @@ fn unsolicited_reply_is_rejected() {
 }
 
 #[test]
-fn missing_reply_fails_unless_optional() {
+fn negotiation_fails_if_a_mandatory_reply_is_missing() {
     let mut offering = initiator(|_| {});
     offering.begin();
     assert!(matches!(offering.finish(), Err(NegotiationError::Unanswered { .. })));
@@ -257,7 +257,8 @@ fn missing_reply_fails_unless_optional() {
         offer.initial_r2t = true;
     });
     offering.begin();
-    // Reply to all keys except ImmediateData=No (AND), and InitialR2T and the two InOrder keys (OR with Yes).
+    // Omit the replies that are optional because the offer determines the result: ImmediateData=No (AND), and
+    // InitialR2T, DataPDUInOrder and DataSequenceInOrder, all offered as Yes (OR).
     let answered = "HeaderDigest=None DataDigest=None MaxConnections=1 MaxBurstLength=262144 FirstBurstLength=65536 \
                     DefaultTime2Wait=2 DefaultTime2Retain=0 MaxOutstandingR2T=1 ErrorRecoveryLevel=0";
     answers(&mut offering, answered);
@@ -279,7 +280,7 @@ fn rejected_keys_keep_defaults() {
 }
 
 #[test]
-fn full_feature_text_accepts_declarations() {
+fn declarative_keys_are_accepted_in_full_feature_phase() {
     let mut target = target(|_| {});
     let received =
         target.receive(Phase::FullFeature, &pairs("SendTargets=All MaxRecvDataSegmentLength=4096 Foo=1"));
@@ -301,7 +302,7 @@ fn long_authentication_values_are_rejected() {
 }
 
 #[test]
-fn invalid_offer_names_the_key() {
+fn offer_validation_error_includes_the_key_name() {
     let refused = |change: fn(&mut Offer)| {
         let mut offer = Offer::target();
         change(&mut offer);

@@ -17,7 +17,7 @@ fn yes_no(value: bool) -> &'static str {
 }
 
 #[test]
-fn rules_match_key_table() {
+fn every_negotiated_key_has_a_rule_of_the_right_kind() {
     let offer = Offer::target();
     for row in KEYS {
         let rule = Rule::of(row.key, &offer);
@@ -36,7 +36,7 @@ fn rules_match_key_table() {
 }
 
 #[test]
-fn boolean_result_functions() {
+fn boolean_negotiation_combines_both_sides_values() {
     for ours in [true, false] {
         for theirs in [true, false] {
             let and = respond(Key::ImmediateData, Rule::And(ours), yes_no(theirs));
@@ -48,7 +48,7 @@ fn boolean_result_functions() {
 }
 
 #[test]
-fn numeric_result_functions() {
+fn numeric_keys_negotiate_to_minimum_or_maximum() {
     let number = |n: u32| (n.to_string(), Outcome::Number(n));
     assert_eq!(respond(Key::MaxBurstLength, Rule::Minimum(65536), "0x8000"), number(32768));
     assert_eq!(respond(Key::MaxBurstLength, Rule::Minimum(65536), "262144"), number(65536));
@@ -71,7 +71,7 @@ fn invalid_values_get_reject() {
 }
 
 #[test]
-fn list_picks_first_common_value() {
+fn list_negotiation_picks_first_supported_value_offered() {
     let ours = || Rule::List(vec!["None", "CRC32C"]);
     let choice = |value: &'static str| (value.to_owned(), Outcome::Choice(value));
     assert_eq!(respond(Key::HeaderDigest, ours(), "CRC32C,None"), choice("CRC32C"));
@@ -98,7 +98,7 @@ fn reply_inconsistent_with_offer_is_rejected() {
 }
 
 #[test]
-fn default_is_accepted_only_if_our_value_would_not_change_it() {
+fn key_default_is_accepted_only_if_compatible_with_our_offer() {
     assert!(Rule::And(true).accepts("Yes"));
     assert!(!Rule::And(false).accepts("Yes"));
     assert!(Rule::Or(false).accepts("Yes"));

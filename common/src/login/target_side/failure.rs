@@ -91,7 +91,7 @@ pub enum TargetLoginError {
     /// Both the T and C bits are set.
     #[error("a login request has both T and C (RFC 7143 11.12.2)")]
     TransitWithContinue,
-    /// The initiator sent text before our continued text was complete.
+    /// The initiator sent keys while we were still sending a response that spans several PDUs (C bit).
     #[error("a login request carries text before our text is complete (RFC 7143 6.2)")]
     TextInsteadOfContinuation,
     /// The initiator does not offer the required authentication method.

@@ -11,7 +11,7 @@ use crate::text::pairs::Pairs;
 #[derive(Debug)]
 pub(super) struct Identity {
     pub(super) port: InitiatorPort,
-    /// InitiatorAlias, if the first text had it.
+    /// InitiatorAlias, if the initiator sent it with its first keys.
     alias: Option<String>,
     /// The target of a normal session; `None` is a discovery session.
     pub(super) target: Option<IscsiName>,
@@ -48,9 +48,9 @@ impl Identity {
     }
 }
 
-/// Removes repeated identity keys from a later text. libiscsi repeats them, and its alias, in the operational
-/// stage if it offered CHAP and the target chose None. The same value is harmless, but a different one would
-/// bypass the admission check and is an error.
+/// Removes the identity keys (names, SessionType and alias) that a later request repeats. libiscsi repeats
+/// them in the operational stage if it offered CHAP and the target chose None. Fails if a value has changed,
+/// because the new value would bypass the admission check.
 pub(super) fn without_repetition(first: &Identity, text: &Pairs) -> Result<Pairs, TargetLoginError> {
     let name = |value: &str| IscsiName::foreign(value).ok();
     let session = if first.target.is_some() { "Normal" } else { "Discovery" };
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_identity_keys_fail() {
+    fn identity_key_repeated_with_new_value_is_rejected() {
         let normal = identity(Some("iqn.2026-11.org.example:t"));
         for (key, value) in [
             ("InitiatorName", "iqn.2026-11.org.example:j"),

@@ -21,11 +21,11 @@
 //! | Any but Start | A changed ISID, TSIH, CID, task tag, CmdSN, version or stage | Ended, 0200 |
 //! | Any | C | Unchanged; the response has no text |
 //!
-//! A response has T only if its request does. The session owner sends the final response ([`FinalReply`]) and
-//! supplies the TSIH. No request is accepted after the login has ended.
+//! A response has the T bit set only if the request did. The caller sends the final response ([`FinalReply`])
+//! and supplies the TSIH. No request is accepted after the login has ended.
 //!
-//! The machine knows no sessions. The policy and the engine check the TSIH and the connection limit, and
-//! handle session reinstatement.
+//! The state machine does not track sessions. The policy and the caller check the TSIH and the connection
+//! limit, and handle session reinstatement.
 
 mod failure;
 mod identity;
@@ -60,7 +60,7 @@ const VERSION: u8 = 0;
 /// What to do after a request.
 #[derive(Debug)]
 pub enum TargetStep {
-    /// Send this and wait for the next request.
+    /// Send this response and wait for the next request.
     Send(Pdu<LoginResponse>),
     /// Negotiation is complete. Find or create the session, then build the last response with [`FinalReply`].
     Complete(Box<CompletedLogin>),
@@ -76,7 +76,7 @@ pub struct TargetLogin {
     sender: TextSender,
     /// The first request's header, whose fields must not change.
     first: Option<LoginRequest>,
-    /// The initiator's identity, once the first text is complete.
+    /// The initiator's identity, known once its first set of keys has been received in full.
     identity: Option<Identity>,
     admitted: Option<Admitted>,
     stat_sn: StatSn,
@@ -91,7 +91,7 @@ enum State {
     Ended,
 }
 
-/// The terms on which the policy admitted the login.
+/// The state of a login that `TargetPolicy::admit` has accepted.
 #[derive(Debug)]
 struct Admitted {
     numbers: Option<SessionNumbers>,
@@ -120,7 +120,7 @@ impl AuthenticationState {
 }
 
 impl TargetLogin {
-    /// Creates the machine for a new connection. `random` must be fresh for each connection.
+    /// Creates the login state machine for a new connection. `random` must be fresh for each connection.
     #[must_use]
     pub fn new(offer: ValidOffer, random: ChapRandom) -> Self {
         Self {
@@ -277,7 +277,7 @@ impl TargetLogin {
         Ok(())
     }
 
-    /// Processes a complete text and returns the reply.
+    /// Processes the keys of a fully reassembled request and returns the keys to reply with.
     fn take_text(
         &mut self,
         policy: &dyn TargetPolicy,
@@ -306,7 +306,8 @@ impl TargetLogin {
         if phase == Phase::Operational {
             reply.append(self.negotiation.declare());
             if header.transit {
-                // The initiator has no more keys, so originate any that we still need.
+                // The T bit means that the initiator has no more keys, so offer the keys that we still need
+                // to negotiate.
                 reply.append(self.negotiation.begin());
             }
         }
@@ -344,7 +345,7 @@ impl TargetLogin {
             return Err(TargetLoginError::AuthenticationSkipped);
         }
         if identity.target.is_some() {
-            // RFC 7143 §13.9: in the first response of a normal session.
+            // Send TargetPortalGroupTag in the first response of a normal session (RFC 7143 §13.9).
             if let Some(tag) = admission.portal_group {
                 reply.push(Key::TargetPortalGroupTag, tag.0.to_string());
             }
@@ -381,7 +382,8 @@ impl TargetLogin {
             admitted.authentication = state;
             reply.push(Key::AuthMethod, method);
             if let Some(&(key, _)) = keys.first() {
-                // A method's keys may only follow once the method is agreed (RFC 7143 §12.1).
+                // Reject authentication keys that are sent together with AuthMethod, because the method must
+                // be agreed first (RFC 7143 §12.1).
                 return Err(ChapError::Unexpected { key }.into());
             }
             return Ok(reply);
@@ -397,7 +399,8 @@ impl TargetLogin {
         Ok(reply)
     }
 
-    /// Sends a text or its next piece, and changes the stage once both sides are ready.
+    /// Builds the first response PDU for `text` or, if `text` is `None`, the next PDU of the previous reply.
+    /// Moves to the next stage once both sides are ready.
     fn answer(&mut self, header: &LoginRequest, text: Option<Pairs>) -> Result<TargetStep, TargetLoginError> {
         if let Some(text) = text {
             self.sender.begin(&text);
@@ -421,7 +424,8 @@ impl TargetLogin {
         Ok(TargetStep::Send(self.respond(header, true, false, piece.data)))
     }
 
-    /// Fails an initiator that tries to leave the security stage without having offered AuthMethod.
+    /// Called when the initiator asks to leave the security stage. Fails if CHAP is required and the
+    /// initiator has not offered AuthMethod.
     fn check_authentication_began(&self) -> Result<(), TargetLoginError> {
         match self.admitted.as_ref().map(|admitted| &admitted.authentication) {
             Some(AuthenticationState::Required(_)) => Err(TargetLoginError::AuthenticationSkipped),

@@ -1,4 +1,4 @@
-//! The interface through which a login consults the owner of the targets and sessions.
+//! The interface through which the login state machine asks the server whether to admit a login.
 
 use crate::login::chap::{ChapCredentials, ChapPolicy};
 use crate::login::offer::ValidOffer;
@@ -7,7 +7,7 @@ use crate::pdu::login::LoginStatus;
 use crate::serial::CmdSn;
 use crate::text::address::TargetAddress;
 
-/// The identity and request of an initiator that is logging in.
+/// The identity of an initiator that is logging in, and the session that it requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoginIdentity<'a> {
     /// The initiator's name, not yet authenticated.
@@ -52,7 +52,7 @@ pub trait TargetPolicy {
     }
 }
 
-/// The terms on which a login may proceed.
+/// The settings for a login that the policy has admitted.
 #[derive(Clone, Debug)]
 pub struct Admission {
     /// The required authentication.
@@ -61,7 +61,7 @@ pub struct Admission {
     pub portal_group: Option<PortalGroupTag>,
     /// TargetAlias.
     pub target_alias: Option<String>,
-    /// The command numbers of the session that the connection joins. `None` for a new session.
+    /// ExpCmdSN and MaxCmdSN of the session that the connection joins. `None` for a new session.
     pub numbers: Option<SessionNumbers>,
 }
 
@@ -94,7 +94,8 @@ pub enum Authentication {
 }
 
 impl Authentication {
-    /// Whether a session that authenticated as `proved`, or not at all if `None`, meets this requirement.
+    /// Whether a session meets this requirement. `proved` is the session's CHAP account, or `None` if the
+    /// session did not authenticate.
     #[must_use]
     pub fn accepts(&self, proved: Option<&ChapCredentials>) -> bool {
         match self {
@@ -134,7 +135,7 @@ pub enum LoginRefusal {
     /// 0206: no more connections in this session.
     #[error("the session has reached its connection limit")]
     TooManyConnections,
-    /// 0208: this portal cannot serve a connection of that session.
+    /// 0208: a connection through this portal cannot join the requested session.
     #[error("the connection cannot be included in the session")]
     CantIncludeInSession,
     /// 0209: the session type is not supported.
@@ -152,7 +153,8 @@ pub enum LoginRefusal {
     /// 0302: out of memory, sessions or other resources; the initiator may retry.
     #[error("the target is out of resources")]
     OutOfResources,
-    /// Also 0302: this initiator has reached its share of the sessions.
+    /// 0302: this initiator already uses half or more of the session limit, and the remaining sessions are
+    /// reserved for other initiators.
     #[error(
         "the initiator already uses half or more of the session limit; the remaining sessions are reserved for other initiators"
     )]

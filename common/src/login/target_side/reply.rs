@@ -39,7 +39,8 @@ pub struct LoginOutcome {
     pub connection: ConnectionParameters,
     /// The authenticated CHAP account, with its secret.
     pub authenticated_as: Option<ChapCredentials>,
-    /// The CmdSN of the first command that is not immediate: ExpCmdSN of a new session (RFC 7143 §11.12.8).
+    /// The CmdSN of the first non-immediate command. A new session uses it as the initial ExpCmdSN (RFC 7143
+    /// §11.12.8).
     pub initial_cmd_sn: CmdSn,
     /// The StatSN of the first response in the full feature phase: one after that of the last login response.
     pub next_stat_sn: StatSn,
@@ -62,15 +63,15 @@ pub enum LoginSession {
 /// Whether a login creates or joins a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionLogin {
-    /// A new session. It reinstates any existing one of the same initiator port, target and portal group (RFC
-    /// 7143 §6.3.5).
+    /// A new session. It replaces any existing session with the same initiator port, target and portal group
+    /// (session reinstatement, RFC 7143 §6.3.5).
     New(SessionParameters),
     /// An additional connection of this session, or a replacement for its connection with the same CID (RFC
     /// 7143 §6.3.4).
     Joins(Tsih),
 }
 
-/// The final login response, which the session owner completes.
+/// Builds the final login response, once the caller has found or created the session.
 #[derive(Debug)]
 pub struct FinalReply {
     header: Header,
@@ -95,7 +96,7 @@ impl FinalReply {
         Pdu::with_data(response, self.data)
     }
 
-    /// Refuses the login at this late point, for example because no session can be created.
+    /// Refuses the login although negotiation succeeded, for example because no session can be created.
     #[must_use]
     pub fn refuse(self, refusal: LoginRefusal) -> LoginFailure {
         LoginFailure::new(TargetLoginError::Refused { refusal, target: self.target }, &self.header.request)

@@ -49,7 +49,7 @@ fn status_of(policy: &Policy, request: &Pdu<LoginRequest>) -> LoginStatus {
 }
 
 #[test]
-fn first_request_requires_names() {
+fn login_fails_if_identity_keys_are_missing_or_invalid() {
     let policy = Policy::open();
     let status = |pairs: &str| status_of(&policy, &request(Sec, Some(Op), pairs));
     assert_eq!(status(""), LoginStatus::MissingParameter);
@@ -88,7 +88,7 @@ fn portal_group_only_in_first_response() {
 }
 
 #[test]
-fn versions_must_include_0() {
+fn login_fails_unless_version_range_includes_0() {
     let mut first = request(Op, Some(Full), &names());
     (first.header.version_min, first.header.version_max) = (1, 2);
     assert_eq!(status_of(&Policy::open(), &first), LoginStatus::UnsupportedVersion);
@@ -146,7 +146,7 @@ fn proof(encoding: BinaryEncoding) -> String {
 }
 
 #[test]
-fn correct_chap_response_ends_stage() {
+fn correct_chap_response_completes_security_stage() {
     for encoding in [BinaryEncoding::Hexadecimal, BinaryEncoding::Base64] {
         let (mut login, policy) = (login(), Policy::chap());
         challenged(&mut login, &policy);
@@ -218,7 +218,7 @@ fn refusals_map_to_status_codes() {
         assert!(!response.header.transit);
         let expected = if redirects { "TargetAddress=[2001:db8::7]:3261" } else { "" };
         assert_eq!(shown(&response.data), expected);
-        // The result is the same if the engine refuses after negotiation.
+        // Refusing after negotiation, through `FinalReply::refuse`, must give the same status and keys.
         let done = complete(&mut login(), &Policy::open(), &request(Op, Some(Full), &names()));
         let late = done.reply.refuse(refusal).response.unwrap();
         assert_eq!((late.header.status, late.header.transit), (status, false));
@@ -227,7 +227,7 @@ fn refusals_map_to_status_codes() {
 }
 
 #[test]
-fn refusal_names_target_and_initiator() {
+fn refused_login_reports_target_and_initiator_names() {
     let mut login = login();
     let failure =
         fail(&mut login, &Policy::refusing(LoginRefusal::NotFound), &request(Sec, Some(Op), &names()));
@@ -256,7 +256,7 @@ fn undecodable_request_gets_initiator_error() {
 }
 
 #[test]
-fn endless_login_fails() {
+fn login_fails_after_too_many_exchanges() {
     let (mut login, policy) = (login(), Policy::open());
     send(&mut login, &policy, &request(Sec, None, &names()));
     for _ in 1..LOGIN_EXCHANGES_MAX {
@@ -306,7 +306,7 @@ fn long_response_is_split() {
 }
 
 #[test]
-fn keys_sent_before_split_response_is_complete_fail_login() {
+fn login_fails_if_keys_arrive_during_multi_pdu_response() {
     let (mut login, policy) = (login(), Policy::open());
     let unknown: String = (0..200).map(|i| format!("X-{}{i}=1 ", "k".repeat(58))).collect();
     send(&mut login, &policy, &request(Op, Some(Full), &format!("{} {unknown}", names())));
@@ -315,7 +315,7 @@ fn keys_sent_before_split_response_is_complete_fail_login() {
 }
 
 #[test]
-fn stage_does_not_end_until_targets_key_is_answered() {
+fn target_delays_transition_until_its_offer_is_answered() {
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut login = TargetLogin::new(offer.validate().unwrap(), random(1));
     let policy = Policy::open();

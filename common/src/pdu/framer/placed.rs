@@ -16,7 +16,7 @@ pub(super) struct Placed {
     memory: BytesMut,
     /// Offset of the data segment in `memory`.
     start: usize,
-    /// Offset of its end.
+    /// Offset of the end of the data segment in `memory`.
     end: usize,
 }
 

@@ -37,7 +37,7 @@ fn header_with_lengths(ahs_words: u8, data_len: u32) -> Vec<u8> {
 }
 
 #[test]
-fn pdu_completes_at_last_byte() {
+fn pdu_is_returned_only_after_its_last_byte_arrives() {
     for digests in DIGEST_CHOICES {
         let wire = ping(b"hello", digests);
         let mut framer = framer(digests);
@@ -52,7 +52,7 @@ fn pdu_completes_at_last_byte() {
 }
 
 #[test]
-fn oversized_data_fails_at_header() {
+fn oversized_data_segment_is_rejected_once_header_arrives() {
     let limit = DATA_SEGMENT_LEN_DEFAULT;
     let mut at_limit = framer(Digests::NONE);
     at_limit.push(&header_with_lengths(0, limit));
@@ -82,7 +82,7 @@ fn ahs_length_is_limited() {
 }
 
 #[test]
-fn limits_can_grow_after_login() {
+fn raising_the_limit_allows_longer_data_segments() {
     let mut framer = framer(Digests::NONE);
     framer.set_limits(FrameLimits { data_segment_len: 9000, ..FrameLimits::default() });
     framer.push(&header_with_lengths(0, 9000));
@@ -100,7 +100,7 @@ fn oversized_length_in_header_does_not_grow_the_buffer() {
 }
 
 #[test]
-fn large_pdu_takes_one_read() {
+fn large_data_segment_fits_in_one_read() {
     let len = 1 << 20;
     let mut framer = Framer::new(FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() });
     framer.push(&header_with_lengths(0, len));
@@ -234,7 +234,7 @@ fn new_digests_apply_to_buffered_bytes() {
 }
 
 #[test]
-fn digest_change_rechecks_header() {
+fn enabling_digests_rechecks_the_buffered_header() {
     let wire = ping(b"data", Digests::BOTH);
     let mut spoiled = wire.clone();
     spoiled[BHS_LEN] ^= 1;
@@ -280,7 +280,7 @@ fn frame(stream: &[u8], cuts: &[usize], digests: Digests, place: usize) -> Vec<R
 /// The buffer's contents before a data segment is placed in it.
 const BEFORE: &str = "what came before";
 
-/// The next PDU, whether or not it was received in place.
+/// Returns the next PDU, whether its data was received by direct placement or into the framer's buffer.
 fn next(framer: &mut Framer) -> Result<Option<RawPdu>, FrameError> {
     let Some((bhs, memory)) = framer.next_placed()? else { return framer.next_pdu() };
     let data = memory.freeze();
@@ -330,7 +330,7 @@ fn cuts(indices: &[Index], len: usize) -> Vec<usize> {
 
 proptest! {
     #[test]
-    fn pdus_survive_any_split(
+    fn pdus_round_trip_wherever_the_stream_is_split(
         pdus in prop::collection::vec(strategies::initiator_pdu(), 1..6),
         indices in prop::collection::vec(any::<Index>(), 0..12),
         choice in 0..4usize,

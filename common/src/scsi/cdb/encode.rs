@@ -201,7 +201,7 @@ impl Cdb {
                 out.put::<4>("ALLOCATION LENGTH", 10, allocation_length.into())?;
             }
             Self::Read(t) | Self::Write(t) | Self::OrWrite(t) => {
-                // In the 6-byte form, the LBA occupies the flag bits.
+                // Reject DPO and FUA in the 6-byte form, where those bits are part of the LBA.
                 out.absent(
                     "DPO and FUA",
                     t.form == Form::Six && (t.disable_page_out || t.force_unit_access),
@@ -383,7 +383,7 @@ impl Encoder {
                 if lba > 0x1f_ffff {
                     return overflow(LBA, lba);
                 }
-                // Zero would mean 256.
+                // A count of 0 cannot be encoded, because 0 means 256 blocks in a 6-byte CDB.
                 if !(1..=256).contains(&blocks) {
                     return overflow(COUNT, blocks);
                 }

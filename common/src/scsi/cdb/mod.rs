@@ -361,7 +361,8 @@ impl From<CdbError> for Sense {
     fn from(error: CdbError) -> Self {
         match error {
             CdbError::UnknownOpcode(_) => Self::illegal_request(Asc::INVALID_OPERATION_CODE),
-            // SPC-4 §4.3.1 reserves INVALID COMMAND OPERATION CODE for the operation code itself.
+            // Report INVALID FIELD IN CDB, because SPC-4 §4.3.1 uses INVALID COMMAND OPERATION CODE only if
+            // the operation code itself is unsupported.
             CdbError::UnknownServiceAction { .. } => Self::invalid_field_in_cdb(1, Some(4)),
             CdbError::TooShort(_) => Self::illegal_request(Asc::INVALID_FIELD_IN_CDB),
             CdbError::Reserved { byte, bit } => Self::invalid_field_in_cdb(byte, bit),

@@ -51,7 +51,7 @@ fn read_layouts_match_standard() {
 }
 
 #[test]
-fn read_6_zero_means_256() {
+fn read_6_transfer_length_0_means_256_blocks() {
     let (_, cdb) = Cdb::parse(&[0x08, 0, 0, 0, 0, 0]).unwrap();
     let expected = Transfer { form: Form::Six, lba: 0, blocks: 256, ..ONE_READ };
     assert_eq!(cdb, Cdb::Read(expected));
@@ -88,7 +88,7 @@ fn field_overflow_is_rejected() {
 }
 
 #[test]
-fn for_extent_picks_shortest_form() {
+fn ten_byte_cdb_is_chosen_if_lba_and_count_fit() {
     for (lba, blocks) in
         [(0, 1), (u32::MAX.into(), 0xffff), (1 << 32, 1), (0, 0x1_0000), (u64::MAX, u32::MAX)]
     {

@@ -65,16 +65,16 @@ pub struct Capabilities {
 pub struct FullStatus {
     /// PRGENERATION.
     pub generation: u32,
-    /// One for each registration.
+    /// One descriptor per registration.
     pub registrants: Vec<Registrant>,
 }
 
 /// A registration, as reported by READ FULL STATUS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registrant {
-    /// Its key.
+    /// The registered reservation key.
     pub key: Key,
-    /// ALL_TG_PT: it was made for every target port.
+    /// ALL_TG_PT: the registration applies to every target port.
     pub all_target_ports: bool,
     /// R_HOLDER: the reservation's type, if this registrant holds it.
     pub holds: Option<ReservationType>,
@@ -160,7 +160,7 @@ impl Capabilities {
             | flag(3, self.specify_initiator_ports)
             | flag(2, self.all_target_ports)
             | flag(0, self.persist_capable);
-        // TMV is one: the mask is valid.
+        // Always set TMV (80h), which marks the reservation type mask as valid.
         let modes = 0x80 | (self.allow_commands & 7) << 4 | flag(0, self.persist_active);
         let mut out = vec![0, 8, features, modes, 0, 0, 0, 0];
         for (kind, byte, bit) in TYPE_MASK {

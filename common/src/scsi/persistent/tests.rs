@@ -26,7 +26,7 @@ fn device_transport_id_layout() {
 }
 
 #[test]
-fn aligned_name_still_gets_nul() {
+fn transport_id_is_nul_terminated_even_if_name_needs_no_padding() {
     let id = TransportId::Device("iqn.2026-11.org:abcd".parse().unwrap());
     assert_eq!(id.encode().len(), 28);
     assert_eq!(TransportId::decode(&id.encode()), Ok((id.clone(), 28)));
@@ -46,7 +46,7 @@ fn transport_id_accepts_upper_case_and_longest_name() {
 }
 
 #[test]
-fn invalid_transport_id_errors() {
+fn invalid_transport_ids_get_specific_errors() {
     let good = port("iqn.2026-11.org:a", 1).encode();
     let with = |at: usize, byte: u8| {
         let mut bytes = good.clone();
@@ -83,7 +83,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn basic_list_layout() {
+fn pr_out_parameter_list_has_standard_layout() {
     let list = BasicList {
         key: Key(0x0102_0304_0506_0708),
         service_action_key: Key(0x1112_1314_1516_1718),
@@ -161,7 +161,7 @@ fn read_reservation_layout() {
 }
 
 #[test]
-fn capabilities_type_mask() {
+fn report_capabilities_round_trips_every_reservation_type() {
     let all = Capabilities {
         replace_lost: true,
         compatible_handling: true,
@@ -202,7 +202,7 @@ fn full_status_layout_and_truncation() {
 }
 
 #[test]
-fn full_status_keeps_foreign_transports() {
+fn read_full_status_preserves_non_iscsi_transport_ids() {
     let descriptor = |key: u8, id: &[u8]| {
         let len = u8::try_from(id.len()).unwrap();
         [&[0, 0, 0, 0, 0, 0, 0, key], &[0; 8][..], &[0, 0, 0, 1, 0, 0, 0, len], id].concat()

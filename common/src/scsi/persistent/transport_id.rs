@@ -41,7 +41,7 @@ impl fmt::Display for TransportId {
 /// Why an iSCSI TransportID is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportIdError {
-    /// It is shorter than its header or its stated length.
+    /// The TransportID is shorter than its header or its stated length.
     #[error("a TransportID is truncated after {0} bytes")]
     Truncated(usize),
     /// PROTOCOL IDENTIFIER or FORMAT CODE is wrong.
@@ -178,7 +178,8 @@ impl AnyTransportId {
         }
     }
 
-    /// `bytes` is the descriptor's whole TransportID field.
+    /// Decodes the whole TransportID field of a READ FULL STATUS descriptor. Keeps the raw bytes if they are
+    /// not a valid iSCSI TransportID.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         TransportId::decode(bytes).map_or_else(|_| Self::Other(bytes.to_vec()), |(id, _)| Self::Iscsi(id))
     }

@@ -9,7 +9,7 @@ use crate::text::grammar::{BinaryEncoding, encode_binary};
 
 const CHALLENGE: &str = "CHAP_A=5 CHAP_I=9 CHAP_C=0x00112233445566778899aabbccddeeff";
 
-/// A machine in the named state, with the number of responses that it has seen and its stage.
+/// Drives a login to the named state. Also returns the number of responses so far and the current stage.
 fn state(name: &str) -> (InitiatorLogin, u32, Stage) {
     let one_way = || start(with_chap(config(Offer::initiator()), SECRET, None)).0;
     let mutual = || start(with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET))).0;

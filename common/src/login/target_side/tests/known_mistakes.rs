@@ -47,14 +47,14 @@ fn login_does_not_advance_cmd_sn() {
 }
 
 #[test]
-fn security_stage_transit_is_honoured() {
+fn request_to_leave_security_stage_is_granted() {
     let answer = send(&mut login(), &Policy::open(), &request(Sec, Some(Op), &names())).header;
     assert!(answer.transit);
     assert_eq!((answer.current_stage, answer.next_stage), (Sec, Op));
 }
 
 #[test]
-fn no_unrequested_transit() {
+fn response_sets_transit_bit_only_if_request_did() {
     let (responses, _) = responses();
     let transits: Vec<_> = responses.iter().map(|response| response.transit).collect();
     assert_eq!(transits, [false, true, false, true]);
@@ -71,7 +71,7 @@ fn unknown_keys_answered_in_both_stages() {
 }
 
 #[test]
-fn transit_must_move_forward() {
+fn transition_to_same_or_earlier_stage_fails_login() {
     for (current, next) in [(Sec, Sec), (Op, Op), (Op, Sec), (Full, Full)] {
         let failure = fail(&mut login(), &Policy::open(), &request(current, Some(next), &names()));
         assert_eq!(failure.error.status(), LoginStatus::InitiatorError, "{current:?} to {next:?}");
@@ -83,7 +83,7 @@ fn transit_must_move_forward() {
 }
 
 #[test]
-fn wrong_stage_keys_end_login() {
+fn key_sent_in_wrong_stage_fails_login() {
     for (stage, key) in [(Sec, "HeaderDigest=None"), (Op, "AuthMethod=None"), (Op, "SendTargets=All")] {
         let pairs = format!("{} {key}", names());
         let failure = fail(&mut login(), &Policy::open(), &request(stage, None, &pairs));
@@ -94,7 +94,7 @@ fn wrong_stage_keys_end_login() {
 }
 
 #[test]
-fn changed_header_fields_end_login() {
+fn login_fails_if_header_fields_change_between_requests() {
     type Change = fn(&mut LoginRequest);
     let changes: [(&str, Change); 7] = [
         ("ISID", |header| header.isid = Isid([0; 6])),

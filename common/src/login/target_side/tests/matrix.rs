@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::*;
 
-/// A machine in a given state, with its policy.
+/// A login state machine in the state under test, and its policy.
 struct Case {
     login: TargetLogin,
     policy: Policy,
@@ -76,7 +76,8 @@ fn events(first: bool) -> Vec<(&'static str, Pdu<LoginRequest>)> {
         change(&mut pdu.header);
         pdu
     };
-    // Add the names in the first request, or most events would only report that they are missing.
+    // Add the initiator and target names to a first request. Otherwise most events would just fail with
+    // Missing Parameter.
     let with_names = |pairs: &str| if first { format!("{} {pairs}", names()) } else { pairs.into() };
     let plain = |current, next, pairs: &str| request(current, next, &with_names(pairs));
     let mut events = vec![
