@@ -24,7 +24,8 @@ fn main() {
 }
 
 fn checked_out_commit() -> Option<String> {
-    // Packaged and vendored copies are in a directory named after the crate.
+    // Query git only if this directory is named `console`, as in the workspace. Packaged and vendored copies
+    // are in a directory named after the crate.
     let package = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR")?);
     let repository = package.parent().filter(|_| package.ends_with("console"))?.join(".git");
     // With `--git-dir`, git does not search the parent directories for an unrelated repository.

@@ -33,8 +33,8 @@ pub struct CommandWindow {
     max_cmd_sn: CmdSn,
     ahead: HashSet<CmdSn>,
     depth: u32,
-    /// The number of commands accepted without a slot (`take_beyond`). That many calls of `reopen` leave
-    /// MaxCmdSN unchanged.
+    /// The number of commands that `take_beyond` accepted without a window slot. For each of these commands,
+    /// one call of `reopen` leaves MaxCmdSN unchanged.
     beyond: u32,
 }
 
@@ -113,8 +113,8 @@ impl CommandWindow {
         self.ahead.remove(&cmd_sn);
     }
 
-    /// Accounts for a resent command whose slot in the window was already freed. MaxCmdSN must not decrease
-    /// to take the slot back, so the next `reopen` does not advance it instead.
+    /// Accounts for a resent command whose slot in the window was already freed. Because MaxCmdSN must never
+    /// decrease, the slot is reclaimed by making the next `reopen` leave MaxCmdSN unchanged.
     pub fn take_beyond(&mut self) {
         self.beyond = self.beyond.saturating_add(1);
     }

@@ -32,8 +32,8 @@ pub const LONG_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("BUILD_SU
 /// Queue capacity of each stream, in bytes.
 const CAPACITY: usize = 1 << 20;
 
-/// How long a caller waits for its message to be written, which keeps it in order with the other stream and
-/// with the output of child processes.
+/// How long a caller waits for its message to be written. Waiting preserves the order of standard output,
+/// standard error and the output of child processes.
 const ORDERING_WAIT: Duration = Duration::from_millis(50);
 
 /// Pause before retrying on a full stream that the parent process made non-blocking.
@@ -94,7 +94,7 @@ pub fn stderr(text: &str) {
 
 /// Like [`stdout`], but first clears the screen if it is a terminal.
 pub fn screen(text: &str) {
-    // Home, erase the display (ECMA-48 §8.3.21, §8.3.39).
+    // Move the cursor to the top left and erase the display (ECMA-48 §8.3.21, §8.3.39).
     let clear = if io::IsTerminal::is_terminal(&io::stdout()) { "\u{1b}[H\u{1b}[2J" } else { "" };
     Stream::Out.print(format!("{clear}{}\n", escape_lines(text)));
 }
@@ -112,7 +112,8 @@ pub fn usage(mut error: clap::Error) {
             error.insert(kind, ContextValue::String(escape(&text)));
         }
     }
-    // A value parser's message may quote arguments too, and is not in the context escaped above.
+    // Also escape the arguments in the formatted error. A value parser's message may quote them, and is not
+    // part of the error context escaped above.
     let quoted = arguments.iter().filter(|word| !word.trim().is_empty());
     stderr(quoted.fold(error.to_string(), |text, word| text.replace(word, &escape(word))).trim_end());
 }

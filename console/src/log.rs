@@ -23,7 +23,7 @@ pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), String> {
         .with_writer(|| Events)
         .with_target(with_target)
         .with_ansi(io::stderr().is_terminal())
-        // Internal errors would bypass the queue, and panic if the write fails.
+        // Do not log the subscriber's own errors: that would bypass the queue, and panic if the write fails.
         .log_internal_errors(false)
         .try_init()
         .map_err(|error| error.to_string())
@@ -34,14 +34,14 @@ fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt
         write!(writer, "{field}=")?;
     }
     let text = redact(&escape(format_args!("{value:?}")));
-    // A peer chooses its own name, so quote it to prevent forged fields.
+    // Quote the initiator name, because the peer chooses it and could use it to forge log fields.
     if field.name() == "initiator" && text.contains([' ', '"', '=', '\\']) {
         return write!(writer, "{text:?}");
     }
     writer.write_str(&text)
 }
 
-/// The subscriber writes each event in one call.
+/// The writer for the `tracing` subscriber, which passes one whole event per `write` call.
 struct Events;
 
 impl io::Write for Events {

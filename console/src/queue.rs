@@ -26,8 +26,8 @@ pub trait Sink: Send + 'static {
     /// Writes one item. Returns false if it was lost.
     fn write(&mut self, item: Self::Item) -> bool;
 
-    /// Reports that `count` items are missing at this position. Returns false to be called again before the
-    /// next item.
+    /// Reports that `count` items are missing at this position. If this returns false, it is called again
+    /// before the next item.
     fn report_dropped(&mut self, count: u64) -> bool;
 }
 
@@ -57,7 +57,7 @@ struct State<T> {
     has_writer: bool,
     /// When the current backlog began. `None` while the sink is idle.
     busy_since: Option<Instant>,
-    /// When the sink last finished an entry, or was given one after a pause.
+    /// When the sink last finished an entry, or received an entry after being idle.
     progress: Instant,
 }
 
@@ -190,7 +190,7 @@ mod tests {
 
     use super::*;
 
-    /// Reports each item, then blocks until it receives the result of the write.
+    /// A sink that sends each item to the test, then blocks until the test supplies the result of the write.
     struct Gated(Sender<String>, Receiver<bool>);
 
     impl Sink for Gated {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_sink_drops_without_blocking() {
+    fn queue_drops_items_instead_of_blocking_when_sink_stalls() {
         let (queue, written, gate) = gated(2);
         queue.push(0, 1);
         assert_eq!(written.recv().unwrap(), "0");
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_write_is_reported_later() {
+    fn failed_write_is_reported_as_dropped_before_the_next_item() {
         let (queue, written, gate) = gated(10);
         gate.send(false).unwrap();
         drop(gate);

@@ -8,7 +8,7 @@ pub enum Status {
     Good = 0x00,
     /// The command failed, and sense data gives the reason.
     CheckCondition = 0x02,
-    /// PRE-FETCH found all blocks in the cache, and similar.
+    /// The command's condition was met, for example PRE-FETCH could cache all requested blocks.
     ConditionMet = 0x04,
     /// The logical unit cannot accept the command now.
     Busy = 0x08,

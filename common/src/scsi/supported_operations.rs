@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_commands_round_trips() {
+    fn all_commands_parameter_data_round_trips() {
         let expected: Vec<_> = TABLE
             .iter()
             .map(|info| SupportedCommand {
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn one_command_round_trips() {
+    fn one_command_parameter_data_round_trips() {
         let usage = Operation::ReadCapacity16.info().usage;
         let bytes = encode_one(Support::Standard, usage, Some(CommandTimeouts::default()));
         assert_eq!(bytes.len(), 4 + 16 + 12);

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_round_trip_with_truncation() {
+    fn list_round_trips_and_truncated_descriptor_is_ignored() {
         let all = [UnmapDescriptor { lba: 1 << 40, blocks: 7 }, UnmapDescriptor { lba: 0, blocks: 0 }];
         let bytes = encode(&all).unwrap();
         assert_eq!(decode(&bytes), Ok(all.to_vec()));

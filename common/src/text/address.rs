@@ -89,7 +89,7 @@ impl<'a> HostPort<'a> {
     pub fn into_socket(self, default_port: u16) -> Option<SocketAddr> {
         let port = self.port.unwrap_or(default_port);
         let plain = self.host.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port));
-        // Only `SocketAddr` parses the zone of an IPv6 address.
+        // Fall back to parsing a `SocketAddr`, because `IpAddr` does not accept an IPv6 zone.
         let address = plain.or_else(|_| format!("[{}]:{port}", self.host).parse());
         address.ok().filter(|_| self.portal_group.is_none())
     }
@@ -218,7 +218,8 @@ pub fn decode_listing(pairs: &Pairs) -> Result<Listing, ListingError> {
             _ => return Err(ListingError::Key { key: pair.name.clone() }),
         }
     }
-    // An empty address list would wrongly mean "at the queried portal".
+    // Drop targets whose addresses were all malformed, because an empty address list would mean "reachable at
+    // the queried portal".
     targets.retain(|target| !target.addresses.is_empty() || !has_bad_address.contains(&target.name));
     Ok(Listing { targets, unreadable })
 }

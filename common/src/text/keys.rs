@@ -63,7 +63,7 @@ impl std::fmt::Display for Phase {
 pub enum Use {
     /// Only in the security stage: AuthMethod and the keys of the methods (RFC 7143 §12).
     Security,
-    /// `IO`, and also in the security stage (RFC 7143 §12 lists which).
+    /// `IO`: login of any connection, including the security stage (RFC 7143 §12 lists these keys).
     LoginAnyStage,
     /// `IO`: login of any connection, operational stage.
     InitializeOnly,
@@ -71,9 +71,9 @@ pub enum Use {
     LeadingOnly,
     /// `FFPO`.
     FullFeatureOnly,
-    /// `ALL`, but not in the security stage.
+    /// `ALL`: login and full feature phase, except the security stage.
     Any,
-    /// `ALL`, and also in the security stage.
+    /// `ALL`: login and full feature phase, including the security stage.
     AnyStage,
 }
 
@@ -155,7 +155,7 @@ pub enum Kind {
     },
     /// Obsolete: always answered with this constant, never NotUnderstood (RFC 7143 §13.25).
     Obsolete {
-        /// The answer.
+        /// The value to reply with.
         answer: &'static str,
     },
 }
@@ -211,12 +211,12 @@ const fn both(when: Use) -> [Option<Use>; 2] {
     [Some(when), Some(when)]
 }
 
-/// Only the initiator sends it.
+/// Only the initiator may originate the key.
 const fn initiator(when: Use) -> [Option<Use>; 2] {
     [Some(when), None]
 }
 
-/// Only the target sends it.
+/// Only the target may originate the key.
 const fn target(when: Use) -> [Option<Use>; 2] {
     [None, Some(when)]
 }
@@ -245,11 +245,11 @@ macro_rules! key_table {
             $(#[doc = concat!("`", $name, "`, RFC 7143 §", $clause)] $key,)*
         }
 
-        /// Every key, in the order of the clauses.
+        /// Every key, in the order in which RFC 7143 defines them.
         pub static KEYS: &[KeyRow] = &[$(*Key::$key.row(),)*];
 
         impl Key {
-            /// The key's row.
+            /// The key's entry in the key table.
             #[must_use]
             pub const fn row(self) -> &'static KeyRow {
                 match self {

@@ -25,7 +25,7 @@ pub enum TextError {
     Grammar {
         /// Byte offset of the malformed pair.
         offset: usize,
-        /// Its first bytes, escaped.
+        /// The first bytes of the malformed pair, escaped.
         near: String,
     },
     /// A value is not UTF-8.
@@ -170,7 +170,7 @@ fn skip_nuls(text: &[u8]) -> &[u8] {
 }
 
 fn grammar_error(text: &[u8], rest: &[u8]) -> TextError {
-    /// Enough to recognise the key, and short enough for a log line.
+    /// Bytes to quote in the error: enough to recognise the key, and few enough for a log line.
     const SHOWN: usize = 40;
     let near = rest.get(..SHOWN).unwrap_or(rest).escape_ascii().to_string();
     TextError::Grammar { offset: text.len() - rest.len(), near }

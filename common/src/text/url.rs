@@ -46,9 +46,9 @@ pub struct Arguments {
     pub target_password: Option<String>,
     /// Whether CRC32C header digests are required (true) or disabled (false).
     pub header_digest: Option<bool>,
-    /// The same for data digests.
+    /// Whether CRC32C data digests are required (true) or disabled (false).
     pub data_digest: Option<bool>,
-    /// The number of the only CHAP algorithm to offer.
+    /// The only CHAP algorithm to offer, as its `CHAP_A` value.
     pub auth: Option<u8>,
     /// Unknown keys. libiscsi ignores them; the caller should warn.
     pub unknown: Vec<String>,
@@ -90,8 +90,8 @@ pub fn format(portal: impl fmt::Display, target: &str, lun: Lun) -> String {
     }
 }
 
-/// Parses a LUN: a number up to 16383, a larger number that gives the first two bytes on the wire, or `0x`
-/// and all eight bytes.
+/// Parses a LUN in one of three forms: a LUN number up to 16383, a larger number that is taken as the first
+/// two bytes of the LUN field, or `0x` followed by all eight bytes in hexadecimal.
 #[must_use]
 pub fn lun(text: &str) -> Option<Lun> {
     let text = text.trim();
@@ -108,7 +108,7 @@ pub fn lun(text: &str) -> Option<Lun> {
 /// Returns a message for the user if the URL is malformed or uses an unsupported feature.
 pub fn parse(text: &str) -> Result<Url, String> {
     let rest = without_scheme(text)?.ok_or(FORM)?;
-    // A password may contain a `?`, so the arguments start at the first one that follows a complete URL.
+    // A password may contain a `?`, so the arguments start at the first `?` that follows a complete URL.
     let mut error = None;
     for end in rest.match_indices('?').map(|(at, _)| at).chain([rest.len()]) {
         let (body, query) = rest.split_at(end);
@@ -127,7 +127,7 @@ pub fn parse(text: &str) -> Result<Url, String> {
     Err(error.unwrap_or_else(|| FORM.into()))
 }
 
-/// What follows `iscsi://`, or `None` without a scheme.
+/// Strips the `iscsi://` prefix. Returns `None` if the prefix is missing.
 fn without_scheme(text: &str) -> Result<Option<&str>, &'static str> {
     let text = text.trim_start().trim_end_matches(['\r', '\n']);
     if text.starts_with("iser://") { Err(NO_ISER) } else { Ok(text.strip_prefix("iscsi://")) }
@@ -136,8 +136,8 @@ fn without_scheme(text: &str) -> Result<Option<&str>, &'static str> {
 /// Splits from the right, since a password may contain a `/`. `None` if `body` does not have the shape of a
 /// URL.
 fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
-    // In a malformed URL, `target_password` could be taken as part of the user name, which is sent in clear
-    // text.
+    // Reject `target_password` outside the query. It could otherwise be parsed as part of the user name,
+    // which is sent in clear text.
     if body.to_ascii_lowercase().contains(TARGET_PASSWORD) {
         return None;
     }
@@ -149,7 +149,7 @@ fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
     }
     let parts = || {
         let (user, password) = split_credentials(credentials)?;
-        // If a later `@` follows, the host may be part of a password, so keep it out of the error.
+        // Omit `host` from the error if an `@` follows it, because `host` may then be part of a password.
         let is_doubtful = [target, number, query].iter().any(|part| part.contains('@'));
         let portal = address(host).map_err(|error| if is_doubtful { FORM.into() } else { error })?;
         let lun = lun(number).ok_or("the LUN is not a number from 0 to 65535")?;
@@ -212,9 +212,11 @@ fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
                 arguments.auth = Some(found.ok_or("auth must be md5, sha1, sha-256 or sha3-256")?.1);
             }
             "iser" => return Err(NO_ISER.into()),
-            // Ignoring this argument would drop a check against writing to the wrong disk.
+            // Reject this argument instead of ignoring it, because it guards against writing to the wrong
+            // disk.
             "force_usn" => return Err("force_usn is not supported; `info` shows the serial number".into()),
-            // Hide the key, which may be the rest of a password that contains an `&`.
+            // Hide an unknown key after `target_password`: it may be the rest of a password that contains
+            // `&`.
             _ if arguments.target_password.is_some() => arguments.unknown.push("...".into()),
             _ => arguments.unknown.push(key.into()),
         }
@@ -267,7 +269,7 @@ fn address(text: &str) -> Result<TargetAddress, String> {
     match (HostPort::parse(text).and_then(HostPort::into_portal), unbracketed) {
         (Some(address), None) | (None, Some(address)) => Ok(TargetAddress { portal_group: None, ..address }),
         _ => {
-            // Text after a colon that is not a port may be a password whose @ and host are missing.
+            // Redact the portal in the error, because it may be `user:password` with the `@host` missing.
             let shown = match text.contains("://") {
                 true => redact_argument(text),
                 false => redact_argument(&format!("://{text}")).split_off(3),

@@ -38,7 +38,7 @@ fn commands_after_a_cmd_sn_gap_wait_until_it_is_filled() {
 }
 
 #[test]
-fn repeated_commands_are_duplicates() {
+fn repeated_cmd_sn_is_classified_as_duplicate() {
     let mut window = CommandWindow::new(CmdSn(0), 8);
     assert_eq!(window.arrive(CmdSn(0), false), Arrival::Deliver);
     assert_eq!(window.arrive(CmdSn(0), false), Arrival::Duplicate);
@@ -48,7 +48,7 @@ fn repeated_commands_are_duplicates() {
 }
 
 #[test]
-fn immediate_command_consumes_no_number() {
+fn immediate_command_does_not_advance_exp_cmd_sn() {
     let mut window = CommandWindow::new(CmdSn(5), 1);
     assert_eq!(window.arrive(CmdSn(5), false), Arrival::Deliver);
     assert_eq!(window.arrive(CmdSn(6), true), Arrival::Deliver);
@@ -81,7 +81,7 @@ fn freeing_a_slot_does_not_grow_window_beyond_its_depth() {
 }
 
 #[test]
-fn max_cmd_sn_skips_one_advance_after_an_excess_command() {
+fn resent_command_does_not_advance_max_cmd_sn_twice() {
     let mut window = CommandWindow::new(CmdSn(0), 2);
     window.arrive(CmdSn(0), false);
     window.reopen();

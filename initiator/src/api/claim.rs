@@ -36,7 +36,7 @@ pub(super) struct Held {
     pub(super) claimed: Claimed,
     /// Why the claim ended. Set once.
     end: watch::Sender<Option<Cause>>,
-    /// Aborted on drop, which lets the session end.
+    /// The `monitor` task. Dropping this field aborts the task, so that the session can close.
     _monitor: JoinSet<()>,
 }
 
@@ -46,7 +46,7 @@ impl Claim {
         Options::new(url).acquire().await
     }
 
-    /// Runs `attempt`, which claims `claimed`, and closes the session if it fails.
+    /// Runs `attempt`, which acquires the claim through `claimed`. Closes the session if the attempt fails.
     pub(super) async fn establish(
         claimed: &Claimed,
         path_timeout: Duration,
@@ -216,7 +216,7 @@ async fn loss(claimed: &Claimed, mut events: broadcast::Receiver<Event>, limit: 
             }
         }
     }
-    // The reason is in the `Lost` event, which is sent right after the status changes.
+    // Wait for the `Lost` event, which carries the reason and is sent right after the status changes.
     loop {
         match events.recv().await {
             Ok(Event::Lost(loss)) => return Some(loss.to_string()),

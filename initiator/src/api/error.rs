@@ -1,4 +1,4 @@
-//! The error type of the root API.
+//! The error type of the high-level API at the crate root.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -151,7 +151,7 @@ impl From<IoError> for Error {
             Cause::ClaimLost(_) => ErrorKind::ClaimLost,
             cause @ Cause::Device { .. } => device_kind(cause.asc()),
             Cause::Deadline => ErrorKind::TimedOut,
-            // The target is back, but without the LUN.
+            // The target is reachable again, but no longer has the LUN.
             Cause::Lost(reason) if reason.downcast_ref().map(open_kind) == Some(ErrorKind::NotFound) => {
                 ErrorKind::NotFound
             }

@@ -35,9 +35,9 @@ pub(crate) const PATH_TIMEOUT: u64 = 60;
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a claim waits for an unreachable target by default. The owner cannot tell a restarting target
-/// from a broken path. If it sends heartbeats and only its path is broken, a standby may already have taken
-/// over, so it waits just long enough for a target restart.
+/// How long a claim waits for an unreachable target by default. The owner cannot distinguish a target restart
+/// from a broken path. With heartbeats, a broken path lets a standby take over, so the owner then waits only
+/// long enough for a target restart.
 pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
@@ -70,7 +70,7 @@ pub(crate) struct Login {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claimant {
     pub(crate) cluster: NonZeroU16,
-    /// The default is derived from the initiator name.
+    /// The node number. By default it is derived from the initiator name.
     pub(crate) node: Option<NodeId>,
 }
 
@@ -170,8 +170,9 @@ impl Login {
         Ok((config, node))
     }
 
-    /// As [`Self::claimed_lun`], with the default limits. The claim gets a dedicated initiator port unless a
-    /// path slot was requested. In that case `index` is the number of sessions configured before this one.
+    /// Like [`Self::claimed_lun`], but with the default limits. The claim gets a dedicated initiator port
+    /// unless a path slot was requested. With a requested slot, `index` (the number of sessions configured
+    /// before this one) is added to the slot number.
     pub(crate) async fn claim_session(
         &self,
         url: &Url,
@@ -190,7 +191,8 @@ impl Login {
         Ok((LunConfig { slot: Some(slot), ..config }, node))
     }
 
-    /// Configures one of several paths. A silent path is abandoned quickly in favour of the others.
+    /// Configures one path of a multipath device, with short timeouts so that an unresponsive path fails over
+    /// quickly.
     pub(super) fn path(&self, url: &Url, index: u16) -> Result<PathConfig, LoginError> {
         let (slot, mut engine) = self.session(url, index)?;
         detect_failures_quickly(&mut engine);
@@ -198,7 +200,7 @@ impl Login {
         Ok(PathConfig { engine, slot: Some(slot), portal, target, lun })
     }
 
-    /// Timeouts that give a request time for one path failure and one command.
+    /// Returns limits whose request timeout is the path timeout plus one command timeout.
     pub(crate) fn limits(&self, path_timeout: Duration) -> Limits {
         Limits { path: path_timeout, request: path_timeout.saturating_add(self.timeout), ..Limits::default() }
     }
@@ -236,7 +238,7 @@ impl Login {
         Ok(StateFolder::open(&path)?)
     }
 
-    /// Configures a session for any identity.
+    /// Configures a session with the given initiator name and ISID.
     pub(crate) fn config(&self, identity: Identity) -> Result<Config, LoginError> {
         let config = Config {
             offer: self.offer()?,
@@ -286,14 +288,15 @@ impl Login {
     }
 }
 
-/// The bytes from which a claim's ISID is derived. Changing them would change the ports of upgraded nodes.
+/// The bytes from which a claim's ISID is derived. Keep the format stable, or an upgrade would change each
+/// node's initiator port.
 fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: &Url) -> Vec<u8> {
     let (initiator, target) = (initiator.as_str(), url.target.as_str());
     format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
 }
 
-/// Takes a path slot, and waits for it if the current holder has no running claim. Such a holder may be a
-/// dropped claim, which keeps its slot until it has logged out.
+/// Takes a path slot. Waits up to `SLOT_WAIT` if the slot is locked but has no active claim, because a
+/// dropped claim keeps its slot until it has logged out.
 async fn wait_for_slot(state: &StateFolder, slot: u16) -> Result<Slot, StateError> {
     let deadline = Instant::now() + SLOT_WAIT;
     while state.is_slot_idle(slot) && Instant::now() < deadline {

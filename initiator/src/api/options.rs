@@ -17,7 +17,7 @@ use crate::block::multipath::MultipathSettings;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{self, NodeId};
 
-/// The longest timeout, as on the command line.
+/// The maximum value of a timeout option. The command line has the same limit.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
 /// What other nodes can do while the LUN is claimed.
@@ -93,8 +93,8 @@ impl Options {
         self.set(url, |options, url| options.urls.push(url))
     }
 
-    /// Adds a fallback portal, `host[:port]`. Unless the LUN is claimed, it must be in the same portal group
-    /// as the URL's.
+    /// Adds a fallback portal, `host[:port]`. Unless the LUN is claimed, this portal must be in the same
+    /// portal group as the URL's portal.
     pub fn portal(self, portal: &str) -> Self {
         self.set(url::portal(portal), |options, portal| options.portals.push(portal))
     }
@@ -115,8 +115,8 @@ impl Options {
         self.set(name, |options, name| options.login.initiator_name = Some(name))
     }
 
-    /// The path slot, 0 to 255, which determines the ISID. Further paths use the following slots. By default
-    /// a [`Disk`] takes the first free one, and a claim gets an ISID that nothing else uses.
+    /// The path slot, 0 to 255, which determines the ISID. Additional paths use consecutive slots. By default
+    /// a [`Disk`] takes the first free slot, and a claim gets a dedicated ISID.
     pub fn slot(mut self, slot: u16) -> Self {
         self.login.slot = Some(slot);
         self
@@ -206,7 +206,7 @@ impl Options {
     }
 
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
-    /// cache. 64 MiB by default. With zero such a loss fails a flush with
+    /// cache. 64 MiB by default. If this is zero, a cache loss makes a flush fail with
     /// [`WritesLost`](super::ErrorKind::WritesLost).
     ///
     /// The claim holds on to the buffers that were passed to [`Disk::write`], and flushes by itself when half
@@ -257,8 +257,8 @@ impl Options {
 
     /// Claims the LUN if it is free or parked, or fails with [`ErrorKind::Busy`].
     ///
-    /// If the target becomes unreachable or the future is dropped, the LUN may stay reserved for this node,
-    /// whose next claim continues from there.
+    /// If the target becomes unreachable or the future is dropped, the LUN may stay reserved for this node.
+    /// This node's next claim then continues from that reservation.
     pub async fn acquire(&self) -> Result<Claim, Error> {
         self.claim_from(None).await
     }
@@ -298,7 +298,7 @@ impl Options {
         Claim::establish(&claimed, path_timeout, limited).await
     }
 
-    /// Logs in, and also returns the path timeout.
+    /// Logs in for a claim, without acquiring it yet. Returns the handle and the path timeout.
     async fn open_claimed(&self, heartbeat: bool) -> Result<(Claimed, Duration), Error> {
         let path_timeout = self.path_timeout.unwrap_or(login::claim_path_timeout(heartbeat));
         let url = self.url()?;
@@ -334,7 +334,7 @@ impl Options {
         }
     }
 
-    /// The URLs, and one more for each fallback portal of `first`.
+    /// The configured URLs, followed by a copy of `first` for each fallback portal.
     fn all_paths(&self, first: &Url) -> impl Iterator<Item = Url> {
         let fallbacks = self.portals.iter().map(|portal| Url { portal: portal.clone(), ..first.clone() });
         self.urls.iter().cloned().chain(fallbacks)

@@ -6,17 +6,17 @@ use lunkeep_common::scsi::persistent::Key;
 
 use crate::cluster::keys::{ClaimKey, Departure, Evidence, who};
 
-/// Another node's hold on a LUN, from [`Error::owner`](super::Error::owner) or
+/// Another node's claim on a LUN, from [`Error::owner`](super::Error::owner) or
 /// [`Claim::peers`](super::Claim::peers).
 ///
 /// An `Owner` identifies one claim, not the node: fencing it has no effect on a later claim by the same node.
-/// The exception is the owner of a shared LUN as seen by an exclusive claim, which stands for all nodes that
-/// share it.
+/// As an exception, when an exclusive claim finds the LUN shared, the `Owner` represents all nodes that share
+/// the LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner(pub(super) Key);
 
 impl Owner {
-    /// The zero key preempts all registrants.
+    /// Represents all nodes that share a LUN, because preempting key zero preempts all registrants.
     pub(super) const ALL: Self = Self(Key(0));
 
     /// The node number; `None` if the LUN is shared or reserved by other software.
@@ -31,7 +31,7 @@ impl Owner {
         ClaimKey::of(self.0).map(|claim| claim.cluster.get())
     }
 
-    /// The reservation key; 0 for all nodes that share the LUN.
+    /// The reservation key, or 0 if this `Owner` represents all nodes that share the LUN.
     #[must_use]
     pub const fn key(&self) -> u64 {
         self.0.0

@@ -1,8 +1,8 @@
 //! Opens a LUN without a claim, for the library and the command line alike.
 //!
-//! A claim that was given a path slot leaves its registration on that slot's initiator port, as does every
-//! claim of release 0.1.1 or older. A session that picked the same slot automatically would inherit the
-//! reservation, so it moves to another slot.
+//! A claim with an explicit path slot leaves its registration on that slot's initiator port, as does every
+//! claim of release 0.1.1 or older. A session without a claim that picked the same slot automatically would
+//! inherit the reservation, so this module reopens the session with another slot.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(crate) enum PlainError {
 
 impl Login {
     /// Opens a LUN over one session. `index` is the number of sessions opened before this one. Also returns
-    /// the session's port, unless the caller chose its slot.
+    /// the session's initiator port, unless the caller chose the path slot.
     pub(crate) async fn open_lun(
         mut self,
         url: &Url,
@@ -49,7 +49,7 @@ impl Login {
         }
     }
 
-    /// Opens a LUN over several paths, each given with its `index` as for [`Self::open_lun`].
+    /// Opens a LUN over several paths. Each path is a URL and a session `index`, as in [`Self::open_lun`].
     pub(crate) async fn open_paths(
         mut self,
         paths: &[(Url, u16)],
@@ -60,7 +60,8 @@ impl Login {
             let configs = configs.collect::<Result<Vec<_>, _>>()?;
             let ports: Vec<_> = configs.iter().map(|config| port(&config.engine)).collect();
             let multipath = Multipath::open(configs, settings).await?;
-            // A caller that gives a key manages its registrations itself.
+            // Skip the check for claims' registrations if the caller gave a reservation key, because the
+            // caller then manages registrations itself.
             match multipath.lun().filter(|_| settings.key.is_none()) {
                 Some(lun) if self.skip_claimed(&lun, &ports).await => multipath.close().await,
                 _ => return Ok(multipath),
@@ -68,8 +69,8 @@ impl Login {
         }
     }
 
-    /// Excludes the `ports` that have a claim's registration from later slot choices, and returns whether
-    /// there were any. A requested slot is always used.
+    /// Finds the `ports` on which a claim has left a registration, and excludes them from automatic path slot
+    /// selection. Returns whether any were found. Does nothing if the caller chose the slot.
     async fn skip_claimed(&mut self, lun: &Lun, ports: &[InitiatorPort]) -> bool {
         if self.slot.is_some() {
             return false;

@@ -34,7 +34,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// The writer for a clone of this handle.
+    /// Creates the `Writer` for a clone of this disk handle.
     pub(super) fn child(self: &Arc<Self>) -> Arc<Self> {
         let mut table = lock(&self.table);
         table.handles += 1;
@@ -61,7 +61,7 @@ impl Writer {
         })
     }
 
-    /// Runs a flush, which also fails if this handle has an unreported loss.
+    /// Runs a flush. The flush also fails if this handle has lost writes that were not yet reported to it.
     pub(super) fn flush(self: &Arc<Self>, submit: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (writer, table) = (self.clone(), self.table.clone());
         let flush = self.flushes.flush(move || {

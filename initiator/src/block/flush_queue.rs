@@ -61,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    /// A flush, and the sender that completes it if it is started.
+    /// Requests a flush. Returns its future, and a sender that completes the flush if the queue starts it.
     fn flush(queue: &Arc<FlushQueue>) -> (Answer, oneshot::Sender<()>) {
         let (complete, completed) = oneshot::channel();
         (queue.flush(|| Box::pin(async { Ok(completed.await.map(|()| Bytes::new()).unwrap()) })), complete)

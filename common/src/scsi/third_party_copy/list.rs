@@ -58,9 +58,9 @@ pub struct Segment {
 /// LIST ID USAGE: the results that are retained under the list identifier (SPC-4 table 106).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListIdUsage {
-    /// 00b: the status, and held data for RECEIVE COPY DATA.
+    /// 00b: retain the copy status, and the held data for RECEIVE COPY DATA.
     Hold = 0,
-    /// 10b: the status; held data may be dropped.
+    /// 10b: retain the copy status; held data may be discarded.
     Discard = 2,
     /// 11b: there is no list identifier, and nothing is kept.
     None = 3,
@@ -91,7 +91,7 @@ pub struct ListLimits {
 }
 
 const fn invalid(byte: usize, bit: Option<u8>) -> Sense {
-    // A list is at most a few thousand bytes long.
+    // The offset fits in 16 bits, because a parameter list is at most a few thousand bytes long.
     #[expect(clippy::cast_possible_truncation, reason = "the limits of a list keep it below 2^16")]
     Sense::invalid_field_in_parameter_list(byte as u16, bit)
 }
@@ -219,7 +219,8 @@ fn decode_segments(mut rest: &[u8], mut at: usize, limits: &ListLimits) -> Resul
     Ok(all)
 }
 
-/// CAT is ignored. There is never residual data, because segments must be aligned to both block sizes.
+/// Decodes a segment descriptor. Ignores the CAT bit: segments must be aligned to both block sizes, so there
+/// is never residual data.
 fn segment(one: &[u8]) -> Option<Segment> {
     Some(Segment {
         source: CscdId(u16_at(one, 4)?),

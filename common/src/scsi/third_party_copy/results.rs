@@ -108,7 +108,7 @@ impl OperatingParameters {
         out[12..16].copy_from_slice(&self.descriptors_len.to_be_bytes());
         out[16..20].copy_from_slice(&self.segment_len.to_be_bytes());
         out[34..36].copy_from_slice(&self.concurrent_copies.to_be_bytes());
-        // MAXIMUM CONCURRENT COPIES counts copies with a list identifier, which is one byte.
+        // Cap MAXIMUM CONCURRENT COPIES at 255: it counts only copies that have a one-byte list identifier.
         out[36] = u8::try_from(self.concurrent_copies).unwrap_or(u8::MAX);
         out[37] = self.granularity;
         out[43] = u8::try_from(self.descriptors.len()).unwrap_or(u8::MAX);
@@ -164,7 +164,7 @@ pub struct RodTokenInformation {
     pub status: CopyStatus,
     /// EXTENDED COPY COMPLETION STATUS: the SCSI status.
     pub completion: u8,
-    /// SENSE DATA, with CHECK CONDITION.
+    /// SENSE DATA, if the status is CHECK CONDITION.
     pub sense: Vec<u8>,
     /// TRANSFER COUNT in logical blocks.
     pub blocks: u64,

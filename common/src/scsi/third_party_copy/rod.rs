@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn altered_token_mismatches_and_bad_type_or_length_is_rejected() {
+    fn altered_or_malformed_token_is_detected() {
         let token = write().token;
         assert_eq!((token.check(), RodToken::zero().check()), (Ok(()), Ok(())));
         for at in 0..ROD_TOKEN_LEN {

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_round_trip_including_sbc2() {
+    fn page_round_trips_and_short_sbc2_page_decodes() {
         let limits = BlockLimits {
             write_same_non_zero: true,
             max_compare_and_write: 1,

@@ -102,7 +102,8 @@ impl ThirdPartyCopy {
         let mut body = vec![0; 4];
         for &(rod_type, created, accepted) in &self.rod_types {
             body.extend(rod_type.to_be_bytes());
-            // TOKEN_OUT, TOKEN_IN; ECPY_INT is zero: an EXTENDED COPY has no RODs of its own.
+            // Encode TOKEN_OUT and TOKEN_IN. ECPY_INT stays zero, because EXTENDED COPY creates no internal
+            // RODs.
             body.extend([u8::from(created) | u8::from(accepted) << 1, 0, 0, 0]);
             body.extend([0; 56]);
         }
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptor_order_and_lengths() {
+    fn descriptors_have_the_expected_order_and_lengths() {
         let body = page().encode();
         let found: Vec<_> =
             ThirdPartyCopy::descriptors(&body).iter().map(|(kind, one)| (*kind, one.len())).collect();

@@ -114,7 +114,7 @@ fn listing_skips_malformed_entries() {
 }
 
 #[test]
-fn target_with_only_bad_addresses_omitted() {
+fn target_is_omitted_if_all_its_addresses_are_malformed() {
     let text = "TargetName=iqn.2026-11.org:a\0TargetAddress=a b:1,1\0TargetName=iqn.2026-11.org:b\0";
     let Listing { targets, unreadable } = listing(text).unwrap();
     let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();

@@ -115,7 +115,7 @@ fn binary_length_limit_is_exact() {
 }
 
 #[test]
-fn key_name_syntax() {
+fn only_well_formed_key_names_are_accepted() {
     for name in ["InitiatorName", "X-com.example.do_it", "X#NodeArchitecture", "iSCSIProtocolLevel", "A"] {
         assert!(is_key_name(name), "{name}");
     }

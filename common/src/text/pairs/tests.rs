@@ -15,7 +15,7 @@ fn pair(name: &str, value: &str) -> (String, String) {
 }
 
 #[test]
-fn pairs_keep_order_with_extra_nuls() {
+fn decoding_keeps_pair_order_and_ignores_extra_nuls() {
     let expected = vec![pair("B", "1"), pair("A", ""), pair("C", "x=y")];
     assert_eq!(decode("B=1\0A=\0C=x=y\0"), Ok(expected.clone()));
     assert_eq!(decode("\0\0B=1\0\0A=\0\0\0C=x=y\0\0"), Ok(expected));

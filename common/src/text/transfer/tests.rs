@@ -6,7 +6,7 @@ use super::*;
 use crate::limits::{LISTING_LEN_MAX, TEXT_LEN_MAX};
 
 #[test]
-fn text_may_split_anywhere() {
+fn text_split_at_any_byte_is_reassembled() {
     let text = b"InitiatorName=iqn.2026-11.org:a\0SessionType=Discovery\0";
     let whole = Pairs::decode(text).unwrap();
     for cut in 0..=text.len() {
@@ -54,7 +54,7 @@ fn length_limit_applies_to_the_sum_of_all_received_texts() {
 }
 
 #[test]
-fn empty_text_is_one_piece() {
+fn empty_text_is_sent_as_one_final_pdu() {
     let piece = TextSender::default().next_piece(8192);
     assert_eq!(piece, TextPiece { data: Bytes::new(), continues: false });
 }

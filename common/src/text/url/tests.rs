@@ -131,7 +131,7 @@ proptest! {
         pattern in r"(iqn\.2026-11\.org)?(X|X|X|[@%:\[\] 1?/\n]){1,12}",
         portal in r"host|host:3260|\[fe80::1\]:3260",
     ) {
-        // Each X becomes a letter that occurs only once.
+        // Replace each X with a unique letter, so that any leaked part of the password can be detected.
         let credentials: String =
             pattern.chars().zip('\u{4e00}'..).map(|(c, unique)| if c == 'X' { unique } else { c }).collect();
         let url = format!("iscsi://{credentials}@{portal}/iqn.2026-11.org:disk/0");

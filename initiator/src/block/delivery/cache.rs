@@ -16,7 +16,8 @@ pub(super) struct Cache {
     lost: bool,
     /// The flush that last reported a loss.
     reported_to: Option<RequestId>,
-    /// The cache identifier that the device reported last.
+    /// The write cache identifier that the device reported last. If a restart leaves it unchanged, no writes
+    /// were lost.
     pub(super) id: Option<NonZeroU128>,
     /// The unit attention of a device restart, kept until the next probe shows whether the cache survived.
     pub(super) restart: Option<Asc>,
@@ -25,7 +26,7 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Counts an acknowledged change, and returns its position.
+    /// Advances the cache position by `amount` for an acknowledged write, and returns the new position.
     pub(super) const fn handle_change(&mut self, amount: u64) -> u64 {
         self.acknowledged += amount;
         self.acknowledged
@@ -50,7 +51,7 @@ impl Cache {
         (self.acknowledged > self.flushed).then_some(self.acknowledged)
     }
 
-    /// Records a successful flush up to position `covers`.
+    /// Records that a flush has made the writes up to cache position `covers` durable.
     pub(super) fn handle_flush(&mut self, covers: u64) {
         self.flushed = self.flushed.max(covers);
     }
@@ -75,7 +76,8 @@ impl Cache {
         (self.lost, self.reported_to) = (false, Some(id));
     }
 
-    /// The caller dropped the result of request `id`. If it reported a loss, the next flush reports it again.
+    /// Records that the caller dropped the result of request `id`. If that result reported lost writes, the
+    /// next flush reports them again.
     pub(super) fn handle_dropped(&mut self, id: RequestId) {
         self.lost |= self.reported_to.take_if(|reported_to| *reported_to == id).is_some();
     }

@@ -14,7 +14,8 @@ use crate::block::io::{Cause, Io};
 use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
 
 impl Delivery {
-    /// Handles the end of a command. Unknown commands are ignored: their requests were already dealt with.
+    /// Handles the end of a command. Ignores a command that is no longer tracked, because its request has
+    /// already been handled.
     pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
         let deferred = ended.deferred_error();
         self.take_end(command, ended, now);
@@ -45,13 +46,15 @@ impl Delivery {
         let probe = Piece::Read { lba: 0, blocks: 0 };
         let classified = if flight.reads_back { &probe } else { &flight.piece };
         match classify(classified, read_len, ended) {
-            // The status may come from a different device, or predate a cache loss: resend after the probe.
+            // Resend the command after the probe, because its status may come from a different device or
+            // predate a cache loss.
             Verdict::Done(_) if self.unsure || is_suspect => self.resend(id, index, true),
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
                 self.resend(id, index, false);
             }
-            // A unit attention suspended I/O before this read completed, so the node may be fenced. Reads
-            // still succeed under reservation types 1 and 7, so the data may be the next owner's.
+            // Discard the data and queue the read again: a unit attention has suspended I/O, so this node may
+            // be fenced. Reads still succeed under reservation types 1 and 7, and could return the next
+            // owner's data.
             Verdict::Done(_) if is_held && matches!(flight.piece, Piece::Read { .. }) => {
                 self.resend(id, index, false)
             }
@@ -95,7 +98,8 @@ impl Delivery {
             Verdict::Failed { cause, maybe_done } => {
                 let conflict = matches!(cause, Cause::ReservationConflict);
                 let failure_asc = cause.asc();
-                // Another logical unit may appear at this LUN.
+                // If the logical unit is gone, suspend I/O until a probe, because a different logical unit
+                // may appear at this LUN.
                 let absent = failure_asc == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
                 self.unsure |= absent;
                 self.probe_wanted |= absent || failure_asc == Some(Asc::LBA_OUT_OF_RANGE);

@@ -10,7 +10,7 @@ use super::shape::{Piece, Shape, Splitter};
 use super::{CommandId, RequestId};
 use crate::block::io::{Cause, Io, IoError, Outcome, overlap};
 
-/// Location of an outstanding piece.
+/// The state of an outstanding piece (one SCSI command of a request).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PieceState {
     /// Queued locally, with an optional retry time.
@@ -21,7 +21,7 @@ pub(super) enum PieceState {
     Orphaned,
 }
 
-/// A piece that has been started and has not completed.
+/// One SCSI command of a request, from its first attempt until it completes.
 #[derive(Clone, Debug)]
 pub(super) struct Flight {
     /// Byte offset within the request.
@@ -55,19 +55,19 @@ pub(super) struct Job {
     pub(super) blocks: Vec<RequestId>,
     pub(super) changes: Vec<Range<u64>>,
     pub(super) queued: bool,
-    /// At least one modifying piece has completed.
+    /// At least one of the request's commands has modified data.
     pub(super) touched: bool,
     /// The flush that emulates FUA has been started.
     flush_after: bool,
-    /// A piece without FUA was issued, so its data may be only in the cache.
+    /// A command without FUA was issued, so its data may be only in the device's cache.
     cached: bool,
-    /// The COMPARE AND WRITE has executed once, according to its status or a read-back. If a cache loss may
-    /// have undone it, its blocks are read again.
+    /// The COMPARE AND WRITE has executed once, according to its status or a read-back. If the device may
+    /// then have lost its cache, the blocks are read again to check that the write survived.
     pub(super) found_done: bool,
     pub(super) failure: Option<Failure>,
     /// The caller has dropped the request.
     pub(super) abandoned: bool,
-    /// Issued by `replay`, not by a caller.
+    /// The `replay` module issued this request, not a caller.
     pub(super) internal: bool,
     /// This is a flush, and writes that it covers may be lost.
     pub(super) cache_lost: bool,
@@ -119,7 +119,8 @@ impl Job {
             Some(index) => index,
             None => {
                 let (at, piece) = self.begin(shape)?;
-                // This COMPARE AND WRITE already executed once, before the device restarted.
+                // If this COMPARE AND WRITE already executed before the device restarted, read its blocks
+                // back first to see whether the write survived.
                 let doubtful = self.found_done && matches!(piece, Piece::CompareAndWrite { .. });
                 self.flights.push(Flight {
                     at,
@@ -137,8 +138,9 @@ impl Job {
         self.flights.get_mut(index)
     }
 
-    /// Whether SYNCHRONIZE CACHE must follow. This depends on the commands that were sent, since the device's
-    /// FUA support may have changed since. Data found by a read-back may also be only in the cache.
+    /// Whether the request needs a final SYNCHRONIZE CACHE to be durable. This depends on the commands
+    /// actually sent, because the device's FUA support can change during a request. COMPARE AND WRITE data
+    /// confirmed by a read-back may also be only in the cache.
     fn flushes_after(&self, shape: &Shape) -> bool {
         self.io.is_durable() && (self.cached || self.found_done) && shape.geometry.volatile_cache
     }
@@ -198,7 +200,7 @@ impl Job {
             return;
         }
         self.flush_after = false;
-        // Queued pieces are produced again by the new split.
+        // Drop the queued pieces, because splitting the request again recreates them.
         self.flights.retain(|flight| !matches!(flight.place, PieceState::Waiting(_)));
         let is_swap = |flight: &Flight| matches!(flight.piece, Piece::CompareAndWrite { .. });
         self.found_done |= matches!(self.io, Io::CompareAndWrite { .. });
@@ -237,8 +239,8 @@ impl Job {
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
         let doubt =
             maybe_done || self.touched || self.is_in_flight() || self.flights.iter().any(|f| f.maybe_done);
-        // A cache loss must not be `NotDone`, which invites a retry. The retried flush would succeed and hide
-        // the loss.
+        // Never report a cache loss as `NotDone`, because the caller might retry the flush. The retry would
+        // succeed and hide the loss.
         let lost = matches!(cause, Cause::CacheLost);
         let outcome =
             if lost || doubt && self.io.changes_data() { Outcome::Unknown } else { Outcome::NotDone };

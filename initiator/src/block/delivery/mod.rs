@@ -116,7 +116,7 @@ pub struct Delivery {
     shape: Shape,
     link: Link,
     mode: Mode,
-    /// Requests with a higher sequence number are held back.
+    /// During a drain, requests with a sequence number above this value are not sent.
     admitted: u64,
     jobs: FxHashMap<RequestId, Job>,
     next_number: u64,
@@ -281,8 +281,8 @@ impl Delivery {
         self.consult_policy(Occasion::Session, now);
     }
 
-    /// Reports a login of the same initiator port at the same target portal group, which has terminated the
-    /// previous session's tasks.
+    /// Reports that the same initiator port has logged in again at the same target portal group. This login
+    /// has terminated the previous session's tasks.
     pub fn handle_login(&mut self) {
         for job in self.jobs.values_mut() {
             for flight in job.flights.iter_mut().filter(|flight| flight.place == PieceState::Orphaned) {
@@ -326,8 +326,8 @@ impl Delivery {
         self.unsure
     }
 
-    /// Reports the loss of the session. Its commands may keep executing until the next login. Report any that
-    /// are known to be unsent first, as [`Ended::NeverSent`].
+    /// Reports the loss of the session, whose commands may keep executing until the next login. Before
+    /// calling this, report each command that is known to be unsent as [`Ended::NeverSent`].
     pub fn handle_down(&mut self, reason: Reason, now: Instant) {
         self.reason = reason;
         if self.link == Link::Up {
@@ -627,7 +627,8 @@ impl Delivery {
     }
 }
 
-/// Placeholder for `reason`. It is never reported, because the queue starts with a live session.
+/// The initial value of `Delivery::reason`. It is never reported, because the queue starts with a live
+/// session.
 #[derive(Debug, thiserror::Error)]
 #[error("no session has been established yet")]
 struct NoSessionYet;

@@ -9,10 +9,10 @@ use super::{CommandId, Delivery, Occasion, keeps};
 use crate::block::io::{Event, Io, is_restart};
 
 impl Delivery {
-    /// Handles sense data that did not come with a request's command. Only [unit attentions and deferred
-    /// errors](Sense::is_news) have an effect. If the sense data came with another command, `sent` is the
-    /// value of [`Delivery::last_command`] when that command was sent. After a reset, the commands up to
-    /// `sent` are aborted and retried.
+    /// Handles sense data from a command outside this queue or from the session. Only [unit attentions and
+    /// deferred errors](Sense::is_news) have an effect. For sense data from a command, `sent` is the value of
+    /// [`Delivery::last_command`] when that command was sent. After a reset, the commands up to `sent` are
+    /// aborted and retried.
     pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
         if sense.deferred {
             self.handle_deferred_error(sense);
@@ -30,15 +30,15 @@ impl Delivery {
             [Asc::REPORTED_LUNS_CHANGED, Asc::INQUIRY_DATA_CHANGED, Asc::DEVICE_IDENTIFIER_CHANGED];
         let reshapes = [Asc::CAPACITY_DATA_CHANGED, Asc::MODE_PARAMETERS_CHANGED];
         self.unsure |= restarts || replaces.contains(&asc);
-        // The probe's cache identifier will show whether the restart lost the cache. Waiting for it is safe,
-        // because nothing is sent or completed while `unsure` is set.
+        // Defer handling the restart until a probe reads the cache identifier, which shows whether the cache
+        // was lost. The delay is safe, because nothing is sent or completed while `unsure` is set.
         let deferred = restarts && self.cache.id.is_some() && asc != Asc::MEDIUM_MAY_HAVE_CHANGED;
         if restarts {
             self.start_replay();
         }
         if asc == Asc::MEDIUM_MAY_HAVE_CHANGED && self.has_unflushed_entries() && !self.replay.checks_content
         {
-            // The writes in the replay buffer may belong to the previous medium.
+            // Do not replay the buffered writes, because they may belong to the previous medium.
             self.stop_replay();
         }
         if deferred {
@@ -56,8 +56,9 @@ impl Delivery {
         self.consult_policy(Occasion::Attention(asc), now);
     }
 
-    /// Reports the cache identifier that a probe found, or `None` if the probe failed. Call it before
-    /// reporting the probe's other results. A restart that left the identifier unchanged has lost no writes.
+    /// Reports the write cache identifier that a probe found, or `None` if the probe failed. Call this before
+    /// reporting the probe's other results. If the identifier is unchanged after a restart, no writes were
+    /// lost.
     pub(crate) fn handle_cache_id(&mut self, id: Option<NonZeroU128>) {
         let before = self.cache.id;
         if let Some(asc) = self.cache.restart.take() {
@@ -98,14 +99,14 @@ impl Delivery {
         self.events.push_back(Event::WriteLost { sense });
     }
 
-    /// Unflushed writes may be gone: they are replayed, or else reported as lost.
+    /// Handles a possible loss of unflushed writes: replays them, or reports them as lost if replay is off.
     fn handle_loss(&mut self) {
         if !self.start_replay() {
             self.lose_writes();
         }
     }
 
-    /// Makes the next flush fail if anything is unflushed, and restarts partly completed requests.
+    /// Makes the next flush fail if any writes are unflushed, and starts partly completed requests over.
     pub(super) fn lose_writes(&mut self) {
         if !keeps!(self, Cache) {
             return;
@@ -121,7 +122,8 @@ impl Delivery {
         self.queue_all();
     }
 
-    /// Aborts the commands sent before `on`, because a reset can end tasks without a status (SAM-5 §5.3.3).
+    /// Aborts the commands sent before command `on`, because a reset may have terminated them without
+    /// returning a status (SAM-5 §5.3.3).
     fn recheck(&mut self, on: CommandId, now: Instant) {
         if !keeps!(self, Recheck) {
             return;

@@ -8,7 +8,7 @@ use lunkeep_common::scsi::Asc;
 use super::Delivery;
 use crate::block::io::Cause;
 
-/// An event on which the policy is consulted.
+/// An event that is passed to the `Policy` callback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occasion {
     /// The session was lost. Nothing is sent until there is a new one.
@@ -21,7 +21,7 @@ pub enum Occasion {
     Conflict,
 }
 
-/// A policy's decision.
+/// The `Policy` callback's decision on whether I/O continues.
 #[derive(Clone, Debug)]
 pub enum Reaction {
     /// Continue with the default handling.
@@ -79,7 +79,8 @@ impl Delivery {
         self.mode = Mode::Failing(cause);
     }
 
-    /// Ends [`Delivery::hold`] and [`Delivery::fail`]. Commands are sent while the gate `leave` returns true.
+    /// Resumes I/O after [`Delivery::hold`] or [`Delivery::fail`]. If the callback `leave` is given, commands
+    /// are sent only while it returns true.
     pub fn go_on(&mut self, leave: Option<Leave>) {
         self.mode = Mode::Open(leave);
         self.queue_all();
@@ -100,7 +101,7 @@ impl Delivery {
         self.jobs.values().all(|job| job.number > self.admitted) && !self.has_unflushed_entries()
     }
 
-    /// Ends [`Delivery::drain`].
+    /// Resumes the requests that [`Delivery::drain`] held back.
     pub fn admit(&mut self) {
         self.admitted = u64::MAX;
         self.queue_all();

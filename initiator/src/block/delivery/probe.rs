@@ -173,9 +173,9 @@ impl Probe {
         }
     }
 
-    /// A probe that ends with `assumed` if READ CAPACITY gets RESERVATION CONFLICT. Under an Exclusive Access
-    /// reservation, LIO allows that command only to the holder. But a claim needs a session before it can
-    /// become the holder, or find out who is.
+    /// Creates a probe that returns `assumed` if READ CAPACITY gets RESERVATION CONFLICT. Under an Exclusive
+    /// Access reservation, LIO accepts that command only from the holder. The probe must still succeed,
+    /// because a claim needs a session to take the reservation or to identify its holder.
     pub(crate) fn assuming(assumed: Option<Shape>) -> Self {
         Self { assumed, ..Self::new() }
     }
@@ -207,9 +207,9 @@ impl Probe {
         &self.found.identity
     }
 
-    /// The designator that identifies the device most reliably. It differs from [`Self::identity`] if the
-    /// first NAA designator is locally assigned, since tgt derives those from the target and LUN numbers
-    /// alone.
+    /// The designator that identifies the device most reliably. Unlike [`Self::identity`], it prefers a
+    /// globally unique NAA designator to a locally assigned one, which tgt derives from the target and LUN
+    /// numbers alone.
     pub(crate) fn designator(&self) -> &str {
         &self.found.designator
     }
@@ -257,7 +257,8 @@ impl Probe {
         }
     }
 
-    /// Whether the sense data is transient, so that the command is retried.
+    /// Handles sense data that reports a transient condition by retrying the command, up to a limit. Returns
+    /// whether the sense data was handled.
     fn retry_on_sense(&mut self, command: ProbeCommand, sense: Option<&Sense>, now: Instant) -> bool {
         match sense {
             Some(sense) if sense.is_news() => {
@@ -390,7 +391,7 @@ impl Found {
             vpd::DEVICE_IDENTIFICATION => {
                 let names = designators(&body);
                 self.identity = names.first().cloned().unwrap_or_default();
-                // NAA 3h is locally assigned (SPC-4 §7.8.6.6.3).
+                // Prefer a globally unique NAA designator. NAA 3h is locally assigned (SPC-4 §7.8.6.6.3).
                 let global = names.iter().find(|name| name.starts_with("naa.") && !name.starts_with("naa.3"));
                 self.designator.clone_from(global.unwrap_or(&self.identity));
             }

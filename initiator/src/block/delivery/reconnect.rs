@@ -22,7 +22,8 @@ pub struct ReconnectLimits {
     pub pause_max: Duration,
     /// A session that the target closes within this time of its login counts as evicted.
     pub short_session: Duration,
-    /// Give up after this many consecutive evictions by a target that stayed reachable. 0 means never.
+    /// Give up if the target closes this many consecutive sessions within `short_session` of their login,
+    /// while staying reachable. 0 means never.
     pub short_sessions_max: u32,
 }
 
@@ -125,13 +126,13 @@ impl Reconnect {
         self.stop_if_evicted();
     }
 
-    /// Tries this portal first.
+    /// Makes the next connection attempt use `portal`.
     pub(crate) const fn prefer(&mut self, portal: usize) {
         self.turn = portal;
     }
 
-    /// Reports an unreachable portal. If the last session used this portal, the end of that session does not
-    /// count as an eviction.
+    /// Reports an unreachable portal. If the last session used this portal, the eviction count is reset,
+    /// because the session probably ended in an outage.
     pub const fn handle_absence(&mut self, portal: usize) {
         if portal == self.last {
             self.short_sessions = 0;
@@ -162,7 +163,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const BY_TARGET: Loss = Loss { by_target: true, time2wait: Duration::ZERO };
 
-    /// Returns a schedule whose session was just lost, and the time of the loss.
+    /// Returns a `Reconnect` that has just lost its session, and the time of the loss.
     fn lost(portals: usize, loss: Loss) -> (Reconnect, Instant) {
         let now = Instant::now();
         let mut reconnect = Reconnect::new(ReconnectLimits::default(), portals, now);
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn long_outage_limits_attempts() {
+    fn attempts_are_rate_limited_during_a_long_outage() {
         let (reconnect, lost) = lost(1, BY_TARGET);
         let count = |seconds: u32| tries(reconnect.clone(), lost + MS * 1000 * seconds).len();
         assert!(count(1) < 80, "{}", count(1));
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn round_robin_starts_at_last_portal() {
+    fn portals_are_tried_in_turn_starting_with_the_last_used() {
         let now = Instant::now();
         let mut reconnect = Reconnect::new(ReconnectLimits::default(), 3, now);
         reconnect.handle_up(1, now);
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn only_repeated_evictions_stop_reconnecting() {
+    fn reconnecting_stops_only_if_target_keeps_closing_new_sessions() {
         let limits = ReconnectLimits::default();
         let sessions = |length: Duration, loss: Loss| {
             let mut now = Instant::now();

@@ -34,12 +34,12 @@ use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 /// How a claim protects unflushed data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimKind {
-    /// An exclusive claim, which keeps up to `replay_buffer` bytes for replay. With `checks_content` it
-    /// resumes after MEDIUM MAY HAVE CHANGED only if the content is the same.
+    /// An exclusive claim, which keeps up to `replay_buffer` bytes for replay. If `checks_content` is set,
+    /// the claim resumes I/O after MEDIUM MAY HAVE CHANGED only if the LUN's content is unchanged.
     Exclusive { replay_buffer: u64, checks_content: bool },
-    /// A shared claim, which never replays, since a replay could overwrite another node's newer write. User
-    /// data ends and the locks begin at `data_end`. A read of user data may return another node's unflushed
-    /// write, and so is tracked like an unflushed write.
+    /// A shared claim, which never replays, since a replay could overwrite another node's newer write.
+    /// `data_end` is the offset where user data ends and the on-disk locks begin. A read of user data may
+    /// return another node's unflushed write, and so is tracked like an unflushed write.
     Shared { data_end: u64 },
 }
 
@@ -47,32 +47,33 @@ pub(crate) enum ClaimKind {
 pub(super) struct Replay {
     /// The `data_end` of [`ClaimKind::Shared`], or zero without a shared claim.
     pub(super) shared_end: u64,
-    /// Bytes that may be unflushed. Zero turns replay off.
+    /// The size limit of the replay buffer, in bytes. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
-    /// Whether the claim is exclusive. Only then are `witnesses` recorded, even if replay is off.
+    /// Whether the claim is exclusive. Only exclusive claims record `witnesses`, and they do so even if
+    /// replay is off.
     is_exclusive: bool,
     pub(super) witnesses: Witnesses,
     /// A flushed block read back differently, so the LUN's content was replaced. Cleared by the next claim.
     is_replaced: bool,
     /// See [`ClaimKind::Exclusive`].
     pub(super) checks_content: bool,
-    /// The cache may hold writes of the previous owner.
+    /// The device's cache may hold unflushed writes from the LUN's previous owner.
     inherited: bool,
-    /// The buffer must be written and flushed before callers' requests continue.
+    /// A replay is in progress: callers' requests wait until the buffer is written and flushed.
     active: bool,
-    /// How often `active` has changed.
+    /// The number of times that `active` has changed.
     transitions: u64,
     /// The cache position at the last possible cache loss. Entries up to this position still need replay.
     lost_at: u64,
-    /// The ID of the last command sent before the last possible cache loss.
+    /// Commands up to this ID were sent before the most recent possible cache loss.
     suspect: u64,
     /// Interrupted replays since the last successful flush. Each halves the replay's batch size, so that it
     /// makes progress even on a flapping path.
     interruptions: u32,
     /// The total `cost` of the commands in flight.
     pub(super) in_flight: u64,
-    /// The internal jobs.
+    /// The unfinished requests that this module issued itself: witness reads, replayed writes and flushes.
     pub(super) jobs: Vec<RequestId>,
     /// Callers' requests that wait for the replay or for a flush.
     pub(super) blocked: Vec<RequestId>,
@@ -100,7 +101,8 @@ pub(super) fn cost(piece: &Piece) -> u64 {
 }
 
 impl Delivery {
-    /// Starts tracking unflushed writes for a new claim. Forgets the writes of earlier claims, lost or not.
+    /// Starts tracking unflushed writes for a new claim. Forgets the writes of earlier claims, and any
+    /// unreported loss of those writes.
     pub(crate) fn begin_claim(&mut self, kind: ClaimKind) {
         self.stop_replay();
         self.cache.forget();
@@ -130,15 +132,15 @@ impl Delivery {
         !self.replay.buffer.is_empty()
     }
 
-    /// Records a command that the device has completed.
+    /// Updates the replay buffer and the witness blocks for a command that the device has completed.
     pub(super) fn record(&mut self, piece: &Piece) {
         let block_len = u64::from(self.shape.geometry.block_len);
         if let Piece::Write { lba, data, force_unit_access } = piece
             && self.replay.is_exclusive
         {
             let block = data.slice(..data.len().min(self.shape.geometry.block_len as usize));
-            // Give a cached write the next cache position. The write itself advances the position by at least
-            // 1, at the latest when its request completes.
+            // Tag a cached write with the next cache position, so that only a later flush covers it. The
+            // position advances by at least 1 by the time the write's request completes.
             let is_cached = self.shape.geometry.volatile_cache && !force_unit_access;
             self.replay.witnesses.written(
                 lba * block_len,
@@ -171,8 +173,8 @@ impl Delivery {
         }
     }
 
-    /// Handles a successful flush sent at cache position `covers`, and drops the entries that it made
-    /// durable.
+    /// Handles a successful flush sent at cache position `covers`, and drops the replay buffer entries that
+    /// are now durable.
     pub(super) fn retire(&mut self, covers: u64) {
         let until = if keeps!(self, Covers) { covers } else { u64::MAX };
         let replay = &mut self.replay;
@@ -189,7 +191,7 @@ impl Delivery {
     /// rate-limited LUN.
     pub(super) fn extend_deadlines(&mut self, now: Instant) {
         let deadline = now + self.limits.request;
-        // A batch can have thousands of jobs, so update them only when 1/16 of the timeout has passed.
+        // A batch can have thousands of jobs, so update their deadlines only once per 1/16 of the timeout.
         let is_due = self.deadlines.front().is_some_and(|(at, _)| *at + self.limits.request / 16 < deadline);
         if is_due && (self.replay.active || self.replay.witnesses.is_verifying()) {
             for (at, id) in &mut self.deadlines {
@@ -219,8 +221,8 @@ impl Delivery {
         true
     }
 
-    /// Turns replay off until the next claim. An unfinished replay becomes a loss that the next flush
-    /// reports.
+    /// Turns replay off until the next claim. If a replay was in progress, the next flush reports lost
+    /// writes.
     pub(super) fn stop_replay(&mut self) {
         self.replay.buffer = ReplayBuffer::default();
         self.replay.limit = 0;
@@ -236,7 +238,8 @@ impl Delivery {
         }
     }
 
-    /// Drops the internal jobs of a lost session. The next login or path failover ends their commands.
+    /// Drops the internal jobs after a session loss. The next login or path failover terminates their
+    /// commands at the target.
     pub(super) fn drop_internal_jobs(&mut self) {
         for id in std::mem::take(&mut self.replay.jobs) {
             self.jobs.remove(&id);
@@ -254,7 +257,7 @@ impl Delivery {
             (_, Ok(_)) => return,
             (_, Err(cause)) => cause,
         };
-        // After these errors the job is retried, unless the claim ends.
+        // Ignore these errors: the internal job will be issued again, unless the claim ends first.
         if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
             return;
         }
@@ -272,7 +275,8 @@ impl Delivery {
         self.fail_replay(&cause);
     }
 
-    /// Fails all requests and asks the claim to end, if a flushed block has read back differently.
+    /// If a flushed block read back with different data, fails all requests and emits `Event::WriteLost` to
+    /// end the claim.
     pub(super) fn fail_if_replaced(&mut self, now: Instant) {
         if self.replay.is_replaced && !matches!(self.mode, Mode::Failing(_)) {
             warn!("flushed data is missing from the LUN; it may have been restored from a backup");
@@ -299,7 +303,7 @@ impl Delivery {
         match &job.io {
             _ if job.internal => false,
             _ if self.replay.witnesses.is_verifying() => true,
-            // Also wait if the replay has failed and its last writes are still in flight.
+            // Wait during a replay, and also while the last writes of a failed replay are still in flight.
             _ if (*active || jobs.first().is_some_and(is_write)) && keeps!(self, Hold) => true,
             Io::Read { .. } | Io::CompareAndWrite { .. } if *inherited => true,
             Io::Read { .. } | Io::Flush => false,
@@ -332,7 +336,8 @@ impl Delivery {
         self.buffered() >= limit / 2 || !blocked.is_empty() || self.is_draining() && self.commands.is_empty()
     }
 
-    /// Starts the reads of the witnesses, the next batch of a replay, or a flush.
+    /// Starts the next internal jobs: reads that verify the witness blocks, a batch of replayed writes, or a
+    /// flush.
     pub(super) fn start_internal_jobs(&mut self, now: Instant) {
         let Replay { buffer, witnesses, active, lost_at, interruptions, .. } = &self.replay;
         let requests = if witnesses.is_verifying() {
@@ -351,7 +356,7 @@ impl Delivery {
         } else {
             vec![Io::Flush]
         };
-        // The LUN may have come back smaller, read-only or with another block size.
+        // Validate the requests, because the LUN may now be smaller, be read-only or have another block size.
         if let Some(cause) = requests.iter().find_map(|io| check(io, &self.shape.geometry).err()) {
             if witnesses.is_verifying() {
                 self.replay.is_replaced = true;
@@ -360,7 +365,7 @@ impl Delivery {
             return self.fail_replay(&cause);
         }
         for io in requests {
-            // Internal IDs count down from the maximum, because submitters count up.
+            // Internal IDs count down from the maximum, to avoid colliding with callers' IDs, which count up.
             self.next_number += 1;
             let id = RequestId(u64::MAX - self.next_number);
             let mut job = Job::new(io, 0, now + self.limits.request);

@@ -19,7 +19,7 @@ pub(super) enum Content {
 struct Entry {
     len: u64,
     content: Content,
-    /// The position in `Cache` at which the change was acknowledged.
+    /// The cache position (see `Cache`) at which the write was acknowledged.
     position: u64,
 }
 
@@ -53,7 +53,7 @@ impl ReplayBuffer {
         self.0.insert(range.start, Entry { len: range.end - range.start, content, position });
     }
 
-    /// Removes `range`, and trims the entries that reach into it.
+    /// Removes the entries within `range`, and trims the entries that partly overlap it.
     pub(super) fn remove(&mut self, range: &Range<u64>) {
         while let Some((&start, entry)) = self.0.range(..range.end).next_back()
             && start + entry.len > range.start
@@ -68,7 +68,7 @@ impl ReplayBuffer {
         }
     }
 
-    /// Whether an entry was acknowledged after `position`.
+    /// Whether any buffered write was acknowledged after cache position `position`.
     pub(super) fn has_after(&self, position: u64) -> bool {
         self.0.values().any(|entry| entry.position > position)
     }
@@ -78,7 +78,7 @@ impl ReplayBuffer {
         self.0.retain(|_, entry| entry.position <= after || entry.position > until);
     }
 
-    /// The requests that restore the entries, in the order of their offsets.
+    /// The requests that replay the buffered writes, in offset order.
     pub(super) fn requests(&self) -> impl Iterator<Item = Io> {
         self.0.iter().map(|(&offset, &Entry { len, ref content, .. })| match content {
             Content::Data(data) => Io::Write { offset, data: data.clone(), force_unit_access: false },
@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matches_flat_array_model(steps in prop::collection::vec((0..5_u8, 0..24_u8, 1..9_u8), 1..25)) {
+        fn buffer_matches_array_model(steps in prop::collection::vec((0..5_u8, 0..24_u8, 1..9_u8), 1..25)) {
             let (mut buffer, mut model) = (ReplayBuffer::default(), [None; 32]);
             for (position, (kind, start, len)) in (1_u8..).zip(steps) {
                 let range = u64::from(start)..u64::from(start + len);

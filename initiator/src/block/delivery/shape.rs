@@ -207,7 +207,7 @@ impl Splitter {
     }
 }
 
-/// As [`check`], but also admits the requests that a Lunkeep target serves in its metadata area.
+/// Like [`check`], but also allows reads and COMPARE AND WRITE in a Lunkeep target's metadata area.
 pub(super) fn check_with_metadata(io: &Io, geometry: &Geometry) -> Result<(), Cause> {
     match io {
         Io::Read { offset, .. } | Io::CompareAndWrite { offset, .. }

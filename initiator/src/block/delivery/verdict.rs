@@ -23,13 +23,13 @@ use crate::iscsi::commands::Completion;
 /// How a command ended, independent of the transport.
 #[derive(Clone, Debug)]
 pub enum Ended {
-    /// With a SCSI status.
+    /// The command returned a SCSI status.
     Completed(Completion),
-    /// It was never sent.
+    /// The command was never sent.
     NeverSent,
     /// The task ended at the target without a status. Any part of it may have executed.
     Gone,
-    /// The target rejected it without executing it.
+    /// The target rejected the command without executing it.
     Refused,
 }
 
@@ -68,11 +68,11 @@ pub(super) enum Verdict {
 /// Retry timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Backoff {
-    /// At once, a limited number of times.
+    /// Retry immediately, a limited number of times.
     Immediate,
-    /// After a pause, a limited number of times.
+    /// Retry after a delay, a limited number of times.
     Limited,
-    /// After a pause, until the request's deadline.
+    /// Retry after a delay, until the request's deadline.
     UntilDeadline,
 }
 

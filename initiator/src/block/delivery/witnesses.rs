@@ -20,16 +20,17 @@ struct Witness {
     unverified: bool,
 }
 
-/// A block that becomes a witness once it is flushed.
+/// A written but unflushed block, which becomes a `Witness` once it is flushed.
 #[derive(Debug)]
 struct Candidate {
     offset: u64,
     block: Bytes,
-    /// The position in `Cache` at which the write was acknowledged.
+    /// The cache position (see `Cache`) at which the write was acknowledged.
     position: u64,
 }
 
-/// Both lists are ordered oldest first, and no two entries overlap.
+/// The sample blocks that are read back after an outage, and the unflushed candidates. Both lists are ordered
+/// oldest first, and no two entries overlap.
 #[derive(Debug, Default)]
 pub(crate) struct Witnesses {
     durable: VecDeque<Witness>,
@@ -38,7 +39,8 @@ pub(crate) struct Witnesses {
 }
 
 impl Witnesses {
-    /// Notes the first `block` of an acknowledged write. `position` is `None` if the write is durable.
+    /// Records the first `block` of an acknowledged write. `position` is the write's cache position, or
+    /// `None` if the write is already durable.
     pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
         // A block of zeroes would probably match a restored backup too, so it is useless as a witness.
         if block.iter().all(|&byte| byte == 0) {
@@ -78,7 +80,7 @@ impl Witnesses {
         self.verifying = self.verifying && self.durable.iter().any(|witness| witness.unverified);
     }
 
-    /// The device may have restarted, so every witness must be read.
+    /// Marks every witness block for verification, because the device may have restarted.
     pub(crate) fn suspect(&mut self) {
         self.unflushed.clear();
         self.durable.iter_mut().for_each(|witness| witness.unverified = true);
@@ -89,7 +91,7 @@ impl Witnesses {
         self.verifying
     }
 
-    /// The reads that are still needed.
+    /// Read requests for the witness blocks that are not yet verified.
     pub(crate) fn requests(&self) -> impl Iterator<Item = Io> {
         let unverified = self.durable.iter().filter(|witness| witness.unverified);
         unverified.map(|Witness { range, .. }| Io::Read { offset: range.start, len: range.end - range.start })

@@ -73,13 +73,13 @@ impl Io {
         }
     }
 
-    /// Whether it can change what a later read returns.
+    /// Whether the request can modify the device's data.
     #[must_use]
     pub const fn changes_data(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Flush)
     }
 
-    /// The byte ranges that it can change.
+    /// The byte ranges that the request can modify.
     #[must_use]
     pub fn changes(&self) -> Vec<Range<u64>> {
         let one = |offset: u64, len: u64| std::iter::once(offset..offset.saturating_add(len)).collect();
@@ -93,7 +93,7 @@ impl Io {
         }
     }
 
-    /// Whether its data is on stable storage when it completes.
+    /// Whether the request's data is on stable storage when the request completes.
     #[must_use]
     pub const fn is_durable(&self) -> bool {
         match self {
@@ -181,7 +181,7 @@ pub enum Event {
     /// A different logical unit is behind the LUN. Requests wait for the original, as they do for a lost
     /// path.
     Replaced {
-        /// Names the unit that was found, and the portal.
+        /// A message that names the portal and the logical unit found there.
         reason: String,
     },
     /// All writes were flushed before a logout.

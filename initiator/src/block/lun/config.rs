@@ -14,7 +14,7 @@ use crate::iscsi::engine::{Config, Error};
 pub struct LunConfig {
     /// Initiator identity and login settings.
     pub engine: Config,
-    /// The path slot of that identity. It stays locked while the LUN is open.
+    /// The path slot that reserves the ISID in `engine`. It stays locked while the LUN is open.
     pub slot: Option<Slot>,
     /// Portals of the target, at least one. A claim uses all of them; a plain LUN only those of its first
     /// session's portal group.
@@ -30,7 +30,7 @@ pub struct LunConfig {
     pub limits: Limits,
     /// Reconnect backoff and limits.
     pub reconnect: ReconnectLimits,
-    /// The initial policy.
+    /// The initial callback that decides whether I/O continues after an event.
     pub policy: Option<Policy>,
 }
 
@@ -88,7 +88,7 @@ pub enum OpenError {
     PortalGroup {
         /// The portal.
         portal: TargetAddress,
-        /// Its group.
+        /// The portal's target portal group.
         found: Option<PortalGroupTag>,
         /// The first session's group.
         wanted: Option<PortalGroupTag>,
@@ -113,7 +113,7 @@ pub enum OpenError {
         "this process already uses the same initiator name and ISID at target portal group {group:?}; give each LUN its own path slot"
     )]
     PortInUse {
-        /// The group.
+        /// The target portal group.
         group: Option<PortalGroupTag>,
     },
     /// The LUN is open over this session already.
@@ -122,7 +122,7 @@ pub enum OpenError {
         /// The logical unit.
         lun: LunNumber,
     },
-    /// A LUN with a policy cannot share its session.
+    /// A LUN with a `Policy` callback, such as a claimed LUN, cannot share its session.
     #[error("LUN {lun} is claimed and needs its own session; open the other LUN with another path slot")]
     Alone {
         /// The LUN that has the policy.
@@ -136,7 +136,7 @@ pub enum OpenError {
     ThrownOut {
         /// The target's name.
         target: IscsiName,
-        /// Number of consecutive sessions that it closed.
+        /// Number of consecutive sessions that the target closed.
         count: u32,
     },
 }

@@ -18,7 +18,8 @@ pub(super) async fn query(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<E
     for _ in 0..UNIT_ATTENTIONS_MAX {
         let before = lun.replay_transitions();
         match lun.run(&GetLbaStatus { lba }).await {
-            // Ignore a result that overlapped a replay: a lost write looks like a hole until it is replayed.
+            // Ignore the result if a write replay ran during the command, because a lost write looks like a
+            // hole until it is replayed.
             Ok(_) if !before.is_multiple_of(2) || before != lun.replay_transitions() => break,
             Ok(descriptors) => return extents(lba, &descriptors, block_len, &range),
             Err(Error::Command { error, .. }) if error.is_news() => {}

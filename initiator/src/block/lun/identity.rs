@@ -14,12 +14,12 @@ static USED: Mutex<Option<HashSet<Port>>> = Mutex::new(None);
 
 type Port = (IscsiName, [u8; 6], IscsiName, Option<PortalGroupTag>);
 
-/// A port that is in use until this is dropped.
+/// A guard that marks an initiator port as in use at one target portal group until it is dropped.
 #[derive(Debug)]
 pub(super) struct PortInUse(Port);
 
 impl PortInUse {
-    /// Marks the port as used. Returns `None` if it already is.
+    /// Marks the initiator port as in use at `group`. Returns `None` if it is already in use there.
     pub(super) fn take(
         identity: &Identity,
         target: &IscsiName,

@@ -80,7 +80,7 @@ pub(super) enum Message {
     Gone,
 }
 
-/// A change to the handling of requests.
+/// A control operation on a LUN's retry queue.
 pub(super) enum Change {
     Policy(Option<Policy>),
     Hold,
@@ -117,7 +117,7 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // This fails only if the task has already exited.
+        // Ignore a send error, which means that the task has already exited.
         drop(self.mailbox.send(Envelope { unit: self.unit, message: Message::Gone }));
     }
 }
@@ -163,7 +163,7 @@ impl Lun {
     }
 
     /// Opens another LUN of the target on this LUN's session, with the same limits. A disconnect then affects
-    /// both LUNs, so this is not allowed for a LUN with a policy.
+    /// both LUNs, so this is not allowed for a LUN with a `Policy` callback, such as a claimed LUN.
     ///
     /// # Errors
     /// [`OpenError::Alone`] if the session's LUN has a policy, [`OpenError::LunInUse`] if `number` is already
@@ -178,7 +178,8 @@ impl Lun {
         self.0.shared.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Runs an operation exactly once. It bypasses the request queue and any hold on it.
+    /// Runs an operation exactly once. The operation bypasses the request queue, even if the queue is
+    /// suspended.
     ///
     /// # Errors
     /// [`Error::Lost`] if there is no session or it is lost, in which case the command may have executed.
@@ -226,23 +227,24 @@ impl Lun {
         self.change(Change::Fail(cause)).await;
     }
 
-    /// Resumes I/O after [`Lun::hold`], [`Lun::fail`], or the same decision by a policy.
+    /// Resumes I/O that was stopped by [`Lun::hold`], [`Lun::fail`] or the `Policy` callback.
     pub async fn go_on(&self) {
         self.change(Change::GoOn(None)).await;
     }
 
-    /// Like [`Lun::go_on`], but checks the gate `leave` before each command. After the gate has returned
-    /// false, call this again to resume.
+    /// Like [`Lun::go_on`], but calls `leave` before each command, and stops sending when it returns false.
+    /// Call this method again to resume.
     pub async fn go_on_while(&self, leave: Leave) {
         self.change(Change::GoOn(Some(leave))).await;
     }
 
-    /// Waits until all earlier requests have ended, also at the target. Later ones wait for [`Lun::admit`].
+    /// Waits until all earlier requests have completed and are no longer executing at the target. Later
+    /// requests wait for [`Lun::admit`].
     pub async fn drain(&self) {
         self.call(Message::Drain).await;
     }
 
-    /// Ends [`Lun::drain`].
+    /// Resumes the requests that [`Lun::drain`] held back.
     pub async fn admit(&self) {
         self.change(Change::Admit).await;
     }

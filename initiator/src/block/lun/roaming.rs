@@ -92,8 +92,8 @@ impl Roaming {
         &self.lun
     }
 
-    /// The relative target port of the latest session. It is set before the policy is notified of that
-    /// session.
+    /// The relative target port of the latest session. It is updated before the `Policy` callback is called
+    /// for that session.
     pub(crate) fn target_port(&self) -> Option<u16> {
         self.port.get()
     }
@@ -149,7 +149,7 @@ impl Roaming {
         let (engine, target, portals) = &*self.config;
         let groups = match self.lun.run(&ReportTargetPortGroups).await {
             Ok(groups) => groups,
-            // Without ALUA all ports are equal.
+            // A target that lacks the command has no ALUA, so all ports are equal and no move is needed.
             Err(Error::Command { error, .. }) => return error.is_not_supported(),
             Err(_) => return false,
         };
@@ -201,7 +201,7 @@ fn unit_names(page: &[u8]) -> Vec<Designator> {
     names.filter(|name| name.association == Association::LogicalUnit).map(|name| name.designator).collect()
 }
 
-/// Asks a new session for its relative target port.
+/// Reads a new session's relative target port from the Device Identification VPD page.
 pub(super) async fn target_port(direct: &mut Direct, lun: LunNumber) -> Result<Option<u16>, Error> {
     let page = VitalProductData(DEVICE_IDENTIFICATION);
     let Ok(request) = page.request() else { return Ok(None) };

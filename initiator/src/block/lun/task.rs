@@ -42,9 +42,9 @@ pub(super) struct Task {
     config: Arc<LunConfig>,
     initiator: Initiator,
     group: Option<PortalGroupTag>,
-    /// Held for as long as a LUN is open.
+    /// Marks the initiator port as in use for as long as any LUN is open.
     _port: PortInUse,
-    /// The LUN that needs the session to itself, if any.
+    /// The LUN that cannot share the session with other LUNs, if any.
     alone: Option<LunNumber>,
     /// Fail queued requests if a login finds their LUN missing, instead of waiting for it to return.
     pub(super) fails_if_absent: bool,
@@ -142,7 +142,7 @@ impl Task {
             }
             self.pump(now);
             if !self.touched.is_empty() {
-                // `pump` has dropped the session. Run it again, so that the units report the loss.
+                // `pump` has dropped the session. Run `pump` again, so that the units report the disconnect.
                 continue;
             }
             if self.units.is_empty() && self.pending_opens.is_empty() {
@@ -154,7 +154,8 @@ impl Task {
             match wakeup {
                 Wakeup::Turned(Ok(())) => {
                     self.take_events(now);
-                    // Let the woken callers submit their next requests before the next pass.
+                    // Yield, so that callers whose requests completed can submit more before the next
+                    // iteration.
                     if self.deliver() {
                         yield_to_ready().await;
                         now = wire::now();
@@ -183,7 +184,7 @@ impl Task {
             (portal, result) = done(&mut self.login) => Wakeup::LoggedIn(portal, result),
             Some(joined) = self.dials.join_next(), if dialing => match joined {
                 Ok((portal, dialed)) => Wakeup::Dialed(portal, dialed),
-                // The attempt was aborted in favour of a newer one.
+                // This connection attempt was aborted in favour of a newer attempt, so ignore it.
                 Err(_) => Wakeup::Time,
             },
         }
@@ -278,8 +279,8 @@ impl Task {
         } else if open
             .any(|lun| lun == number || lun.number().is_some_and(|own| Some(own) == number.number()))
         {
-            // Refuse a second handle for a LUN, since only one would get its unit attentions. A LUN below 256
-            // has two encodings (SAM-5 §4.7.7).
+            // Refuse to open a LUN twice, because only one of the two units would get each unit attention.
+            // Compare the decoded numbers too, because a LUN below 256 has two encodings (SAM-5 §4.7.7).
             Some(OpenError::LunInUse { lun: number })
         } else {
             self.wire.is_none().then(|| self.last.clone().into())
@@ -347,7 +348,7 @@ impl Task {
         self.dial();
     }
 
-    /// Delivers the events and results of the touched units. Returns whether any request completed.
+    /// Delivers the events and results of the units with pending work. Returns whether any request completed.
     fn deliver(&mut self) -> bool {
         let mut any_completed = false;
         for id in &self.touched {
@@ -449,7 +450,7 @@ impl Task {
             && let Some(id) = self.turns.pop_front()
         {
             let Some(unit) = self.units.get_mut(&id) else { continue };
-            // Polling for a command may also complete requests.
+            // Mark the unit as having pending work, because `next_command` may also complete requests.
             unit.touch(&mut self.touched);
             let Some((command, request)) = unit.next_command(now) else { continue };
             match wire.direct.submit_at(unit.number, request, now) {
@@ -465,8 +466,8 @@ impl Task {
         }
     }
 
-    /// Leaves the session when the target requests a logout or a better portal was found. It waits for the
-    /// commands in flight and flushes first, so that a restarting target loses nothing.
+    /// Logs out if the target has requested a logout or a better portal was found. First waits for the
+    /// commands in flight and flushes, so that a target restart loses no writes.
     fn leave_if_wanted(&mut self) {
         let Some(wire) = self.wire.as_mut().filter(|wire| wire.is_leaving() && wire.owners.is_empty()) else {
             return;
@@ -494,7 +495,7 @@ impl Task {
         self.probes.remove(&id);
         unit.set_session(None);
         if self.units.is_empty() && self.pending_opens.is_empty() {
-            // Reply only after the logout, because the caller may reuse the path slot.
+            // Reply to `close` only after the logout, because the caller may then reuse the path slot (ISID).
             self.closed.append(&mut unit.closed);
         } else {
             unit.closed.into_iter().for_each(|reply| send(reply, ()));
@@ -542,7 +543,7 @@ impl Task {
         }
     }
 
-    /// Routes the end of a command to its owner.
+    /// Passes a command's result to the consumer that `owner` identifies.
     fn take_end(
         &mut self,
         id: UnitId,
@@ -559,7 +560,8 @@ impl Task {
             (Owner::Probe { after }, unit) => {
                 let probe = self.probes.get_mut(&id).filter(|probe| probe.waits_for(ticket));
                 let Some(unit) = unit else {
-                    // A LUN that is still being opened gets its sense data with the probe's result.
+                    // The LUN is still being opened and has no retry queue yet. The probe collects the sense
+                    // data and returns it with its result.
                     if let Some(probe) = probe {
                         probe.handle(result);
                     }
@@ -583,7 +585,8 @@ impl Task {
                     if let Some(sense) = news(&result) {
                         unit.core.handle_news(sense, Some(after), now);
                     }
-                    // Publish events first, so that the sender sees any earlier report of lost writes.
+                    // Publish events before replying, so that the caller sees any earlier report of lost
+                    // writes.
                     unit.deliver();
                     unit.touch(&mut self.touched);
                 }
@@ -605,7 +608,7 @@ impl Task {
         }
     }
 
-    /// The task's next timer.
+    /// When the task's next timer expires.
     fn wake(&self) -> Option<Instant> {
         let dials =
             if self.wire.is_none() && self.login.is_none() { self.reconnect.poll_time() } else { None };
@@ -643,7 +646,7 @@ fn news(result: &Result<Completion, TaskFailure>) -> Option<Sense> {
     result.as_ref().ok()?.decoded_sense().filter(Sense::is_news)
 }
 
-/// Drives the session, if there is one. Returns by `wake` at the latest.
+/// Runs the session's I/O, or just sleeps if there is no session. Returns no later than `wake`.
 async fn turn(wire: &mut Option<Wire>, alarm: &mut Alarm, wake: Option<Instant>) -> Result<(), Error> {
     if let Some(wire) = wire {
         return wire.direct.turn_until(wake).await;

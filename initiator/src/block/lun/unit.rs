@@ -27,7 +27,7 @@ pub(super) struct Unit {
     pub(super) core: Delivery,
     /// The content identifier that a Lunkeep target reported last.
     content_id: Option<u64>,
-    /// Whether the unit was opened with a policy, as a claim is.
+    /// Whether the unit was opened with a `Policy` callback. Claimed LUNs are opened that way.
     has_policy: bool,
     /// A probe has found the logical unit on the current session.
     pub(super) up: bool,
@@ -46,11 +46,11 @@ pub(super) struct Unit {
     /// Callers waiting for the unit to close.
     pub(super) closed: Vec<oneshot::Sender<()>>,
     room: Arc<Semaphore>,
-    /// Number of semaphore permits in use.
+    /// The number of `room` permits that outstanding requests hold.
     taken: usize,
-    /// Whether it is in the task's list of units with pending work.
+    /// Whether this unit is in the task's list of units with pending work.
     pub(super) touched: bool,
-    /// Whether it is in the task's send queue.
+    /// Whether this unit is in the task's send queue.
     in_turn: bool,
     shared: Arc<Shared>,
 }
@@ -178,7 +178,8 @@ impl Unit {
         }
     }
 
-    /// Fails the commands that have waited `limit` for the device's identity.
+    /// Fails the commands that have timed out, after `limit`, waiting for a probe to confirm the device's
+    /// identity.
     pub(super) fn end_waiting(&mut self, limit: Duration, now: Instant) {
         let portal = &self.shared.portal;
         for (_, message) in self.waiting.extract_if(.., |(until, _)| *until <= now) {
@@ -198,7 +199,7 @@ impl Unit {
         self.room.close();
     }
 
-    /// Whether it is closed and idle, and can be removed.
+    /// Whether this unit is closed and idle, and can be removed.
     pub(super) fn is_over(&self) -> bool {
         self.closing && self.core.is_idle()
     }
@@ -217,15 +218,16 @@ impl Unit {
         self.mark_probed();
     }
 
-    /// Cancels the request for another probe. Sense data received during the finished probe may have
-    /// triggered that request, but the probe's result already reflects the change.
+    /// Clears the retry queue's request for another probe. Sense data received during the finished probe may
+    /// have triggered that request, but the probe's result is already up to date.
     fn mark_probed(&mut self) {
         let shape = self.core.shape().clone();
         self.core.handle_shape(shape);
         self.core.poll_probe();
     }
 
-    /// Announces, once, that a different logical unit is behind the LUN.
+    /// Emits `Event::Replaced` because a different logical unit is behind the LUN, unless the same reason was
+    /// already reported.
     pub(super) fn replaced(&mut self, error: &OpenError) {
         let reason = error.to_string();
         if self.replaced.as_ref() != Some(&reason) {
@@ -234,8 +236,8 @@ impl Unit {
         }
     }
 
-    /// Handles a missing logical unit. Waiting commands fail as they would at the target, and nothing is sent
-    /// until the unit returns.
+    /// Handles a missing logical unit. Waiting commands fail with the error that the target would return, and
+    /// nothing is sent until the logical unit reappears.
     pub(super) fn absent(&mut self) {
         let sense = Sense::illegal_request(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
         for (_, message) in std::mem::take(&mut self.waiting) {
@@ -246,7 +248,7 @@ impl Unit {
                     send(reply, Ok(Completion { status, sense, data, residual }));
                 }
                 Message::Manage(_, reply) => send(reply, Ok(TaskManagementResult::LunDoesNotExist)),
-                // No other message is ever held here.
+                // `waiting` contains only raw commands and task management requests.
                 _ => {}
             }
         }
@@ -318,9 +320,9 @@ impl Unit {
         answered
     }
 
-    /// Reports lost writes if the content identifier has changed. A revert, an image reset or a replaced
-    /// image changes it, and loses even flushed writes. Claims get no event, since they compare it
-    /// themselves.
+    /// Reports lost writes if the LUN's content identifier has changed. That happens when the LUN is reverted
+    /// or its image is reset or replaced, which discards even flushed writes. Claims get no event, because
+    /// they compare the identifier themselves.
     pub(super) fn note_content(&mut self, content_id: Option<u64>) {
         let before = content_id.and_then(|id| self.content_id.replace(id));
         if before.is_some() && before != content_id && !self.has_policy {

@@ -26,7 +26,7 @@ use crate::limits::{ACTIVE_PORT_POLL, ACTIVE_PORT_WAIT, RELOGIN_LIMIT_MIN};
 pub(super) enum Owner {
     Request(CommandId),
     Probe {
-        /// As for [`Owner::Raw`]. `None` if the unit is not up yet.
+        /// The same as `after` in [`Owner::Raw`]. `None` if the unit is not up yet.
         after: Option<CommandId>,
     },
     Raw {
@@ -45,16 +45,16 @@ pub(super) enum Owner {
     },
 }
 
-/// A session, and the owners of its outstanding commands.
+/// A session, and the consumer of each outstanding command's result.
 pub(super) struct Wire {
     pub(super) direct: Direct,
     pub(super) info: SessionInfo,
     /// Index of the session's portal in the configuration.
     pub(super) portal: usize,
     pub(super) owners: FxHashMap<Ticket, (UnitId, Owner)>,
-    /// Rounds of flushes sent before the logout.
+    /// The number of attempts so far to flush the units before logging out.
     pub(super) last_flushes: u32,
-    /// The relative target port, for a LUN that may change it.
+    /// The session's relative target port, if the LUN may move between target ports.
     pub(super) target_port: Option<u16>,
     /// Index of the portal to log in to after leaving this session.
     pub(super) successor: Option<usize>,
@@ -65,7 +65,7 @@ pub(super) struct Opened {
     pub(super) wire: Wire,
     /// One unit whose probe succeeded.
     pub(super) first: Found,
-    /// Further units whose probes succeeded.
+    /// The units besides `first` whose probes succeeded.
     pub(super) more: Vec<Found>,
     /// Probes still in progress.
     pub(super) probes: Vec<UnitProbe>,
@@ -86,7 +86,7 @@ pub(super) struct Found {
     pub(super) news: Vec<Sense>,
 }
 
-/// The unit that a probe must find.
+/// The LUN to probe, and the identity that it is expected to have.
 #[derive(Clone, Debug)]
 pub(super) struct Wanted {
     pub(super) unit: UnitId,
@@ -137,7 +137,8 @@ impl UnitProbe {
         self.wanted.unit
     }
 
-    /// Sends the probe's next command, or returns its result. `after` is the retry queue's last command.
+    /// Sends the probe's next command, or returns the probe's result. `after` is the last command that the
+    /// retry queue issued.
     pub(super) fn go_on(
         &mut self,
         wire: &mut Wire,
@@ -150,7 +151,8 @@ impl UnitProbe {
         let (unit, lun) = (*unit, *lun);
         match self.probe.poll(now()) {
             ProbeStep::Send(_, request) => {
-                // If the session is full, this is retried when one of its commands completes.
+                // If the session has no room for the command, it is submitted again when another command
+                // completes.
                 if let Ok(ticket) = wire.direct.submit(lun, request) {
                     wire.owners.insert(ticket, (unit, Owner::Probe { after }));
                     self.command = Some(ticket);
@@ -226,7 +228,7 @@ pub(super) async fn open(config: &LunConfig, roams: bool) -> Result<(Opened, Por
             };
             match tried.await {
                 Ok((opened, Some(port))) => return Ok((opened, port)),
-                // Unreachable: a first login always returns the port.
+                // Unreachable: a first login always returns a `PortInUse` guard.
                 Ok((_, None)) => {}
                 Err(error @ OpenError::PortInUse { .. }) => return Err(error),
                 Err(error) => last = error,
@@ -253,7 +255,7 @@ pub(super) async fn log_in(
     let (mut direct, info) = initiator.login_over(dialed, &config.target).await?;
     direct.leave_last_word();
     if roams {
-        // A claim's heartbeats and pings must not wait behind its data.
+        // Pace the I/O, so that a claim's heartbeats and pings do not queue behind bulk data.
         direct.start_pacing();
     }
     let at = info.portal.clone();
@@ -365,7 +367,7 @@ pub(super) fn ended(result: Result<Completion, TaskFailure>) -> Ended {
 }
 
 impl Wire {
-    /// Aborts the command of `unit` whose owner matches `is_meant`.
+    /// Aborts the outstanding command of `unit` whose `Owner` satisfies the predicate `is_meant`.
     pub(super) fn abort(&mut self, unit: UnitId, is_meant: impl Fn(&Owner) -> bool) {
         let meant = self.owners.iter().find(|(_, (of, owner))| *of == unit && is_meant(owner));
         if let Some((&ticket, _)) = meant {
@@ -405,7 +407,7 @@ pub(super) fn loss(error: &Error, agreed: Duration) -> Loss {
     }
 }
 
-/// The login timeout to use after one has expired: doubled, up to `most`.
+/// The timeout for the next login after a login has timed out: twice `limit`, up to `most`.
 pub(super) fn longer(limit: Duration, most: Duration) -> Duration {
     limit.saturating_mul(2).clamp(RELOGIN_LIMIT_MIN.min(most), most)
 }

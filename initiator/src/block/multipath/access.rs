@@ -58,7 +58,8 @@ pub(super) async fn access(lun: &Lun) -> Access {
 const fn classify(state: AccessState) -> Access {
     match state {
         AccessState::Optimized => Access::Optimized,
-        // During a transition, commands briefly fail with NOT READY and are retried.
+        // A transitioning path counts as usable, because its commands fail with NOT READY only briefly and
+        // are retried.
         AccessState::NonOptimized | AccessState::LogicalBlockDependent | AccessState::Transitioning => {
             Access::NonOptimized
         }

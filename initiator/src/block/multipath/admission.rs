@@ -16,7 +16,7 @@ use crate::iscsi::commands::{Operation, PersistentReadFullStatus, PersistentRese
 use crate::iscsi::engine::Error;
 use crate::limits::UNIT_ATTENTIONS_MAX;
 
-/// Why a path cannot be admitted.
+/// Why a path cannot be used on a LUN that has persistent reservations.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum AdmissionError {
     /// No reservation key is configured.
@@ -38,7 +38,7 @@ pub(super) enum AdmissionError {
     Command(#[from] Error),
 }
 
-/// What a path needs before it can be used.
+/// Whether a path must be registered before it can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Admission {
     /// The path can be used as it is.
@@ -47,7 +47,8 @@ pub(super) enum Admission {
     Register(Key),
 }
 
-/// Decides what the path through `port` needs. `ours` lists the initiator ports of all of this node's paths.
+/// Decides whether the path through `port` must be registered. `ours` lists the initiator ports of all of
+/// this node's paths.
 pub(super) fn check_path(
     status: &FullStatus,
     port: &InitiatorPort,
@@ -58,7 +59,8 @@ pub(super) fn check_path(
     let of = |port: &InitiatorPort| AnyTransportId::from(TransportId::Port(port.clone()));
     let mine = |transport: &AnyTransportId| ours.iter().any(|port| of(port) == *transport);
     let Some(registered) = status.registrants.iter().find(|registrant| mine(&registrant.transport_id)) else {
-        // This node is not registered, so all its paths have the same access.
+        // No path of this node is registered, so the new path already has the same access as the existing
+        // paths.
         return Ok(Admission::Free);
     };
     let here = |registrant: &&lunkeep_common::scsi::persistent::Registrant| {
@@ -94,7 +96,7 @@ pub(super) async fn admit(
 ) -> Result<(), AdmissionError> {
     let before = match run(lun, &PersistentReadFullStatus).await {
         Ok(status) => status,
-        // The device does not support persistent reservations.
+        // Nothing to register: the device does not support persistent reservations.
         Err(Error::Command { error, .. }) if error.is_not_supported() => return Ok(()),
         Err(error) => return Err(error.into()),
     };

@@ -17,8 +17,8 @@ struct PathState {
     last: u64,
     /// Another path reported a restart, so this session may have ended unnoticed.
     suspect: bool,
-    /// The value of `Cache::restarts` up to which the effect of restarts on this path is known. A later
-    /// restart may or may not have ended the path's last session.
+    /// The number of restarts (see `Cache::restarts`) whose effect on this path is known. A later restart may
+    /// or may not have ended the path's last session.
     resolved: u64,
     /// The path has failed permanently.
     dead: bool,
@@ -27,7 +27,7 @@ struct PathState {
 /// See the [module](self). Writes are numbered in completion order.
 #[derive(Debug)]
 pub(super) struct Cache {
-    /// WCE has been seen set.
+    /// The device has reported a volatile write cache (WCE) at least once.
     volatile: bool,
     answered: u64,
     flushed: u64,
@@ -38,13 +38,13 @@ pub(super) struct Cache {
     restarts: u64,
 }
 
-/// The restart count at the time a flush was dispatched.
+/// The number of device restarts reported before a flush was dispatched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct RestartCount {
     restarts: u64,
 }
 
-/// What a successful flush on one path proves.
+/// The state of the writes of all paths, after a flush has succeeded on one path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flushed {
     All,
@@ -60,7 +60,7 @@ impl Cache {
         Self { volatile: false, answered: 0, flushed: 0, paths, lost: false, restarts: 0 }
     }
 
-    /// The sequence number that a flush submitted now would cover.
+    /// The sequence number of the last completed write, which a flush submitted now would cover.
     pub(super) const fn answered(&self) -> u64 {
         self.answered
     }
@@ -98,7 +98,8 @@ impl Cache {
         }
     }
 
-    /// A path reports lost writes. Ignored if a flush on another path has already covered them.
+    /// Records that `path` has reported lost writes, unless a flush on another path already made them
+    /// durable.
     pub(super) fn handle_loss(&mut self, path: PathId) {
         self.lost |= self.paths.get(path).is_some_and(|path| path.last > self.flushed);
     }
@@ -131,8 +132,8 @@ impl Cache {
         self.lost |= self.paths.iter().any(|path| path.last > self.flushed);
     }
 
-    /// A path reported a device restart. If `verify` is set, the other paths become suspect: connected ones
-    /// now, the rest when they reconnect.
+    /// Records that `path` has reported a device restart. If `verify` is set, the other paths are marked
+    /// `suspect`: immediately if they are connected, otherwise when they reconnect.
     pub(super) fn handle_restart(&mut self, path: PathId, verify: bool) {
         if !self.volatile {
             return;
@@ -155,7 +156,8 @@ impl Cache {
         }
     }
 
-    /// A loss was reported to a caller that had gone, so the next flush must report it again.
+    /// Makes the next flush report lost writes again, because the caller dropped the flush that reported
+    /// them.
     pub(super) const fn handle_undelivered(&mut self) {
         self.lost = true;
     }
@@ -165,7 +167,8 @@ impl Cache {
         self.paths.iter().position(|path| path.suspect)
     }
 
-    /// Whether a flush must wait for a disconnected path, which alone can show whether its writes survived.
+    /// Whether a flush must wait for a path to reconnect. Only then is it known whether that path's unflushed
+    /// writes survived a restart.
     pub(super) fn awaits(&self) -> bool {
         let open = |path: &PathState| !path.up && path.resolved < self.restarts && path.last > self.flushed;
         !self.lost && self.paths.iter().any(open)
@@ -176,8 +179,8 @@ impl Cache {
         self.lost |= self.awaits();
     }
 
-    /// Records a successful flush that covers writes up to `covers` and was dispatched at restart count
-    /// `known`.
+    /// Records a successful flush of the writes up to sequence number `covers`. `known` is the restart count
+    /// when the flush was dispatched.
     pub(super) fn handle_flush(&mut self, path: PathId, covers: u64, known: RestartCount) -> Flushed {
         if known == self.known()
             && let Some(path) = self.paths.get_mut(path)

@@ -34,8 +34,8 @@ pub struct PathConfig {
 pub struct MultipathSettings {
     /// The path selection policy.
     pub policy: Policy,
-    /// This node's reservation key. If the node is registered on the LUN, every path must be; see
-    /// [Reservations](super#reservations).
+    /// This node's reservation key. If the node is registered on the LUN, every path must be registered too;
+    /// see [Reservations](super#reservations).
     pub key: Option<Key>,
     /// Timeouts for requests on one path, and for waiting for any path.
     pub limits: Limits,

@@ -29,13 +29,13 @@ use crate::block::io::overlap;
 #[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Safeguard {
-    /// Writes stay on their path.
+    /// Writes in flight do not fail over to another path.
     Stay,
     /// Overlapping writes are serialised.
     Order,
     /// The blocks of a write that may still execute are pinned to its path.
     Pin,
-    /// When one path reports a restart, the other paths' sessions are verified.
+    /// When one path reports a device restart, flushes check whether the other paths' sessions survived.
     Verify,
 }
 
@@ -129,15 +129,15 @@ struct Request {
     changes: Vec<Range<u64>>,
     /// When to stop waiting for a path. `None` waits indefinitely.
     deadline: Option<Instant>,
-    /// Number of times it was rerouted.
+    /// Number of times the request was rerouted.
     reroutes: u32,
     /// Whether an earlier path may have executed part of the request.
     begun: bool,
     /// For a flush: the sequence number of the last write completed before submission.
     covers: u64,
-    /// The restart count at dispatch.
+    /// The number of device restarts reported before the request was dispatched.
     known: RestartCount,
-    /// The path's session count at dispatch.
+    /// The value of `Path::sessions` when the request was dispatched.
     session: u64,
 }
 
@@ -315,7 +315,8 @@ impl Core {
         self.cache.handle_path_flushed(path);
     }
 
-    /// `error` could not be delivered, because the caller had gone.
+    /// Handles an `error` whose caller has dropped the request. If the error reported lost writes, the next
+    /// flush reports them again.
     pub(super) const fn handle_undelivered(&mut self, error: &IoError) {
         if matches!(error.cause, Cause::CacheLost) {
             self.cache.handle_undelivered();
@@ -336,7 +337,8 @@ impl Core {
         self.waiting = waiting;
         for id in Vec::from(over) {
             if usable && self.requests.get(&id).is_some_and(|request| matches!(request.io, Io::Flush)) {
-                // The flush was waiting for a disconnected path to confirm its writes.
+                // The flush timed out waiting for a disconnected path to confirm its writes. Count those
+                // writes as lost, and route the flush again.
                 self.cache.give_up();
                 self.route(id);
                 continue;
@@ -349,7 +351,7 @@ impl Core {
     /// A path has completed a request.
     pub(super) fn handle_answer(&mut self, path: PathId, id: RequestId, result: Result<Bytes, IoError>) {
         let Some(request) = self.requests.get_mut(&id).filter(|request| request.at == Some(path)) else {
-            // The request was recalled.
+            // Ignore the result, because the request has failed over or was abandoned.
             return;
         };
         request.at = None;
@@ -359,7 +361,7 @@ impl Core {
             is_present = path.sessions == request.session;
         }
         match result {
-            // A path reports a loss only once, so record it before retrying.
+            // A path reports lost writes only once, so record the loss before retrying the flush.
             Err(IoError { cause: Cause::CacheLost, .. }) if request.reroutes < REROUTES_MAX => {
                 request.reroutes += 1;
                 self.cache.handle_loss(path);
@@ -372,13 +374,14 @@ impl Core {
                     self.last.insert(path, error.to_string());
                     self.handle_access(path, Access::Unusable);
                 } else if matches!(error.cause, Cause::Lost(_)) && is_present {
-                    // This error can arrive before the path's `PathLost` event.
+                    // Mark the path as down now, because this error can arrive before its `PathLost` event.
                     self.handle_down(path, error.to_string());
                 }
                 self.route(id);
             }
             Err(error) => {
-                // With any other cause, the command is no longer in flight.
+                // Pin the blocks to this path if the write may still execute, which is possible only with
+                // `Cause::Lost`.
                 let pinned = error.outcome == Outcome::Unknown && matches!(error.cause, Cause::Lost(_));
                 if pinned
                     && enabled!(self, Pin)
@@ -410,7 +413,7 @@ impl Core {
                     }
                 }
                 if flushes {
-                    // Other flushes may have been waiting for this result.
+                    // Route the queued requests, because other flushes may have been waiting for this result.
                     self.route_waiting();
                 }
             }
@@ -458,8 +461,8 @@ impl Core {
         }
     }
 
-    /// A flush must detect lost writes, so it takes a suspect path first, and waits for a disconnected path
-    /// that has unconfirmed writes.
+    /// Chooses the path for a flush, which must detect lost writes. Prefers a path whose session a restart
+    /// may have ended unnoticed. Otherwise returns `None` while a disconnected path has unconfirmed writes.
     fn choose_for_flush(&mut self) -> Option<PathId> {
         while let Some(path) = self.cache.suspect() {
             if self.paths.get(path).is_some_and(Path::is_usable) {
@@ -498,7 +501,7 @@ impl Core {
         Some(chosen)
     }
 
-    /// Fails a path's movable requests over, if another path is usable.
+    /// Moves the requests on `path` that change no data to another path, if any is usable.
     fn fail_over(&mut self, path: PathId) {
         if !self.paths.iter().any(Path::is_usable) {
             return;
@@ -560,8 +563,9 @@ impl Core {
 fn movable(io: &Io, error: &IoError) -> bool {
     let harmless = !io.changes_data() || error.outcome == Outcome::NotDone;
     if is_unusable(error) {
-        // A split request may be partly done. It has ended and nothing newer was written to its blocks, so
-        // repeating it is harmless, except for COMPARE AND WRITE.
+        // A request split into several commands may have partly executed. Repeating it is harmless, except
+        // for COMPARE AND WRITE, because it is no longer in flight and nothing newer was written to its
+        // blocks.
         return harmless || !matches!(io, Io::CompareAndWrite { .. });
     }
     harmless && matches!(error.cause, Cause::Lost(_) | Cause::Closed)

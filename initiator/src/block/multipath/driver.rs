@@ -56,7 +56,7 @@ pub(super) struct Driver {
     closing: Vec<oneshot::Sender<()>>,
     replies: HashMap<RequestId, oneshot::Sender<Result<Bytes, IoError>>>,
     next: RequestId,
-    /// The latest internal flush that verifies the paths' sessions.
+    /// The latest internal flush that checks whether the paths' sessions survived a device restart.
     verification: Option<RequestId>,
     done: JoinSet<Done>,
     in_flight: HashMap<(PathId, RequestId), AbortHandle>,
@@ -180,7 +180,7 @@ impl Driver {
             let room = self.accepting && self.core.len() < REQUESTS_MAX;
             tokio::select! {
                 message = self.inbox.recv(), if room => match message {
-                    // The caller has already gone.
+                    // Skip a request that its caller has already dropped.
                     Some(Message::Io(_, reply)) if reply.is_closed() => {}
                     Some(Message::Io(io, reply)) => {
                         let id = self.next_id();
@@ -197,7 +197,8 @@ impl Driver {
                 Some(joined) = self.done.join_next() => {
                     // Process a path's earlier events before its completion.
                     self.take_events();
-                    // A recalled task was aborted and has no result.
+                    // Ignore a join error: `Action::Recall` aborts the request's task, which then has no
+                    // result.
                     if let Ok(done) = joined {
                         self.handle_done(done);
                     }
@@ -217,7 +218,7 @@ impl Driver {
         }
         while leaving.join_next().await.is_some() {}
         for done in self.closing {
-            // The caller may have stopped waiting.
+            // Ignore a send error, because the caller may have stopped waiting.
             let _ = done.send(());
         }
     }
@@ -228,7 +229,7 @@ impl Driver {
         id
     }
 
-    /// Executes the core's actions.
+    /// Executes the pending actions of the routing state machine, `Core`.
     fn act(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
@@ -321,7 +322,7 @@ impl Driver {
         self.query_access(path);
     }
 
-    /// Starts using a path that opened after others may have carried writes.
+    /// Starts using a path that opened late, when other paths may already have carried writes.
     ///
     /// A device reports a restart to each initiator port only once, however long ago it happened, and opening
     /// the path (or an earlier failed attempt) consumed that report. So assume a restart and verify the other
@@ -354,7 +355,7 @@ impl Driver {
         });
     }
 
-    /// Adopts an access state that the core inferred from a response, so that an unusable path gets polled.
+    /// Copies the access state that `Core` inferred from a response, so that an unusable path gets polled.
     fn learn_access(&mut self, path: PathId) {
         let (Some(own), Some(access)) = (self.paths.get_mut(path), self.core.access(path)) else { return };
         if std::mem::replace(&mut own.access, access) != access {
@@ -412,14 +413,14 @@ impl Driver {
                 warn!(path = %own.name(), %reason, "path failed permanently");
                 self.core.handle_dead(path, reason.clone());
                 self.set_reason(path, Some(reason.clone()));
-                // The other paths continue.
+                // Do not forward the event to subscribers, because only this path has failed.
                 return;
             }
-            // The other paths may still lead to the original LUN.
+            // Do not forward the event, because the other paths may still lead to the original logical unit.
             Event::Replaced { reason } => return self.set_reason(path, Some(reason.clone())),
             Event::UnitAttention { asc } if is_restart(*asc) => {
-                // The count is unchanged if this path found that the cache survived the restart. Then no path
-                // has lost writes, and the restart can be ignored.
+                // Ignore the restart if `unproven_restarts` is unchanged. This path then found that the cache
+                // survived, so no path has lost writes.
                 let restarts = own.lun.as_ref().map_or(0, Lun::unproven_restarts);
                 if std::mem::replace(&mut own.restarts, restarts) != restarts {
                     self.core.handle_restart(path);
@@ -428,7 +429,7 @@ impl Driver {
             Event::WriteLost { .. } => self.core.handle_write_lost(),
             Event::UnitAttention { asc } if *asc == ACCESS_STATE_CHANGED => self.query_access(path),
             Event::UnitAttention { .. } => {}
-            // This covers only one path's writes, so it is not forwarded.
+            // Do not forward the event, because it covers only one path's writes.
             Event::Flushed => return self.core.handle_path_flushed(path),
             Event::Absent => return self.core.handle_login(path),
             Event::Geometry => {

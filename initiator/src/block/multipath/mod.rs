@@ -64,11 +64,11 @@ pub struct PathInfo {
     pub name: String,
     /// The portal group, when it is known.
     pub group: Option<u16>,
-    /// Whether it has a session.
+    /// Whether the path has a session.
     pub up: bool,
-    /// Its access state.
+    /// The path's ALUA access state.
     pub access: Access,
-    /// Why it is not used.
+    /// Why the path is not used.
     pub reason: Option<String>,
 }
 
@@ -128,7 +128,7 @@ impl Shared {
         if *shown != found {
             *shown = found;
             drop(shown);
-            // There may be no subscribers.
+            // Ignore a send error, which means that there are no subscribers.
             drop(self.events.send(Event::Geometry));
         }
     }
@@ -149,8 +149,8 @@ impl BlockDevice for Multipath {
         })
     }
 
-    /// Dropping the future does not cancel a dispatched write: only its completion shows that a newer write
-    /// may use another path.
+    /// Dropping the future does not cancel a dispatched write, because a newer overlapping write may use
+    /// another path only after this write is known to have completed.
     fn submit(&self, io: Io) -> Answer {
         let (reply, answer) = oneshot::channel();
         let wakeup = self.shared.wakeup.clone();

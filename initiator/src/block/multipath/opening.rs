@@ -18,8 +18,8 @@ use crate::limits::PATH_GRACE;
 pub(super) type TargetPortal = (IscsiName, TargetAddress);
 
 /// The portals that a path may use: its own, and other paths' portals in the same portal group of the same
-/// target. Portals of unknown group are included, since a [`Lun`] leaves a portal that turns out to belong to
-/// another group.
+/// target. Portals whose group is unknown are included, because a [`Lun`] disconnects if a portal turns out
+/// to belong to another group.
 pub(super) fn portals_at(
     place: &TargetPortal,
     group: Option<PortalGroupTag>,
@@ -47,14 +47,14 @@ pub(super) async fn group_of(engine: Config, (target, portal): &TargetPortal) ->
 /// The result of probing a portal at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// The probe finished, with the group if the target reported one.
+    /// The probe finished. Contains the portal group tag, if the target reported it.
     Group(Option<PortalGroupTag>),
     /// The portal has not responded yet.
     Pending,
 }
 
-/// Probes all portals for their groups. Once one has reported its group, the others get [`PATH_GRACE`] to
-/// respond.
+/// Probes all portals for their portal group tags. After the first tag arrives, waits at most [`PATH_GRACE`]
+/// for the remaining portals.
 pub(super) async fn groups(configs: &[PathConfig]) -> Vec<Probe> {
     let mut probes = JoinSet::new();
     for (index, config) in configs.iter().enumerate() {
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_uses_portals_of_its_own_or_unknown_portal_group() {
+    fn path_skips_portals_known_to_be_in_another_portal_group() {
         let place = |portal: &str| ("iqn.2026-11.org.example:a".parse().unwrap(), portal.parse().unwrap());
         let other: TargetPortal = ("iqn.2026-11.org.example:b".parse().unwrap(), "10.0.0.5".parse().unwrap());
         let (one, two) = (Some(PortalGroupTag(1)), Some(PortalGroupTag(2)));

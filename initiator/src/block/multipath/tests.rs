@@ -25,7 +25,7 @@ enum Faults {
     Nothing,
     /// One path opens later than the others.
     Late,
-    /// As `Late`, and the device also restarts.
+    /// One path opens later than the others, and the device also restarts.
     Restarts,
 }
 
@@ -119,7 +119,8 @@ impl World {
         };
         for path in 0..PATHS {
             if faults != Faults::Nothing && path == 1 {
-                // Opening consumes the unit attention, so a late path counts as reporting a restart.
+                // Leave this path to open late, and have it report a restart. The driver assumes a restart
+                // for a late path, because opening it consumes the unit attention.
                 world.paths[path].restarted = true;
             } else {
                 world.renew(path);
@@ -165,7 +166,8 @@ impl World {
                 }
                 Action::Recall { path, id } => {
                     self.log.push(format!("recall {id} from {path}"));
-                    // Commands already in the network stay there.
+                    // Forget the request, but leave its commands in the network, where they may still reach
+                    // the target.
                     self.paths[path].jobs.remove(&id);
                 }
                 Action::Answer { id, result } => self.answer(id, result),
@@ -173,7 +175,7 @@ impl World {
         }
     }
 
-    /// A command reaches the target.
+    /// Delivers a random command from the network to the target.
     fn land(&mut self, path: usize) {
         // Commands of a disconnected path arrive late, if at all.
         if self.paths[path].network.is_empty() || !self.paths[path].up && self.random.index(8) > 0 {
@@ -235,7 +237,7 @@ impl World {
         }
     }
 
-    /// A caller abandons a random request.
+    /// Abandons a random request, as a caller would by dropping it.
     fn abandon(&mut self) {
         let index = self.random.index(self.open.len().max(1));
         let Some(&id) = self.open.keys().nth(index) else { return };
@@ -282,7 +284,7 @@ impl World {
         }
     }
 
-    /// A path that has been down too long fails its requests.
+    /// Fails the requests of a disconnected path, as if its path timeout had expired.
     fn give_up(&mut self, path: usize) {
         if self.paths[path].up {
             return;
@@ -297,7 +299,7 @@ impl World {
         }
     }
 
-    /// A path aborts a timed-out request, and fails it once the target confirms the abort.
+    /// Times out a random request on `path`: aborts it at the target, then fails it.
     fn expire(&mut self, path: usize) {
         let model = &mut self.paths[path];
         let index = self.random.index(model.jobs.len().max(1));
@@ -329,7 +331,8 @@ impl World {
         for path in 0..PATHS {
             let model = &mut self.paths[path];
             (model.target_session, model.restarted) = (0, true);
-            // The initiator may not notice immediately.
+            // Report the disconnect only half of the time, because the initiator may not notice it
+            // immediately.
             if self.random.index(2) == 0 {
                 self.cut(path);
             }
@@ -459,7 +462,7 @@ fn broken(worlds: u64, without: Option<Safeguard>, faults: Faults) -> (usize, Op
 }
 
 #[test]
-fn no_stale_writes_or_reads() {
+fn network_faults_do_not_cause_stale_writes_or_reads() {
     let (count, first) = broken(1500, None, Faults::Nothing);
     assert_eq!(count, 0, "{}", first.unwrap_or_default());
 }
@@ -508,7 +511,7 @@ fn read_paths(core: &mut Core, requests: usize) -> Vec<usize> {
 }
 
 #[test]
-fn policies_distribute_requests() {
+fn each_path_selection_policy_picks_the_expected_paths() {
     assert_eq!(read_paths(&mut world(Policy::RoundRobin).core, 4), [0, 1, 2, 0]);
     assert_eq!(read_paths(&mut world(Policy::Failover).core, 3), [0, 0, 0]);
     let mut least = world(Policy::LeastQueue).core;
@@ -555,7 +558,7 @@ fn request_without_path_times_out() {
 }
 
 #[test]
-fn requests_fail_fast_after_timeout() {
+fn requests_fail_immediately_once_path_timeout_has_expired() {
     let (limit, begun) = (Duration::from_secs(60), Instant::now());
     let mut core = Core::new(Policy::Failover, 2, limit);
     let answer = |core: &mut Core, id, now| {
@@ -614,7 +617,7 @@ fn refused(request: &'static str, outcome: Outcome, absent: bool) -> IoError {
 }
 
 #[test]
-fn failover_from_missing_lun_preserves_unknown_outcome() {
+fn write_outcome_stays_unknown_after_failover_from_missing_lun() {
     for outcome in [Outcome::NotDone, Outcome::Unknown] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -678,7 +681,7 @@ fn abandoned_write_blocks_overlapping_writes_until_done() {
 }
 
 #[test]
-fn write_pinned_to_two_paths_waits() {
+fn write_waits_if_overlapping_writes_may_still_execute_on_two_paths() {
     let mut core = world(Policy::RoundRobin).core;
     for (id, offset) in [(1, 0), (2, 1)] {
         let data = Bytes::from_static(b".");

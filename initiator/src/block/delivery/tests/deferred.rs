@@ -1,5 +1,5 @@
-//! Deferred errors (SPC-4 §4.5.5): an earlier command's failure, reported by a later one that is not
-//! executed.
+//! Tests of deferred errors (SPC-4 §4.5.5). The device reports an earlier command's failure in the response
+//! to a later command, which it does not execute.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::iscsi::commands::Completion;
 const RECOVERED_WRITE_ERROR: [u8; 3] = [0x1, 0x0c, 0x01];
 const WRITE_ERROR: [u8; 3] = [0x3, 0x0c, 0x00];
 
-/// Sense data with response code 71h.
+/// A CHECK CONDITION that reports a deferred error (response code 71h).
 fn deferred([key, code, qualifier]: [u8; 3]) -> Ended {
     let sense = [0x71, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, code, qualifier, 0, 0, 0, 0];
     let completion = medium::status(Status::CheckCondition);
@@ -31,7 +31,7 @@ fn write(core: &mut Delivery, id: RequestId, now: Instant) -> CommandId {
 }
 
 #[test]
-fn deferred_error_retries_write() {
+fn write_that_gets_a_deferred_error_is_retried() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, deferred(RECOVERED_WRITE_ERROR), now);
@@ -40,7 +40,7 @@ fn deferred_error_retries_write() {
     assert_eq!(name, "write");
     core.handle_end(again, good(Vec::new()), now);
     assert!(matches!(core.poll_answer(), Some((RequestId(1), Ok(_)))));
-    // A recovered error loses no data, so the flush is sent.
+    // A recovered error loses no data, so the next flush is sent to the device instead of failing.
     core.submit(RequestId(2), Io::Flush, now);
     assert!(core.poll_command(now).is_some());
 }
@@ -98,7 +98,7 @@ fn every_cache_loss_is_reported_until_a_flush_succeeds() {
 }
 
 #[test]
-fn probe_retries_and_forwards_deferred_error() {
+fn deferred_error_during_probe_is_reported_by_next_flush() {
     let (mut probe, now) = (Probe::new(), Instant::now());
     for told in [true, false] {
         let ProbeStep::Send("TEST UNIT READY", _) = probe.poll(now) else { panic!("{probe:?}") };

@@ -1,4 +1,5 @@
-//! Durable requests use FUA where the command and device support it, and else a following SYNCHRONIZE CACHE.
+//! Tests that durable requests use FUA if the command and the device support it, and are otherwise followed
+//! by SYNCHRONIZE CACHE.
 
 use std::time::Instant;
 
@@ -10,7 +11,7 @@ use super::{broken, medium, world};
 use crate::block::io::Io;
 use crate::iscsi::commands::{Completion, Request, Transfer};
 
-/// A device with a volatile cache.
+/// Returns a retry queue for a device that has a volatile cache, with or without FUA support.
 fn over(force_unit_access: bool) -> (Delivery, Instant) {
     let shape = Shape { force_unit_access, ..world::shape() };
     (Delivery::new(world::LIMITS, shape), Instant::now())
@@ -82,7 +83,7 @@ fn compare_and_write_survives_restarts() {
         assert!(matches!(cdb, Cdb::CompareAndWrite(_)), "{cdb:?}");
         good(&mut core, command, now);
         for _ in 0..restarts {
-            // These commands never reach the device.
+            // Discard the pending commands, as if they never reached the device.
             while core.poll_command(now).is_some() {}
             restart(&mut core, now);
         }
@@ -95,7 +96,7 @@ fn compare_and_write_survives_restarts() {
 }
 
 #[test]
-fn zeroes_flushed_after_write_same_fallback() {
+fn durable_write_same_is_flushed_despite_later_fallback_to_write() {
     let (mut core, now) = over(true);
     let zeroes =
         |offset, force_unit_access| Io::WriteZeroes { offset, len: 8, may_unmap: false, force_unit_access };

@@ -31,7 +31,7 @@ pub(super) struct Task {
     /// Blocks still to be written, in order.
     pub(super) left: VecDeque<(usize, u64)>,
     pub(super) begun: bool,
-    /// The content of each block when the task began, which is all that a flush makes durable.
+    /// The content of each block when the task began. A flush task makes only this content durable.
     covers: [(u64, u64); BLOCKS],
 }
 
@@ -107,7 +107,7 @@ impl Device {
                         let sense = Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY);
                         return Some(check(&sense));
                     }
-                    // COMPARE AND WRITE is atomic.
+                    // Write all blocks in one step, because COMPARE AND WRITE is atomic.
                     let (all, durable): (Vec<_>, _) =
                         ((block(c.lba)..).zip(values(data)).collect(), c.force_unit_access);
                     for (block, value) in all {

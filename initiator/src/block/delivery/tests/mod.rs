@@ -38,7 +38,7 @@ pub(super) enum Safeguard {
     Sessions,
     /// A FUA write removes the older entry from the replay buffer.
     Supersede,
-    /// A flush retires only entries that were acknowledged before it was sent.
+    /// A flush removes a write from the replay buffer only if the write completed before the flush was sent.
     Covers,
     /// Commands that were in flight when the cache may have been lost are sent again.
     Resend,
@@ -129,7 +129,7 @@ fn flush_reports_loss_after_deferred_errors() {
 }
 
 #[test]
-fn frequent_outages_never_hang() {
+fn requests_do_not_hang_during_frequent_outages() {
     let (cuts, ..) = assert_invariants(Faults { cut: 6, stall: 12, lost: 20, ..FAULTS });
     assert!(cuts > 1000, "{cuts} cuts");
 }
@@ -156,7 +156,7 @@ fn negative_control_unaborted_tasks_overwrite_new_data() {
 }
 
 #[test]
-fn negative_control_no_read_back_misreports_outcome() {
+fn negative_control_without_read_back_outcome_is_misreported() {
     assert_violation(
         Faults { cut: 20, ..FAULTS },
         Without::Safeguard(Safeguard::ReadBack),
@@ -165,7 +165,7 @@ fn negative_control_no_read_back_misreports_outcome() {
 }
 
 #[test]
-fn negative_control_untracked_cache_hides_loss() {
+fn negative_control_without_cache_tracking_lost_writes_go_unreported() {
     assert_violation(Faults { restart: 10, ..FAULTS }, Without::Safeguard(Safeguard::Cache), "not durable");
     assert_violation(LOSSES, Without::Safeguard(Safeguard::Cache), "not durable");
 }
@@ -211,7 +211,7 @@ fn restarted() -> (Delivery, Instant, RequestId) {
     (core, now, flush)
 }
 
-/// Asserts that `flush` reports a loss, and that the next flush does not.
+/// Asserts that request `flush` fails with `CacheLost`, and that the next flush is sent normally.
 #[track_caller]
 fn assert_reports_loss_once(core: &mut Delivery, flush: RequestId, now: Instant) {
     assert!(core.poll_command(now).is_none());
@@ -231,7 +231,7 @@ fn flush_in_flight_during_restart_reports_lost_writes() {
 }
 
 #[test]
-fn loss_report_survives_abandoned_flush() {
+fn next_flush_reports_lost_writes_if_a_flush_is_abandoned() {
     let (mut core, now, flush) = restarted();
     core.abandon(flush, now);
     let next = RequestId(3);
@@ -240,7 +240,7 @@ fn loss_report_survives_abandoned_flush() {
 }
 
 #[test]
-fn loss_report_survives_dropped_result() {
+fn next_flush_reports_lost_writes_if_a_flush_result_is_dropped() {
     let (mut core, now, flush) = restarted();
     assert!(core.poll_command(now).is_none());
     assert!(core.poll_answer().is_some());
@@ -251,7 +251,7 @@ fn loss_report_survives_dropped_result() {
 }
 
 #[test]
-fn loss_report_survives_flush_timeout() {
+fn next_flush_reports_lost_writes_if_a_flush_times_out() {
     let (mut core, now, flush) = restarted();
     core.hold();
     let late = now + world::LIMITS.request;
@@ -267,8 +267,8 @@ fn loss_report_survives_flush_timeout() {
     assert_reports_loss_once(&mut core, next, late);
 }
 
-/// Two writes and a read were in flight. The first got REPORTED LUNS DATA HAS CHANGED, then the others got
-/// GOOD.
+/// Sends two writes and a read. Completes the first write with REPORTED LUNS DATA HAS CHANGED, and the other
+/// two commands with GOOD.
 fn completed_after_lun_change() -> (Delivery, Instant) {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let write = |offset| Io::Write { offset, data: Bytes::from(vec![1; 8]), force_unit_access: false };
@@ -281,7 +281,7 @@ fn completed_after_lun_change() -> (Delivery, Instant) {
     (core, now)
 }
 
-/// Completes three commands with GOOD, except that the first gets `first` if given.
+/// Completes three commands with GOOD. If `first` is given, the first command gets that completion instead.
 fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) {
     let sent: Vec<_> = std::iter::from_fn(|| core.poll_command(now)).collect();
     assert_eq!(sent.len(), 3);
@@ -295,7 +295,7 @@ fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) 
 }
 
 #[test]
-fn commands_retried_after_identity_confirmed() {
+fn commands_are_retried_once_device_identity_is_confirmed() {
     let (mut core, now) = completed_after_lun_change();
     core.handle_shape(world::shape());
     answer_all(&mut core, None, now);
@@ -304,7 +304,7 @@ fn commands_retried_after_identity_confirmed() {
 }
 
 #[test]
-fn replaced_device_fails_requests() {
+fn requests_fail_if_the_device_was_replaced() {
     let (mut core, now) = completed_after_lun_change();
     core.end(Arc::new(std::io::Error::other("another device")), now);
     let outcomes: Vec<_> =
@@ -313,7 +313,7 @@ fn replaced_device_fails_requests() {
 }
 
 #[test]
-fn absent_lun_holds_io_until_probed() {
+fn io_to_missing_lun_waits_for_the_next_probe() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.submit(RequestId(1), Io::Flush, now);
     let (command, ..) = core.poll_command(now).unwrap();

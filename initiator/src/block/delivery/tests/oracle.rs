@@ -1,4 +1,5 @@
-//! Checks the simulation's invariants against the medium's full history, which shows more than reads could.
+//! Checks the simulation's invariants against the medium's full write history, which reveals violations that
+//! reads would miss.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Replay under an exclusive claim: the simulation with stricter checks, and single cases.
+//! Tests of write replay under an exclusive claim: the simulation with stricter checks, and scripted
+//! scenarios.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -22,7 +23,7 @@ const CRASHES: Faults = Faults { restart: 12, ..FAULTS };
 pub(super) struct Promises {
     acknowledged: [u64; BLOCKS],
     durable: [u64; BLOCKS],
-    /// Requests, each with the values that were acknowledged before it was submitted.
+    /// The pending requests, each with the block values that were acknowledged before its submission.
     pending: HashMap<RequestId, (Io, [u64; BLOCKS])>,
     violations: Vec<&'static str>,
 }
@@ -62,8 +63,8 @@ impl Promises {
         }
     }
 
-    /// Runs after every step. It checks what a successor would find if the node died now, for example in the
-    /// middle of a replay, whether or not the target's cache survives.
+    /// Checks after every step that the next owner would find all flushed writes if this node died now. This
+    /// must be true even during a replay, and whether or not the target's cache survives.
     pub(super) fn check_storage(&mut self, device: &Device) {
         if (0..BLOCKS).any(|block| device.now[block].0.min(device.durable[block].0) < self.durable[block]) {
             self.violations.push("flushed write lost");
@@ -110,7 +111,7 @@ fn simulation_fails_with_any_one_safeguard_disabled() {
     }
 }
 
-/// A claim whose commands the test completes one by one.
+/// A retry queue under an exclusive claim. The test completes its commands one by one.
 struct Claim {
     core: Delivery,
     now: Instant,
@@ -189,7 +190,7 @@ fn medium_error() -> Sense {
 }
 
 #[test]
-fn replays_only_the_latest_change() {
+fn only_the_latest_write_to_each_block_is_replayed() {
     let mut claim = Claim::dirty();
     (0..4).for_each(|block| drop(claim.run(write(block, 2))));
     claim.run(Io::Unmap { ranges: std::iter::once(8..16).collect() });
@@ -228,7 +229,7 @@ fn requests_fail_after_lun_is_restored_from_backup() {
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
         let sense = Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
         assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense }));
-        // A check of the claim that began before the failure may still try to resume I/O. Requests must keep
+        // Simulate a claim revalidation that began before the failure and now resumes I/O. Requests must keep
         // failing.
         claim.core.go_on(None);
         assert!(claim.run(write(2, 3)).is_empty());
@@ -266,7 +267,7 @@ fn new_claim_flushes_before_its_first_read() {
 }
 
 #[test]
-fn changed_block_size_reports_cache_loss() {
+fn flush_reports_cache_loss_if_block_size_changes_before_replay() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     let mut shape = claim.core.shape().clone();
@@ -277,7 +278,7 @@ fn changed_block_size_reports_cache_loss() {
 }
 
 #[test]
-fn read_after_a_fence_is_discarded() {
+fn read_that_completes_after_node_is_fenced_is_discarded() {
     let mut claim = Claim::dirty();
     claim.run(Io::Flush);
     claim.core.set_policy(Some(Box::new(|_| Reaction::Hold)));
@@ -295,8 +296,8 @@ fn writes_wait_while_replay_buffer_is_full() {
     let mut claim = Claim::new(4 * REPLAY_ENTRY_LEN);
     (0..9).for_each(|block| claim.submit(write(block, 1)));
     let sent: Vec<_> = std::iter::from_fn(|| claim.core.poll_command(claim.now)).collect();
-    // Only four writes fit in the buffer. The flush is the one that a new claim sends to make the previous
-    // owner's writes durable.
+    // Only four writes fit in the buffer. A new claim also sends one flush, to make the previous owner's
+    // writes durable.
     let count = |wanted| sent.iter().filter(|(_, name, _)| *name == wanted).count();
     assert_eq!((count("write"), count("flush"), sent.len()), (4, 1, 5));
     for (command, ..) in sent {
@@ -307,7 +308,7 @@ fn writes_wait_while_replay_buffer_is_full() {
 }
 
 #[test]
-fn new_claim_replays_nothing() {
+fn new_claim_does_not_replay_writes_of_previous_claim() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
@@ -346,14 +347,14 @@ fn failed_replay_reports_cache_loss() {
 }
 
 #[test]
-fn slow_replay_causes_no_timeout() {
+fn requests_do_not_time_out_during_a_slow_replay() {
     let mut claim = Claim::dirty();
     for block in [2, 4] {
         claim.run(write(block, 1));
     }
     claim.reconnect();
     claim.submit(write(1, 2));
-    // One batch takes twice the timeout.
+    // Each command takes half the request timeout, so the whole replay takes twice the timeout.
     for expected in ["write", "write", "write", "flush"] {
         let (command, name, _) = claim.core.poll_command(claim.now).unwrap();
         assert_eq!(name, expected);
@@ -366,7 +367,7 @@ fn slow_replay_causes_no_timeout() {
 }
 
 #[test]
-fn drain_flushes_the_buffer() {
+fn drain_flushes_the_writes_in_the_replay_buffer() {
     let mut claim = Claim::dirty();
     claim.core.drain();
     assert!(!claim.core.is_drained());

@@ -12,7 +12,7 @@ use crate::block::io::{Event, Io};
 
 const FLUSH: RequestId = RequestId(2);
 
-/// A write was acknowledged under cache identifier 7, and a flush is in flight.
+/// Returns a retry queue with one acknowledged write and a flush in flight. The cache identifier is 7.
 fn flushing() -> (Delivery, Instant) {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.handle_cache_id(NonZeroU128::new(7));
@@ -32,7 +32,7 @@ fn complete(core: &mut Delivery, expected: &str, now: Instant) {
     assert!(matches!(core.poll_answer(), Some((_, Ok(_)))));
 }
 
-/// A new session reports `attention` and the identifier `id`, where 0 is none.
+/// Simulates a reconnect after which the device reports `attention` and cache identifier `id` (0 for none).
 fn reconnect(core: &mut Delivery, attention: Option<Asc>, id: u128, now: Instant) {
     core.handle_down(broken(), now);
     attention.into_iter().for_each(|asc| core.handle_news(Sense::unit_attention(asc), None, now));
@@ -62,7 +62,7 @@ fn restart_that_may_lose_cache_fails_flush() {
 }
 
 #[test]
-fn medium_or_cache_change_fails_flush() {
+fn flush_fails_after_medium_or_cache_id_changes() {
     for (attention, id) in [(Some(Asc::MEDIUM_MAY_HAVE_CHANGED), 7), (None, 8)] {
         let (mut core, now) = flushing();
         reconnect(&mut core, attention, id, now);
@@ -71,7 +71,7 @@ fn medium_or_cache_change_fails_flush() {
 }
 
 #[test]
-fn flush_result_after_restart_waits_for_cache_id_probe() {
+fn flush_does_not_complete_after_restart_until_cache_id_is_probed() {
     let (mut core, now) = flushing();
     core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_end(core.last_command(), Ended::Completed(medium::status(Status::Good)), now);

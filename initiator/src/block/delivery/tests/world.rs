@@ -39,7 +39,7 @@ pub(super) struct Faults {
     pub(super) reset: u64,
     /// The device raises a unit attention.
     pub(super) attention: u64,
-    /// A command takes seconds.
+    /// A command stalls for seconds.
     pub(super) stall: u64,
     /// A user drops its request.
     pub(super) abandon: u64,
@@ -100,12 +100,13 @@ pub(super) struct World {
     pub(super) oracle: Oracle,
     queue: BinaryHeap<Reverse<Scheduled>>,
     scheduled: u64,
-    /// The initiator's current session. `at_target` is the target's.
+    /// The current session as the initiator sees it. `at_target` is the session as the target sees it.
     session: Option<u64>,
     sessions: u64,
     at_target: u64,
     network: bool,
-    /// Latest arrival time in each direction, which keeps messages in order.
+    /// The latest scheduled arrival at the target (`down_until`: at the initiator). No new message arrives
+    /// earlier, which keeps messages in order.
     up_until: Instant,
     down_until: Instant,
     tag: u64,
@@ -267,7 +268,7 @@ impl World {
             }
             let delay = MS * u32::try_from(self.random.below(4)).unwrap();
             self.up_until = self.up_until.max(self.now + delay);
-            // A command sent before a disconnect may arrive long after it.
+            // Deliver the command even after a disconnect, because a real network may deliver it much later.
             self.plan_at(self.up_until, SimEvent::Arrive(session, command, request));
         }
         while let Some(command) = self.core.poll_abort() {
@@ -383,7 +384,7 @@ impl World {
                 force_unit_access: self.random.below(2) == 0,
             },
             _ => {
-                // With replay enabled, also target blocks that have unflushed writes.
+                // With replay enabled, also send COMPARE AND WRITE to blocks that have unflushed writes.
                 let block = if self.promises.is_some() { first } else { 11 };
                 let expected = Bytes::copy_from_slice(&self.device.now[block].0.to_be_bytes());
                 let data = tags(1);
@@ -478,7 +479,7 @@ impl World {
             return;
         }
         if self.without == Without::Termination {
-            // The old session's tasks keep running.
+            // Negative control: let the old session's tasks keep running after the new login.
             let old: Vec<_> = self.device.tasks.keys().copied().collect();
             old.into_iter()
                 .for_each(|(session, command)| self.plan(MS * 900, SimEvent::Step(session, command)));
@@ -486,7 +487,8 @@ impl World {
             self.device.tasks.clear();
         }
         if self.promises.is_some() && self.hits(3) {
-            // Simulate unit attentions that were reported to an earlier session in a lost response.
+            // Drop the unit attentions, as if the responses that carried them were lost with an earlier
+            // session.
             self.device.attentions.clear();
         }
         if self.device.attentions.front() != Some(&Asc::POWER_ON) {

@@ -1,4 +1,4 @@
-//! Loss of the session, and the connections and logins that replace it.
+//! Handles the loss of the session, and reconnects and logs in again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,8 @@ impl Task {
     pub(super) fn dialed(&mut self, portal: usize, dialed: Result<Dialed, Error>) {
         match dialed {
             Ok(dialed) if self.wire.is_none() && self.login.is_none() => {
-                // One login at a time, because two would evict each other's session.
+                // Cancel the other connection attempts, because a second login would evict this login's
+                // session.
                 self.stop_dialing();
                 let (initiator, config, limit) =
                     (self.initiator.clone(), self.config.clone(), self.login_limit);
@@ -173,7 +174,8 @@ impl Task {
         self.give_up_if_evicted();
     }
 
-    /// Fails all units after repeated evictions, which suggest that another machine uses our identity.
+    /// Fails all units if the target keeps closing sessions right after login. The likely cause is another
+    /// machine with the same initiator name and ISID.
     fn give_up_if_evicted(&mut self) {
         if self.reconnect.is_stopped() {
             let count = self.config.reconnect.short_sessions_max;

@@ -1,4 +1,4 @@
-//! Tests of loss reporting by flushes, and of the paths that they wait for.
+//! Tests of when a flush reports lost writes, and when it waits for a disconnected path.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ fn write_lost_in_restart_fails_only_the_next_flush() {
         (false, false, 0..1, true),
         (true, false, 0..1, false),
         (false, true, 0..3, false),
-        // The write's session is still alive, so the restart preceded the write.
+        // No loss: the session of path 0 is still alive, so the restart happened before the write.
         (false, false, 1..2, false),
         (false, false, 1..3, false),
     ];
@@ -52,8 +52,8 @@ fn write_lost_in_restart_fails_only_the_next_flush() {
 
 #[test]
 fn flush_waits_for_disconnected_path_with_unflushed_writes() {
-    /// An event on the path that was written to, whether the flush then still waits, and whether it reports a
-    /// loss.
+    /// Columns: an event on the path that carried the write, whether the flush still waits after the event,
+    /// and whether the flush reports lost writes.
     type Case = (fn(&mut Core), bool, bool);
     let cases: [Case; 4] = [
         (|core| core.handle_up(0, Access::Optimized), false, false),
@@ -82,7 +82,7 @@ fn flush_waits_for_disconnected_path_with_unflushed_writes() {
 }
 
 #[test]
-fn dead_path_writes_count_as_lost() {
+fn unflushed_writes_of_dead_path_are_reported_lost_after_restart() {
     let mut core = world(Policy::Failover).core;
     assert!(done(&mut core, 1, write()));
     core.handle_dead(0, "thrown out".into());
@@ -92,7 +92,7 @@ fn dead_path_writes_count_as_lost() {
 }
 
 #[test]
-fn unusable_path_recovers_after_restart() {
+fn flush_succeeds_on_path_that_becomes_usable_after_device_restart() {
     let mut core = world(Policy::Failover).core;
     report_restart(&mut core, 0..1);
     core.handle_access(1, Access::Unusable);
