@@ -1,8 +1,8 @@
 //! The server-wide memory budget for data in flight. Pure accounting: it allocates no buffers and does no
 //! I/O.
 //!
-//! Each session has an [`Account`] and holds a [`Lease`] for every buffer. The budget has two equal pools, so
-//! that a write never waits for memory of the pool in which it already holds some:
+//! Each session has an [`Account`] and holds a [`Lease`] for every buffer. The budget is split into two equal
+//! pools, so that a write never waits on a pool from which it already holds memory:
 //!
 //! * data that the target requests ([`Kind::Read`], [`Kind::Solicited`]), for which commands wait;
 //! * unsolicited data ([`Kind::Unsolicited`]), which is [promised](Account::promise) before the initiator may
@@ -20,13 +20,14 @@ use std::task::{Context, Poll, Waker};
 
 use rustc_hash::FxHashMap;
 
-/// Command window slots that a session with little data in flight gets even if the pool is full.
+/// Number of command window slots guaranteed to a session with little data in flight, even if the pool is
+/// full.
 const SLOTS_SURE: u64 = 2;
 
-/// What memory is used for.
+/// The kind of data that a lease's memory is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    /// Data read from storage that the initiator has not taken yet.
+    /// Data read from storage that is waiting to be delivered to the initiator.
     Read,
     /// Write data that is requested by R2T.
     Solicited,
@@ -40,7 +41,7 @@ impl Kind {
     }
 }
 
-/// Identifies a LUN and its storage among all sessions.
+/// Server-wide identifiers of the LUN and the storage device that memory is charged to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Owner {
     pub(crate) lun: u64,
@@ -67,7 +68,7 @@ struct State {
 /// The sort key of a waiter: its [`Pool::threshold`], ticket, account, class and requested bytes.
 type Rank = (u64, Reverse<u64>, u64, Class, u64);
 
-/// Bytes by LUN or storage. Entries without bytes are not kept.
+/// Byte counts per LUN or per storage device. An entry is removed when it reaches zero.
 #[derive(Debug, Default)]
 struct Tally(FxHashMap<u64, u64>);
 
@@ -93,7 +94,7 @@ impl Tally {
 #[derive(Debug, Default)]
 struct Pool {
     size: u64,
-    /// Reserved for each session.
+    /// Bytes reserved for each session.
     floor: u64,
     used: u64,
     luns: Tally,
@@ -101,13 +102,14 @@ struct Pool {
 }
 
 impl Pool {
-    /// The highest pool usage at which a session is still granted `bytes` more. `held` is the session's
-    /// total. `on_storage` is set only if the session holds nothing for this LUN, and is then what it holds
-    /// for all LUNs on the same storage.
+    /// The highest pool usage at which a session is still granted another `bytes`. `held` is the session's
+    /// current usage of this pool. `on_storage` is set only if the session holds no memory for this LUN, and
+    /// is then its usage for all LUNs on the same storage.
     ///
-    /// Deep queues share the first half of the pool. A session gets no more once it holds as much as remains
-    /// free in that half. The third quarter admits one request per session and LUN, and refuses long requests
-    /// earlier than short ones. The last quarter is divided among all possible sessions.
+    /// Sessions with deep queues share the first half of the pool. A session gets no more once its usage
+    /// reaches the free space in that half. The third quarter admits one request per session and LUN, and
+    /// refuses long requests earlier than short ones. The last quarter is divided among the maximum number of
+    /// sessions.
     fn threshold(&self, held: u64, on_storage: Option<u64>, bytes: u64) -> u64 {
         if held + bytes <= self.floor {
             return self.size - bytes;
@@ -117,9 +119,9 @@ impl Pool {
         limit.saturating_sub(on_storage.unwrap_or(held) + bytes + headroom)
     }
 
-    /// Whether `owner` is within its fair share for a request with this threshold. The check adds half of
-    /// what the owner's LUN holds over all sessions, or a quarter of what its storage holds, to the pool's
-    /// usage. A LUN thus gets at most half of the pool, and its storage at most three fifths.
+    /// Whether `owner` is within its fair share. The pool's usage plus a penalty must not exceed `threshold`.
+    /// The penalty is the larger of half the LUN's usage and a quarter of its storage's usage, over all
+    /// sessions. A LUN thus gets at most half of the pool, and its storage at most three fifths.
     fn has_share(&self, owner: Owner, bytes: u64, threshold: u64) -> bool {
         let extra = || (self.luns.of(owner.lun) / 2).max(self.storage.of(owner.storage) / 4);
         let is_reserved = threshold == self.size - bytes;
@@ -147,7 +149,7 @@ struct Usage {
 #[derive(Debug, Default)]
 struct Queue {
     held: u64,
-    /// In order of their tickets.
+    /// The waiting requests, in arrival (ticket) order.
     waiters: VecDeque<Waiter>,
 }
 
@@ -159,7 +161,7 @@ struct Waiter {
 }
 
 impl Usage {
-    /// [`Pool::threshold`] for a request; `None` while the session's own limit for reads forbids it.
+    /// [`Pool::threshold`] for a request, or `None` if the request would exceed the session's read limit.
     fn threshold(&self, pools: &[Pool; 2], class: Class, bytes: u64) -> Option<u64> {
         let (kind, owner) = class;
         // Commands on a hung LUN keep their memory. So that they cannot starve other LUNs, each LUN's first
@@ -223,7 +225,7 @@ impl Usage {
 }
 
 impl State {
-    /// The account and class of the next waiter that fits.
+    /// The account and class of the highest-ranked waiting request that can be granted now.
     fn next_waiter(&self) -> Option<(u64, Class)> {
         let pool = &self.pools[Kind::Read.pool()];
         let mut fitting = self.waiting.iter().rev().take_while(|(threshold, ..)| pool.used <= *threshold);
@@ -232,8 +234,8 @@ impl State {
         next.map(|&(_, _, id, class, _)| (id, class))
     }
 
-    /// Grants every waiter that fits, starting with the sessions that hold the least. Returns the wakers, to
-    /// be called without the lock.
+    /// Grants as many waiting requests as possible, starting with the sessions that use the least memory.
+    /// Returns their wakers, to be called after unlocking.
     fn grant(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some((id, class)) = self.next_waiter()
@@ -293,11 +295,11 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Reserves `bytes` of unsolicited data for each command window slot, replacing the session's previous
-    /// promise. Returns the number of slots, which is within `slots`.
+    /// Reserves `bytes` for the unsolicited data of each command window slot, replacing the session's
+    /// previous reservation. Returns the number of slots granted, which is within `slots`.
     ///
-    /// A promise cannot be taken back from an idle session, so each session gets less the more there are. A
-    /// busy session stops growing when it holds as much memory as remains free.
+    /// Slots cannot be taken back from an idle session, so each session's share shrinks as the number of
+    /// sessions grows. A busy session's share stops growing when its usage equals the free memory.
     pub(crate) fn promise(&self, bytes: u64, slots: RangeInclusive<u32>) -> u32 {
         let state = &mut *self.budget.lock();
         let (sessions, pool) = (state.accounts.len() as u64, &state.pools[Kind::Unsolicited.pool()]);
@@ -313,7 +315,7 @@ impl Account {
         count
     }
 
-    /// Memory for unsolicited data that was promised.
+    /// Leases memory for unsolicited data that `promise` has reserved. Always granted at once.
     pub(crate) fn take_promised(self: &Arc<Self>, bytes: u64) -> Lease {
         let class = (Kind::Unsolicited, Owner::default());
         let state = &mut *self.budget.lock();
@@ -356,7 +358,7 @@ impl Drop for Account {
     }
 }
 
-/// Memory that is held, or waited for, until this is dropped.
+/// A granted or pending request for memory. Dropping it releases the memory or cancels the request.
 #[derive(Debug)]
 pub(crate) struct Lease {
     account: Arc<Account>,

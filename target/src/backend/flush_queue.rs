@@ -1,8 +1,8 @@
 //! Group commit: flushes and FUA writes that wait at the same time share one sync, and one thread.
 //!
-//! A request needs a sync that starts after its arrival, so it joins the next round and never the running
-//! one. Rounds do not overlap: Linux reports a writeback error to only one of two concurrent syncs of a
-//! descriptor.
+//! Each sync serves one batch of requests, called a round. A request needs a sync that starts after it
+//! arrives, so it always joins the next round. Rounds do not overlap, because Linux reports a writeback error
+//! to only one of two concurrent syncs of a descriptor.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,7 +38,7 @@ impl FlushQueue {
         Arc::new(Self { pool, lone_syncs: Backoff::new(reactor::TICK), state: Mutex::default() })
     }
 
-    /// Completes `request` after a flush of `disk`, which is the same for all requests.
+    /// Completes `request` after the next flush of `disk`. All calls must pass the same disk.
     pub(super) fn push(self: &Arc<Self>, disk: Arc<dyn Disk>, request: Completer<()>) {
         let mut state = self.lock();
         state.next_round.get_or_insert(Round { disk, requests: Vec::new() }).requests.push(request);
@@ -48,7 +48,8 @@ impl FlushQueue {
         }
     }
 
-    /// Runs one round. The next one queues again, so that a busy LUN does not keep its thread.
+    /// Flushes once for all waiting requests. A further round is queued as a new job, so that a busy LUN does
+    /// not monopolise the thread.
     fn run(self: Arc<Self>) {
         let round = self.lock().next_round.take();
         let Some(Round { disk, requests }) = round else { return };
@@ -72,7 +73,7 @@ impl FlushQueue {
     }
 }
 
-/// The next round of a queue.
+/// A deferred call that runs the queue's next flush.
 struct Next(Arc<FlushQueue>);
 
 impl Call for Next {

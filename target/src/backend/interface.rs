@@ -32,8 +32,8 @@ pub trait Backend: Send + Sync + Debug {
     /// otherwise after the next flush.
     fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()>;
 
-    /// Whether `fua` does no more than a flush after the write. The server then does that itself, so the
-    /// blocks are not locked during the flush.
+    /// Whether the backend implements `fua` as a plain write followed by a flush. If so, the server issues
+    /// the flush itself, so that the blocks are not locked during the flush.
     fn emulates_fua(&self) -> bool {
         false
     }
@@ -86,7 +86,7 @@ pub trait Backend: Send + Sync + Debug {
         1
     }
 
-    /// Flushes, and may release the storage. Otherwise that happens when the backend is dropped.
+    /// Flushes the storage. The backend may release the storage here, or later when it is dropped.
     fn close(&self) -> Request<()> {
         self.flush()
     }

@@ -18,15 +18,15 @@ use super::uring::Transfer;
 use crate::image::{Access, Disk, DiskError};
 use crate::reactor::{self, Call};
 
-/// The longest transfer on an event loop.
+/// Maximum length of a read or write that may run directly on an event loop.
 const INLINE_MAX: usize = 1 << 20;
 
 /// The longest cached write that runs on the event loop. Longer writes go to a thread, so that the loop can
 /// keep receiving requests.
 const CACHED_WRITE_MAX: usize = 32 << 10;
 
-/// After a cache miss, this many reads go straight to a thread. They would probably miss too, and start
-/// read-ahead.
+/// After a cache miss, this many reads go straight to a thread. Trying the cache first would probably miss
+/// again, and would start read-ahead.
 const SKIPS_AFTER_MISS: u32 = 64;
 
 /// A cached write that takes longer than this is assumed to have waited for a device.
@@ -35,7 +35,7 @@ const CACHED_WRITE_TIME: Duration = Duration::from_micros(200);
 /// The usual block size of a host file system.
 const HOST_BLOCK: u64 = 4096;
 
-/// What the jobs of one LUN share.
+/// The queues and dispatch heuristics shared by the jobs of one LUN.
 #[derive(Debug)]
 pub(super) struct Queues {
     pub(super) pool: Pool,
@@ -109,7 +109,7 @@ impl Job {
         let Some(extent) = self.disk.map(self.offset, self.len as u64, Access::ReadWrite) else { return };
         for edge in [extent.offset(), extent.offset() + self.len as u64] {
             if !edge.is_multiple_of(HOST_BLOCK) {
-                // If the block is unreadable, the write reports it.
+                // Ignore read errors: if the block is unreadable, the write that follows fails too.
                 let _ = extent.file().read_at(&mut [0], edge - 1);
             }
         }
@@ -151,7 +151,7 @@ impl Call for Job {
     fn hand_over(self: Box<Self>) {
         let access = match self.op {
             Op::Read { .. } => Some(Access::ReadOnly),
-            // io_uring would only pass a buffered write to a thread of its own.
+            // Use io_uring only for direct writes. It would just hand a buffered write to a kernel thread.
             Op::Write { .. } => self.is_direct.then_some(Access::ReadWrite),
         };
         let access = access.filter(|_| self.queues.uses_ring);
@@ -174,7 +174,7 @@ impl RingJob for Job {
         }
     }
 
-    /// A FUA write moves on to the flush queue.
+    /// Completes the request. A successful FUA write instead joins the flush queue, which completes it.
     fn complete(self: Box<Self>, result: Result<Option<Buffer>, DiskError>) {
         let Self { disk, queues, op, .. } = *self;
         match op {

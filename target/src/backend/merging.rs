@@ -1,7 +1,9 @@
-//! A differencing disk that is merged while it is served: into its parent, or with its parents into a new disk.
+//! Merges a differencing disk while it is served, either into its parent or, together with its parents, into
+//! a new disk.
 //!
-//! The child stays complete, so the merge can stop or crash at any point. A cursor moves over the disk, and a
-//! write behind it is copied to the parent at once, so the merge ends however fast initiators write.
+//! The child always has the full content, so the merge can stop or crash at any point. A cursor tracks how
+//! far the disk has been copied. Writes below the cursor are mirrored to the parent at once, so the merge
+//! finishes no matter how fast initiators write.
 
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
@@ -15,18 +17,19 @@ use crate::image::copy::CopyError;
 use crate::image::tools::Part;
 use crate::image::{BlockStatus, Disk, DiskError, Geometry, Storage, tools};
 
-/// The most bytes that one step copies, and the most that it scans. Writes wait during a step.
+/// Maximum bytes that one merge step copies (`STEP`) and scans (`SCAN`). Writes wait during a step.
 const STEP: u64 = 1 << 20;
 const SCAN: u64 = 256 << 20;
 
 #[derive(Debug)]
 pub(crate) struct MergingDisk {
     child: Arc<dyn Disk>,
-    /// Open for writing. With [`Part::Own`] the child reads through it.
+    /// The merge destination, open for writing. With [`Part::Own`] it also serves as the child's parent for
+    /// reads.
     parent: Arc<dyn Disk>,
     part: Part,
-    /// The offset up to which the parent matches the child, or why the merge failed. Held while either disk
-    /// is changed.
+    /// The offset up to which the parent matches the child, or the error that stopped the merge. The lock is
+    /// held while either disk is modified.
     cursor: Mutex<Result<u64, String>>,
 }
 
@@ -35,8 +38,8 @@ impl MergingDisk {
         Self { child, parent, part, cursor: Mutex::new(Ok(0)) }
     }
 
-    /// Copies the next piece and returns the cursor. At the end of the disk it only reports whether the
-    /// parent is still complete.
+    /// Copies the next range and returns the new cursor offset. At the end of the disk it copies nothing, but
+    /// still fails if a write could not be mirrored to the parent.
     pub(crate) fn step(&self) -> Result<u64, String> {
         let mut cursor = self.cursor.blocking_lock();
         let start = cursor.clone()?;
@@ -67,7 +70,7 @@ impl MergingDisk {
     ) -> Result<(), DiskError> {
         let mut cursor = self.cursor.blocking_lock();
         let changed = change();
-        // Mirror even after an error, which may have changed part of the range.
+        // Mirror the range to the parent even if the write failed, because part of it may have changed.
         if let Ok(merged) = *cursor {
             let range = offset..merged.min(offset.saturating_add(len));
             let proceed = &mut |_| ControlFlow::Continue(());

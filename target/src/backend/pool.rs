@@ -4,8 +4,8 @@
 //! Threads start on demand and exit when idle, except for those that a server has reserved. If none can be
 //! started, jobs wait.
 //!
-//! Only one thread is woken at a time. It wakes the next if it finds more than its own job, so a queue of
-//! short jobs is served by few threads, while a job that blocks never holds up the ones behind it.
+//! Only one thread is woken at a time. If more jobs are waiting after it has taken one, it wakes another
+//! thread. Short jobs therefore need few threads, and a blocked job never delays the jobs queued behind it.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,7 +24,7 @@ use crate::limits::TASKS_NEEDED;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Threads that stay while a server runs. They suffice for two jobs on one device.
+/// Number of threads kept alive while a server runs. Enough to run two jobs on one device.
 const RESERVED_THREADS: usize = SPARE_MAX + 2;
 
 /// After a thread has failed to start, the pool shrinks by this much for [`SHORTAGE_TIME`], so that the rest
@@ -38,7 +38,7 @@ static WORKERS: LazyLock<Arc<Workers>> = LazyLock::new(Arc::default);
 /// A job, and the tokio runtime that the thread enters to run it, since a `Disk` may use the runtime.
 type Job = (Box<dyn FnOnce() + Send>, Option<Handle>);
 
-/// A handle of one queue.
+/// A handle to one job queue of the shared thread pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool(Arc<Queue>);
 
@@ -56,8 +56,8 @@ impl Pool {
         Self::of_class(Class::Data, Storage::default())
     }
 
-    /// A queue for the state of a LUN on `storage`. It gets threads even if I/O occupies all the ordinary
-    /// ones.
+    /// A queue for accessing the persistent state of a LUN on `storage`. Its jobs run even when data I/O has
+    /// reached its thread limit.
     pub(crate) fn for_state(storage: Storage) -> Self {
         Self::of_class(Class::State, storage)
     }
@@ -224,7 +224,8 @@ impl Workers {
         if state.threads > 0 {
             return self.work.notify_one();
         }
-        // No server is running, so the caller is a tool and may block.
+        // Run the jobs on the calling thread. A server would have reserved threads, so the caller is an
+        // offline tool and may block.
         state.threads += 1;
         drop(state);
         self.work(Duration::ZERO);
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_pools_do_not_stall_another() {
+    fn job_runs_while_hung_queues_occupy_all_shared_threads() {
         let gate = Arc::new(RwLock::new(()));
         let closed = gate.write().unwrap();
         let mut hung = Vec::new();
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn panic_fails_only_its_request() {
+    fn panicking_job_fails_and_pool_stays_usable() {
         let pool = Pool::new();
         let panicked = pool.run::<()>(|| panic!("a defect")).wait();
         assert!(matches!(panicked, Err(BackendError::Abandoned)));

@@ -15,7 +15,7 @@ pub enum BackendError {
     /// The storage reported an error.
     #[error(transparent)]
     Storage(#[from] DiskError),
-    /// The backend dropped its [`Completer`], which is what a panic does. The state of the storage is
+    /// The backend dropped the request's [`Completer`], for example in a panic. The state of the storage is
     /// unknown.
     #[error("the backend abandoned the request")]
     Abandoned,

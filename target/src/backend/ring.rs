@@ -58,7 +58,7 @@ pub(super) trait RingJob: Send {
     /// The buffer to read into, or the data to write.
     fn memory(&self, alignment: usize) -> Transfer;
 
-    /// `result` holds the buffer of a read.
+    /// Completes the job. For a successful read, `result` contains the filled buffer.
     fn complete(self: Box<Self>, result: Result<Option<Buffer>, DiskError>);
 
     fn run_on_pool(self: Box<Self>);
@@ -66,7 +66,7 @@ pub(super) trait RingJob: Send {
 
 type Job = Box<dyn RingJob>;
 
-/// False while the thread pool runs the jobs, because a ring could not be started.
+/// Returns false if the last attempt to start a ring failed, in which case jobs fall back to the thread pool.
 pub(super) fn is_working() -> bool {
     !FAILED.load(Ordering::Relaxed)
 }
@@ -99,7 +99,7 @@ struct State {
     queue: VecDeque<(Extent, Job)>,
     /// The eventfd that wakes the thread, while it is running.
     doorbell: Option<Arc<OwnedFd>>,
-    /// The thread will check the queue without another wake-up.
+    /// The ring's thread is already going to check the queue, so it needs no further wake-up.
     notified: bool,
     failed_at: Option<Instant>,
 }

@@ -1,7 +1,7 @@
 //! Decides which queued job gets a thread. Pure accounting: it starts no threads.
 //!
-//! A job on hung storage keeps its thread. So the running jobs are limited per LUN and per [`Group`], and
-//! each kind of job leaves some threads to the more urgent kinds.
+//! A job on hung storage occupies its thread indefinitely. The number of running jobs is therefore limited
+//! per LUN and per [`Group`], and each class of job must leave some threads free for the more urgent classes.
 
 use std::collections::VecDeque;
 
@@ -12,12 +12,12 @@ use crate::limits::{GROUP_THREADS_MAX, GROUP_THREADS_SHARED, SHARED_THREADS, UNI
 /// Number of threads that the least urgent jobs must leave free for more urgent jobs.
 pub(super) const SPARE_MAX: usize = 4;
 
-/// What a job works on.
+/// The kind of work that a job does, which determines its urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Class {
-    /// An image.
+    /// I/O on a disk image.
     Data,
-    /// Reservations and other state. A fence needs these even while the image hangs.
+    /// Access to stored reservations and other LUN state. Fencing needs this even while image I/O hangs.
     State,
     /// Audit trails and status reports.
     Status,
@@ -64,7 +64,7 @@ impl<J> Scheduler<J> {
         self.running
     }
 
-    /// Appends a job to queue `id`. A queue that has jobs stays in its old group.
+    /// Appends a job to queue `id`. If the queue already has waiting or running jobs, `group` is ignored.
     pub(super) fn push(&mut self, id: u64, group: Group, job: J) {
         let queue = self.queues.entry(id).or_insert(Queue { group, running: 0, jobs: VecDeque::new() });
         if queue.jobs.is_empty() {
@@ -82,7 +82,8 @@ impl<J> Scheduler<J> {
         self.find(threads).is_some()
     }
 
-    /// The positions of the next group and of its next queue.
+    /// Finds the next queue that may start a job. Returns the indices of its group and of the queue in their
+    /// `waiting` lists.
     fn find(&self, threads: usize) -> Option<(usize, usize)> {
         self.waiting.iter().enumerate().find_map(|(at, group)| {
             let state = self.groups.get(group)?;
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_device_takes_bounded_threads() {
+    fn hung_device_cannot_exceed_its_thread_limit() {
         let scheduler = &mut Scheduler::default();
         assert_eq!(hang(scheduler, usize::MAX, data(1), 0..1000, 4), GROUP_THREADS_MAX);
         assert_eq!(hang(scheduler, usize::MAX, data(2), 1000..1001, 8), 8);
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_are_reserved_for_other_devices_and_state() {
+    fn other_devices_and_state_jobs_get_threads_while_a_device_hangs() {
         let (scheduler, state) = (&mut Scheduler::default(), Group { class: Class::State, storage: 1 });
         assert_eq!(hang(scheduler, 10, data(1), 0..50, 4), 6);
         let others: usize = (2..9).map(|id| hang(scheduler, 10, data(id), 100 + id..101 + id, 4)).sum();

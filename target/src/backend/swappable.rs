@@ -17,7 +17,7 @@ use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans
 /// How often a swap checks whether extents are still in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Why an exchange failed.
+/// Why replacing the underlying disk of a `SwappableDisk` failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError<E> {
     /// I/O on the old disk did not complete in time. That disk is still in use.
@@ -31,8 +31,8 @@ pub enum ExchangeError<E> {
     Work(E),
 }
 
-/// The result of an exchange function: the disk to serve from now on, which may be the old one reopened, and
-/// the function's own result.
+/// The return value of the callback passed to `SwappableDisk::exchange`: the disk to serve from now on
+/// (possibly the old disk, reopened), and the callback's own result.
 pub type Exchanged<T, E> = (Option<Arc<dyn Disk>>, Result<T, E>);
 
 /// A disk whose underlying disk can be replaced while it is served.
@@ -40,7 +40,7 @@ pub type Exchanged<T, E> = (Option<Arc<dyn Disk>>, Result<T, E>);
 pub struct SwappableDisk {
     state: Mutex<State>,
     changed: Condvar,
-    /// Extents of the current disk that are in use.
+    /// Tracks the mapped extents of the current disk that are still in use.
     pins: Loans,
     has_extents: AtomicBool,
     /// Whether the current or last disk is an NBD export.
@@ -49,7 +49,7 @@ pub struct SwappableDisk {
     submitted: Arc<()>,
     /// The identifier of the current or last disk's storage; zero if it is unknown.
     storage: AtomicU64,
-    /// Whether direct I/O is enabled. It applies to later disks too.
+    /// Whether direct I/O is enabled. The setting also applies to disks that are swapped in later.
     direct_io: AtomicBool,
     /// The physical block size to report instead of the current disk's.
     physical_block: Option<u32>,

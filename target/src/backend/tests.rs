@@ -107,7 +107,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn requests_match_a_model(
+    fn random_io_matches_in_memory_model(
         format in prop::sample::select(&FORMATS[..]),
         engine in prop::sample::select(&[IoEngine::Auto, IoEngine::Threads][..]),
         direct in any::<bool>(),
@@ -153,7 +153,7 @@ proptest! {
 }
 
 #[test]
-fn flush_covers_io_uring_writes() {
+fn flush_syncs_file_after_io_uring_write() {
     for (format, engine) in
         FORMATS.into_iter().flat_map(|format| [(format, IoEngine::Auto), (format, IoEngine::Threads)])
     {
@@ -233,7 +233,7 @@ fn block_is_not_deallocated_while_its_extent_is_in_use() {
 }
 
 #[test]
-fn into_disk_wraps_and_unwraps() {
+fn backend_wrapped_as_disk_serves_io_and_can_be_unwrapped() {
     let backend = open(&new_image(Format::Vhdx).1, IoEngine::Auto);
     let disk = into_disk(backend.clone());
     disk.write_at(&[IoSlice::new(&[3; 512]), IoSlice::new(&[4; 512])], 512).unwrap();

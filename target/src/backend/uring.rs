@@ -50,7 +50,7 @@ struct InFlight<T> {
 /// A ring that belongs to the thread that created it.
 pub(super) struct Uring<T> {
     ring: IoUring,
-    /// An eventfd that ends [`Uring::wait`].
+    /// An eventfd that wakes the thread blocked in [`Uring::wait`].
     doorbell: Arc<OwnedFd>,
     polls_doorbell: bool,
     /// Indexed by `user_data`.
@@ -179,8 +179,8 @@ impl<T> Drop for Uring<T> {
     fn drop(&mut self) {
         while self.in_flight() > 0 {
             if self.wait(None).is_err() {
-                // The kernel may still use the memory, and the writes may still land: they must never be
-                // reported as ended.
+                // Leak the requests. The kernel may still use their memory and perform their writes, so they
+                // must never be reported as complete.
                 return std::mem::forget(std::mem::take(&mut self.slots));
             }
             self.reap(&mut Vec::new());

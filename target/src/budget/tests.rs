@@ -1,4 +1,4 @@
-//! The bound, fairness and liveness of the budget.
+//! Tests that the memory budget is never exceeded, is shared fairly, and eventually grants every request.
 
 use proptest::prelude::*;
 
@@ -22,7 +22,7 @@ fn stall(budget: &Arc<Budget>, class: Class, bytes: u64) -> Vec<Lease> {
 }
 
 #[test]
-fn stalled_sessions_leave_memory_for_a_new_session() {
+fn new_session_gets_memory_while_other_sessions_stall() {
     // Each case is the number of stalled sessions, the length of their requests, and the bytes that a new
     // session must still get.
     for (sessions, bytes, next) in
@@ -45,8 +45,9 @@ fn hung_lun_does_not_affect_other_luns() {
 }
 
 #[test]
-fn hung_storage_leaves_memory_for_healthy_luns() {
-    // The hung sessions and LUNs, the length of their requests, and the storage of the healthy LUN.
+fn healthy_lun_gets_memory_while_other_luns_hang() {
+    // Each case is the number of sessions, the number of hung LUNs, the request length, and the healthy LUN's
+    // storage ID. Storage 0 has the hung LUNs.
     for (sessions, luns, bytes, healthy) in
         [(500, 1, MIB, 0), (500, 1, 16 * MIB, 0), (500, 500, 4 * MIB, 1), (1, 500, 8 * MIB, 1)]
     {
@@ -85,7 +86,7 @@ fn busy_sessions_converge_to_equal_shares() {
 }
 
 #[test]
-fn deep_queues_cannot_starve_the_longest_command() {
+fn deep_queues_do_not_starve_a_maximum_length_read() {
     let budget = Budget::new(crate::limits::MEMORY_BUDGET_MIN, 1024);
     let _busy: Vec<_> = (0..8)
         .map(|_| stall(&budget, READ, 4096))
@@ -95,7 +96,7 @@ fn deep_queues_cannot_starve_the_longest_command() {
 }
 
 #[test]
-fn unsolicited_data_has_own_pool() {
+fn unsolicited_data_does_not_starve_solicited_writes() {
     let budget = Budget::new(256 * MIB, 8);
     let accounts: Vec<_> = (0..8).map(|_| budget.open(64 * MIB)).collect();
     let fill = |account| std::iter::from_fn(move || Account::try_take(account, 256 << 10));
@@ -106,7 +107,7 @@ fn unsolicited_data_has_own_pool() {
 
 proptest! {
     #[test]
-    fn leases_are_bounded_and_eventually_granted(
+    fn memory_requests_stay_within_budget_and_are_eventually_granted(
         steps in prop::collection::vec((0..6_usize, 0..3_u64, 9..=25_u32, prop::option::of(0..400_usize)), 1..400),
     ) {
         let budget = Budget::new(256 * MIB, 6);

@@ -23,7 +23,7 @@ const MONITOR_CALLS_MAX: usize = 8;
 const WATCH_TIMEOUT_SECONDS: u32 = 10;
 const NOTIFY_TIMEOUT_MS: u64 = 2000;
 
-/// Unanswered notifications per client beyond which further ones are dropped. Each has a thread.
+/// Maximum pending notifications per client, since each occupies a thread. Further notifications are dropped.
 const NOTIFICATIONS_MAX: usize = 32;
 
 /// The attribute that [`Client::replace`] compares.
@@ -35,23 +35,24 @@ pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     // An acknowledged write must be on the OSDs when another gateway takes over.
     ("rbd_cache", "false"),
     ("rbd_persistent_cache_mode", "disabled"),
-    // A blocklist entry made by librbd would expire after an hour, and Ceph does not extend an existing
-    // entry.
+    // Keep librbd from blocklisting the old lock owner. Its entry would expire after an hour, and Ceph does
+    // not extend an existing entry.
     ("rbd_blocklist_on_break_lock", "false"),
-    // Requests are submitted from event loops.
+    // Submitting a request must not block, because it happens on an event loop.
     ("rbd_non_blocking_aio", "true"),
 ];
 
-/// Reads go to the primary OSD. Where a pool or an image overrides this, each read is confirmed by a
-/// [`Probe`](super::Probe).
+/// The option that sends reads to the primary OSD. If a pool or an image overrides it, each read is confirmed
+/// by a [`Probe`](super::Probe).
 pub(super) const PRIMARY_READS: (&str, &str) = ("rbd_read_from_replica_policy", "default");
 
 const CLIENT_OPTIONS: [(&str, &str); 6] = [
     PRIMARY_READS,
-    // A write that timed out could still land after a fence.
+    // Disable OSD timeouts, because a write that timed out could still land after a fence.
     ("rados_osd_op_timeout", "0"),
     ("rados_mon_op_timeout", "5"),
-    // Ends the connection attempt that `connect` has abandoned. librados makes up to ten attempts.
+    // Make librados give up after `connect` has timed out and stopped waiting. librados makes up to ten
+    // attempts.
     ("client_mount_timeout", "5"),
     // Disable librados's throttle, since the server limits its own requests. The throttle would make accesses
     // to the gateways' shared state queue behind data requests that wait for one slow OSD.
@@ -59,7 +60,7 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
     ("objecter_inflight_op_bytes", "0"),
 ];
 
-/// A connection to one namespace of one pool. Clones share it, and its address.
+/// A connection to one namespace of one pool. Clones share the connection and its client address.
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(super) io: Arc<IoCtx>,
@@ -71,9 +72,9 @@ struct Facts {
     /// The pool and namespace. The image's name is used only in messages.
     place: ImageName,
     address: String,
-    /// Cloned by each call to the monitors, to count them.
+    /// The reference count tracks pending monitor calls: each call holds a clone.
     monitor_calls: Arc<()>,
-    /// Cloned by each notification, to count them.
+    /// The reference count tracks pending notifications: each notification holds a clone.
     notifications: Arc<()>,
 }
 
@@ -105,7 +106,7 @@ impl Shutdown {
     }
 }
 
-/// A watch on an object. Dropping it unwatches, and must not happen in its own callback.
+/// A watch on a RADOS object. Dropping it removes the watch. It must not be dropped from its own callback.
 pub(crate) struct Watch(ffi::Watch);
 
 impl Watch {
@@ -168,7 +169,8 @@ impl Client {
         Ok(Self { io: Arc::new(io), facts: Arc::new(facts) })
     }
 
-    /// `IP:0/NONCE`, as [`Client::blocklist`] and [`Image::lock_owners`] spell it.
+    /// This client's address as `IP:0/NONCE`, the format used by [`Client::blocklist`] and
+    /// [`Image::lock_owners`].
     pub(crate) fn address(&self) -> String {
         self.facts.address.clone()
     }
@@ -181,7 +183,8 @@ impl Client {
         self.facts.place.namespace.as_deref().unwrap_or_default()
     }
 
-    /// Makes the OSDs reject another instance. After a timeout the entry may still be made later.
+    /// Blocklists the client at `address`, so that the OSDs reject it. If the call times out, the entry may
+    /// still be added later.
     pub(crate) fn blocklist(&self, address: &str, seconds: u32) -> Result<()> {
         let owned = address.to_owned();
         self.ask_monitors(move |io| io.blocklist(&owned, seconds))
@@ -240,7 +243,7 @@ impl Client {
         self.io.xattrs(object).map_err(|errno| self.failed(errno, "read", object))
     }
 
-    /// Creates the object if it does not exist.
+    /// Sets an extended attribute, creating the object if it does not exist.
     pub(crate) fn set_xattr(&self, object: &str, name: &str, value: &[u8]) -> Result<()> {
         self.io
             .change(object, &[Change::SetXattr(name, value)])
@@ -276,8 +279,8 @@ impl Client {
         }
     }
 
-    /// Acknowledges each notification and then calls `notified`, on a thread of librados. It must neither
-    /// block nor own a `Client`.
+    /// Watches `object`. For each notification, a librados thread acknowledges it and then calls `notified`,
+    /// which must not block or own a `Client`.
     pub(crate) fn watch(&self, object: &str, notified: impl Fn() + Send + Sync + 'static) -> Result<Watch> {
         ffi::Watch::new(self.io.clone(), object, WATCH_TIMEOUT_SECONDS, Box::new(notified))
             .map(Watch)
@@ -300,7 +303,7 @@ impl Client {
         errno.during(format_args!("{verb} the object {object} in the Ceph pool {:?}", self.facts.place.pool))
     }
 
-    /// Returns false if the image existed.
+    /// Creates an image. Returns false if it already exists.
     pub(crate) fn create_image(&self, name: &str, size: u64) -> Result<bool> {
         match self.io.create_image(name, size) {
             Ok(()) => Ok(true),
@@ -309,7 +312,8 @@ impl Client {
         }
     }
 
-    /// Takes no lock. A read-only image does not notice later changes of its size or snapshots.
+    /// Opens an image by name, without locking it. A read-only image does not see later changes to its size
+    /// or snapshots.
     pub(crate) fn open_image(&self, name: &str, block_len: u32, read_only: bool) -> Result<Image> {
         let which = if read_only { Open::NameReadOnly(name) } else { Open::Name(name) };
         let image = ffi::OpenImage::new(self.io.clone(), which)
@@ -322,7 +326,7 @@ impl Client {
     pub(crate) fn attach_image(&self, id: &str, block_len: u32, read_only: bool) -> Result<Image> {
         let name = &self.facts.place;
         let opened = ffi::OpenImage::new(self.io.clone(), Open::Id(id));
-        // librbd also opens images in the trash.
+        // Reject an image that is in the trash, which librbd would open without an error.
         self.check_image(id)?;
         let image = opened.map_err(|errno| self.image_failed(errno, "open", &name.image))?;
         Image::new(image, name.clone(), block_len, read_only)
@@ -351,12 +355,12 @@ impl Client {
         Err(CephError::new(format!("{} (identifier {id}) {fate}", self.facts.place)))
     }
 
-    /// One round trip to the primary OSD of an image's header.
+    /// Reads one byte of the image's header object, to force a round trip to its primary OSD.
     pub(super) fn read_header(&self, id: &str) -> Result<()> {
         self.read(&format!("rbd_header.{id}"), 0, 1).map(drop)
     }
 
-    /// Fails if `to` exists.
+    /// Renames an image. Fails if `to` exists.
     pub(crate) fn rename_image(&self, from: &str, to: &str) -> Result<()> {
         self.io.rename_image(from, to).map_err(|errno| self.image_failed(errno, "create", to))
     }
@@ -417,7 +421,8 @@ fn configure(config: &ClientConfig, early: &EarlyArguments) -> Result<Cluster> {
             .set(option, value)
             .map_err(|errno| invalid(&format!("set the Ceph option {option}"), errno))?;
     }
-    // Only recent releases have this option, which applies to all objects.
+    // Read all objects from their primary OSD. Ignore errors, because only recent Ceph releases have this
+    // option.
     _ = cluster.set("rados_replica_read_policy", "default");
     Ok(cluster)
 }

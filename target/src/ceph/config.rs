@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-/// Unset fields default to `CEPH_ARGS`, `CEPH_CONF` and Ceph's defaults.
+/// Ceph connection settings. Unset fields come from `CEPH_ARGS`, `CEPH_CONF` or Ceph's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClientConfig {
     pub(crate) conf: Option<PathBuf>,
-    /// With or without `client.`.
+    /// The Ceph user name, with or without the `client.` prefix.
     pub(crate) id: Option<String>,
     pub(crate) keyring: Option<PathBuf>,
 }
@@ -22,8 +22,8 @@ impl ClientConfig {
     }
 }
 
-/// The arguments that Ceph's tools take from `CEPH_ARGS` before they create a client. librados parses only
-/// the others.
+/// The arguments in `CEPH_ARGS` that librados does not parse. Like Ceph's tools, we extract them before
+/// creating a client.
 #[derive(Debug)]
 pub(super) struct EarlyArguments {
     pub(super) cluster: String,

@@ -61,7 +61,7 @@ impl Errno {
     }
 }
 
-/// Keeps the kind, and the `CephError` as the inner error.
+/// Derives the `ErrorKind` from the errno, and keeps the `CephError` as the inner error.
 impl From<CephError> for io::Error {
     fn from(error: CephError) -> Self {
         let kind = error.errno.map_or(io::ErrorKind::Other, |errno| Self::from_raw_os_error(errno.0).kind());

@@ -19,8 +19,8 @@ impl Client {
             .map_err(|errno| errno.during("open the image's data pool"))
     }
 
-    /// Waits until each placement group of this client's pool and of `data` has this client's OSD map, and so
-    /// rejects the clients on that map's blocklist. Blocks while a placement group is inactive.
+    /// Waits until every placement group in this client's pool and in the pool `data` has this client's OSD
+    /// map, and so enforces its blocklist. Blocks while a placement group is inactive.
     pub(crate) fn spread_osdmap(&self, data: DataPool) -> Result<()> {
         if data.0 != self.io.pool_id() {
             self.visit_placement_groups(&self.open_data_pool(data)?)?;

@@ -29,23 +29,23 @@ pub(crate) struct Image {
     name: ImageName,
     id: String,
     has_exclusive_lock: bool,
-    /// The geometry at open; `size` has the current size.
+    /// The geometry when the image was opened. The current size is in the `size` field below.
     geometry: Geometry,
     size: Arc<AtomicU64>,
-    /// The bytes of one set of objects that data is striped over.
+    /// The stripe period: the size in bytes of one RBD object set.
     period: u64,
     uncached_stripe_unit: Option<NonZeroU64>,
-    /// Two values of the header update counter: from the last time that the options were read, and from the
-    /// last time that they directed all reads to the primary OSDs.
+    /// The value of the header update counter when the image's options were last read (`options_read_at`),
+    /// and when they were last found to send all reads to the primary OSDs (`primary_reads_at`).
     options_read_at: AtomicU64,
     primary_reads_at: AtomicU64,
-    /// For the calls that librbd has no asynchronous form of.
+    /// Runs the librbd calls that have no asynchronous variant.
     threads: Pool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Snapshot {
-    /// Grows with each snapshot.
+    /// The snapshot ID. Newer snapshots have higher IDs.
     pub(crate) id: u64,
     pub(crate) name: String,
     /// The size of the image when the snapshot was taken.
@@ -98,7 +98,7 @@ impl Image {
         })
     }
 
-    /// Stays the same when the image is renamed, and differs for a new image of the same name.
+    /// The RBD image ID. It survives a rename, and differs for a new image with the same name.
     pub(crate) fn id(&self) -> String {
         self.id.clone()
     }
@@ -106,14 +106,14 @@ impl Image {
     /// The stripe unit: an aligned range of this length lies within one object. `None` if data can come from
     /// a parent, a replica or a cache instead of that object's primary OSD.
     ///
-    /// librbd applies a new replica policy while the image is open, so this is also `None` from any update of
-    /// the header until [`Image::recheck_options`].
+    /// The read-from-replica policy can change while the image is open. After any header update, this
+    /// therefore returns `None` until [`Image::recheck_options`] has run.
     pub(super) fn uncached_stripe_unit(&self) -> Option<NonZeroU64> {
         self.uncached_stripe_unit
             .filter(|_| self.primary_reads_at.load(Ordering::SeqCst) == self.rbd.updates())
     }
 
-    /// Reads the options again if they may have changed.
+    /// Rereads the image's read-from-replica policy if librbd has reported an update since the last check.
     pub(super) fn recheck_options(&self) -> Result<()> {
         let updates = self.rbd.updates();
         if self.options_read_at.load(Ordering::SeqCst) != updates {
@@ -130,7 +130,7 @@ impl Image {
         DataPool(self.rbd.data_pool())
     }
 
-    /// The start of the names of the data objects.
+    /// The name prefix of the image's data objects.
     pub(super) fn object_prefix(&self) -> Result<String> {
         self.rbd.object_prefix().map_err(self.failed("get the object names of"))
     }
@@ -146,7 +146,7 @@ impl Image {
         self.rbd.set_metadata(key, value).map_err(self.failed("write the metadata of"))
     }
 
-    /// The current size in whole blocks, which [`Backend::geometry`] reports from now on.
+    /// Queries the current size in bytes, rounded down to whole blocks, and updates [`Backend::geometry`].
     pub(crate) fn size(&self) -> Result<u64> {
         let (size, _) = self.rbd.sizes().map_err(self.failed("get the size of"))?;
         self.size.store(size, Ordering::Relaxed);
@@ -163,13 +163,14 @@ impl Image {
         self.has_exclusive_lock
     }
 
-    /// The holder of the exclusive lock or an advisory lock when the image was opened. For display, and for
-    /// read-only images.
+    /// The client that held the exclusive lock or an advisory lock when the image was opened. Use this for
+    /// display, and for read-only images, on which `lock_owners` can fail.
     pub(crate) fn last_seen_locker(&self) -> Result<Option<String>> {
         self.rbd.locker().map_err(self.failed("list the locks of"))
     }
 
-    /// Queries the OSD. Like the methods below it fails on a read-only image that was opened by name.
+    /// Queries the OSD for the owners of the exclusive lock. Like the lock methods below, this fails on a
+    /// read-only image that was opened by name.
     pub(crate) fn lock_owners(&self) -> Result<Vec<String>> {
         match self.rbd.lock_owners() {
             Err(Errno(libc::ENOENT)) => Ok(Vec::new()),
@@ -177,7 +178,8 @@ impl Image {
         }
     }
 
-    /// Does not blocklist the owner; do that first. Succeeds if the image is not locked.
+    /// Breaks the exclusive lock of `owner`, which the caller must have blocklisted. Succeeds if the image is
+    /// not locked.
     pub(crate) fn break_lock(&self, owner: &str) -> Result<()> {
         match self.rbd.break_lock(owner) {
             Err(Errno(libc::ENOENT)) => Ok(()),
@@ -187,8 +189,8 @@ impl Image {
 
     /// Takes the lock and refuses to hand it to other clients.
     ///
-    /// If another client has the lock, librbd waits for that client's reply, and breaks the lock without a
-    /// fence once its watch has expired.
+    /// If another client has the lock, librbd waits for that client's reply. Once that client's watch has
+    /// expired, librbd breaks the lock without blocklisting it.
     pub(crate) fn acquire_lock(&self) -> Result<()> {
         self.rbd.acquire_lock().map_err(|errno| match errno.0 {
             libc::EROFS | libc::EBUSY if !self.geometry.read_only => {
@@ -233,7 +235,8 @@ impl Image {
         }
     }
 
-    /// Searches every pool for clones of format 1, so it waits for any pool that is inactive.
+    /// Unprotects a snapshot. librbd searches every pool for format 1 clones, so this blocks while any pool
+    /// is inactive.
     pub(crate) fn unprotect(&self, name: &str) -> Result<()> {
         if !self.is_protected(name)? {
             return Ok(());
@@ -248,12 +251,13 @@ impl Image {
         self.rbd
             .roll_back(name)
             .map_err(|errno| errno.during(format_args!("roll back to {}@{name}", self.name)))?;
-        // librbd copies the snapshot's object map even if that is invalid, and then reads existing objects as zeros.
+        // Rebuild the object map. The rollback copies the snapshot's map even if it is invalid, and librbd
+        // would then read existing objects as zeros.
         self.rbd.rebuild_object_map().map_err(self.failed("rebuild the object map of"))?;
         self.size().map(drop)
     }
 
-    /// Oldest first.
+    /// Lists the image's snapshots, oldest first.
     pub(crate) fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let mut found = self.rbd.snapshots().map_err(self.failed("list the snapshots of"))?;
         found.sort();
@@ -325,7 +329,8 @@ fn read_compare_write(
     });
 }
 
-/// The status at the start of `range` and where it ends, with `allocated` rounded outwards to `period`.
+/// Returns the block status at the start of `range`, and the end offset of the run with that status. The
+/// `allocated` extents are rounded outwards to multiples of `period`.
 fn first_run(range: Range<u64>, mut allocated: Vec<Range<u64>>, period: u64) -> (BlockStatus, u64) {
     allocated.sort_by_key(|extent| extent.start);
     let mut mapped_to = range.start;
@@ -373,8 +378,8 @@ impl Backend for Image {
         self.change(|done| self.rbd.flush(done))
     }
 
-    /// `rbd_aio_discard` skips the parts of objects that are not aligned to `rbd_discard_granularity_bytes`,
-    /// which keep their data. Zeroing is the same operation without that granularity.
+    /// Unmaps by zeroing, which frees space as `rbd_aio_discard` does. A discard would leave old data in the
+    /// parts of objects that are not aligned to `rbd_discard_granularity_bytes`.
     fn unmap(&self, offset: u64, len: u64) -> Request<()> {
         self.write_zeroes(offset, len, true)
     }
@@ -412,7 +417,7 @@ impl Backend for Image {
 
     fn block_status(&self, offset: u64, len: u64) -> Request<(BlockStatus, u64)> {
         let (rbd, period) = (self.rbd.clone(), self.period);
-        // Some releases report wrong offsets unless the query starts at an object.
+        // Start the query at an object boundary, because some librbd releases report wrong offsets otherwise.
         let start = offset / period * period;
         let window = (STATUS_OBJECTS_MAX * u64::from(self.geometry.allocation_unit)).next_multiple_of(period);
         let end = (offset + len).min(start.saturating_add(window));

@@ -4,9 +4,9 @@
 //! and block status, from its copy of the object map, which is outdated once another client has taken over.
 //! It also reads a removed image as zeros.
 //!
-//! A probe reads the image's header. A successor gets the OSD map with our blocklist entry before it opens
-//! the image, so from then on the header's OSD rejects us. A probe that is sent during a command and passes
-//! therefore proves that no successor had changed the image when the command began.
+//! A probe is a read of the image's header. A client that takes over fetches the OSD map with our blocklist
+//! entry before it opens the image, so from then on the header's OSD rejects us. If a probe sent during a
+//! command succeeds, no new owner can have changed the image before the command began.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -16,16 +16,19 @@ use crate::backend::pool::Pool;
 use crate::backend::{Backend as _, BackendError, Request};
 use crate::image::DiskError;
 
-/// Sends the probes for one open image, one at a time. A probe confirms all requests that began before it.
+/// Checks that this client has not been fenced from an image, by reading the image's header (a probe). Probes
+/// run one at a time, and each validates all requests that began before it.
 pub(crate) struct Probe {
     client: Client,
     image: Arc<Image>,
-    /// We hold the exclusive lock, so `rbd rm` has to blocklist us first.
+    /// Whether this client holds the exclusive lock. If so, `rbd rm` cannot remove the image without
+    /// blocklisting this client.
     locked: bool,
-    /// The image is writable but has no lock. Once our watch has expired it can be migrated or removed, and
-    /// the OSDs still serve its old objects. So every result needs a probe, even one that came from an OSD.
+    /// The image is writable but not locked. Once our watch has expired, the image can be migrated or removed
+    /// while the OSDs still serve its old objects. Every result then needs a probe, even if it came from an
+    /// OSD.
     unprotected: bool,
-    /// The numbers of the last probe that was sent, and of the last that passed.
+    /// The sequence numbers of the last probe sent and of the last successful probe.
     sent: AtomicU64,
     passed: AtomicU64,
     turn: tokio::sync::Mutex<()>,
@@ -52,8 +55,8 @@ impl Probe {
         }
     }
 
-    /// Whether the result of a read needs no probe: a byte other than zero shows that its object was read
-    /// from the primary OSD.
+    /// Whether all of `data` provably came from primary OSDs, so that the read needs no probe. Each stripe
+    /// unit must contain a non-zero byte, because librbd can produce zeros without contacting an OSD.
     pub(crate) fn is_from_osds(&self, offset: u64, data: &[u8]) -> bool {
         let Some(unit) = self.image.uncached_stripe_unit() else { return false };
         let len = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -66,8 +69,9 @@ impl Probe {
         self.locked && self.image.uncached_stripe_unit().is_none()
     }
 
-    /// Awaits `request`, and also a probe unless `is_proven` shows that the result came from an OSD. With
-    /// `at_once` the two run concurrently. The outer error means that the result may be outdated.
+    /// Awaits `request`, and validates its result with a probe unless `is_proven` shows that it came from an
+    /// OSD. With `at_once`, a probe runs concurrently with the request. The outer error means that the probe
+    /// failed, so the result may be stale.
     pub(crate) async fn confirm<T: Unpin>(
         &self,
         request: Request<T>,
@@ -83,13 +87,14 @@ impl Probe {
             request.await
         };
         if self.unprotected || !result.as_ref().is_ok_and(is_proven) {
-            // Without the lock, the image can be removed between an earlier probe and the request.
+            // Without the lock, require a probe sent after the request completed, because the image could
+            // have been removed since an earlier probe.
             self.pass_after(if self.locked { before } else { self.sent.load(SeqCst) }).await?;
         }
         Ok(result)
     }
 
-    /// Waits until a probe with a number above `number` has passed.
+    /// Waits until a probe with a sequence number above `number` has succeeded, sending one if necessary.
     async fn pass_after(&self, number: u64) -> Result<(), BackendError> {
         if self.passed.load(SeqCst) > number {
             return Ok(());

@@ -141,11 +141,12 @@ struct Console {
 impl Console {
     fn new(json: bool) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        // With a handler, exceeding the file size limit is an error and not the end of the process.
+        // Handle SIGXFSZ, so that exceeding the file size limit fails the write instead of killing the
+        // process.
         drop(signal_hook::flag::register(SIGXFSZ, Arc::default()));
         for signal in [SIGINT, SIGTERM] {
-            // A second signal kills the process, as does the first if registering the handler failed. That is
-            // safe at any step.
+            // The first signal sets `stop`, and a second kills the process. Ignore registration errors: the
+            // first signal then kills the process, which is safe at any step.
             drop(signal_hook::flag::register_conditional_default(signal, stop.clone()));
             drop(signal_hook::flag::register(signal, stop.clone()));
         }

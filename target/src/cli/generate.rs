@@ -44,7 +44,8 @@ pub fn run(args: &GenerateArgs) -> Exit {
         Artifact::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut super::command(), "lunkeep-target", &mut text);
-            // clap_complete's bash script spells the program's name in two ways, and then matches no command.
+            // Work around clap_complete: its bash script encodes the program's name inconsistently, so no
+            // subcommand would match.
             let text = String::from_utf8_lossy(&text).replace("lunkeep__subcmd__target", "lunkeep__target");
             output::line(text.trim_end());
             Exit::Success

@@ -54,7 +54,8 @@ fn command() -> clap::Command {
         .subcommands(tgt::commands())
 }
 
-/// A command line. [`Command`] is public API, and so cannot gain a variant.
+/// A parsed command line. It adds the subcommands missing from [`Command`], which is public API and cannot
+/// gain a variant.
 enum Parsed {
     Released(Box<(Cli, serve::IoArgs)>),
     Backup(backup::BackupArgs),
@@ -101,7 +102,8 @@ fn run() -> ExitCode {
         }
     };
     let ended = match cli.command {
-        // Make output non-blocking, and keep a failure to print out of the server's exit code.
+        // For a server, make output non-blocking, and return early so that output errors do not affect the
+        // exit code.
         Command::Serve(args) if !args.check => {
             let _console = lunkeep_console::detach();
             return serve::launch(serve::Launch::of(args, io)).into();

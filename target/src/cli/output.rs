@@ -2,8 +2,8 @@
 //!
 //! A closed pipe (`lunkeep-target ... | head`) is not an error: the remaining output is dropped.
 //!
-//! Control characters are escaped here. Where a function keeps line ends, its caller passes each name through
-//! [`escape`].
+//! Control characters are escaped here. Some functions preserve newlines; their callers must pass any names
+//! in the text through [`escape`].
 
 use std::fmt::Display;
 

@@ -126,8 +126,8 @@ impl Prepared {
         current::Prepared { targets: targets.collect(), port_numbers, notes, parents: self.parents.clone() }
     }
 
-    /// Converts to the current type and takes the open files along, so that a LUN that the caller still
-    /// references does not keep them locked.
+    /// Converts to the current type and moves the open files into the result. Otherwise a LUN that the caller
+    /// still references would keep its file locked.
     pub(super) fn into_current(self) -> current::Prepared {
         let current = self.current();
         self.luns().for_each(|lun| drop(lun.image().file.take()));

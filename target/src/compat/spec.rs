@@ -25,7 +25,7 @@ pub type LunSpec = crate::settings::spec::LunSpec<crate::image::Format>;
 pub struct ServeSpec {
     /// Where to listen; at least one.
     pub portals: Vec<PortalSpec>,
-    /// Whether the portals are the default ones, so that a host without IPv6 is no error.
+    /// Whether `portals` has its default value. If so, missing IPv6 support on the host is not an error.
     pub default_portals: bool,
     /// Where LUN identities and reservations are stored.
     pub state: StateLocation,
@@ -63,7 +63,7 @@ pub struct TargetSpec {
     pub name: Option<IscsiName>,
     /// Human-readable alias (TargetAlias).
     pub alias: Option<String>,
-    /// Its logical units by number; at least one, unless it is redirected.
+    /// The target's logical units by number. There must be at least one, unless the target redirects logins.
     pub luns: BTreeMap<u16, LunSource>,
     /// How initiators authenticate.
     pub authentication: Authentication,
@@ -78,7 +78,7 @@ pub struct TargetSpec {
 /// What backs a LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LunSource {
-    /// A logical unit of its own.
+    /// A logical unit backed by its own image.
     Image(LunSpec),
     /// A logical unit of another target.
     SameAs(LunAddress),
@@ -163,7 +163,8 @@ impl ServeSpec {
         }
     }
 
-    /// Converts to the released type. Fails on settings that it cannot represent and that are unsafe to drop.
+    /// Converts to the backward-compatible type. Fails on settings that this type cannot represent and that
+    /// are unsafe to drop.
     pub(super) fn frozen(spec: model::ServeSpec) -> Result<Self, &'static str> {
         if spec.chap_algorithms != model::ServeSpec::default().chap_algorithms {
             return Err("`chap_algorithms` is supported only by `lunkeep-target serve`");

@@ -6,7 +6,7 @@ use crate::settings::config::tables::{self as current, as_text};
 pub use crate::settings::config::tables::{At, Chap, LunMap, Portal, Redirect, Reservations, WORDS};
 use crate::settings::lun::LunOption;
 
-/// The released tables with their keys.
+/// The configuration file's tables that the backward-compatible API exposes, each with its keys.
 pub const KEYS: [(&str, &[&str]); 12] = {
     let all = current::KEYS;
     [all[0], all[1], all[2], all[3], all[4], all[5], all[6], all[7], all[8], all[11], all[12], all[13]]

@@ -48,7 +48,7 @@ impl Pending {
     }
 
     fn establish(&mut self, asc: Asc) {
-        // A higher-precedence condition supersedes lower resets and nexus loss (SAM-5 §6.2).
+        // Among resets and I_T nexus loss, keep only the condition with the highest precedence (SAM-5 §6.2).
         let reset = |other: Asc| rank(other) < 5;
         if self.queue.contains(&asc) || (reset(asc) && self.queue.iter().any(|&o| rank(o) <= rank(asc))) {
             return;
@@ -132,7 +132,8 @@ impl UnitAttentions {
         }
     }
 
-    /// Queues a condition for one nexus, logged in or not. An unknown nexus gets power-on at login instead.
+    /// Queues a condition for one nexus, whether or not it is logged in. An unknown nexus is skipped, because
+    /// it gets the power-on condition at login.
     pub(super) fn establish_for(&mut self, nexus: &NexusKey, asc: Asc) {
         if let Some(pending) = self.index.get(nexus).and_then(|&at| self.slots.get_mut(at)) {
             pending.establish(asc);
@@ -144,7 +145,8 @@ impl UnitAttentions {
         self.slots.iter().map(|pending| &pending.nexus.0)
     }
 
-    /// Takes the next condition to report. Repeats the previous one if the initiator has not `seen` it.
+    /// Takes the next condition to report. If `seen` is false, the initiator has not seen the last reported
+    /// condition, so that condition is returned again.
     pub(super) fn take(&mut self, slot: Slot, seen: bool) -> Option<Asc> {
         let Pending { queue, reported, reports, .. } = self.slots.get_mut(slot.0)?;
         if seen || reported.is_none() {

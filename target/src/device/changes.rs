@@ -88,7 +88,8 @@ impl LogicalUnit {
         if let Some(sense) = self.access_refusal() {
             return Step::Done(Completion::check_condition(sense));
         }
-        // A fence that is already in progress would not wait for this erasure.
+        // Return BUSY while another state change is pending. In particular, a fence that is already in
+        // progress would not wait for this erasure.
         if self.reservations.is_changing() || self.state.saving || self.state.exchange != Exchange::None {
             return Step::Done(Completion::without_data(Status::Busy));
         }
@@ -107,7 +108,8 @@ impl LogicalUnit {
         Step::Erase(Box::new(Erase { drain, pattern, progress, before, old, after }))
     }
 
-    /// Reports that the "erasing" marker is durable. Returns the completion if the command had IMMED set.
+    /// Call once the erase-in-progress flag is saved durably. Returns the command's completion if it had
+    /// IMMED set.
     pub fn erase_begun(&mut self) -> Option<(TaskId, Completion)> {
         let EraseState::Running { waiting, .. } = &mut self.state.erase else { return None };
         let (task, _) = waiting.take_if(|(_, immediate)| *immediate)?;
@@ -116,14 +118,15 @@ impl LogicalUnit {
         Some((task, Completion::good()))
     }
 
-    /// Reports that the "erasing" marker could not be stored, so nothing was erased. Returns the command's
+    /// Call if the erase-in-progress flag could not be saved, so nothing was erased. Returns the command's
     /// completion.
     pub fn erase_never_begun(&mut self) -> Option<(TaskId, Completion)> {
         let task = self.end_erase()?;
         Some((task, self.check_condition(self.access_refusal().unwrap_or_else(|| MediaFailure::Save.into()))))
     }
 
-    /// Reports the end of the erasure. Returns the completion if the command is still waiting.
+    /// Call when the erasure has finished or failed. Returns the command's completion if the command is still
+    /// waiting.
     pub fn erase_done(&mut self, result: Result<(), MediaFailure>) -> Option<(TaskId, Completion)> {
         let EraseState::Running { kind, .. } = self.state.erase else { return None };
         self.state.saved.erasing = result.is_err().then_some(kind);
@@ -139,7 +142,7 @@ impl LogicalUnit {
         Some((task, completion))
     }
 
-    /// Leaves the running state and returns the task that is still waiting, if any.
+    /// Marks the erasure as no longer running, and returns the task that is still waiting for it, if any.
     fn end_erase(&mut self) -> Option<TaskId> {
         let ended = EraseState::from_saved(&self.state.saved);
         let EraseState::Running { waiting, .. } = std::mem::replace(&mut self.state.erase, ended) else {

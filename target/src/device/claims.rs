@@ -1,5 +1,6 @@
-//! Support for whole-disk claims: the metadata area, the VPD page that announces it, and the checks that
-//! reject cluster nodes running release 0.1.0, and claims made before the disk's content was replaced.
+//! Support for whole-disk claims: the metadata area and the VPD page that announces it. This module also
+//! rejects cluster nodes running release 0.1.0, and writes under claims that predate a replacement of the
+//! disk's content.
 //!
 //! READ(16) and COMPARE AND WRITE inside the area become ordinary [`MediaOp`]s with offsets from
 //! [`Layout::METADATA_OFFSET`], so reservations and fences treat them like data commands.
@@ -21,11 +22,11 @@ use super::unit::LogicalUnit;
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     support: Option<ClaimSupport>,
-    /// Block 0 of the area, if it holds the record of a whole-disk claim.
+    /// The claim record in block 0 of the metadata area, if it describes a whole-disk claim.
     record: Option<ClaimRecord>,
-    /// The area cannot be read, so it may hold such a record.
+    /// The metadata area cannot be read, so it is unknown whether it contains a whole-disk claim record.
     is_unreadable: bool,
-    /// The sessions that held a claim when the content was replaced, with their keys.
+    /// The sessions that held a claim when the disk's content was replaced, with their reservation keys.
     ended: Vec<(NexusId, Key)>,
     /// The last node rejected by `check`, kept until it is logged.
     pub(super) rejected: Option<InitiatorPort>,
@@ -64,7 +65,7 @@ impl Claims {
     }
 }
 
-/// The key of a claim that keeps its metadata in the last MiB.
+/// Decodes `key` if it belongs to a claim that stores its metadata in the disk's last MiB.
 fn last_mib_key(key: Key) -> Option<ClaimKey> {
     ClaimKey::of(key).filter(|known| known.kind != KeyKind::Probe && known.key() == key)
 }
@@ -72,15 +73,15 @@ fn last_mib_key(key: Key) -> Option<ClaimKey> {
 impl LogicalUnit {
     /// Serves VPD page [`ClaimSupport::PAGE`]. Without this call there is no such page and no metadata area.
     ///
-    /// With `metadata_area` the caller must perform the operations for which [`Self::is_metadata`] holds on
-    /// separate storage of [`Layout::RESERVED_LEN`] bytes, and report its first block with
-    /// [`Self::set_claim_record`].
+    /// If `support.metadata_area` is set, the caller must provide separate storage of
+    /// [`Layout::RESERVED_LEN`] bytes. It must route operations there when [`Self::is_metadata`] is true, and
+    /// pass the first block of that storage to [`Self::set_claim_record`].
     pub const fn set_claim_support(&mut self, support: ClaimSupport) {
         self.claims.support = Some(support);
     }
 
-    /// Changes the content identifier of the VPD page. This ends the claims that are held: their writes get
-    /// RESERVATION CONFLICT.
+    /// Sets the content identifier in the claim VPD page. A new value invalidates all current claims: writes
+    /// from their holders get RESERVATION CONFLICT.
     pub fn set_content_id(&mut self, content_id: u64) {
         let Some(support) = &mut self.claims.support else { return };
         if std::mem::replace(&mut support.content_id, content_id) == content_id {
@@ -97,11 +98,12 @@ impl LogicalUnit {
         self.reservation_record().key_of(&self.nexuses.get(&id)?.nexus)
     }
 
-    /// Rejects the writes of a claim whose content was replaced. A unit attention alone would miss writes
-    /// that the initiator has queued behind the command window.
+    /// Rejects writes from a session that claimed the disk before its content was replaced. A unit attention
+    /// alone would miss writes that the initiator has queued while waiting for the command window.
     ///
-    /// This lasts until the session changes its key or reads the claim record, as a new claim does. A new
-    /// session needs no such check, because a claim verifies the content identifier before it uses a session.
+    /// Writes are accepted again once the session changes its key or reads the claim record, as it does when
+    /// it makes a new claim. New sessions are not checked, because a claim holder verifies the content
+    /// identifier before it uses a session.
     pub(super) fn guard_replaced_content(&mut self, id: NexusId, outcome: Outcome) -> Outcome {
         let Some(at) = self.claims.ended.iter().position(|&(ended, _)| ended == id) else { return outcome };
         let has_key = self.claims.ended.get(at).map(|&(_, key)| key) == self.registered_key(id);
@@ -132,7 +134,8 @@ impl LogicalUnit {
         offset >= Layout::METADATA_OFFSET && self.claims.has_area(&self.config.medium)
     }
 
-    /// Reports block 0 of the metadata area: before the first command, and after each write to it.
+    /// Updates the cached claim record from block 0 of the metadata area. Call before the first command, and
+    /// after each write to that block.
     pub fn set_claim_record(&mut self, block: &[u8]) {
         let record = ClaimRecord::decode(block).ok().flatten();
         self.claims.record = record.filter(|record| KeyFlags::of(record.key).whole_disk);
@@ -144,13 +147,13 @@ impl LogicalUnit {
         self.claims.is_unreadable = true;
     }
 
-    /// The record that marks this as a whole-disk LUN.
+    /// The claim record in the metadata area, if it describes a whole-disk claim.
     pub(crate) const fn whole_disk_record(&self) -> Option<ClaimRecord> {
         self.claims.record
     }
 
-    /// Whether the LUN has sessions and is reserved by a claim that keeps its metadata in the last MiB. After
-    /// a resize that metadata would be at the wrong offset.
+    /// Whether the LUN has sessions and is reserved by a claim that stores its metadata in the disk's last
+    /// MiB. A resize would leave that metadata at the wrong offset.
     pub(crate) fn is_last_mib_in_use(&self) -> bool {
         let record = self.reservation_record();
         // A standby gateway cannot see the owner's sessions, so it assumes that there are some.

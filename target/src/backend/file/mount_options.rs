@@ -14,11 +14,11 @@ pub(crate) enum Hazard {
     LocalLocks(&'static str),
 }
 
-/// The most dangerous option of the mount that holds `file`. `None` if there is none, or the mount is not
-/// found.
+/// The most dangerous option of the mount that contains `file`. `None` if the mount has no dangerous option,
+/// or cannot be found.
 pub(crate) fn hazard(file: &HostFile) -> Option<Hazard> {
     let file = file.descriptor().upgrade()?;
-    // The magic numbers of SMB are those of statfs(2).
+    // Check only NFS and SMB. The two literals are the CIFS and SMB2 magic numbers from statfs(2).
     let kind = i128::from(fstatfs(&*file).ok()?.f_type) & 0xffff_ffff;
     if ![NFS_SUPER_MAGIC.into(), 0xff53_4d42, 0xfe53_4d42].contains(&kind) {
         return None;

@@ -105,7 +105,7 @@ impl NewFile {
     }
 }
 
-/// The steps of [`replace`], each durable before the next.
+/// Performs the steps of [`replace`], and makes each step durable before starting the next.
 #[derive(Debug)]
 pub(crate) struct Swap {
     replacement: Replacement,
@@ -140,8 +140,8 @@ impl Swap {
     }
 }
 
-/// A replacement that failed and could not be undone durably. It is unknown which file has the name after a
-/// power cut.
+/// A file replacement failed and could not be undone durably. After a power cut, the path may refer to either
+/// the old or the new file.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}; the rollback failed too: {rollback}")]
 pub(crate) struct RollbackFailed {
@@ -186,8 +186,8 @@ fn backup_name(path: &Path, old: FileKey) -> PathBuf {
         1 => path.with_file_name(format!("{stem}{BACKUP}")),
         _ => path.with_file_name(format!("{stem}{BACKUP}-{number}")),
     };
-    // An interrupted replacement can leave a hard link to the image, which is safe to remove. Any other file
-    // may still be needed.
+    // Reuse an existing name only if it is a hard link to the image, as left by an interrupted replacement.
+    // Any other file may still be needed.
     let reclaim =
         |name: &Path| leads_to(name, old) && leads_to(path, old) && std::fs::remove_file(name).is_ok();
     (1..).map(numbered).find(|name| !name.exists() || reclaim(name)).unwrap_or_default()
@@ -224,8 +224,8 @@ pub fn folder_of(path: &Path) -> &Path {
 /// temporary hard link, which has the same limits (link(2), rename(2)).
 #[must_use]
 pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
-    // On SMB, unlinking a name of an open file is unsafe. Each mount there has its own device number, so
-    // compare those.
+    // On SMB, compare device numbers instead, because unlinking a hard link to an open file is unsafe there.
+    // Each SMB mount has its own device number.
     if is_smb(rustix::fs::statfs(from)) {
         let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
         return device(from) == device(to);
@@ -251,7 +251,8 @@ pub fn imitate(file: &File, path: &Path) {
     }
     let mut acl = vec![0; ATTRIBUTE_LEN_MAX];
     match getxattr(path, ACL, &mut acl[..]) {
-        // With an ACL the group bits are its mask (acl(5)), which the owning group must not inherit.
+        // If the ACL cannot be copied, clear the group bits. They were the ACL's mask (acl(5)), and would now
+        // grant access to the owning group.
         Ok(len) if fsetxattr(file, ACL, &acl[..len], XattrFlags::empty()).is_err() => {
             let _ = file.set_permissions(Permissions::from_mode(old.mode() & 0o707));
         }
@@ -265,7 +266,7 @@ pub fn imitate(file: &File, path: &Path) {
 pub(crate) fn remove_abandoned(folder: &Path) {
     let Ok(entries) = folder.read_dir() else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
-        // A very recent file may not be locked yet.
+        // Skip recently written files, because their creator may not have locked them yet.
         let written = entry.metadata().and_then(|found| found.modified());
         let is_old =
             written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > Duration::from_secs(60)));
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_file_stays_locked_for_qemu() {
+    fn committed_file_keeps_fcntl_lock_that_excludes_qemu() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         let new = NewFile::beside(&path).unwrap();
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_file_needs_replace_mode() {
+    fn commit_overwrites_existing_file_only_in_replace_mode() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
         std::fs::write(&path, "old").unwrap();
@@ -377,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_file_name_can_be_replaced() {
+    fn file_with_maximum_length_name_can_be_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("€".repeat(85));
         std::fs::write(&path, "old").unwrap();

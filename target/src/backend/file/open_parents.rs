@@ -13,7 +13,8 @@ pub(crate) struct OpenParents(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Oldest first, since the oldest is the one that the children share.
+    /// The opened files, oldest first. If a parent was opened more than once, its children share the oldest
+    /// handle.
     files: Vec<(FileKey, Weak<HostFile>)>,
     parent_of: HashMap<FileKey, FileKey>,
     /// Each image, paired with each parent or extent that was opened for it.
@@ -44,7 +45,7 @@ impl OpenParents {
         self.lock().parent_of.insert(child, parent);
     }
 
-    /// `image` and its open parents, `depth` files at most.
+    /// Returns `image` followed by its open parents, up to `depth` files in total.
     pub(crate) fn chain(&self, image: &Arc<HostFile>, depth: usize) -> Vec<Arc<HostFile>> {
         std::iter::successors(Some(image.clone()), |file| self.of(file.key().ok()?)).take(depth).collect()
     }

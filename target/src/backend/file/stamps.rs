@@ -1,4 +1,5 @@
-//! Detects that another process has written files which this one only reads. Locks do not stop `cp`.
+//! Detects writes by other processes to files that this process only reads. File locks do not stop a program
+//! such as `cp`.
 
 use std::borrow::Borrow;
 use std::fs::File;
@@ -13,7 +14,7 @@ use super::host_file::HostFile;
 use crate::image::BlockFile as _;
 use crate::store::replace::is_smb;
 
-/// The length and modification time of some files. It keeps none of them open.
+/// The recorded lengths and modification times of a set of files. Does not keep the files open.
 #[derive(Debug)]
 pub(crate) struct Stamps(Vec<Stamp>);
 
@@ -22,7 +23,7 @@ struct Stamp {
     file: Weak<File>,
     path: PathBuf,
     len: u64,
-    /// `None` on SMB, whose server may update the time long after a write.
+    /// The modification time. `None` on SMB, where the server may update it long after a write.
     modified: Option<SystemTime>,
 }
 

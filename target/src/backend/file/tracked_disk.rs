@@ -1,8 +1,8 @@
 //! A [`Disk`] that reports the cache identifier of its [`HostFile`].
 //!
-//! `HostFile` renews its cache record for the writes that pass through it. This wrapper handles what
-//! `HostFile` cannot see: writes to mapped extents, changes that only reach the sidecar, and whether the disk
-//! was closed.
+//! `HostFile` keeps its stored record of that identifier up to date for the writes that pass through it. This
+//! wrapper handles the events that `HostFile` cannot see: writes to mapped extents, changes that only reach
+//! the sidecar file, and the closing of the disk.
 
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
@@ -31,8 +31,8 @@ impl TrackedDisk {
     }
 }
 
-/// A disk is dropped without a successful close if it has failed or another process has overwritten it, so
-/// its cache identifier is revoked.
+/// Revokes the cache identifier if the disk was not closed successfully, which happens when the disk has
+/// failed or another process has overwritten it.
 impl Drop for TrackedDisk {
     fn drop(&mut self) {
         if !*self.is_closed.get_mut() {
@@ -50,8 +50,8 @@ impl Disk for TrackedDisk {
         self.file.reset_cache_id();
     }
 
-    /// Refuses to map a write while the cache record is due for renewal. Renewing can block, so that write
-    /// must go through [`Disk::write_at`].
+    /// Refuses to map a write while the file's record of its cache identifier is due for renewal. Renewal can
+    /// block, so the write must go through [`Disk::write_at`].
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
         if access == Access::ReadWrite && self.file.is_cache_record_due() {
             return None;

@@ -6,13 +6,13 @@
 
 use std::time::{Duration, Instant};
 
-/// With fewer requests in flight, latency matters more.
+/// Minimum queue depth for delaying replies. At lower depths, latency matters more than throughput.
 const IN_FLIGHT_MIN: usize = 12;
 /// One pause waits for 1/`FRACTION` of the requests in flight to complete.
 const FRACTION: u32 = 4;
 /// The longest request whose reply is delayed. Longer reads would fill the socket and stall the server.
 const REQUEST_LEN_MAX: u64 = 16 << 10;
-/// A shorter sleep would be dominated by the timer slack (PR_SET_TIMERSLACK(2const)).
+/// The shortest pause. A shorter sleep would be dominated by timer slack (PR_SET_TIMERSLACK(2const)).
 const PAUSE_MIN: Duration = Duration::from_micros(50);
 const PAUSE_MAX: Duration = Duration::from_micros(300);
 /// The number of replies over which their rate is measured.
@@ -44,7 +44,7 @@ impl Coalescing {
             (self.window_start, self.replies) = (now, 0);
         }
         let pause = self.interval.saturating_mul(u32::try_from(in_flight).unwrap_or(u32::MAX)) / FRACTION;
-        // If replies are further apart than the longest pause, none would be gathered.
+        // Do not pause if replies arrive more than `PAUSE_MAX` apart, because none would accumulate.
         let gathers = self.is_short && in_flight >= IN_FLIGHT_MIN && self.interval < PAUSE_MAX;
         (gathers && pause >= PAUSE_MIN).then_some(pause.min(PAUSE_MAX))
     }

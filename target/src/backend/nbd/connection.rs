@@ -1,8 +1,8 @@
 //! One connection in the transmission phase, with a thread that sends and one that receives.
 //!
-//! The connection is never reopened: the server may have lost writes, or may export another disk by then.
-//! A request that was sent fails only once the server has closed its end, since fences wait for that
-//! completion. For the same reason requests have no timeout.
+//! The connection is never reopened: the server may have lost writes, or may export another disk by then. If
+//! the connection breaks, requests in flight fail only after the server has closed its end, because fencing
+//! assumes that a completed write can no longer reach the disk. For the same reason requests have no timeout.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, IoSlice};
@@ -39,7 +39,7 @@ pub(super) struct Connection {
     pub(super) export: Export,
     pub(super) server: Box<dyn Server>,
     state: Mutex<State>,
-    /// Signals the sender.
+    /// Wakes the sender thread.
     has_work: Condvar,
     has_ended: Condvar,
 }
@@ -53,28 +53,28 @@ struct State {
     last_cookie: u64,
     /// Whether the last request that was sent [is exclusive](Job::is_exclusive).
     is_exclusive: bool,
-    /// Whether a request has [freed clusters](Job::frees_clusters) since the last barrier.
+    /// Whether a request has [freed qcow2 clusters](Job::frees_clusters) since the last barrier flush.
     has_freed: bool,
-    /// `changes` counts the modifying requests that have completed without FUA, and `flushed` how many of
-    /// them a flush has covered.
+    /// `changes` counts the modifying requests that have completed without FUA. `flushed` counts how many of
+    /// these have been flushed.
     changes: u64,
     flushed: u64,
-    /// The last of those changes that the server may hold only in its memory.
+    /// The value of `changes` after the latest change that may exist only in the server's memory.
     last_volatile: u64,
     allocated: AllocatedClusters,
     /// Writes are no longer safe. After a failed sync, the next may succeed although data is gone (fsync(2)).
     is_poisoned: bool,
-    /// The disconnect request, which completes when the server has ended.
+    /// The pending disconnect request. It completes once the server can no longer write.
     closing: Option<Completer<()>>,
-    /// Why no more requests are sent.
+    /// The reason why the connection ended. Once this is set, no more requests are sent.
     end: Option<String>,
     is_sender_waiting: bool,
-    /// The server has ended, and every job has been completed.
+    /// The connection has ended and the server can no longer write, so remaining jobs can safely fail.
     is_over: bool,
 }
 
 impl State {
-    /// Takes the next job, unless it has to wait for those in flight.
+    /// Dequeues the next job, unless it must wait for the requests in flight to complete.
     fn next_job(&mut self, export: &Export) -> Option<Job> {
         if self.queued.front()?.stores_data() && self.has_freed {
             self.queued.push_front(Job::new(0, 0, Action::Flush { covers: 0, done: Done::Barrier }));
@@ -90,8 +90,9 @@ impl State {
         self.queued.pop_front()
     }
 
-    /// Counts a change that has completed without FUA. QEMU caches only the tables of a qcow2 image, and passes
-    /// an overwrite to the page cache before it replies.
+    /// Counts a change that has completed without FUA, and records whether it may exist only in the server's
+    /// memory. An overwrite of allocated qcow2 clusters cannot: QEMU caches only the image's tables, and
+    /// writes data to the page cache before it replies.
     fn count_change(&mut self, job: &Job, export: &Export) {
         self.changes += 1;
         let is_volatile = match (job.clusters(export), &job.action) {
@@ -198,7 +199,7 @@ impl Connection {
         }
     }
 
-    /// Ends the connection once it is idle. `done` completes when the server has ended.
+    /// Closes the connection once it is idle. `done` completes when the server can no longer write.
     pub(super) fn disconnect(self: &Arc<Self>, done: Completer<()>) {
         let mut state = self.lock();
         if state.is_over {
@@ -208,7 +209,7 @@ impl Connection {
         self.wake_sender(state);
     }
 
-    /// Ends the connection without a flush, and stops the server if it is ours.
+    /// Closes the connection without a flush, and kills the server if this process started it.
     pub(super) fn abort(&self) {
         self.server.kill();
         drop(self.socket.shutdown(Shutdown::Both));
@@ -219,7 +220,8 @@ impl Connection {
         let mut out = Vec::new();
         while let Some(writes) = self.take_requests(&mut out) {
             if self.server.check(writes).and_then(|()| self.send_all(&out)).is_err() {
-                // The receiver fails the jobs when the server has closed its end too.
+                // Close only the sending side. The receiver thread fails the jobs once the server has closed
+                // its side too.
                 return drop(self.socket.shutdown(Shutdown::Write));
             }
             out.clear();
@@ -316,11 +318,12 @@ impl Connection {
         self.has_ended.notify_all();
         sent.into_values().for_each(|job| job.fail(&reason));
         queued.into_iter().for_each(|job| self.submit(job));
-        // A disconnect follows a successful flush, so no data is lost however the server ended.
+        // Report success even if the server exited abnormally: a disconnect follows a successful flush, so no
+        // data was lost.
         closing.into_iter().for_each(|closing| closing.complete(Ok(())));
     }
 
-    /// Returns the length of the request that the reply belongs to.
+    /// Reads and handles one reply or reply chunk. Returns the length of the matching request.
     fn receive_reply(self: &Arc<Self>, stream: &mut impl io::Read) -> io::Result<u64> {
         let header = Header::read(stream)?;
         let cookie = header.cookie;
@@ -378,7 +381,7 @@ mod tests {
         Action::Write { data: VecDeque::new(), fua: false, done: Done::Barrier }
     }
 
-    /// Completes `action` on a cluster after a flush, and returns whether the next flush is due.
+    /// Simulates a flush followed by `action` on `cluster`. Returns whether another flush is then due.
     fn complete(state: &mut State, export: &Export, cluster: u64, action: Action) -> bool {
         let mut job = Job::new(cluster * u64::from(CLUSTER), CLUSTER.into(), action);
         job.encode(0, export, &mut Vec::new());

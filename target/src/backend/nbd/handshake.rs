@@ -6,14 +6,14 @@ use bytes::BufMut as _;
 use lunkeep_common::nbd_wire::{self as wire, Fields, OptionReply, handshake, info, option};
 
 const ALLOCATION_CONTEXT: &str = "base:allocation";
-/// The payload that every server accepts unless it names a maximum ("Size constraints").
+/// The payload size that a server must accept if it advertises no maximum (NBD spec, "Size constraints").
 const PAYLOAD_MAX: u32 = 32 << 20;
 /// Bounds on the replies to one option.
 const REPLIES_MAX: usize = 64;
 const REPLY_LEN_MAX: usize = 64 << 10;
 const ERROR_BIT: u32 = 1 << 31;
 
-/// What the server has said about its export.
+/// The properties of an export, mostly as reported by the server in the handshake.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Export {
     pub(crate) size: u64,
@@ -23,7 +23,7 @@ pub(crate) struct Export {
     pub(super) max_payload: u32,
     /// The identifier of the metadata context `base:allocation`.
     pub(super) allocation: Option<u32>,
-    /// Whether to ask for each read in one chunk. Not every server can do that for a long one.
+    /// Whether to request each read reply as a single chunk. Some servers cannot do this for long reads.
     pub(crate) reads_whole: bool,
     /// The allocation unit, if the export is known to be a qcow2 image.
     pub(crate) cluster: Option<u32>,
@@ -101,7 +101,7 @@ pub(super) fn negotiate(stream: &mut (impl Read + Write), name: &str) -> io::Res
     })
 }
 
-/// A string with its length.
+/// Encodes a string with a 32-bit length prefix.
 fn text(text: &str) -> Vec<u8> {
     [&u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes(), text.as_bytes()].concat()
 }

@@ -13,11 +13,11 @@ use crate::backend::buffer::Buffer;
 use crate::backend::request::Completer;
 use crate::image::{BlockStatus, DiskError};
 
-/// The longest range of a request without payload, whose length field has 32 bits.
+/// Maximum length of a request without payload. It must fit the 32-bit length field.
 const RANGE_MAX: u32 = 1 << 30;
 /// Bounds the memory for a read whose chunks arrive out of order.
 const CHUNKS_MAX: usize = 1 << 16;
-/// Error numbers ("Error values").
+/// NBD error numbers (NBD spec, "Error values").
 const ENOSPC: u32 = 28;
 const ESHUTDOWN: u32 = 108;
 
@@ -28,7 +28,7 @@ pub(super) enum Action {
         buffer: Buffer,
         done: Completer<Buffer>,
     },
-    /// Becomes a `Write` if the data is as expected.
+    /// The read phase of a compare-and-write. Becomes a `Write` if the data read equals `expected`.
     Compare {
         buffer: Buffer,
         expected: Vec<Bytes>,
@@ -48,7 +48,7 @@ pub(super) enum Action {
     Trim {
         done: Done,
     },
-    /// `covers` is the number of changes that had completed when it was sent.
+    /// `covers` is the number of modifying requests that had completed when the flush was sent.
     Flush {
         covers: u64,
         done: Done,
@@ -60,13 +60,13 @@ pub(super) enum Action {
     },
 }
 
-/// What follows the success of a request that returns no data.
+/// The completion action of a request that returns no data.
 pub(super) enum Done {
     Complete(Completer<()>),
     Matched(Completer<Option<u64>>),
-    /// Ends the connection, and then completes.
+    /// Closes the connection before completing the request.
     Disconnect(Completer<()>),
-    /// A flush of our own, for which later requests wait.
+    /// Marks an internal flush that later requests must wait for. There is no caller to notify.
     Barrier,
 }
 
@@ -134,7 +134,7 @@ impl Job {
     pub(super) const fn frees_clusters(&self, export: &Export) -> bool {
         match (&self.action, export.cluster) {
             (Action::Zero { may_unmap, .. }, Some(_)) => *may_unmap,
-            // The last cluster may be short.
+            // A trim shorter than a cluster can still free the image's last cluster, which may be partial.
             (Action::Trim { .. }, Some(cluster)) => {
                 self.len() >= cluster as u64 || self.range.end == export.size
             }
@@ -199,7 +199,8 @@ impl Job {
         matches!(self.action, Action::Read { .. } | Action::Compare { .. }).then(|| self.part.clone())
     }
 
-    /// Where to put `len` bytes that were read at `offset`. `None` if the request did not ask for them.
+    /// Returns the part of the read buffer for a chunk of `len` bytes at `offset`. `None` if the chunk is
+    /// outside the requested range.
     pub(super) fn receive(&mut self, offset: u64, len: u64) -> Option<&mut [u8]> {
         let (Action::Read { buffer, .. } | Action::Compare { buffer, .. }) = &mut self.action else {
             return None;
@@ -213,8 +214,8 @@ impl Job {
         buffer.get_mut(index(offset)?..index(end)?).filter(|_| self.received.len() <= CHUNKS_MAX)
     }
 
-    /// Whether a reply without an error has delivered all that was requested. The buffer may hold the data of
-    /// an earlier request, so a gap must not pass.
+    /// Whether a successful reply has delivered all requested data. A read with gaps must be rejected,
+    /// because the buffer may still contain data from an earlier request.
     pub(super) fn is_answered(&mut self) -> bool {
         match &self.action {
             Action::Status { extent, .. } => extent.is_some_and(|(len, _)| len > 0),
@@ -304,8 +305,9 @@ impl Job {
     }
 }
 
-/// Shortens a write to whole clusters, or to part of one. To allocate a partly written cluster, QEMU first zeroes
-/// the request's whole range (`handle_alloc_space`), so an interruption would destroy its other clusters.
+/// Shortens a write so that it covers only whole clusters, or stays within one cluster. To allocate a partly
+/// written cluster, QEMU first zeroes the request's whole range (`handle_alloc_space`), so an interruption
+/// would destroy the data in the request's other clusters.
 fn aligned_len(offset: u64, len: u32, cluster: u32) -> u32 {
     match u32::try_from(offset % u64::from(cluster)).unwrap_or(0) {
         0 if len >= cluster => len - len % cluster,
@@ -313,8 +315,8 @@ fn aligned_len(offset: u64, len: u32, cluster: u32) -> u32 {
     }
 }
 
-/// Converts an extent to whole blocks within `len`. A hole need not read as zero ("The `base:allocation`
-/// metadata context"), but a deallocated block must.
+/// Converts an NBD extent to a status and a block-aligned length of at most `len`. Deallocated blocks must
+/// read as zero, so both HOLE and ZERO are required (NBD spec, "The `base:allocation` metadata context").
 fn status((extent, flags): (u32, u32), block: u64, len: u64) -> (BlockStatus, u64) {
     const DEALLOCATED: u32 = allocation::HOLE | allocation::ZERO;
     let extent = u64::from(extent).min(len);

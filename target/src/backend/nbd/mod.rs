@@ -76,14 +76,15 @@ pub(super) trait Server: Send + Sync {
     /// Stops the server without letting it write anything more.
     fn kill(&self) {}
 
-    /// Called when the connection has ended; blocks until the server can no longer write. An error describes
-    /// an abnormal exit.
+    /// Blocks until the server can no longer write. Called after the connection has ended. Returns an error
+    /// if the server exited abnormally.
     fn wait(&self, _is_orderly: bool) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// A server that this process did not start. Its cache is trusted for one connection.
+/// An external NBD server. Each connection gets a random cache identifier, because the server may have lost
+/// its cache between connections.
 struct Foreign(Option<NonZeroU128>);
 
 impl Server for Foreign {
@@ -117,7 +118,8 @@ pub(crate) struct NbdBackend {
 impl NbdBackend {
     /// Connects to the export at `url`. Blocks.
     pub(crate) fn connect(url: &NbdUrl, options: Options) -> io::Result<Arc<dyn Disk>> {
-        // A server with a limit of one client may not have noticed yet that the last one has left.
+        // Retry after a connection reset: a server that allows only one client may not have noticed yet that
+        // its previous client has disconnected.
         let mut retries = 0..RETRIES;
         let (socket, export) = loop {
             let socket = Self::reach(url)?;
@@ -205,7 +207,7 @@ impl NbdBackend {
         self.failure().is_some() || (self.is_poisoned() && !self.connection.server.survives_failed_write())
     }
 
-    /// Whether no completed write can have been lost.
+    /// Whether all completed writes are known to be in the server's cache or storage.
     pub(crate) fn is_intact(&self) -> bool {
         self.connection.is_intact()
     }
@@ -233,7 +235,8 @@ impl NbdBackend {
         request
     }
 
-    /// As [`Self::submit`]. The protocol leaves a request of length zero unspecified.
+    /// Like [`Self::submit`], but completes a zero-length request locally, because NBD leaves its behaviour
+    /// unspecified.
     fn change(&self, offset: u64, len: u64, action: impl FnOnce(Done) -> Action) -> Request<()> {
         if len == 0 {
             return Request::ready(Ok(()));
@@ -309,7 +312,7 @@ impl Backend for NbdBackend {
         self.change(offset, len, |done| Action::Trim { done })
     }
 
-    /// NBD_CMD_TRIM leaves the content undefined.
+    /// Always false, because NBD_CMD_TRIM leaves the content undefined.
     fn unmap_zeroes(&self) -> bool {
         false
     }
@@ -353,7 +356,8 @@ impl Backend for NbdBackend {
         Request::ready(Err(DiskError::Write(error)))
     }
 
-    /// The server may be killed together with this process, and lose what it holds in memory.
+    /// Unflushed writes can be volatile, because the NBD server may be killed together with this process and
+    /// lose the changes in its memory.
     fn is_volatile(&self) -> Request<bool> {
         Request::ready(Ok(self.connection.needs_flush() && self.is_intact()))
     }

@@ -7,7 +7,7 @@ use lunkeep_common::nbd_wire::{self as wire, Fields, chunk};
 use super::handshake::{read_array, violation};
 use super::job::{Action, Job};
 
-/// Bounds the chunks that carry no read data.
+/// Maximum length of a reply chunk that carries no read data.
 const CHUNK_LEN_MAX: u32 = 1 << 20;
 const EIO: u32 = 5;
 

@@ -10,9 +10,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use socket2::{Domain, SockAddr, Socket, Type};
 
 const DEFAULT_PORT: u16 = 10809;
-/// The protocol's limit for strings ("Values").
+/// Maximum length of an export name: the limit for all strings (NBD spec, "Values").
 const NAME_LEN_MAX: usize = 4096;
-/// As in Linux (path_resolution(7)).
+/// Limit on following symbolic links, as in Linux (path_resolution(7)).
 const LINKS_MAX: usize = 40;
 const SEND_BUFFER_LEN: usize = 1 << 20;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -74,7 +74,7 @@ impl NbdUrl {
         self
     }
 
-    /// The same export, with a socket below `directory` named relative to that.
+    /// Makes the socket path relative to `directory`, if the socket is inside that directory.
     pub(crate) fn relative_to(mut self, directory: &Path) -> Self {
         if let Address::Unix(path) = &mut self.server
             && let Ok(relative) = path.strip_prefix(directory)
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn spellings_have_one_canonical_form() {
+    fn urls_are_normalized_to_canonical_form() {
         for (text, expected) in [
             ("nbd://Host", "nbd://host:10809/"),
             ("nbd://host:99/a%20b", "nbd://host:99/a%20b"),

@@ -22,7 +22,7 @@ pub(crate) struct Chain {
     pub(super) format: QemuFormat,
     /// The image and then its backing files.
     pub(crate) members: Vec<(Arc<HostFile>, DiskFormat)>,
-    /// The extents of each member.
+    /// The VMDK extent files of each entry in `members`.
     pub(super) extents: Vec<Vec<Arc<HostFile>>>,
     pub(super) size: Option<u64>,
     pub(super) cluster: Option<u32>,
@@ -108,8 +108,8 @@ impl Chain {
                 node["backing"] = backing;
             }
             if driver == "qcow2" {
-                // With lazy refcounts, QEMU does not sync a new cluster before it writes the table that maps
-                // it.
+                // Disable lazy refcounts. With them, QEMU does not sync a new cluster before writing the
+                // table that maps it.
                 node["lazy-refcounts"] = false.into();
             }
             if !extents.is_empty() {
@@ -155,7 +155,8 @@ fn open_extents(
         let named = |kind, cause: &dyn std::fmt::Display| {
             error(kind, "extent", format_args!("{}: {cause}", file.path().display()))
         };
-        // A downloaded descriptor must not let initiators overwrite another image, or a LUN's state.
+        // Write only to extent files named `*.vmdk`. Otherwise an untrusted VMDK descriptor could let
+        // initiators overwrite another image, or a LUN's state.
         if access == Access::ReadWrite && QemuFormat::of_extension(file.path()) != Some(QemuFormat::Vmdk) {
             return Err(named(
                 OpenErrorKind::NotWritable,

@@ -27,12 +27,14 @@ use super::file::stamps::Stamps;
 use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
 
-/// Opening a dirty qcow2 image rebuilds its reference counts, which reads all its tables.
+/// Time allowed for QEMU to start. It is long because QEMU reads all tables of a dirty qcow2 image to rebuild
+/// the reference counts.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a process whose connection has failed gets to exit before it is killed.
+/// How long to wait for QEMU to exit after its connection has failed, before killing it.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// QEMU's own descriptors. It also inherits each file of the image, and opens it again.
+/// File descriptors that QEMU needs for itself. It needs two more per image file, which it inherits and then
+/// reopens.
 const FILES_NEEDED: u64 = 16;
 
 impl Chain {
@@ -49,11 +51,11 @@ impl Chain {
         }
         self.own_files().try_for_each(|file| file.check_lock_inheritance()).map_err(failed)?;
         self.files().iter().skip(1).for_each(|other| image.compare_with_record(other));
-        // Metadata that a killed QEMU had only in memory cannot be recovered.
+        // Declare the cache unrecoverable, because QEMU's in-memory metadata is lost if QEMU is killed.
         image.track_cache(|| false);
         image.renew_cache_record();
-        // Truncate what an interrupted write left after a VDI's last block. QEMU maps a new block before it
-        // is synced, so a power cut would expose that stale data.
+        // Truncate any data that an interrupted write left after the last block of a VDI image. QEMU maps a
+        // new block before syncing it, so a power cut would expose that stale data.
         if let Some(len) = self.used_len.filter(|used| length(image) > Some(*used)) {
             image.set_len(len).map_err(failed)?;
         }
@@ -83,7 +85,8 @@ impl Chain {
             .map_err(|error| io::Error::other(format!("cannot create a socket; set TMPDIR: {error}")))?;
         let path = std::path::absolute(directory.path().join("nbd"))?;
         let mut command = Command::new(process::program()?);
-        // With io_uring or native AIO a write could outlive the process, and so the lock.
+        // Use thread-based AIO. With io_uring or native AIO, a write could land after QEMU has exited and the
+        // image's lock is released.
         command.args(["--aio=threads", "--cache=writeback", "--socket"]).arg(&path);
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(format!("json:{graph}"));
         let with_length = |file| (Arc::downgrade(file), AtomicU64::new(length(file).unwrap_or(0)));
@@ -106,7 +109,8 @@ impl Chain {
                 true => io::Error::other(server.process.describe_end()),
                 false => error,
             })?;
-        // QEMU drops the partial last sector of some formats.
+        // Tolerate a difference of less than a sector, because QEMU drops a partial last sector in some
+        // formats.
         if let Some(size) = self.size.filter(|size| size.abs_diff(export.size) >= 512) {
             return Err(io::Error::other(format!(
                 "the image has {size} bytes, but QEMU reads {}",
@@ -176,7 +180,8 @@ impl Server for Qemu {
         if self.format == QemuFormat::Vdi && self.written.is_some() { 1 } else { usize::MAX }
     }
 
-    /// After a failed allocation the tables in the VDI and VMDK drivers differ from those in the file.
+    /// True only for qcow2. After a failed allocation, the in-memory tables of QEMU's VDI and VMDK drivers no
+    /// longer match the file.
     fn survives_failed_write(&self) -> bool {
         self.format == QemuFormat::Qcow2
     }
@@ -189,8 +194,9 @@ impl Server for Qemu {
         self.written()?.cache_id()
     }
 
-    /// QEMU reads the missing end of a truncated file as zeros, and its next allocation would hide the truncation
-    /// from the health monitor. From a modified backing file it would copy wrong data into the image.
+    /// Stops QEMU if another process has truncated an image file, or modified one that QEMU only reads. QEMU
+    /// would read the truncated part as zeros, and its next allocation would hide the truncation from the
+    /// health monitor. It would also copy wrong data from a modified backing file into the image.
     fn check(&self, writes: bool) -> io::Result<()> {
         if let Some(reason) = self.stopped_for.get() {
             return Err(io::Error::other(reason.clone()));

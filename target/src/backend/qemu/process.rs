@@ -41,7 +41,7 @@ pub(super) struct Process {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Cleared before the process is reaped, so that no signal is sent to a reused PID.
+    /// The child's PID. Cleared before the child is reaped, so that no signal is sent to a reused PID.
     pid: Option<Pid>,
     last_line: String,
     end: Option<io::Result<ExitStatus>>,
@@ -74,7 +74,8 @@ impl Process {
                     supervised.lock().pid = Some(Pid::from_child(&child));
                     drop(report.send(Ok(())));
                     let end = supervised.supervise(child, &image);
-                    // Dropping a file unlocks it for the child too, so this must wait for the exit.
+                    // Drop the files only after the child has exited, because that releases the child's locks
+                    // too.
                     drop(files);
                     supervised.lock().end = Some(end);
                     supervised.has_ended.notify_all();
@@ -129,7 +130,7 @@ impl Process {
         waited.unwrap_or_else(PoisonError::into_inner).0.end.is_some()
     }
 
-    /// Whether it has exited with status 0.
+    /// Whether the process has exited with status 0.
     pub(super) fn has_succeeded(&self) -> bool {
         matches!(self.lock().end, Some(Ok(status)) if status.success())
     }

@@ -1,4 +1,4 @@
-//! An exchange has exclusive use of the disk, and operations wait for it.
+//! Tests that `SwappableDisk::exchange` has exclusive use of the disk, and that I/O waits until it is done.
 
 use std::sync::mpsc;
 use std::thread;
@@ -33,7 +33,7 @@ fn exchange_replaces_disk_and_geometry() {
 }
 
 #[test]
-fn operations_wait_for_new_disk() {
+fn read_during_disk_swap_waits_and_uses_new_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let (begun, may_end) = (mpsc::channel(), mpsc::channel::<()>());
     thread::scope(|scope| {
@@ -87,7 +87,7 @@ fn exchange_waits_until_mapped_extents_are_dropped() {
 }
 
 #[test]
-fn old_disk_stays_usable_if_failed_exchange_returns_it() {
+fn failed_swap_can_keep_serving_the_old_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let failed = medium.exchange(TIMEOUT, |old| (Some(old), Err::<(), _>("no")));
     assert!(matches!(failed, Err(ExchangeError::Work("no"))));

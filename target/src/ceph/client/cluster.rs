@@ -1,4 +1,5 @@
-//! What a client can reach beyond its own images: other pools and namespaces, and the monitors' key store.
+//! Cluster-wide operations of a `Client`: access to other pools and namespaces, and to the monitors' key
+//! store.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use super::super::ffi::Change;
 use super::{Client, Facts, ImageName, Result};
 
 impl Client {
-    /// The same RADOS instance, in the pool and namespace of `place`.
+    /// Returns a client for the pool and namespace of `place` that shares this client's RADOS instance.
     pub(crate) fn at(&self, place: &ImageName) -> Result<Self> {
         let io = self.io.sibling(&place.pool, place.namespace.as_deref().unwrap_or_default());
         let io = io.map_err(|errno| errno.during(format_args!("open the Ceph pool {:?}", place.pool)))?;
@@ -46,7 +47,7 @@ impl Client {
             .map_err(|errno| errno.during(format_args!("list the images of the Ceph pool {pool:?}")))
     }
 
-    /// Creates `name` as a clone. Returns false if it existed.
+    /// Clones a snapshot to the new image `name`. Returns false if `name` already exists.
     pub(crate) fn clone_image(&self, (image, snapshot): &(ImageName, String), name: &str) -> Result<bool> {
         match self.io.clone_image(&self.at(image)?.io, &image.image, snapshot, name) {
             Err(Errno(libc::EEXIST)) => Ok(false),
@@ -56,12 +57,12 @@ impl Client {
         }
     }
 
-    /// Slow: Ceph lists all objects of the pool.
+    /// Lists the objects whose names start with `prefix`. Slow, because Ceph lists all objects of the pool.
     pub(crate) fn objects(&self, prefix: &str) -> Result<Vec<String>> {
         self.io.objects(prefix).map_err(|errno| self.failed(errno, "list", &format!("{prefix}*")))
     }
 
-    /// Succeeds if the object does not exist.
+    /// Removes an object. Succeeds if it does not exist.
     pub(crate) fn remove(&self, object: &str) -> Result<()> {
         match self.io.change(object, &[Change::Remove]) {
             Err(Errno(libc::ENOENT)) => Ok(()),

@@ -227,8 +227,8 @@ fn unusable(file: &str, error: &libloading::Error) -> CephError {
 
 static API: OnceLock<Api> = OnceLock::new();
 
-/// Ends the process at once if the libraries are loaded. A normal exit runs their C++ destructors, which
-/// crashes threads that are still inside them, and those cannot be joined while Ceph is unreachable.
+/// Calls `_exit` if the Ceph libraries are loaded. A normal exit runs their C++ destructors, which crashes
+/// any thread still in a library call. Such threads cannot be joined while Ceph is unreachable.
 pub(crate) fn exit_if_loaded(status: std::process::ExitCode) {
     if API.get().is_some() {
         let code = (0..=u8::MAX).find(|code| status == (*code).into()).unwrap_or(1);

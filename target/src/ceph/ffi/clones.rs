@@ -6,7 +6,8 @@ use super::api::RBD_IMAGE_OPTION_CLONE_FORMAT;
 use super::{IoCtx, Result, c_string, check};
 
 impl IoCtx {
-    /// Uses format 2, whose snapshot needs no protection and can be removed while it has clones.
+    /// Clones a snapshot with clone format 2, so the snapshot needs no protection and can be removed while it
+    /// has clones.
     pub(in super::super) fn clone_image(
         &self,
         from: &Self,

@@ -6,10 +6,10 @@ use std::ptr::{null, null_mut};
 use super::api::rbd_image_spec_t;
 use super::{Errno, IoCtx, Result, check, copied};
 
-/// Room for the names of all pools, or of one pool's namespaces.
+/// Buffer size for listing the names of all pools, or of one pool's namespaces.
 const NAMES_LEN_MAX: usize = 1 << 20;
 
-/// The NUL-terminated names that `fill` writes into a buffer. It returns their total length.
+/// Collects the NUL-terminated names that `fill` writes into a buffer. `fill` returns their total length.
 fn names(fill: impl FnOnce(*mut c_char, usize) -> c_int) -> Result<Vec<String>> {
     let mut buffer = vec![0_u8; NAMES_LEN_MAX];
     let len = check(fill(buffer.as_mut_ptr().cast(), buffer.len()))?;

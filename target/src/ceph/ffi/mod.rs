@@ -52,6 +52,6 @@ fn filled(fill: impl FnOnce(*mut c_char, usize) -> c_int) -> Result<String> {
 /// # Safety
 /// `text` points to a NUL-terminated string.
 unsafe fn copied(text: *const c_char) -> String {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `text` points to a NUL-terminated string.
     unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
 }

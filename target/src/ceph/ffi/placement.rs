@@ -18,8 +18,8 @@ impl IoCtx {
         })
     }
 
-    /// Makes one round trip to the placement group that holds `position`, out of 2³¹ in listing order. It
-    /// lists the objects in a range of two hash values, which is nearly always empty.
+    /// Makes one round trip to a placement group, by listing slice number `position` of the 2³¹ slices of the
+    /// pool's object listing. A slice spans two hash values, so it is nearly always empty.
     pub(in super::super) fn visit(&self, position: usize) -> Result<()> {
         let (api, io) = (self.api, self.raw.0);
         // SAFETY: the handle is live. librados allocates the cursors, overwrites them in place and frees them.

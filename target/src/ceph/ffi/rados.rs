@@ -15,7 +15,7 @@ use super::{Raw, Result, c_string, check, copied, filled};
 pub(in super::super) struct Cluster {
     api: &'static Api,
     raw: Raw,
-    /// Dropped after the shutdown.
+    /// Dropped after `rados_shutdown` returns, so that weak references can detect the shutdown.
     alive: Arc<()>,
 }
 
@@ -27,7 +27,8 @@ impl Cluster {
         Ok(Self { api, raw: Raw(raw), alive: Arc::default() })
     }
 
-    /// `None` searches `CEPH_CONF` or the default places.
+    /// Reads a Ceph configuration file. Without `path`, librados searches `CEPH_CONF` or the default
+    /// locations.
     pub(in super::super) fn read_conf(&mut self, path: Option<&Path>) -> Result<()> {
         let path = path.map(|path| c_string(path.as_os_str().as_bytes())).transpose()?;
         let path = path.as_ref().map_or(null(), |path| path.as_ptr());
@@ -61,7 +62,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // SAFETY: every user of the handle owns it, so none remains.
+        // SAFETY: every user of the handle keeps this `Cluster` alive, so the handle is no longer in use.
         unsafe { (self.api.rados_shutdown)(self.raw.0) }
     }
 }
@@ -70,7 +71,7 @@ impl Drop for Cluster {
 pub(in super::super) struct Connected(Arc<Cluster>);
 
 impl Connected {
-    /// Writes to a full pool fail instead of waiting for space.
+    /// Opens an I/O context on which writes to a full pool fail instead of waiting for space.
     pub(in super::super) fn open_pool(self, pool: &str, namespace: &str) -> Result<IoCtx> {
         let Self(cluster) = self;
         let (api, pool, namespace, mut raw) =
@@ -290,11 +291,11 @@ unsafe extern "C" fn on_notify(watcher: *mut c_void, id: u64, cookie: u64, _: u6
     drop(catch_unwind(AssertUnwindSafe(&watcher.notified)));
 }
 
-/// librados remembers the error for `rados_watch_check`.
+/// Does nothing, because librados stores the error and `rados_watch_check` reports it.
 unsafe extern "C" fn on_watch_error(_: *mut c_void, _: u64, _: c_int) {}
 
 impl Watch {
-    /// The OSD drops the watch after `timeout` seconds without contact.
+    /// Starts watching `object`. The OSD drops the watch after `timeout` seconds without contact.
     pub(in super::super) fn new(
         io: Arc<IoCtx>,
         object: &str,

@@ -69,7 +69,7 @@ impl IoCtx {
 #[derive(Clone, Copy)]
 pub(in super::super) enum Open<'a> {
     Name(&'a str),
-    /// Sets no watch on the header.
+    /// Opens the image read-only by name. librbd then does not watch the image's header.
     NameReadOnly(&'a str),
     Id(&'a str),
 }
@@ -78,7 +78,7 @@ pub(in super::super) enum Open<'a> {
 ///
 /// Requests hold only the `Handle`, because closing the image on one of librbd's threads would deadlock.
 pub(in super::super) struct OpenImage {
-    // The fields are dropped in declaration order.
+    // `handle` must be declared first, because dropping `closer` waits until the handle has been dropped.
     handle: Arc<Handle>,
     closer: Closer,
 }
@@ -267,7 +267,7 @@ impl Handle {
         }
     }
 
-    /// Fails with `EINVAL` instead of shrinking.
+    /// Grows the image to `size`. Fails with `EINVAL` if that would shrink it.
     pub(in super::super) fn grow(&self, size: u64) -> Result<()> {
         // SAFETY: the handle is live and the callback ignores its argument.
         check(unsafe { (self.api.rbd_resize2)(self.raw.0, size, false, ignore_progress, null_mut()) })
@@ -462,7 +462,7 @@ impl Handle {
         }
     }
 
-    /// `done` gets the number of bytes read.
+    /// Starts a read into `buffer`. `done` receives the number of bytes read, and the buffer.
     pub(in super::super) fn read(
         self: &Arc<Self>,
         offset: u64,
@@ -502,7 +502,8 @@ impl Handle {
         unsafe { self.submit(data, |result, _| done(result), start) }
     }
 
-    /// With `allocate` zeroes are written; otherwise objects are removed, truncated or punched.
+    /// Zeroes a range. With `allocate`, librbd writes zeros. Otherwise it removes objects, truncates them or
+    /// punches holes in them.
     pub(in super::super) fn write_zeroes(
         self: &Arc<Self>,
         offset: u64,

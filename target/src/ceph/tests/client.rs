@@ -1,4 +1,4 @@
-//! Names, configuration, objects, watches and fences.
+//! Tests of the Ceph client: image names, configuration, objects, watches and fencing.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::backend::{Backend, BackendError};
 use crate::image::DiskError;
 
 #[test]
-fn names_are_parsed_and_printed() {
+fn rbd_image_names_are_parsed_and_printed() {
     for (text, namespace) in [("rbd:pool/disk", None), ("rbd:pool/tenant/disk", Some("tenant"))] {
         let name: ImageName = text.parse().unwrap();
         assert_eq!((&*name.pool, name.namespace.as_deref(), &*name.image), ("pool", namespace, "disk"));
@@ -90,7 +90,7 @@ fn watch_is_notified_until_dropped() {
     let other = lab.client();
     other.notify("o");
     notified.recv_timeout(Duration::from_secs(60)).unwrap();
-    // A client may go away with notifications pending.
+    // Dropping a client while its notifications are pending must be safe.
     (0..1000).for_each(|_| other.notify("o"));
     drop(other);
     assert!(!watch.is_broken());
@@ -154,7 +154,8 @@ fn full_pool_and_monitor_outage_cause_recoverable_errors() {
     assert!(matches!(refused, Err(BackendError::Storage(DiskError::NoSpace))), "{refused:?}");
     assert!(client.create_image("more", MIB).unwrap_err().to_string().contains("pool is full"));
 
-    // Reads, shared state, a move to another gateway and freeing space still work.
+    // On the full pool, it must still be possible to update shared state, move the image to another client,
+    // read it and free space.
     assert!(client.replace("record", None, 1, b"fence", &[]).unwrap());
     let _watch = other.watch("record", || ()).unwrap();
     drop(image);

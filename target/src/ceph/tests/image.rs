@@ -89,7 +89,7 @@ fn unmapped_ranges_read_as_zero() {
 }
 
 #[test]
-fn compare_and_write_spans_objects() {
+fn compare_and_write_works_across_object_boundaries() {
     let Some(lab) = Lab::shared() else { return };
     let (image, mut content) = (create(&lab, "--size 12M"), vec![0; 12 << 20]);
     // The first two ranges cover objects that do not exist.
@@ -142,7 +142,7 @@ fn block_status_finds_all_data() {
         lab.tool("rbd", "snap create ~/disk@base");
         lab.tool("rbd", "clone --rbd-default-clone-format 2 ~/disk@base ~/clone");
         let clone = lab.client().open_image("clone", 512, false).unwrap();
-        // Zeroing that keeps the space counts as data.
+        // A range that is zeroed without unmapping must be reported as mapped.
         clone.write_zeroes(0, 4096, false).wait().unwrap();
         assert_eq!(runs(&clone, 0), [&[(Mapped, period)], &expected[..]].concat(), "{options}");
     }
@@ -174,7 +174,7 @@ fn snapshots_are_listed_and_image_grows_but_cannot_shrink() {
 }
 
 #[test]
-fn read_counts_as_from_osds_only_if_each_object_is_nonzero() {
+fn read_skips_fencing_probe_only_if_every_stripe_unit_is_nonzero() {
     let Some(lab) = Lab::shared() else { return };
     let probe = |name| {
         let client = lab.client();
@@ -182,7 +182,8 @@ fn read_counts_as_from_osds_only_if_each_object_is_nonzero() {
     };
     drop(create(&lab, "--size 8M --stripe-unit 8K --stripe-count 2"));
     let (plain, mut data) = (probe("disk"), vec![0; 12 << 10]);
-    // A read at offset 6K spans three stripe units. Put a non-zero byte at one end of each part in turn.
+    // A read at offset 6K spans three stripe units. Add a non-zero byte to each unit in turn: the check must
+    // pass only once all three have one.
     for at in [(2 << 10) - 1, 2 << 10, (12 << 10) - 1] {
         assert!(!plain.is_from_osds(6 << 10, &data));
         data[at] = 1;
@@ -216,7 +217,7 @@ fn open_image_notices_change_of_read_from_replica_policy() {
 }
 
 #[test]
-fn cache_override_is_rejected() {
+fn open_fails_if_image_config_enables_rbd_cache() {
     let Some(lab) = Lab::shared() else { return };
     drop(create(&lab, "--size 1M"));
     lab.tool("rbd", "config image set ~/disk rbd_cache true");

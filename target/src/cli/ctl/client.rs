@@ -50,7 +50,7 @@ pub(in crate::cli) enum Failure {
     /// The connection closed before the response arrived.
     #[error("the server closed the connection before responding{}", if *.change { "; the request may have been applied: see `ctl status`" } else { "" })]
     Cut {
-        /// Whether the request was a change.
+        /// Whether the request could modify the server's state (any method but GET).
         change: bool,
     },
     /// The response is malformed.

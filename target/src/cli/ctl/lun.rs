@@ -185,11 +185,13 @@ impl CloneArgs {
     }
 }
 
-/// An unused name for a clone's snapshot, since `snapshot delete` removes all snapshots of one name.
+/// Picks a name for the snapshot that a clone is based on. The name must be unused, because `snapshot delete`
+/// removes all snapshots with a given name.
 fn snapshot_name(context: &CtlContext, target: &str, clone: &Path) -> Result<Option<String>, Failure> {
     let stem = clone.file_stem().unwrap_or_default().to_string_lossy();
     if is_rbd(clone) {
-        // When two gateways create an RBD snapshot under one name, both may succeed.
+        // Add a random suffix, because two gateways that create an RBD snapshot with the same name may both
+        // succeed.
         let suffix = getrandom::u32().map_err(|error| Failure::Refused(error.to_string()))?;
         return Ok(Some(format!("for-{stem}-{suffix:08x}")));
     }

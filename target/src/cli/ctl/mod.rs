@@ -294,7 +294,7 @@ impl CtlContext {
                     output::row(show::event(event));
                 }
             }
-            // Event numbers start over when the server restarts.
+            // After a server restart, fetch all events, because event numbers start over.
             let path = format!("/v1/events?after={}&wait={EVENTS_WAIT}", answer.last);
             answer = self.fetch_again(&path, "/v1/events")?;
         }

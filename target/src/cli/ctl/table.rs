@@ -54,7 +54,7 @@ fn state(health: &LunHealth) -> &str {
     label(&health.state)
 }
 
-/// The words for a health state.
+/// The display label of the health state `name`.
 pub(super) fn label(name: &str) -> &str {
     State::ALL.into_iter().find(|state| state.name() == name).map_or(name, |state| state.label())
 }

@@ -95,7 +95,8 @@ impl Input {
             }
         })?;
         self.file.iter().try_for_each(|source| source.stamps.check()).map_err(|error| error.to_string())?;
-        // Reading takes no lock in RBD, so a writer may have opened the image meanwhile.
+        // Check again that an RBD source is unused. It is read without a lock, so a writer may have opened it
+        // during the copy.
         self.rbd.as_ref().map_or(Ok(()), rbd::Source::must_be_unused)
     }
 }

@@ -22,8 +22,8 @@ pub(super) struct ChildrenArgs {
 }
 
 impl ChildrenArgs {
-    /// Fails if `found` reports dependent images, unless `--break-children` is given. Returns whether the
-    /// flag was needed.
+    /// Fails if `found` reports dependent images, unless `--break-children` is given. Returns true if the
+    /// flag overrode the error.
     pub(super) fn allow(self, image: &Path, found: Result<(), DependentsError>) -> Result<bool, String> {
         match found {
             Err(error) if !self.break_children => Err(format!(
@@ -35,7 +35,7 @@ impl ChildrenArgs {
         }
     }
 
-    /// As [`Self::allow`], for a change of the locked `file`.
+    /// Looks up the images that depend on the locked `file`, and passes the result to [`Self::allow`].
     pub(super) fn allow_change(self, file: &Arc<HostFile>, format: Format) -> Result<bool, String> {
         self.allow(file.path(), Dependents::default().protect(file, format))
     }

@@ -44,7 +44,7 @@ struct Document<'a> {
     /// Parent, its parent, and so on, for a differencing disk.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     chain: Vec<Ancestor>,
-    /// Why the chain ends before a disk without a parent.
+    /// The error that prevented following the parent chain to its base image.
     chain_error: Option<String>,
     /// The images that are known to be based on it.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -96,7 +96,7 @@ struct OutputArgs {
 }
 
 impl OutputArgs {
-    /// Prints `text`, or with `--json` `document`.
+    /// Prints `document` if `--json` was given, and `text` otherwise.
     fn say(self, document: &serde_json::Value, text: impl std::fmt::Display) -> Result<(), String> {
         if self.json {
             return output::json(document);

@@ -82,7 +82,7 @@ impl SourceArgs {
         stop: &AtomicBool,
     ) -> Result<Source, String> {
         refuse_rbd(path)?;
-        // /tmp is often in memory.
+        // Default to /var/tmp, because /tmp is often in memory.
         let temporary = std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty());
         let temporary = temporary.map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let request = Request {
@@ -115,7 +115,7 @@ fn refuse_rbd(path: &Path) -> Result<(), String> {
 
 /// Warns if a killed server has acknowledged writes that reading `file` does not show.
 fn note_unflushed(file: &Arc<HostFile>, format: Format) {
-    // An error, such as missing permission, leaves open whether there are unflushed writes, so warn too.
+    // Also warn if the check fails, for example for lack of permission, since there may be unflushed writes.
     if images::take_up(file, format, Access::ReadOnly).unwrap_or(true) {
         output::note(format_args!(
             "{}: the `serve` that had it open was killed; unflushed writes are not visible until the image is served \

@@ -16,7 +16,7 @@ use crate::cli::output;
 use crate::gateway::offline::refuse_reverting;
 use crate::image::{Disk, DiskError};
 
-/// RBD records no sector size.
+/// The sector size assumed for RBD images, which do not record one.
 const SECTOR: u32 = 512;
 
 /// Writes in flight during a copy. Each takes a round trip to the OSDs.
@@ -103,7 +103,8 @@ impl Source {
         into_disk(self.image.clone())
     }
 
-    /// A copy of an image that is being written would mix old and new data.
+    /// Fails if a client holds the image's lock, because copying an image during writes would mix old and new
+    /// data.
     pub(super) fn must_be_unused(&self) -> Result<(), String> {
         match open(&self.client, &self.name)?.last_seen_locker().map_err(text)? {
             Some(owner) => Err(format!(
@@ -126,7 +127,7 @@ pub(super) struct NewImage {
 
 struct Temporary {
     client: Client,
-    /// `None` once it is renamed.
+    /// The temporary image to remove on drop. `None` once the image has its final name.
     name: Option<String>,
 }
 

@@ -146,7 +146,7 @@ fn check_exit_codes_match_qemu() {
     assert_eq!(exit(&["check"], &path), check::CheckExit::Leaks);
     assert_eq!(exit(&["check", "--repair", "--json"], &path), check::CheckExit::Sound);
     assert_eq!(exit(&["check"], &path), check::CheckExit::Sound);
-    // A table that points at the header.
+    // Corrupt the block allocation table, so that its first entry points at the header.
     let mut bad = good;
     bad[1536..1540].copy_from_slice(&[0, 0, 0, 1]);
     std::fs::write(&path, &bad).unwrap();
@@ -316,7 +316,7 @@ fn rebase_preserves_content() {
 }
 
 #[test]
-fn unsafe_rebase_changes_only_parent() {
+fn unsafe_rebase_switches_parent_without_copying_data() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let to = format!("--parent={}", path("other").display());
@@ -333,7 +333,7 @@ fn unsafe_rebase_changes_only_parent() {
 }
 
 #[test]
-fn measure_matches_convert() {
+fn measure_predicts_size_of_converted_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let mut bytes = vec![0; 9 << 20];
@@ -429,7 +429,7 @@ fn resetting_an_enlarged_child_keeps_its_size() {
 }
 
 #[test]
-fn merge_invalidates_siblings() {
+fn merge_invalidates_other_children_of_the_parent() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let whole = folder.path().join("whole.raw");
@@ -482,7 +482,7 @@ fn chain_depth_is_limited() {
 }
 
 #[test]
-fn raw_snapshot_is_rejected() {
+fn snapshot_of_raw_image_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("x.raw");
     execute(&["create", "--size=1M"], &[&path]).unwrap();
@@ -507,7 +507,7 @@ fn rebase_rejects_loops() {
 }
 
 #[test]
-fn parent_search_skips_wrong_files() {
+fn parent_search_skips_other_images_with_the_same_name() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -521,8 +521,8 @@ fn parent_search_skips_wrong_files() {
         }
         std::fs::rename(path("gold/disk"), path("moved/disk")).unwrap();
         let there = format!("--parent-dir={}", folder.path().join("moved").display());
-        // The file with the parent's name in the child's directory is the child itself, or an unrelated
-        // image. Test read-only and writable opens.
+        // The search must skip `vm/disk`, which has the parent's file name but is either the child itself or
+        // its sibling. Test read-only and writable opens.
         for child in ["vm/disk", "vm/other"] {
             for command in ["digest", "compact"] {
                 execute(&[command, &there], &[&path(child)]).unwrap();
@@ -592,7 +592,7 @@ fn killed_vhd_shrink_can_be_retried() {
 }
 
 #[test]
-fn convert_follows_symlinks_rejects_special_files() {
+fn convert_output_may_be_a_symlink_but_not_a_special_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     std::fs::write(path("a.raw"), [7; 4096]).unwrap();
@@ -663,7 +663,7 @@ fn vhd_with_locator(edit: impl Fn(&mut [u8])) -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn locator_beyond_eof_is_rejected() {
+fn vhd_parent_locator_beyond_eof_is_rejected() {
     let (_folder, child) =
         vhd_with_locator(|locator| locator[16..].copy_from_slice(&(10_u64 << 40).to_be_bytes()));
     let error = execute(&["digest"], &[&child]).unwrap_err();

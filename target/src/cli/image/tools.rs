@@ -188,7 +188,8 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     let image = &args.image;
     let failed = |e: &dyn std::fmt::Display| image.failed(e);
     let opened = image.open(Access::ReadWrite)?;
-    // A resize only adds or removes zeros, so any child that still opens afterwards has unchanged content.
+    // The children need not be invalidated: a resize only adds or removes zeros, so any child that still
+    // opens afterwards has unchanged content.
     args.children.allow_change(&opened.host, opened.format)?;
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
         opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;

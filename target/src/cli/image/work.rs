@@ -18,13 +18,14 @@ use crate::volume::source::{Progress, Report};
 /// Returns the error of `work`, or of installing the signal handlers.
 pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result<(), String>) -> Result<(), String> {
     let stop = Arc::new(AtomicBool::new(false));
-    // A second Ctrl-C ends work that hangs. SIGTERM often comes twice, as from timeout(1).
+    // Let a second Ctrl-C kill the process, in case the work hangs. Do not do this for SIGTERM, which often
+    // arrives twice, for example from timeout(1).
     signal_hook::flag::register_conditional_default(SIGINT, stop.clone())
         .map_err(|error| error.to_string())?;
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, stop.clone()).map_err(|error| error.to_string())?;
     }
-    // With a handler, exceeding the file size limit is an error and not the end of the process.
+    // Handle SIGXFSZ, so that exceeding the file size limit fails the write instead of killing the process.
     signal_hook::flag::register(SIGXFSZ, Arc::default()).map_err(|error| error.to_string())?;
     work(&stop)
 }

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_override_portals_and_state() {
+    fn listen_and_state_flags_override_config_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("lab.toml");
         std::fs::write(

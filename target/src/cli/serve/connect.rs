@@ -32,7 +32,7 @@ pub struct Connection<'a> {
     pub lun: u16,
     /// How initiators log in to the target.
     pub authentication: &'a Authentication,
-    /// How they log in to discovery.
+    /// How initiators authenticate in discovery sessions.
     pub discovery: &'a Authentication,
     /// Who may log in.
     pub access: &'a Access,
@@ -50,7 +50,7 @@ pub fn commands(connection: &Connection<'_>) -> Connect {
     commands_with_paths(connection, &[connection.portal])
 }
 
-/// As [`commands`], where Windows connects to each of `portals`.
+/// Like [`commands`], but the Windows commands connect to each of `portals`.
 pub(super) fn commands_with_paths(connection: &Connection<'_>, portals: &[&str]) -> Connect {
     Connect {
         open_iscsi: open_iscsi(connection),
@@ -59,7 +59,7 @@ pub(super) fn commands_with_paths(connection: &Connection<'_>, portals: &[&str])
     }
 }
 
-/// The first user and, with mutual CHAP, the target's own name.
+/// The first CHAP user name and, with mutual CHAP, the target's CHAP name.
 fn names(authentication: &Authentication) -> Option<(&str, Option<&str>)> {
     match authentication {
         Authentication::None => None,
@@ -111,7 +111,7 @@ fn windows(c: &Connection<'_>, portals: &[&str]) -> Vec<String> {
     let mutual = [c.discovery, c.authentication]
         .iter()
         .any(|authentication| names(authentication).is_some_and(|(_, own)| own.is_some()));
-    // Persistent connections return after a restart only if the service starts with Windows.
+    // Start the initiator service at boot, or Windows would not restore persistent connections.
     let mut lines =
         ["Set-Service MSiSCSI -StartupType Automatic", "Start-Service MSiSCSI"].map(String::from).to_vec();
     let mut multipath = "";

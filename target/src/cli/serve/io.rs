@@ -1,5 +1,5 @@
-//! The I/O flags of `serve`, which the public [`ServeArgs`](super::ServeArgs) has no fields for, and starting
-//! the server with them.
+//! Defines the I/O flags of `serve` that the public [`ServeArgs`](super::ServeArgs) lacks, and starts the
+//! server with them.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;

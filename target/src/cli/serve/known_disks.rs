@@ -18,8 +18,8 @@ use crate::store::{StateLocation, runtime};
 /// The interval between background saves. A change that a login waits for is saved at once.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The known-disks record of one server. A copy is stored for each portal, so that the record is still found
-/// after any portal is removed from the configuration.
+/// The stored record of which disk each initiator has seen under each LUN number. There is one copy per
+/// portal, so that the record is still found after a portal is removed from the configuration.
 pub(super) struct Record {
     /// The state directory and the runtime directory. Empty if no portal has a fixed port.
     folders: Vec<PathBuf>,
@@ -28,14 +28,14 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Reads the newest copy that is intact. A failure is only logged, since the record is not needed to serve
-    /// the disks.
+    /// Loads the newest intact copy of the record. Errors are only logged, since the disks can be served
+    /// without it.
     pub(super) fn load(spec: &ServeSpec) -> Self {
         let portals: Vec<_> =
             spec.portals.iter().map(|portal| portal.listen).filter(|at| at.port() != 0).collect();
         let mut folders = Vec::new();
         if !portals.is_empty() {
-            // Use only a central state directory: one next to an image disappears with that image.
+            // Skip per-image state directories, because they disappear with their image.
             if let StateLocation::Folder(folder) = &spec.state {
                 folders.push(folder.clone());
             }
@@ -58,7 +58,7 @@ impl Record {
     /// Starts saving changes in the background. Awaiting the returned future saves once more and stops.
     pub(super) fn keep(self, server: &ServerHandle) -> impl Future<Output = ()> + use<> {
         let running = Arc::new(AtomicBool::new(true));
-        // A thread for each directory, since a file system may hang.
+        // Use one thread per directory, so that a hung file system does not block the other directory.
         for folder in &self.folders {
             let paths: Vec<_> = self.portals.iter().map(|portal| KnownDisks::path(folder, *portal)).collect();
             let (requests, server, running) =

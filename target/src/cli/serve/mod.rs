@@ -47,7 +47,7 @@ use crate::volume::clone;
 use crate::volume::error::CloseError;
 use crate::volume::lun::{FailedLuns, Prepared, gateway_of};
 
-/// How long the sessions that did not log out get to end.
+/// How long shutdown waits for the I/O of sessions that did not log out.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long to wait for startup to stop after a signal has interrupted it.
@@ -295,8 +295,8 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
     let handle = server.handle();
     let ending = async {
         manager.hand_over().await;
-        // Flush while initiators still run, so that their own flush before logout is quick. The timeout
-        // covers a hung disk.
+        // Flush before asking initiators to log out, so that their own final flush is quick. Use a timeout in
+        // case a disk hangs.
         drop(tokio::time::timeout(EARLY_FLUSH, manager.flush()).await);
         handle.take_leave(LOGOUT_SECONDS).await;
         last_save.await;
@@ -307,7 +307,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
         return Exit::Killed;
     }
     let exit = close(Closing::Served(manager), failure, &mut signals).await;
-    // Feed the watchdog until now: the final flush may be slow.
+    // Stop feeding the watchdog only after the images are closed, because the final flush may be slow.
     if let Some(alive) = alive {
         alive.abort();
     }
@@ -319,7 +319,7 @@ async fn stay_alive(service: Arc<ServiceManager>, manager: Arc<Manager>) {
     let Some(pace) = service.pace() else { return };
     loop {
         tokio::time::sleep(pace).await;
-        // Blocks if the inventory is deadlocked, so that the watchdog fires.
+        // Lock the LUN inventory as a liveness check. A deadlock blocks here, and the watchdog fires.
         let _ = manager.luns();
         service.alive();
     }
@@ -349,8 +349,8 @@ async fn reload_at(mut hangups: Hangups, manager: Arc<Manager>) {
 
 /// Binds the control socket, unless it is disabled.
 fn bind_control(spec: &ServeSpec, prepared: &Prepared) -> Result<Option<ControlSocket>, ControlError> {
-    // A LUN's state normally creates this directory, but there may be no LUN. If creation fails, the bind
-    // below reports the error.
+    // Create the state directory, which may not exist yet if there are no LUNs. If this fails, the bind below
+    // reports the error.
     if let StateLocation::Folder(folder) = &spec.state {
         drop(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder));
     }
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn finished_shutdown_sets_no_exit_code() {
+    async fn uninterrupted_shutdown_does_not_override_exit_code() {
         for complete in [true, false] {
             assert_eq!(stop(ready(ShutdownReport { sessions: 1, complete }), pending()).await, None);
         }

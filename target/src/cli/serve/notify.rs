@@ -27,7 +27,7 @@ impl ServiceManager {
             None => SocketAddr::from_pathname(&name),
         };
         let number = |name: &str| variable(name)?.to_str()?.parse::<u64>().ok();
-        // The watchdog may be meant for another process (sd_watchdog_enabled(3)).
+        // Ignore the watchdog if `WATCHDOG_PID` names another process (sd_watchdog_enabled(3)).
         let own = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
         let watchdog = number("WATCHDOG_USEC").filter(|micros| own && *micros > 0).map(Duration::from_micros);
         let socket = UnixDatagram::unbound().ok()?;
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn full_socket_does_not_block() {
+    fn notification_does_not_block_when_socket_is_full() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let deaf = UnixDatagram::bind(&path).unwrap();

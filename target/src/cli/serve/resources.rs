@@ -46,7 +46,8 @@ pub(super) fn raise_open_files() {
 /// Starts the runtime. Its blocking threads never exit, so `ctl` works even at the process's thread limit.
 pub(super) fn runtime() -> io::Result<Runtime> {
     let workers = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).min(WORKERS_MAX);
-    // Checked first, while a thread is left to print the error. tokio panics if it cannot start a worker.
+    // tokio panics if it cannot start a worker, so check the thread limit first, while a thread is still
+    // available to print the error.
     probe_threads(workers + CONTROL_THREADS + OTHER_THREADS).map_err(|error| {
         io::Error::other(format!("{error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"))
     })?;
@@ -84,7 +85,7 @@ fn probe_threads(count: usize) -> io::Result<()> {
     })
 }
 
-/// Advice for each limit that is too low. Call it when the images are open.
+/// Returns a warning for each thread or file descriptor limit that is too low. Call after opening the images.
 pub(super) fn low_limits(spec: &ServeSpec) -> Vec<String> {
     let tasks = task_limit().filter(|limit| *limit < TASKS_NEEDED).map(|limit| {
         format!(

@@ -137,7 +137,7 @@ impl Rules {
         patch["remove_chap"] = self.incoming.iter().filter(is_removed).map(|old| json!(old.user)).collect();
         patch["set_chap"] =
             json!(Vec::from_iter(new.incoming.iter().filter(|it| !self.incoming.contains(it))));
-        // In tgt too, a target without accounts needs no authentication.
+        // Allow removing the last CHAP account. As in tgt, the target then requires no authentication.
         patch["force"] = json!(true);
         match new.mutual() {
             same if same == self.mutual() => {}
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_conversion_never_admits_more_hosts() {
+    fn acl_address_must_be_an_ip_or_a_network_without_host_bits() {
         assert_eq!(network("[2001:db8::]/64").unwrap(), "2001:db8::/64");
         assert_eq!(network("192.0.2.7"), network("192.0.2.7/32"));
         for text in ["192.0.2.7/24", "host.example.org", "", "all"] {

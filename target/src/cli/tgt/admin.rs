@@ -1,8 +1,8 @@
 //! Runs the requests of `tgtadm`.
 //!
-//! The server is authoritative for which targets and LUNs exist; the records kept here are not. Each target
-//! id has two queues, whose requests run one at a time. The records are never locked while storage is
-//! accessed, so a hung disk blocks only changes to the LUNs of its own target.
+//! The server, not this module's `Records`, determines which targets and LUNs exist. Each target id has two
+//! request queues (see `Queue`), and each queue runs one request at a time. `Records` is never locked while
+//! storage is accessed, so a hung disk blocks only changes to the LUNs of its own target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -83,8 +83,9 @@ impl Records {
         self.accounts.iter().find(|account| account.user == user).cloned().ok_or(Error::Missing("account"))
     }
 
-    /// Returns an error for binding a secret that is used in the other direction (RFC 7143 §9.2.1). The
-    /// server cannot check this, since it is not given an outgoing account until there is an incoming one.
+    /// Returns an error if binding `new` would use one secret for both incoming and outgoing CHAP (RFC 7143
+    /// §9.2.1). The server cannot check this, since it is not given an outgoing account until there is an
+    /// incoming one.
     fn same_secret(&self, new: &Account, outgoing: bool) -> Option<Error> {
         let all = self.targets.values().map(|target| &target.rules).chain([&self.discovery]);
         let mut opposite =
@@ -117,7 +118,7 @@ enum Queue {
     Access(u32),
 }
 
-/// Keeps the other requests of a queue waiting.
+/// Marks a request queue as busy. Other requests in that queue wait until the guard is dropped.
 struct QueueGuard<'a>(&'a Admin, Queue);
 
 impl Drop for QueueGuard<'_> {
@@ -154,7 +155,7 @@ impl Admin {
         Ok((records, status))
     }
 
-    /// `directory` is the caller's working directory.
+    /// Executes a `tgtadm` request. `directory` is the working directory of the `tgtadm` process.
     pub(super) fn run(&self, request: Request, directory: Option<&Path>, reply: &mut Reply) -> Result<()> {
         let _turn = match request {
             Request::Target(
@@ -249,8 +250,8 @@ impl Admin {
         }
     }
 
-    /// Logs out the sessions of an offline target to stop its I/O; tgt holds the commands back instead. Fails
-    /// while a write can still reach the disk.
+    /// Stops the I/O of an offline target by logging out its sessions (tgt suspends their commands instead).
+    /// Fails if a write could still reach the disk.
     fn end_sessions(&self, target: &str) -> Result<()> {
         self.api.post("/v1/sessions/logout", &json!({ "target": target, "within": 0 }))
     }
@@ -374,7 +375,7 @@ impl Admin {
         }
     }
 
-    /// Returns a note for the caller, if there is one.
+    /// Adds a LUN to the target. Returns an optional note for `tgtadm` to print.
     fn new_lun(
         &self,
         tid: u32,

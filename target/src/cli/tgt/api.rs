@@ -42,7 +42,7 @@ impl Api {
         serde_json::from_slice(&self.0.ask(Method::GET, path, Vec::new())?).map_err(Error::invalid)
     }
 
-    /// Gets `path` for a target, or without one for discovery.
+    /// Sends a GET for `path` that selects `target`, or discovery if `target` is `None`.
     pub(super) fn get_of<T: DeserializeOwned>(&self, path: &str, target: Option<&str>) -> Result<T> {
         self.get(&match target {
             Some(name) => format!("{path}?target={}", utf8_percent_encode(name, NON_ALPHANUMERIC)),
@@ -70,7 +70,7 @@ impl Api {
         Ok(connections)
     }
 
-    /// Waits at most `limit` until no connection matches, and returns whether none does.
+    /// Waits up to `limit` for all matching connections to close. Returns false on timeout.
     pub(super) fn wait_for_close(
         &self,
         limit: Duration,

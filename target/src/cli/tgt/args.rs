@@ -80,7 +80,7 @@ pub(super) enum Request {
     DeleteAccount {
         user: String,
     },
-    /// Without `tid`, for discovery.
+    /// Binds or unbinds a CHAP account for target `tid`, or for discovery if `tid` is `None`.
     BindAccount {
         tid: Option<u32>,
         user: String,
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_read_as_by_getopt() {
+    fn option_parsing_follows_getopt_conventions() {
         let update = TargetOp::Update { key: "state".into(), value: "ready".into() };
         let line = "--op update --mo=tgt --tid=0x10 --name=iqn.a -n state -vready";
         assert_eq!(request(line), Ok(Request::Target(16, update)));

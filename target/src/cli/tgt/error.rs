@@ -8,7 +8,7 @@ use crate::cli::ctl::client::Failure;
 /// EINVAL: tgt's exit code for a refused request.
 pub(super) const REFUSED: u8 = 22;
 
-/// ENOTCONN: its exit code without a daemon.
+/// ENOTCONN: tgt's exit code when no daemon is running.
 pub(super) const NO_DAEMON: u8 = 107;
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;

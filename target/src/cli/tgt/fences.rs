@@ -1,10 +1,10 @@
 //! Keeps a fence in force when a backing store is renamed, or replaced by another store.
 //!
-//! tgt forgets reservations with the LUN, so a fenced node can write again after a restart. Lunkeep keeps
-//! them in the backing store's state directory. The [index](crate::volume::tgtd_index) lists each state
-//! directory under the names by which initiators knew the disk, and under the disk's byte range. If that
-//! directory has registrations, a store with different state may take over the name or the range only if it
-//! is known to be another disk.
+//! tgt discards a LUN's reservations together with the LUN, so a fenced node can write again after a restart.
+//! Lunkeep keeps them in the backing store's state directory. The [index](crate::volume::tgtd_index) maps the
+//! names by which initiators knew a disk, and the disk's byte range, to its state directory. If that
+//! directory has registrations, a store with different state may reuse the name or the range only if it is
+//! known to be a different disk.
 //!
 //! A device gets its state through symbolic links in tgtd's state directory:
 //!
@@ -81,7 +81,8 @@ impl Store {
         if !self.is_device() {
             return Ok(());
         }
-        // Remove other links to the same device, or the server would use their state.
+        // Remove other links to the same device, or the server would use the state directories of those
+        // links.
         let node = self.path.canonicalize()?;
         self.unlink_devices(|link| link.read_link().is_ok_and(|to| to == node))?;
         if !self.disk.is_identified {
@@ -90,8 +91,9 @@ impl Store {
         set_link(&self.root, &self.opened_as, &node)
     }
 
-    /// Checks that serving this store as `name` lifts no fence, and sets the state of a replaced file aside.
-    /// Returns a note for the user if the store has existing registrations.
+    /// Checks that serving this store as `name` would not let a fenced initiator write again. If a new blank
+    /// file has replaced the old file, renames the old state directory. Returns a note for the user if the
+    /// store keeps existing registrations.
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
         self.check_extent()?;
         self.may_take(name)?;
@@ -132,8 +134,8 @@ impl Store {
 
     /// The other disks that the index lists under `name`. Their reservations would not apply to this store.
     fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
-        // An entry with this store's NAA is its own state, which has moved. Assume that only if the store has
-        // registrations, since state without any may be an old copy.
+        // Exclude an entry with this store's NAA, because it refers to this store's state before a move. Do
+        // so only if the store has registrations, since state without registrations may be an old copy.
         let moved = LunFolder::registered_in(&self.folder).and_then(|_| self.naa());
         let mut holders = self.index(name).holders()?;
         holders
@@ -141,9 +143,9 @@ impl Store {
         Ok(holders)
     }
 
-    /// Whether this store is certainly neither a disk that was served as `name` before, nor a copy of such a
-    /// disk. This is the case if the store contains only zeros, or if it passed this test before and no other
-    /// disk has had the name since. Its own registrations prove nothing, since they may be outdated.
+    /// Whether this store is known to differ from the other disks served as `name`, and not to be a copy of
+    /// one. That is the case if it contains only zeros, or if it passed this check before and no other disk
+    /// has had the name since. The store's own registrations prove nothing, since they may be outdated.
     fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
         let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
         Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.disk.key, naa))
@@ -153,7 +155,8 @@ impl Store {
     /// Checks that this store shares no bytes with a disk that is served, or that has registrations in
     /// another state directory.
     pub(super) fn check_extent(&self) -> io::Result<()> {
-        // The file may have been served by `serve` or on another host, which the index does not know.
+        // Also look for the file's state directories directly, because the index does not cover files served
+        // by `serve` or on another host.
         let of_file = self.disk.file.iter().flat_map(|file| {
             [Self::find(&self.root, file).ok().map(|store| store.folder), replaced::state_by_other_name(file)]
         });
@@ -161,8 +164,8 @@ impl Store {
         let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };
-            // Check that the holder's state still refers to these bytes: another file may have taken its
-            // path.
+            // Check that the image path in the other disk's state still refers to the same byte range. A
+            // different file may now have that path.
             let is_here = || {
                 let now = Self::find(&self.root, identity.image.as_ref());
                 now.is_ok_and(|now| now.disk.extent.key == self.disk.extent.key)
@@ -190,8 +193,8 @@ impl Store {
         lost.map_or(Ok(()), |lost| self.may_follow(&self.disk.extent, lost, &lost.mark))
     }
 
-    /// Checks that serving this store as `name` does not lift a fence on a disk that initiators knew by that
-    /// name.
+    /// Checks that serving this store as `name` does not bypass the reservations of another disk that
+    /// initiators knew by that name.
     pub(super) fn may_take(&self, name: &Name) -> io::Result<()> {
         // Skip disks that are still served: they have only changed their LUN number.
         let fenced = self.others(name)?.into_iter().find(|it| it.has_registrations() && !it.is_served());
@@ -238,7 +241,7 @@ impl Store {
         {
             return Ok(());
         }
-        // The formats that only QEMU reads are not recorded.
+        // Fall back to the file extension, because the state does not record formats that only QEMU reads.
         let format = served.map(DiskFormat::from).or_else(|| DiskFormat::of_extension(path));
         let is_in_file = |format: &DiskFormat| {
             HostFile::open(path, access).is_ok_and(|file| format.may_be_in(&file).unwrap_or(true))

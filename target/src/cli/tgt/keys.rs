@@ -16,7 +16,7 @@ enum Key {
     Fixed(&'static str),
 }
 
-/// In the order of tgt's `show`.
+/// The iSCSI parameters, in the order in which tgt's `show` lists them.
 const KEYS: &[(&str, Key)] = &[
     ("MaxRecvDataSegmentLength", Key::Number("max_recv_data_segment_length")),
     ("HeaderDigest", Key::Digest("header_digest")),
@@ -48,7 +48,7 @@ pub(super) fn update(api: &Api, target: &str, name: &str, text: &str) -> Result<
         Key::Fixed(only) => return Err(Error::unsupported(format_args!("{name} is always {only}"))),
         Key::Number(member) => (member, number::<u32>(text).map(Value::from)),
         Key::Flag(member) => (member, ["Yes", "No"].contains(&text).then(|| json!(text == "Yes"))),
-        // tgt never requires a digest.
+        // Map CRC32C to `accept` rather than `require`, because tgt never requires a digest.
         Key::Digest(member) => {
             let is_valid = text.split(',').all(|digest| matches!(digest, "None" | "CRC32C"));
             (member, is_valid.then(|| json!(if text.contains("CRC32C") { "accept" } else { "refuse" })))

@@ -32,17 +32,18 @@ pub(super) struct Unit {
     pub(super) identity: TgtIdentity,
     /// The LUN's settings, excluding `identity`.
     pub(super) settings: LunSettings,
-    /// The path under which the server lists it.
+    /// The backing store's path as the server reports it.
     real_path: PathBuf,
     store: Store,
-    /// The LUN's names in the fence index. A LUN that was opened read-only has none, since it lifts no fence.
+    /// The LUN's names in `tgtd_index`. Empty if the LUN was opened read-only, since a fenced initiator
+    /// cannot write to it anyway.
     names: Vec<Name>,
     /// Whether a removable medium is loaded.
     online: bool,
 }
 
 impl Unit {
-    /// `directory` is where a relative path starts, and `state` is tgtd's state directory.
+    /// A relative backing store path is resolved against `directory`. `state` is tgtd's state directory.
     pub(super) fn new(
         tid: u32,
         lun: u64,
@@ -155,7 +156,8 @@ impl Unit {
         let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
         let note = note.map_err(|error| self.failed(error))?.flatten();
         api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })?;
-        // A request for another target may have added overlapping blocks meanwhile.
+        // Check for overlap again, because a concurrent request may have added the same blocks to another
+        // target.
         let record = |name| self.store.record(name).and_then(|()| self.store.check_extent());
         if let Err(error) = name.iter().try_for_each(record) {
             remove(api, target, self.number)?;
@@ -165,7 +167,7 @@ impl Unit {
         Ok(note)
     }
 
-    /// Applies the comma-separated `params` in place. `served` is its present state.
+    /// Applies the comma-separated `params` to the running LUN. `served` is the LUN's current state.
     pub(super) fn update(
         &mut self,
         api: &Api,

@@ -1,8 +1,8 @@
 //! The `tgtd` and `tgtadm` front ends, which let scripts written for tgt drive a Lunkeep server.
 //!
 //! `tgtd` is `serve` without targets, plus a socket for `tgtadm`. `tgtadm` sends its arguments there, and
-//! [`admin`] turns them into requests of the control API. What that API has no notion of (target ids, unbound
-//! accounts, tgt's parameters) is kept in the daemon's memory, so it ends with the daemon as in tgt.
+//! [`admin`] turns them into control API requests. State that the API cannot represent (target ids, unbound
+//! accounts, tgt's parameters) is kept in memory and, as in tgt, is lost when the daemon exits.
 
 mod access;
 mod admin;

@@ -1,4 +1,4 @@
-//! Where a `tgtd` keeps its files. None of them has a name that tgt uses.
+//! The paths of `tgtd`'s files. They do not collide with the paths that the original tgt uses.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -55,8 +55,8 @@ impl RunDirectory {
     }
 }
 
-/// Creates the directory for the index of fences, and for state that cannot be beside its image. All control ports
-/// share it, so that a disk keeps its reservations whichever daemon serves it.
+/// Creates the directory for `tgtd_index`, and for LUN state that cannot be stored next to its image. The
+/// daemons on all control ports share it, so that a disk keeps its reservations whichever daemon serves it.
 pub(super) fn state_directory() -> io::Result<PathBuf> {
     let failed =
         |reason| io::Error::other(format!("{reason}; set LUNKEEP_TGTD_STATE to a writable directory"));

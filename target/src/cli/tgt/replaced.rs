@@ -17,8 +17,8 @@ use crate::store::claims::ImageId;
 use crate::store::lun_folder::transfer::retired_name;
 use crate::store::{LunFolder, StateLocation};
 
-/// Sets the state of an earlier file aside if the canonical `path` is a new disk, and returns whether it did. State
-/// that cannot be read is left for the server to refuse.
+/// If the canonical `path` is a new disk, renames the previous file's state directory to `old-NAA.lunkeep`
+/// and returns true. Unreadable state is left in place, so that the server rejects it.
 pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> {
     let Ok(Some(identity)) = LunFolder::peek(state, path, Access::ReadWrite) else { return Ok(false) };
     let served = ImageId { inode: identity.inode, born: identity.born };
@@ -26,7 +26,7 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
         return Ok(false);
     }
     let folder = state.folder_of(path);
-    // The earlier file may still be served, although it was deleted.
+    // Leave the state alone if it is in use: the previous file may still be served after being deleted.
     let Some(_lock) = LunFolder::lock_unused(&folder) else { return Ok(false) };
     fs::rename(&folder, retired_name(&folder, identity.naa)).map(|()| true)
 }
@@ -41,7 +41,8 @@ pub(super) fn state_by_other_name(path: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Whether the file `id` is `path` or is in its directory, from where it may be renamed back.
+/// Whether the file `id` is still at `path`, or has another name in the same directory and so may be renamed
+/// back.
 fn is_near(path: &Path, id: ImageId) -> io::Result<bool> {
     let is_it = |path: &Path| {
         let found = path.metadata().map(|found| ImageId::of(&found));

@@ -122,7 +122,8 @@ impl ShownTarget<'_> {
         lines.0
     }
 
-    /// `None` is the controller that tgt has as LUN 0. Callers expect it, although it is not served.
+    /// Appends the description of a LUN. `None` stands for tgt's controller at LUN 0, which is not served but
+    /// which scripts expect in the output.
     fn lun(&self, lines: &mut Lines, lun: Option<&model::Lun>) {
         let unit = lun.and_then(|lun| self.target.units.get(&lun.number).filter(|unit| unit.is(lun)));
         let controller = TgtIdentity::new(self.tid, 0);

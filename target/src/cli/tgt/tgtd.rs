@@ -216,7 +216,8 @@ fn listen(directory: &RunDirectory) -> io::Result<UnixListener> {
 }
 
 fn accept(listener: &UnixListener, admin: &Arc<Admin>) {
-    // Calls wait in the backlog until the server is ready. If it fails to start, the process ends.
+    // Leave `tgtadm` connections in the listen backlog until the server is ready. No timeout is needed,
+    // because the process exits if startup fails.
     while admin.api.status().is_err() {
         thread::sleep(POLL);
     }

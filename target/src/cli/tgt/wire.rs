@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 pub(super) struct Call {
     pub(super) arguments: Vec<String>,
-    /// Where relative paths start.
+    /// The working directory of `tgtadm`, for resolving relative paths.
     pub(super) directory: Option<PathBuf>,
 }
 

@@ -35,7 +35,8 @@ pub(super) fn compare_and_write(context: &Context<'_>, cdb: CompareAndWrite) -> 
     let extent = metadata.map_or_else(|| extent(&config.medium, cdb.lba, cdb.blocks.into()), Ok)?;
     let none_for_data = cdb.blocks == 0 && command.expected_out != 0;
     if cdb.blocks > config.commands.compare_and_write || none_for_data {
-        // NUMBER OF LOGICAL BLOCKS beyond MAXIMUM COMPARE AND WRITE LENGTH.
+        // NUMBER OF LOGICAL BLOCKS exceeds MAXIMUM COMPARE AND WRITE LENGTH, or is zero although the command
+        // has data.
         return Err(Sense::invalid_field_in_cdb(13, None));
     }
     if extent.len == 0 {
@@ -61,7 +62,8 @@ pub(super) fn or_write(config: &LogicalUnitConfig, cdb: Transfer) -> Outcome {
 }
 
 impl PendingCompare {
-    /// Requires all of the compare data and the write data.
+    /// Builds the media operation from the received data. Fails unless both the compare data and the write
+    /// data are complete.
     pub(super) fn received(self, data: Vec<Bytes>) -> Outcome {
         let Extent { offset, len } = self.extent;
         if total_len(&data) != len * 2 {

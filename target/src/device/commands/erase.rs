@@ -99,7 +99,7 @@ fn overwrite_pattern(medium: &MediumShape, list: &[u8], len: u64) -> Option<Resu
         return None;
     }
     if flags & 0x60 != 0 {
-        // TEST: vendor specific.
+        // Reject a non-zero TEST field, whose meaning is vendor specific.
         return wrong(0, Some(6));
     }
     let passes = flags & 0x1f;

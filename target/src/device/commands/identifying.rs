@@ -46,7 +46,7 @@ pub(super) fn report(saved: &SavedParameters, kind: u8, allocation_length: u32) 
     Ok(Next::Done(data_in(data, allocation_length)))
 }
 
-/// A length of zero clears the information.
+/// Starts SET IDENTIFYING INFORMATION. A parameter list length of zero clears the information.
 pub(super) fn set(state: &State, kind: u8, parameter_list_length: u32) -> Outcome {
     let max = match kind {
         LOGICAL_UNIT => IDENTIFYING_LEN_MAX,

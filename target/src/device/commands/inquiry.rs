@@ -21,7 +21,7 @@ pub(super) const PAGES: &[(u8, Body)] = &[
     (vpd::SUPPORTED_PAGES, |context| pages(context).map(|(code, _)| *code).collect()),
     (vpd::UNIT_SERIAL_NUMBER, |context| context.config.identity.serial.clone().into_bytes()),
     (vpd::DEVICE_IDENTIFICATION, |context| vpd::encode_designations(&designations(context))),
-    // The logical unit knows no management address.
+    // The page is empty, because the logical unit has no management address to report.
     (vpd::MANAGEMENT_NETWORK_ADDRESSES, |_| Vec::new()),
     (vpd::EXTENDED_INQUIRY, |_| EXTENDED_INQUIRY.encode().to_vec()),
     // Every page and subpage is shared by all initiators.
@@ -44,7 +44,8 @@ fn pages(context: &Context<'_>) -> impl Iterator<Item = &'static (u8, Body)> {
     PAGES.iter().filter(move |(code, _)| has_claims || *code != ClaimSupport::PAGE)
 }
 
-/// The task attributes of [`task_order`](super::super::task_order).
+/// The Extended INQUIRY Data page. It lists the task attributes that [`task_order`](super::super::task_order)
+/// implements.
 const EXTENDED_INQUIRY: ExtendedInquiry = ExtendedInquiry {
     simple: true,
     ordered: true,

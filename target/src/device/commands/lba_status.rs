@@ -29,7 +29,7 @@ pub(in super::super) fn encode_extents(
     let granularity = u64::from(medium.unmap_granularity());
     let mut descriptors = Vec::with_capacity(parts.len());
     for (end, mapped) in whole_units(medium, lba, parts) {
-        // A run too long for one descriptor ends the list.
+        // If the run exceeds a descriptor's 32-bit block count, truncate it and report no further runs.
         let last = end.min((lba + u64::from(u32::MAX)) / granularity * granularity);
         let status = if mapped { ProvisioningStatus::Mapped } else { ProvisioningStatus::Deallocated };
         descriptors.push(LbaStatus { lba, blocks: u32::try_from(last - lba).unwrap_or(u32::MAX), status });

@@ -80,7 +80,7 @@ pub(super) struct Context<'a> {
     pub(super) groups: &'a PortGroups,
     /// For REQUEST SENSE: the unit attention to report.
     pub(super) attention: Option<Asc>,
-    /// For PERSISTENT RESERVE IN.
+    /// The LUN's persistent reservation state, for PERSISTENT RESERVE IN.
     pub(super) record: &'a Record,
     pub(super) reported: Reported,
     /// For RECEIVE COPY: the status of this LUN's copies.
@@ -138,7 +138,8 @@ pub(super) enum PendingDataOut {
 }
 
 impl PendingDataOut {
-    /// The command's operation. One CDB size stands for all, because the state checks treat them alike.
+    /// The command's operation. All CDB sizes of a command map to one variant, such as `Write16`, because the
+    /// state checks treat them alike.
     pub(super) const fn operation(&self) -> Operation {
         match self {
             Self::Write(_) => Operation::Write16,
@@ -199,7 +200,8 @@ pub(super) fn supported(config: &LogicalUnitConfig, groups: &PortGroups, info: &
         Operation::PreventAllowMediumRemoval => config.removable,
         // With gateways, ALUA is implicit only: the gateways choose the active port group.
         Operation::SetTargetPortGroups => groups.is_empty(),
-        // An SPC-2 reservation belongs to a session, so it would be lost silently when the owner changes.
+        // Refuse RESERVE with several gateways. An SPC-2 reservation belongs to a session, so it would be
+        // lost silently when the LUN moves to another gateway.
         Operation::Reserve6 | Operation::Reserve10 => groups.all.len() < 2,
         _ => true,
     }
@@ -330,7 +332,8 @@ fn extent(medium: &MediumShape, lba: u64, blocks: u32) -> Result<Extent, Sense> 
     Ok(Extent { offset: lba * block, len: u64::from(blocks) * block })
 }
 
-/// The bytes of these blocks, if the unit has a metadata area and they lie wholly inside it.
+/// Converts a block range to bytes if it lies entirely within the LUN's claim metadata area. `None` if it
+/// does not, or if there is no such area.
 fn metadata_extent(context: &Context<'_>, lba: u64, blocks: u32) -> Option<Extent> {
     let medium = &context.config.medium;
     let block = u64::from(medium.logical_block);

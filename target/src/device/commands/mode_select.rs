@@ -73,7 +73,7 @@ impl PendingModeSelect {
     }
 }
 
-/// There is at most one block descriptor, of eight bytes or, with LONGLBA, of sixteen (SPC-4 §7.5.6, SBC-3
+/// Checks that there is at most one block descriptor: 8 bytes, or 16 with LONGLBA (SPC-4 §7.5.6, SBC-3
 /// §6.4.2).
 fn check_descriptor_len(form: Form, list: &[u8]) -> Result<(), Sense> {
     let (at, one) = match (form, list.get(4)) {

@@ -74,7 +74,8 @@ fn is_selected(cdb: &ModeSense, page: &Page) -> bool {
     }
 }
 
-/// Points at SUBPAGE CODE if the page code is valid, otherwise at PAGE CODE.
+/// The sense data for an unsupported page. Its field pointer selects SUBPAGE CODE if the page code is valid,
+/// otherwise PAGE CODE.
 fn unknown_page(values: &ModeParameters, cdb: &ModeSense) -> Sense {
     let known = cdb.page == ALL_PAGES || pages(values).iter().any(|page| page.code().0 == cdb.page);
     if known { Sense::invalid_field_in_cdb(3, None) } else { Sense::invalid_field_in_cdb(2, Some(5)) }

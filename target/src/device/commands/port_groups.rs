@@ -9,7 +9,7 @@ use super::super::access_state::AccessState;
 use super::super::step::Completion;
 use super::{Context, Next, Outcome, PendingDataOut, data_in};
 
-/// The one group of a unit without gateways.
+/// The ID of the only target port group of a LUN that is not served through gateways.
 const TARGET_PORT_GROUP: u16 = 0;
 /// ASYMMETRIC ACCESS STATE: active/optimized.
 const ACTIVE_OPTIMIZED: u8 = 0x0;
@@ -22,7 +22,7 @@ const TRANSITION_SECONDS: u8 = 60;
 /// Length in bytes of the SET TARGET PORT GROUPS header, and of each descriptor.
 const SET_UNIT: usize = 4;
 
-/// The group of the ports of this process.
+/// The ID of the target port group that contains this process's ports.
 pub(super) const fn own(context: &Context<'_>) -> u16 {
     if context.groups.is_empty() { TARGET_PORT_GROUP } else { context.groups.own }
 }
@@ -44,7 +44,8 @@ pub(super) fn report(context: &Context<'_>, extended: bool, allocation_length: u
         ));
     }
     for group in &groups.all {
-        // A gateway that has lost the LUN may be unable to read the shared record, so its local state wins.
+        // If this gateway no longer serves the LUN, report its local access state. It may be unable to read
+        // the gateways' shared record, so `group.state` may be stale.
         let is_outdated = group.id == groups.own
             && match access {
                 AccessState::Active => false,
