@@ -1,7 +1,7 @@
 //! Shares a LUN's reservation record between its gateways.
 //!
-//! A change is stored by compare-and-swap. It completes when every member in the state has acknowledged it in
-//! its heartbeat or is blocklisted.
+//! A change is stored by compare-and-swap. It completes when every member gateway listed in the shared state
+//! has either acknowledged the change in a heartbeat or been blocklisted.
 
 use std::io;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::store::{
     Abort, ClaimStore, Follower, LunStateError, LunStateStore, MemberId, Notice, StoreError, SwapTicket,
 };
 
-/// Gives the local logical unit the record of `state`, one change at a time.
+/// Passes the reservation record in `state` to the local logical unit. Only one update is in progress at a
+/// time.
 pub(super) fn follow(shared: &Arc<Shared>, link: &Link, state: &State) -> Result<()> {
     let (sequence, is_own) = (state.sequence(), state.last_changed_by() == Some(link.id));
     let next = shared.local.following().next(sequence, is_own);
@@ -43,8 +44,8 @@ pub(super) fn follow(shared: &Arc<Shared>, link: &Link, state: &State) -> Result
     Ok(())
 }
 
-/// A reservation change that the unit is applying. If this is dropped with `applied` unset, the change is
-/// retried.
+/// A reservation change that the logical unit is applying. If the `Attempt` is dropped with `applied` unset,
+/// the change is retried.
 struct Attempt {
     shared: Arc<Shared>,
     after: u64,
@@ -68,8 +69,8 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Handles a failed change. The unit keeps its old reservations, but the other gateways may have the new
-    /// record, so make the unit reload the stored record.
+    /// Handles a failed reservation change by making the logical unit reload the stored record. The unit
+    /// still has its old reservations, but the other gateways may have the new ones.
     fn failed(&self, sequence: u64, error: &GatewayError) -> LunStateError {
         self.shared.local.following().diverge(sequence.saturating_sub(1));
         self.shared.coordinator.wake();
@@ -98,8 +99,8 @@ impl LunStateStore for Store {
         Ok((record, SwapTicket(sequence)))
     }
 
-    /// Always fails. Only a simulated power loss replaces the record without a SCSI command, and a power loss
-    /// of one gateway must not change the reservations of all.
+    /// Always fails. Only a simulated power loss replaces the reservation record without a SCSI command, and
+    /// a power loss on one gateway must not change the reservations on the other gateways.
     fn compare_and_swap(&self, _: SwapTicket, _: &Record) -> std::result::Result<SwapTicket, LunStateError> {
         Err(LunStateError::NotOwner("the reservations of an RBD LUN change only by SCSI commands".into()))
     }

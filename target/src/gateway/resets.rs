@@ -1,8 +1,8 @@
 //! Propagates resets and CLEAR TASK SET to the other gateways, since they apply to the tasks of all ports
 //! (SAM-5 §6.3.3, §7.5).
 //!
-//! The shared state counts them. Each completes when every member has acknowledged the count or is
-//! blocklisted.
+//! Each reset or CLEAR TASK SET increments a counter in the shared state, and completes when every member
+//! gateway has acknowledged the new count or is blocklisted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,13 +14,15 @@ use super::state::State;
 use super::sync::{lock, run_blocking};
 use crate::store::Abort;
 
-/// A new instance has no tasks that earlier resets apply to.
+/// Marks all resets counted in `state` as handled, because a gateway that has just joined has no tasks for
+/// them to abort.
 pub(super) fn start_at(shared: &Shared, state: &State) {
     *lock(&shared.aborts_seen) = state.aborts;
     shared.local.aborts.store(state.aborts, Ordering::SeqCst);
 }
 
-/// Makes the other gateways repeat the local unit's reset or CLEAR TASK SET. Blocks.
+/// Propagates a local reset or CLEAR TASK SET to the other gateways, and blocks until each has acknowledged
+/// it or is blocklisted.
 pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
     if shared.config.gateway.is_none() {
         return Ok(());
@@ -40,7 +42,7 @@ pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
     run_blocking(wait_for_members(&*link, |beat| beat.aborts >= state.aborts))
 }
 
-/// Repeats the other gateways' resets and CLEAR TASK SETs on the local unit.
+/// Applies the other gateways' resets and CLEAR TASK SETs to the local logical unit.
 pub(super) fn follow(shared: &Arc<Shared>, state: &State) {
     let count = state.aborts;
     let Some(mut seen) = shared.aborts_seen.try_lock().ok().filter(|seen| **seen < count) else { return };

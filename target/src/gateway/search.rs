@@ -7,12 +7,12 @@ use super::error::Result;
 use super::sync::spawn;
 use crate::ceph::{Client, ImageName};
 
-/// A pool that is unavailable must not stop LUNs that do not use it.
+/// Time limit for a search, so that an unavailable pool does not block the LUNs in other pools.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs `read` in every namespace and returns the results, starting with the client's own. Failures in other
-/// namespaces are skipped. The namespaces of `known` are read even if the user may not list them. Also
-/// returns the pools that did not respond within `timeout`.
+/// Runs `read` in every RADOS namespace. Returns the results, with that of the client's own namespace first,
+/// and the pools that did not respond within `timeout`. Errors in other namespaces are ignored. The
+/// namespaces of the `known` images are read even if the Ceph user may not list them.
 pub(super) fn everywhere<T: Send + 'static>(
     client: &Client,
     known: &[ImageName],

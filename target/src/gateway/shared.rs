@@ -19,17 +19,17 @@ use crate::ceph::{DataPool, Shutdown, Watch};
 use crate::image::Storage;
 use crate::store::{Follower, GatewayUnit};
 
-/// The kernel may deliver data from a closed socket until the OSD closes the connection, which it does after 15
-/// idle minutes (`ms_connection_idle_timeout`).
+/// How long writes can still reach an OSD after their client has shut down. The kernel may deliver data from
+/// a closed socket until the OSD drops the connection, after 15 idle minutes (`ms_connection_idle_timeout`).
 const WRITE_LINGER: Duration = Duration::from_secs(20 * 60);
 
-/// The RADOS client of an earlier instance.
+/// The RADOS client that this gateway used for an earlier membership (`Link`).
 pub(super) struct FormerClient {
     shutdown: Shutdown,
-    /// How long after the shutdown its writes can still arrive.
+    /// How long after shutdown the client's writes can still reach an OSD.
     linger: Duration,
     closed_at: Option<Instant>,
-    /// The instance was lost with requests still in flight.
+    /// Whether requests were still in flight when the membership was lost.
     had_requests: bool,
 }
 
@@ -48,7 +48,7 @@ impl FormerClient {
         self.had_requests && !self.shutdown.is_finished()
     }
 
-    /// The time for which its writes can still arrive, once it has shut down.
+    /// The remaining time in which the client's writes can reach an OSD, or `None` until it has shut down.
     pub(super) fn linger(&mut self) -> Option<Duration> {
         let left = || self.linger.saturating_sub(self.closed_at.get_or_insert_with(Instant::now).elapsed());
         self.shutdown.is_finished().then(left)
@@ -74,12 +74,13 @@ pub(super) struct Shared {
     pub(super) events: Mutex<Vec<String>>,
     pub(super) coordinator: Wakeup,
     pub(super) heartbeat: Wakeup,
-    /// The current instance's watch on the state object, and its running test of a takeover.
+    /// The current RADOS client's watch on the shared state object.
     pub(super) watch: Mutex<Option<Watch>>,
+    /// Receives the result of the running check of whether this gateway could take over the image.
     pub(super) check: Mutex<Option<mpsc::Receiver<Result<()>>>>,
-    /// The clients of earlier instances, by address, until they are gone.
+    /// The RADOS clients of earlier memberships, by address. Each is kept while its writes can still arrive.
     pub(super) former_clients: Mutex<BTreeMap<String, FormerClient>>,
-    /// For [`Ownership::confirmation`](crate::store::Ownership::confirmation).
+    /// Runs the blocking part of [`Ownership::confirmation`](crate::store::Ownership::confirmation).
     pub(super) threads: Pool,
     /// Ensures that only one `Ownership::confirmation` at a time waits for the other gateways.
     pub(super) waiting: Arc<tokio::sync::Mutex<()>>,
@@ -132,7 +133,7 @@ impl Shared {
         }
     }
 
-    /// The current instance.
+    /// Returns this gateway's current membership, or `NotMember` if it has none.
     pub(super) fn link(&self) -> Result<Arc<Link>> {
         lock(&self.link).clone().filter(|link| !link.lost.is_cancelled()).ok_or(GatewayError::NotMember)
     }
@@ -145,7 +146,8 @@ impl Shared {
         lock(&self.unit).clone()
     }
 
-    /// Passes the ALUA states to the logical unit. A lost instance knows only that it is unavailable itself.
+    /// Passes the ALUA states to the logical unit. A gateway that has lost its membership reports its own
+    /// port group as unavailable, and the other groups in their last known states.
     pub(super) fn announce_ports(&self) {
         let (unit, Some(name)) = (lock(&self.unit), &self.config.gateway) else { return };
         let (own, mut groups) = (portal_group(name).0, self.state().port_groups());

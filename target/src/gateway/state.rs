@@ -20,7 +20,8 @@ const CHANGES_MAX: usize = 16;
 
 pub(super) type State = protocol::State<Lun>;
 
-/// Unknown fields within the reservations and the parameters are refused, since they may restrict access.
+/// The LUN's data in the shared state. Unknown fields inside `reservations` and `parameters` are refused,
+/// since they may restrict access.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Lun {
     pub(super) naa: Naa,
@@ -30,17 +31,18 @@ pub(super) struct Lun {
     pub(super) changes: Vec<Change>,
     pub(super) parameters: Option<parameters::Kept>,
     pub(super) content_id: u64,
-    /// The number of resets and CLEAR TASK SETs, and its value after the last reset.
+    /// The total number of resets and CLEAR TASK SETs.
     #[serde(default)]
     pub(super) aborts: u64,
+    /// The value of `aborts` just after the last reset.
     #[serde(default)]
     pub(super) last_reset: u64,
-    /// The snapshot of a rollback that has begun and not ended. Release 0.1.1 refuses a state with this field,
-    /// and so does not serve the image either.
+    /// The target snapshot of an unfinished rollback. Release 0.1.1 refuses a state with this field, so it
+    /// cannot serve the partly reverted image either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reverting: Option<String>,
-    /// The group whose gateways alone may join, since others would lack its revocations. Release 0.1.1 refuses a
-    /// state with this field.
+    /// If set, only members of this gateway group may join, since other gateways would not receive the
+    /// group's access revocations. Release 0.1.1 refuses a state with this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) group: Option<String>,
     #[serde(flatten)]
@@ -58,14 +60,14 @@ impl record::Record for State {
     const VERSION: u32 = 1;
 }
 
-/// A reservation change, without the record that it made.
+/// A reservation change and its side effects. The resulting reservations are in `Lun::reservations`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Change {
     sequence: u64,
-    /// The instance that made it.
+    /// The ID of the gateway instance that made the change.
     by: u64,
     action: String,
-    /// The sending nexus, with the command's RESERVATION KEY.
+    /// The I_T nexus that sent the command, and the command's RESERVATION KEY.
     sender: KeptRegistration,
     service_action_key: u64,
     removed: Vec<KeptRegistration>,
@@ -141,12 +143,13 @@ impl Lun {
         });
     }
 
-    /// The instance that made the current reservation record.
+    /// The ID of the gateway instance that last changed the reservations.
     pub(super) fn last_changed_by(&self) -> Option<u64> {
         self.changes.last().map(|change| change.by)
     }
 
-    /// The current reservation record as one change, with the effects of all changes after `sequence`.
+    /// Merges all reservation changes after `sequence` into a single change, which carries their combined
+    /// side effects and the current reservation record.
     pub(super) fn changes_after(&self, sequence: u64) -> Result<Followed, String> {
         let last = self.changes.last().ok_or("it lacks the last reservation change")?;
         let (mut removed, mut attentions, mut abort) = (Vec::new(), Vec::new(), Vec::new());

@@ -21,7 +21,8 @@ pub(super) fn bounded<T: Send + 'static>(
     result.recv_timeout(limit).unwrap_or(Err(GatewayError::Timeout))
 }
 
-/// Runs an activity of the protocol on this thread. The driver's calls block, so the first poll completes it.
+/// Runs a future from the `protocol` module on this thread. The first poll completes it, because the calls
+/// that it makes into `driver` block instead of yielding.
 pub(super) fn run_blocking<T>(activity: impl Future<Output = T>) -> T {
     let mut activity = std::pin::pin!(activity);
     loop {
@@ -31,7 +32,7 @@ pub(super) fn run_blocking<T>(activity: impl Future<Output = T>) -> T {
     }
 }
 
-/// The protocol's clock.
+/// The monotonic clock for the gateway protocol: the time since the first call.
 pub(super) fn now() -> Duration {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     START.elapsed()
@@ -57,7 +58,7 @@ impl Wakeup {
     }
 }
 
-/// Waits until `holds`. Returns false after `limit`.
+/// Polls `holds` until it returns true. Returns false if `limit` elapses first.
 pub(super) fn wait_until(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + limit;
     while !holds() {

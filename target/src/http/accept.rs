@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// A Unix or TCP listener.
 pub(super) trait Listener {
-    /// Its name in the log.
+    /// The listener's name in log messages.
     const NAME: &'static str;
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
@@ -54,8 +54,9 @@ impl Listener for TcpListener {
     }
 }
 
-/// Accepts connections until `stop`; those already accepted keep running. When a pool is full, its least
-/// recently used connection is evicted. Unauthenticated connections never evict authenticated ones.
+/// Accepts connections until `stop` is cancelled; open connections keep running. When a connection pool is
+/// full, its least recently used connection is evicted. Unauthenticated connections never evict authenticated
+/// ones.
 pub(super) async fn accept<D: Listener>(
     listener: &D,
     gate: Gate,
@@ -72,8 +73,8 @@ pub(super) async fn accept<D: Listener>(
         match accepted {
             Ok((stream, peer)) => {
                 failing = false;
-                // `tgtd` translates `tgtadm` calls into requests to its own socket. Other clients get
-                // restricted rights.
+                // In `tgtd` mode, restrict the rights of other processes. This process keeps full rights,
+                // because it translates `tgtadm` calls into requests to its own socket.
                 let is_guest = manager.configuration.active().is_tgtd && !D::is_own(&stream);
                 let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
                 let slot = Arc::new(ConnectionSlot::enter(&pools, peer));

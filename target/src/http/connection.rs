@@ -34,7 +34,7 @@ use crate::manager::state::Manager;
 const HEADER_TIME: Duration = Duration::from_secs(10);
 /// Time allowed for the request body.
 const BODY_TIME: Duration = Duration::from_secs(10);
-/// The beginnings of the paths that [`Rights::Operate`] may post to.
+/// The path prefixes to which a client with [`Rights::Operate`] may POST.
 const OPERATIONS: [&str; 6] =
     ["/v1/connections/", "/v1/drain", "/v1/faults", "/v1/luns/grow", "/v1/luns/limit", "/v1/sessions/"];
 
@@ -121,7 +121,8 @@ async fn answer(
     if admitted {
         slot.admit();
     } else {
-        // A client may pipeline many requests, and the same threads serve initiators.
+        // Yield, so that an unauthenticated client that pipelines many requests cannot starve the initiators
+        // served by the same threads.
         tokio::task::yield_now().await;
     }
     let answer = answer_to(&head, body, manager, slot, rights).await;
@@ -194,7 +195,8 @@ async fn answer_to(
     Ok(respond(StatusCode::OK, &value))
 }
 
-/// A request as it may be logged. The schemas allow a secret only in a member named `secret`.
+/// Returns a copy of `request` with secrets hidden, for logging. The schemas allow a secret only in a JSON
+/// member named `secret`.
 fn redacted(request: &Value) -> Value {
     let member = |(name, value): (&String, &Value)| {
         (name.clone(), if name == "secret" && !value.is_null() { "(hidden)".into() } else { redacted(value) })
@@ -206,7 +208,7 @@ fn redacted(request: &Value) -> Value {
     }
 }
 
-/// Makes a change and logs it.
+/// Runs the handler of a mutating request, and logs the request and its outcome.
 async fn change(
     route: &Route,
     manager: Arc<Manager>,
@@ -297,7 +299,7 @@ fn show(page: &Page, manager: &Manager) -> Response<Full<Bytes>> {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    // The status page is self-contained and contacts only this server.
+    // Forbid external resources: the status page is self-contained and contacts only this server.
     headers.insert(
         CONTENT_SECURITY_POLICY,
         HeaderValue::from_static(

@@ -16,7 +16,7 @@ use super::connection::Gate;
 use crate::manager::state::Manager;
 use crate::settings::address::{self, ControlError, Reachable};
 
-/// Connections that the kernel holds between two accepts.
+/// Maximum number of connections that the kernel queues for `accept`.
 const BACKLOG: i32 = 16;
 
 /// A bound control socket. Dropping it unlinks the path.
@@ -62,7 +62,7 @@ impl ControlSocket {
         &self.path
     }
 
-    /// Accepts connections until `stop`; those already accepted keep running.
+    /// Accepts connections until `stop` is cancelled; open connections keep running.
     pub async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
         accept(&self.listener, Gate::Open, manager, stop).await;
     }
@@ -70,7 +70,7 @@ impl ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        // Another file may have replaced the socket.
+        // Unlink the path only if it is still our socket, because another file may have replaced it.
         if id(&self.path).is_ok_and(|found| found == self.id) {
             let _ = std::fs::remove_file(&self.path);
         }
@@ -83,7 +83,7 @@ fn id(path: &Path) -> io::Result<(u64, u64)> {
 
 fn listen(way: &Reachable) -> io::Result<UnixListener> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // The file inherits the mode that the socket has before `bind`, so other users never have access.
+    // Set the mode before `bind`: the socket file inherits it, so other users never have access.
     rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     socket.bind(&SockAddr::unix(way.path())?)?;
     rustix::fs::chmod(way.path(), Mode::RUSR | Mode::WUSR)?;

@@ -138,7 +138,7 @@ fn io(text: &mut Text, manager: &Manager) {
     limits("lun_bandwidth_limit_bytes", "Limit in bytes per second, if there is one.", |io| io.bandwidth);
 }
 
-/// A LUN's own series.
+/// The labels and data for one LUN's time series.
 struct Lun<'a> {
     target: &'a str,
     number: String,
@@ -148,7 +148,7 @@ struct Lun<'a> {
     chain: usize,
 }
 
-/// Values of a LUN, by operation where they have one.
+/// One LUN's samples of a metric, each with an optional operation label.
 type Values = Vec<(Option<&'static str>, f64)>;
 
 fn luns(text: &mut Text, manager: &Manager, targets: &[TargetStatus]) {

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn references_resolve() {
+    fn every_ref_in_openapi_document_resolves() {
         let text = document(PAGES);
         let document: Value = serde_json::from_str(&text).unwrap();
         for part in text.split("\"$ref\": \"#").skip(1) {

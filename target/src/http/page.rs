@@ -13,7 +13,7 @@ pub(super) struct Page {
     pub path: &'static str,
     /// Summary for the OpenAPI document.
     pub summary: &'static str,
-    /// Its media type.
+    /// The media type of the body.
     pub content_type: &'static str,
     /// The body.
     pub content: Content,
@@ -22,15 +22,15 @@ pub(super) struct Page {
 /// The source of a page's body.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Content {
-    /// Reveals nothing about this server, so it needs no token. Built once, since unauthenticated clients can
-    /// request it at any rate.
+    /// A body that reveals nothing about this server, and so needs no token. It is built only once, since
+    /// unauthenticated clients can request it at any rate.
     Public(&'static LazyLock<Bytes>),
-    /// Needs the token, and is built for each request.
+    /// A body that requires the bearer token, and is built for each request.
     Private(fn(&Manager) -> String),
 }
 
 impl Page {
-    /// Whether it is served over TCP without a token.
+    /// Whether the page is served over TCP without a token.
     pub(super) const fn is_public(&self) -> bool {
         matches!(self.content, Content::Public(_))
     }

@@ -1,8 +1,8 @@
-//! The running servers of this user, so that `ctl` needs no flag when there is just one.
+//! A registry of this user's running servers. If only one is running, `ctl` finds it without a flag.
 //!
-//! Each server keeps a file with the path of its control socket in a private runtime directory, and holds a
-//! lock on it. A file without a lock was left by a killed server. No socket is tried, so a server on a hung
-//! file system does not block the lookup.
+//! Each server keeps a locked file in a private runtime directory, containing the path of its control socket.
+//! An unlocked file was left by a killed server. A lookup never connects to the sockets, so a server on a
+//! hung file system cannot block it.
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
@@ -22,10 +22,10 @@ pub(crate) struct Entry {
     _file: NamedTempFile,
 }
 
-/// Lists this process with its control socket.
+/// Adds this process and the path of its control socket to the registry.
 pub(crate) fn register(socket: &Path) -> io::Result<Option<Entry>> {
     let Some(directory) = runtime::create()? else { return Ok(None) };
-    // Removes stale entries.
+    // List the directory only for the side effect of removing stale entries.
     sockets_in(&directory)?;
     let mut file = tempfile::Builder::new().prefix("").tempfile_in(&directory)?;
     file.as_file().lock()?;

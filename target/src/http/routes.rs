@@ -23,7 +23,7 @@ pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
 /// An endpoint and its handler.
 #[derive(Clone, Debug)]
 pub struct Route {
-    /// Method: GET changes nothing.
+    /// The HTTP method. GET routes make no changes.
     pub method: Method,
     /// Path.
     pub path: &'static str,
@@ -33,13 +33,13 @@ pub struct Route {
     pub question: &'static Schema,
     /// The body of a successful response.
     pub answer: &'static Schema,
-    /// Whether it is served over TCP without a token.
+    /// Whether the route is served over TCP without a token.
     pub public: bool,
     /// The handler. Takes a request that matches `question`.
     pub run: fn(Arc<Manager>, Value) -> Answer,
     /// Round-trips a request through its Rust type, to test the type against the schema.
     pub question_type: fn(Value) -> Result<Value, serde_json::Error>,
-    /// The same for a response.
+    /// Round-trips a response through its Rust type, to test the type against the schema.
     pub answer_type: fn(Value) -> Result<Value, serde_json::Error>,
 }
 
@@ -64,10 +64,11 @@ macro_rules! route {
     };
 }
 
-/// The one GET that the read-only token does not allow.
+/// The path of the only GET route that the read-only token does not allow.
 pub(super) const TRACE: &str = "/v1/sessions/trace";
 
-/// The beginning of the paths that only the control socket serves, since their responses have secrets.
+/// The path prefix of the backup routes. Only the control socket serves them, since their responses contain
+/// secrets.
 pub(super) const BACKUPS: &str = "/v1/backups/";
 
 /// All routes.

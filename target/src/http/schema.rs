@@ -13,7 +13,7 @@ pub enum Shape {
     Text,
     /// An integer from 0 to this maximum.
     Number(u64),
-    /// A number with a fraction.
+    /// A floating-point number.
     Fraction,
     /// true or false.
     Flag,
@@ -26,33 +26,33 @@ pub enum Shape {
 /// A member of an object.
 #[derive(Clone, Copy, Debug)]
 pub struct Field {
-    /// Its name.
+    /// The field's name.
     pub name: &'static str,
-    /// Its type.
+    /// The field's type.
     pub shape: Shape,
-    /// Whether it must be present and not `null`.
+    /// Whether the field must be present and not `null`.
     pub required: bool,
-    /// Its description.
+    /// The field's description.
     pub about: &'static str,
 }
 
-/// An object.
+/// The schema of a JSON object.
 #[derive(Clone, Copy, Debug)]
 pub struct Schema {
-    /// Its name in the OpenAPI document.
+    /// The schema's name in the OpenAPI document.
     pub name: &'static str,
-    /// Its description.
+    /// The schema's description.
     pub about: &'static str,
     /// The object's fields. No other fields are allowed.
     pub fields: &'static [Field],
 }
 
-/// A member that is always there.
+/// Defines a required field.
 pub(super) const fn must(name: &'static str, shape: Shape, about: &'static str) -> Field {
     Field { name, shape, required: true, about }
 }
 
-/// A member that may be absent, or `null`.
+/// Defines an optional field, which may be absent or `null`.
 pub(super) const fn may(name: &'static str, shape: Shape, about: &'static str) -> Field {
     Field { name, shape, required: false, about }
 }
@@ -170,7 +170,7 @@ impl Schema {
 /// Percent-decodes a query component.
 fn decoded(text: &str) -> Result<String, String> {
     let wrong = || format!("{text:?} is not valid percent-encoded UTF-8");
-    // The decoder would pass a stray `%` through.
+    // Reject malformed escapes here, because `percent_decode_str` would pass a stray `%` through.
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if !text.split('%').skip(1).all(is_escape) {
         return Err(wrong());
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn query_parameters_are_typed() {
+    fn query_parameters_are_parsed_according_to_schema() {
         assert_eq!(
             OUTER.parameters("lun=iqn.2026%2Fa%2f0&size=7&on=true"),
             Ok(json!({"lun": "iqn.2026/a/0", "size": 7, "on": true}))

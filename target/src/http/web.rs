@@ -41,7 +41,7 @@ impl WebListener {
         self.address
     }
 
-    /// Accepts connections until `stop`; those already accepted keep running.
+    /// Accepts connections until `stop` is cancelled; open connections keep running.
     pub async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
         accept(&self.listener, Gate::Token, manager, stop).await;
     }

@@ -52,7 +52,7 @@ pub(crate) fn serve_qcow2(path: &Path) -> String {
     )
 }
 
-/// `,KEY=FORMAT`, unless that is the extension of `path`.
+/// Returns the option `,KEY=FORMAT`, or an empty string if the extension of `path` is already `format`.
 fn format_option(key: &str, format: &str, path: &Path) -> String {
     let is_named = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(format));
     if is_named { String::new() } else { format!(",{key}={format}") }
@@ -63,14 +63,14 @@ pub(super) fn serve_vmdk(path: &Path) -> String {
     format!("serve a copy with {}, or use `image convert`", serve_copy(path, ""))
 }
 
-/// `path` as an argument that no program takes for an option, a protocol or a host.
+/// Formats `path` as a shell argument that cannot be mistaken for an option, a protocol or a host name.
 fn argument(path: &Path) -> String {
     let text = path.to_string_lossy();
     let is_ambiguous = path.is_relative() && (text.starts_with('-') || text.contains(':'));
     shell(&if is_ambiguous { format!("./{text}") } else { text.into_owned() })
 }
 
-/// Advice on the container at `path`, which holds the image `inner`.
+/// Advice on using the image `inner`, which is packed in the compressed file or archive at `path`.
 pub(super) fn copy_container(path: &Path, inner: &Path) -> String {
     let copy = copy_of(path);
     let is_cloud = inner.extension().is_some_and(|extension| extension == "img");
@@ -83,7 +83,7 @@ pub(super) fn copy_container(path: &Path, inner: &Path) -> String {
     )
 }
 
-/// Advice on an image that only QEMU reads, in its format `name`.
+/// Advice on converting an image that only QEMU can read. `name` is QEMU's name for the format.
 pub(super) fn convert_with_qemu(path: &Path, name: &str) -> String {
     format!(
         "convert it with `qemu-img convert -f {name} -O vhdx {} {}`",
@@ -92,8 +92,8 @@ pub(super) fn convert_with_qemu(path: &Path, name: &str) -> String {
     )
 }
 
-/// The command that extracts `members` of a tar archive, or all of them. It overwrites nothing, and
-/// recognizes compression by itself.
+/// The command that extracts `members` from a tar archive, or everything if `members` is empty. The command
+/// overwrites no files and detects compression automatically.
 pub(crate) fn extract(archive: &Path, members: &[&str]) -> String {
     let members: Vec<_> = members.iter().map(|member| format!(" {}", shell(member))).collect();
     format!(

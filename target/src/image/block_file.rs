@@ -17,7 +17,7 @@ pub enum Deallocation {
     Zeroing,
     /// Discards aligned units, whose content is undefined afterwards.
     Discarding {
-        /// Bytes in a unit, a multiple of 4096.
+        /// Size of a discard unit in bytes, a multiple of 4096.
         granularity: u32,
     },
     /// Cannot free space.
@@ -59,7 +59,7 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
-    /// A copy of a range, if it can be read without blocking. The server does not use it.
+    /// Returns a copy of a range, if it can be read without blocking. The server does not call this method.
     #[doc(hidden)]
     fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
         Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))

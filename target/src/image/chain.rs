@@ -44,7 +44,8 @@ pub struct ParentFile {
 
 /// Finds the parents of one file.
 pub trait ParentSource: Send + Sync + fmt::Debug {
-    /// The child whose parents this source finds. `None` if it has no key, and so cannot be part of a cycle.
+    /// The key of the child whose parents this source finds. `None` if the child has no `FileKey`, and so
+    /// cannot be part of a cycle.
     fn child(&self) -> Option<FileKey>;
 
     /// Returns the candidates for the parent `name` recorded in the child, most likely first. Files are
@@ -63,7 +64,7 @@ pub trait ParentSource: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Offers an open parent to other children.
+    /// Registers an open parent, so that `shared` can return it to other children.
     fn share(&self, _key: FileKey, _parent: &Arc<dyn Disk>) {}
 }
 
@@ -117,7 +118,7 @@ pub struct Lineage {
     descendants: Vec<FileKey>,
 }
 
-/// A parent that was found, with the lineage of its own parents.
+/// A parent file, and the `Lineage` for finding that file's own parents.
 pub(super) struct FoundParent {
     pub(super) parent: ParentFile,
     pub(super) lineage: Lineage,
@@ -169,7 +170,7 @@ impl Lineage {
         open: impl FnOnce() -> Result<Arc<dyn Disk>, OpenError>,
     ) -> Result<Backing, OpenError> {
         self.check_depth(child, 1)?;
-        // This call lets the source record which file is the parent.
+        // Call `shared` only for its side effect: the `ParentSource` can record which file is the parent.
         drop(self.source.as_ref().and_then(|source| source.shared(parent.key)));
         let disk = open().map_err(|e| parent_error(child, parent, &e))?;
         Backing::new(child, parent, disk)
@@ -260,7 +261,7 @@ impl Lineage {
         for file in link.names.iter().flat_map(|name| source.find(name, &self.descendants)) {
             match file.and_then(|parent| link.check_identity(parent)) {
                 Ok(parent) => return Ok(self.found(parent)),
-                // Two names may lead to one file.
+                // Report each problem once, since two names may resolve to the same file.
                 Err(problem) if problems.contains(&problem) => {}
                 Err(problem) => problems.push(problem),
             }
@@ -413,8 +414,8 @@ pub fn check(
             report.found(Severity::Error, format!("{}: {}", member.label, finding.message));
         }
     }
-    // For VHD, open the child itself: it may have requirements on its parent's content, which opening only
-    // the parent would not check.
+    // For VHD, open the child rather than just its parent, because only that checks the parent's content
+    // against the fingerprint in the child.
     let is_sound = report.errors == 0;
     let opened = || match format {
         Format::Vhd if is_sound => format.open_in(Arc::clone(file), Access::ReadOnly, env, lineage).err(),

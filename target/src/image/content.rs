@@ -1,6 +1,7 @@
-//! Recognizes files that have no [`Format`]: VMDK and VDI images, containers, and what is not supported.
+//! Recognizes files that have no [`Format`]: VMDK and VDI images, compressed files, archives and unsupported
+//! image formats.
 //!
-//! Name and content must agree, because a guest can write any header to a raw disk.
+//! The file name and the content must agree, because a guest can write any header to a raw disk.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,8 @@ type Signature = (usize, &'static [u8]);
 const VDI: Signature = (0x40, b"\x7f\x10\xda\xbe");
 const TAR: Signature = (257, b"ustar");
 
-/// Formats that are recognised but not supported, with QEMU's name if it reads them.
+/// Formats that are recognised but not supported: signature, description, and QEMU's name for the format if
+/// QEMU can read it.
 const UNSUPPORTED: &[(Signature, &str, Option<&str>)] = &[
     ((0, b"QED\0"), "a QED image", Some("qed")),
     ((0, b"WithoutFreeSpace"), "a Parallels image", Some("parallels")),
@@ -46,7 +48,7 @@ pub(crate) enum Container {
 impl Container {
     const ALL: [Self; 5] = [Self::Gzip, Self::Xz, Self::Zstd, Self::Bzip2, Self::Ova];
 
-    /// Its name, extension and signature.
+    /// The container type's name, file extension and signature.
     const fn facts(self) -> (&'static str, &'static str, Signature) {
         match self {
             Self::Gzip => ("gzip", "gz", (0, b"\x1f\x8b\x08")),
@@ -69,7 +71,7 @@ impl Container {
         (is_skippable || has(head, container.facts().2)).then_some(container)
     }
 
-    /// The name that decompressing `path` gives.
+    /// The name of the decompressed file: `path` without its last extension.
     pub(crate) fn inner(path: &Path) -> PathBuf {
         path.with_extension("")
     }
@@ -84,19 +86,19 @@ pub(crate) fn is_tar(head: &[u8]) -> bool {
     has(head, TAR)
 }
 
-/// The error for opening a file as a [`Format`], if it begins with the signature of something else.
+/// Returns an error with advice if `head` has the signature of a file type that is not a [`Format`].
 pub(super) fn refuse(head: &[u8], path: &Path) -> Option<OpenError> {
     let (detail, advice) = describe(head, path)?;
     let error = OpenError::new(OpenErrorKind::Unsupported, None, "content", format!("this is {detail}"));
     Some(error.advise(advice))
 }
 
-/// The error for a file that cannot have the format that was given for it, because it is compressed.
+/// Returns an error if the file is compressed, and so cannot be opened in the format that was specified.
 pub(super) fn refuse_compressed(head: &[u8], path: &Path) -> Option<OpenError> {
     compression(head).and_then(|_| refuse(head, path))
 }
 
-/// The compression whose signature begins `head`.
+/// Detects the compression format from the signature at the start of `head`.
 pub(super) fn compression(head: &[u8]) -> Option<Container> {
     Container::ALL
         .into_iter()

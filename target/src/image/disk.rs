@@ -91,7 +91,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
-    /// A copy of a range, if it can be read without blocking. The server does not use it.
+    /// Returns a copy of a range, if it can be read without blocking. The server does not call this method.
     #[doc(hidden)]
     fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
         Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
@@ -140,7 +140,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         )))
     }
 
-    /// Lets the server recognise a disk that wraps a backend.
+    /// Lets the server downcast the disk, to reach the backend that it wraps.
     #[doc(hidden)]
     fn as_any(&self) -> Option<&dyn Any> {
         None
@@ -189,7 +189,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     }
 
     /// Identifies the write cache. The next process to open the disk may get the same ID only if no completed
-    /// write can have been lost and its own flushes cover those writes. Must not block.
+    /// write can have been lost, and a flush by the new process also makes the earlier writes durable. Must
+    /// not block.
     fn cache_id(&self) -> Option<NonZeroU128> {
         None
     }

@@ -9,8 +9,8 @@ use super::loan::{Loans, PinGuard};
 /// The location of a contiguous range in a host file. The range is pinned there until the extent is dropped,
 /// which must not happen before the I/O has ended.
 ///
-/// Only this crate's files and formats create and use extents. A [`Disk`](super::Disk) that wraps another may
-/// pass them on if it does not need to see the reads and writes.
+/// Only this crate's files and formats create and use extents. A wrapping [`Disk`](super::Disk) may return
+/// the inner disk's extents if it does not need to see the reads and writes.
 #[derive(Debug)]
 pub struct Extent {
     file: Arc<File>,
@@ -27,15 +27,15 @@ impl Extent {
         Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
     }
 
-    /// Pins counter `place` of `loans` until the extent is dropped. Returns `None` if both pins are in use,
-    /// as with a disk that is wrapped twice.
+    /// Increments pin counter `place` of `loans` until the extent is dropped. Returns `None` if the extent
+    /// already holds two pins, as with a disk that is wrapped twice.
     pub(crate) fn pinned(mut self, loans: &Loans, place: usize) -> Option<Self> {
         *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(loans.hold(place));
         Some(self)
     }
 
-    /// Sets the flag `unsynced` when the I/O has ended. If it were set earlier, a concurrent flush could
-    /// clear it.
+    /// Makes the extent set `unsynced` after the I/O has completed. If the flag were set earlier, a
+    /// concurrent flush could clear it without covering the write.
     pub(super) fn marking(mut self, unsynced: &Arc<AtomicBool>) -> Self {
         self.unsynced = Some(unsynced.clone());
         self

@@ -16,7 +16,7 @@ pub struct FlushGate {
 #[derive(Debug, Default)]
 struct State {
     running: bool,
-    /// The round for the next sync, created by the first caller that needs it.
+    /// Holds the result of the next sync for all callers that share it. The first such caller creates it.
     next: Option<Arc<Round>>,
 }
 
@@ -57,7 +57,7 @@ impl Outcome {
     }
 }
 
-/// Ends a round even if `sync` panics, so that waiters do not hang.
+/// A guard that marks the running sync as finished even if `sync` panics, so that waiters do not hang.
 struct Running<'a> {
     gate: &'a FlushGate,
     round: Arc<Round>,
@@ -136,7 +136,7 @@ mod tests {
                     .unwrap();
                 });
             }
-            // Wait until the next round is referenced by the gate and all eight threads.
+            // Wait until all eight threads are queued for the next sync. The gate holds the ninth reference.
             while gate.lock().next.as_ref().map_or(0, Arc::strong_count) < 9 {
                 thread::yield_now();
             }

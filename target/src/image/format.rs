@@ -272,7 +272,7 @@ impl Format {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
-    /// The session ID that a process stamped into `file` and did not remove. It identifies the matching
+    /// The session ID left in `file` by a process that did not close it. The ID identifies the matching
     /// sidecar even after a rename.
     pub(crate) fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
         (self.ops().sidecar.as_ref()?.stamp)(file)
@@ -547,7 +547,7 @@ pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Resu
     match (&seen[..], Format::of_extension(path)) {
         (seen, Some(named)) if seen.contains(&named) => Ok(named),
         ([seen], None) => Ok(*seen),
-        // Cloud images are often named .img.
+        // Give specific advice for this mismatch, because qcow2 cloud images are often named .img.
         ([Format::Qcow2], Some(Format::Raw)) => Err(OpenError::new(
             OpenErrorKind::NotRecognised,
             None,

@@ -18,7 +18,7 @@ pub(super) const SIZE_MAX: u64 = 64 << 40;
 
 const SECTOR: u64 = 512;
 
-/// Runs a call into imago, and turns a panic into the outer error.
+/// Runs a call into imago. A panic is caught and returned as the outer `Err`.
 pub(super) fn guarded<T>(work: impl FnOnce() -> io::Result<T>) -> Result<io::Result<T>, &'static str> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| "the image reader failed; the image is probably damaged")
 }
@@ -77,8 +77,8 @@ impl ImagoDisk {
             .map_err(DiskError::Read)
     }
 
-    /// Returns the source at `offset` and the length of that run: at least one sector, in whole sectors, and
-    /// at most `len`.
+    /// Returns where the content at `offset` comes from, and the length of that run: a non-zero number of
+    /// whole sectors, at most `len` bytes.
     fn source(&self, offset: u64, len: u64) -> Result<(Source<'_>, u64), DiskError> {
         if offset >= self.size {
             return Ok((Source::Zero, len));
@@ -111,7 +111,7 @@ impl ImagoDisk {
         if stored.is_empty() { Ok(()) } else { self.call(|| self.inner.read(stored, offset)) }
     }
 
-    /// The part of `buf` within the recorded size, and the padding.
+    /// Splits `buf` into the part within the image's recorded size and the padding beyond it.
     fn split<'a>(&self, buf: &'a mut [u8], offset: u64) -> (&'a mut [u8], &'a mut [u8]) {
         let stored = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX).min(buf.len());
         buf.split_at_mut(stored)

@@ -26,13 +26,14 @@ impl Loan {
         Self { pages, start, held: [None, None] }
     }
 
-    /// A copy of `len` bytes, if `read` can fill them without blocking.
+    /// Creates a `Loan` that owns `len` bytes filled by the non-blocking `read`. Returns `None` if `read`
+    /// fails.
     pub(super) fn copied(len: usize, read: impl FnOnce(&mut [u8]) -> bool) -> Option<Self> {
         let mut bytes = vec![0; len];
         read(&mut bytes).then(|| Self::new(Arc::new(Copied(bytes.into())), 0))
     }
 
-    /// Pins counter `place` of `loans` until the loan is dropped.
+    /// Increments pin counter `place` of `loans` until the loan is dropped.
     #[must_use]
     pub fn within(mut self, loans: &Loans, place: usize) -> Self {
         let [inner, outer] = &mut self.held;

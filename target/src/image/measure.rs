@@ -16,7 +16,7 @@ pub struct FileSize {
     pub empty: u64,
     /// File length with one block allocated.
     pub first: u64,
-    /// Bytes that each further block adds.
+    /// Bytes by which the file grows for each block after the first.
     pub each: u64,
 }
 

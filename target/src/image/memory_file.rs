@@ -19,7 +19,7 @@ pub struct MemoryFile {
 #[derive(Clone, Debug, Default)]
 struct Content {
     len: u64,
-    /// By page number; a page that is absent is a hole. Bytes past `len` are zero.
+    /// The allocated pages, by page number. A missing page is a hole. Bytes past `len` are zero.
     pages: BTreeMap<u64, Page>,
 }
 
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holes_are_zero_and_overrun_fails() {
+    fn holes_read_as_zero_and_read_past_end_fails() {
         let file = MemoryFile::with_len(10_000);
         file.write_all_at(b"abc", 4094).unwrap();
         let mut buf = [1; 6];

@@ -123,8 +123,8 @@ pub(crate) fn prepare(
     Ok(open_parent()?)
 }
 
-/// Stores the sector just past the end of `parent` in `child`, because a fixed VHD that grows may expose its
-/// old footer there.
+/// Allocates in `child` the first sector past the end of `parent`, keeping its content. Otherwise, growing a
+/// fixed VHD parent could expose its old footer in that sector.
 fn store_boundary_sector(child: &dyn Disk, parent: &dyn Disk) -> Result<(), CopyError> {
     let (end, sector) = (parent.geometry().size, child.geometry().logical_block);
     let mut bytes = vec![0; usize::try_from(sector).unwrap_or(0)];

@@ -47,8 +47,8 @@ pub(super) struct Item {
 pub(super) struct Gaps {
     /// Maps the start of each gap to its end.
     free: BTreeMap<u64, u64>,
-    /// For each length, the offset before which no gap is large enough. This stays valid because gaps only
-    /// shrink.
+    /// Maps an allocation length to the offset at which to resume searching. Earlier gaps are too small for
+    /// that length, and gaps never grow.
     searched: BTreeMap<u64, u64>,
 }
 
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_file_is_unchanged() {
+    fn pack_moves_nothing_if_file_has_no_gaps() {
         let items = vec![Item { at: 0, len: 10, id: 0 }, Item { at: 10, len: 10, id: 1 }];
         let gaps = Gaps::between(0, vec![0..10, 10..20]);
         let file = MemoryFile::with_len(20);

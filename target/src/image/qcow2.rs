@@ -56,8 +56,8 @@ const EXTERNAL_DATA: u64 = 4;
 const COMPRESSION: u64 = 8;
 const EXTENDED_L2: u64 = 16;
 
-/// Whether the image in `file`, or one of its backing files, has a feature or a format that QEMU reads and
-/// [`open`] does not. A broken chain is left to `open`.
+/// Whether the image in `file`, or one of its backing files, uses a feature or a format that QEMU can read
+/// but [`open`] cannot. A broken chain is ignored here, because `open` reports it.
 pub(crate) fn needs_qemu(file: &dyn BlockFile, lineage: &Lineage) -> bool {
     let is_foreign = |backing: &BackingFile| {
         let extension = || Path::new(&backing.name).extension()?.to_str();
@@ -91,7 +91,7 @@ pub(crate) fn check_complete(file: &dyn BlockFile, lineage: &Lineage) -> Result<
     })
 }
 
-/// With subclusters, an L2 entry is followed by their bitmap.
+/// Length of an L2 entry in bytes. Extended L2 entries include a subcluster bitmap.
 const fn l2_entry_len(features: u64) -> u64 {
     if features & EXTENDED_L2 == 0 { 8 } else { 16 }
 }
@@ -121,7 +121,7 @@ struct Header {
     version: u32,
     cluster_size: u64,
     size: u64,
-    /// The offset of the L1 table, and the number of entries that the size needs.
+    /// The offset of the L1 table, and the number of entries needed to map the whole disk.
     l1: (u64, u64),
     /// The incompatible features.
     features: u64,
@@ -133,7 +133,7 @@ struct Header {
 /// What the header records about the backing file.
 struct BackingFile {
     name: String,
-    /// QEMU's name for its format. Images made before QEMU 6.1 may lack it.
+    /// QEMU's name for the backing file's format. Images made before QEMU 6.1 may not record it.
     format: Option<String>,
 }
 
@@ -158,7 +158,8 @@ impl BackingFile {
         file.read_exact_at(&mut bytes, 0).map_err(|e| OpenError::io(Format::Qcow2, "backing file", e))?;
         let name = String::from_utf8(bytes.split_off(name_at))
             .map_err(|_| unsupported("backing file", "its name is not UTF-8"))?;
-        // imago skips the extensions of version 2, where QEMU records the format too.
+        // Parse the header extensions here: imago skips them in version 2 images, although QEMU records the
+        // backing format there too.
         let mut rest = bytes.get(extensions as usize..).unwrap_or_default();
         let mut format = None;
         while rest.len() >= 8 && be32(rest, 0) != 0 {
@@ -187,7 +188,8 @@ impl BackingFile {
                     format!("{name:?} has the format {format:?}, which is not supported"),
                 )
             })?,
-            // Content alone never decides: a guest can write any header to a raw disk.
+            // Require a known extension instead of probing the content alone, because a guest can write any
+            // header to a raw disk.
             None => Format::of_extension(name)
                 .and_then(|_| decide(&*found.parent.file, name, None).ok())
                 .ok_or_else(|| {
@@ -215,7 +217,7 @@ impl BackingFile {
     }
 }
 
-/// The name of the backing file, also of an image whose features are not supported.
+/// Reads the name of the backing file, even if the image uses unsupported features.
 pub(crate) fn backing_name(file: &dyn BlockFile) -> std::io::Result<Option<Vec<u8>>> {
     let (mut header, file_len) = ([0; 20], file.len()?);
     if file_len < header.len() as u64 {
@@ -263,7 +265,8 @@ impl Header {
             return Err(unsupported("version", format!("{version}; only 2 and 3 are supported")));
         }
         let features = if version == 3 { be64(&bytes, 72) } else { 0 };
-        // Before QEMU 5.1 the header ended at byte 104, where the extensions then begin.
+        // Byte 104 is the compression type only if the header is long enough. Before QEMU 5.1, the header
+        // extensions began there.
         let compression = if version == 3 && be32(&bytes, 100) > 104 { bytes[104] } else { 0 };
         if version == 3 && !(104..=len).contains(&be32(&bytes, 100).into()) {
             return Err(damaged("header length", format!("{} bytes", be32(&bytes, 100))));
@@ -329,7 +332,7 @@ impl Header {
         }
     }
 
-    /// Refuses what QEMU reads and imago does not.
+    /// Fails if the image uses a feature that imago cannot read, such as subclusters or zstd compression.
     fn check_readable(&self) -> Result<(), OpenError> {
         let (field, detail) = match self.compression {
             _ if self.features & EXTENDED_L2 != 0 => ("subclusters", "only QEMU reads them"),

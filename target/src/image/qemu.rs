@@ -1,7 +1,8 @@
-//! Inspects the images that QEMU serves for us, before QEMU sees them.
+//! Inspects images before they are handed to a QEMU process for serving.
 //!
-//! QEMU opens whatever file or URL an image names, and reads the missing end of a truncated file as zeros. So
-//! this module lists the names, for the caller to resolve and lock, and checks the lengths. It reads no data.
+//! QEMU opens any file or URL that an image refers to, and reads the missing end of a truncated file as
+//! zeros. This module therefore lists the referenced files, for the caller to resolve and lock, and checks
+//! file lengths. It reads only metadata.
 
 mod clusters;
 mod vdi;
@@ -72,12 +73,12 @@ impl QemuFormat {
     }
 }
 
-/// The format of a served disk, and with it the driver.
+/// The format of a served disk, which also determines its driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFormat {
     /// A file that this process reads itself.
     Builtin(Format),
-    /// A file that a QEMU process reads for it.
+    /// A file that is accessed through a QEMU process.
     Qemu(QemuFormat),
     /// An export of an NBD server.
     Nbd,
@@ -108,7 +109,7 @@ impl DiskFormat {
         }
     }
 
-    /// Whether the disk does not record its block size, so that the LUN's state must.
+    /// Whether the block size must be stored in the LUN's state, because the disk does not record it.
     pub(crate) const fn takes_any_block_size(self) -> bool {
         !matches!(self, Self::Builtin(Format::Vhd | Format::Vhdx | Format::Qcow2))
     }
@@ -133,7 +134,8 @@ impl DiskFormat {
                 named.map(Self::Qemu).ok_or(error)
             })
         };
-        // A raw disk may begin with anything.
+        // Refuse a compressed file that lacks the signature of the `wanted` format. Raw is exempt, because a
+        // raw disk may begin with any bytes.
         if wanted.is_some_and(|format| format != Format::Raw && !format.may_be_in(file).unwrap_or(true))
             && let Some(error) = head(file).ok().and_then(|head| content::refuse_compressed(&head, path))
         {
@@ -176,7 +178,7 @@ impl DiskFormat {
         }
     }
 
-    /// The name of the file that `file` is based on, also if the image is otherwise unusable.
+    /// Reads the name of the backing file of `file`, even if the image is otherwise unusable.
     pub(crate) fn parent_name(self, file: &dyn BlockFile) -> io::Result<Option<Vec<u8>>> {
         match self {
             Self::Qemu(QemuFormat::Vmdk) => vmdk::parent_name(file),
@@ -223,7 +225,7 @@ impl FromStr for DiskFormat {
     }
 }
 
-/// What an image says about itself and the other files that it needs.
+/// An image's properties and the other files that it needs, as read from its metadata.
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
     /// The size of the disk in bytes; `None` if QEMU may compute a different size.
@@ -231,13 +233,13 @@ pub(crate) struct Layout {
     /// The files that hold a VMDK descriptor's data, in order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) parent: Option<Parent>,
-    /// A VMDK's content identifier, which changes with its first write.
+    /// A VMDK's content ID (CID), which changes on the first write to the image.
     pub(crate) id: Option<u32>,
     /// The size of a qcow2 image's clusters, or of its subclusters if it has them.
     pub(crate) cluster: Option<u32>,
     /// The allocated clusters. Filled only for a writable qcow2 image without subclusters.
     pub(crate) allocated: AllocatedClusters,
-    /// Whether it is a qcow2 image without data of its own, and without internal snapshots.
+    /// Whether this is a qcow2 image with no data of its own and no internal snapshots.
     pub(crate) is_empty: bool,
     /// The file offset at which a VDI allocates its next block. Any data beyond this offset is left over from
     /// an interrupted write.
@@ -248,9 +250,9 @@ pub(crate) struct Layout {
 #[derive(Debug)]
 pub(crate) struct Parent {
     pub(crate) name: String,
-    /// QEMU's name for its format, if that is recorded.
+    /// QEMU's name for the backing file's format, if the image records it.
     pub(crate) format: Option<String>,
-    /// The [`Layout::id`] that it must have.
+    /// The [`Layout::id`] that the backing file must have.
     pub(crate) id: Option<u32>,
 }
 
@@ -273,7 +275,7 @@ fn le64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(field(bytes, at))
 }
 
-/// Reads `len` bytes, which the caller has bounded, from a file of `format`.
+/// Reads `len` bytes at `offset` into a new buffer, so the caller must limit `len`. `format` is for errors.
 fn read(format: QemuFormat, file: &dyn BlockFile, offset: u64, len: u64) -> Result<Vec<u8>, OpenError> {
     check_length(format, file, offset.saturating_add(len))?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];

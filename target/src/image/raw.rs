@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn status_follows_holes_in_whole_blocks() {
+    fn block_status_reports_file_holes_as_deallocated() {
         let disk = disk(1 << 20, 512);
         disk.write_at(&[IoSlice::new(&[1; 512])], 16384).unwrap();
         assert_eq!(disk.block_status(0, 1 << 20).unwrap(), (BlockStatus::Deallocated, 16384));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_or_read_only_rejects_writes() {
+    fn closed_or_read_only_disk_rejects_writes() {
         let file = Arc::new(MemoryFile::with_len(4096));
         let read_only = open_with_blocks(Arc::clone(&file) as _, Access::ReadOnly, 512).unwrap();
         assert!(matches!(read_only.write_at(&[IoSlice::new(&[1; 512])], 0), Err(DiskError::ReadOnly)));

@@ -79,7 +79,8 @@ fn copy_differences(
     for (ours, theirs) in ours.chunks(PIECE).zip(theirs.chunks(PIECE)) {
         let len = u64::try_from(ours.len()).unwrap_or(0);
         if ours != theirs {
-            // Write even zeros: `write_zeroes` may do nothing where the old parent reads as zero.
+            // Use `write_at` even for zeros: `write_zeroes` may do nothing where the old parent reads as
+            // zero.
             child.write_at(&[IoSlice::new(ours)], at).map_err(CopyError::Write)?;
             taken += len;
         }

@@ -11,8 +11,9 @@
 //! header records the number of the last update that a flush may have included.
 //!
 //! A copy of the image that was taken during the session has the right session and flush number, but may lack
-//! the payload of later updates. So each update first writes its number into the image, at an offset below all
-//! payload, which a copy reads first. A sidecar with a higher number than the image is ignored.
+//! the payload of later updates. So each update first writes the session ID and its update number (the
+//! *stamp*) into the image. The stamp precedes all payload, so a copying program reads it first. A sidecar
+//! that is newer than the image's stamp is ignored.
 
 use std::collections::HashSet;
 use std::io;
@@ -29,8 +30,8 @@ pub const PAGE_LEN: usize = 4096;
 /// Page size in 64-bit words.
 pub const PAGE_WORDS: usize = PAGE_LEN / 8;
 
-/// Words per write: half a page, so that a [`Change`] fits in the same host page. A kill cannot tear such a
-/// write.
+/// Words per part, the unit of a sidecar write. A part is half a page, so that it fits in one host page
+/// together with its [`Change`] header, and a process kill cannot tear the write.
 const PART_WORDS: usize = PAGE_WORDS / 2;
 
 /// Number of parts per page.
@@ -102,7 +103,8 @@ struct OpenSidecar {
     /// The pages present in the sidecar.
     present: HashSet<u64>,
     newest: Change,
-    /// Whether the sidecar has a stamp. Those of releases up to 0.1.1 have none.
+    /// Whether each update's number is also written into the image. False for sidecars from releases up to
+    /// 0.1.1.
     is_stamped: bool,
 }
 
@@ -142,7 +144,7 @@ impl OpenSidecar {
         self.file.write_all_at(&[1], PAGE_LEN as u64 + page)
     }
 
-    /// Writes one part, adding `more` to the checksum.
+    /// Writes one part (half a page) and its header at offset `place`, adding `more` to the checksum.
     fn write(&mut self, part: &[u64], more: u64, place: u64) -> io::Result<()> {
         let Change { number, sum } = self.newest;
         self.newest = Change { number: number + 1, sum: sum.wrapping_add(more) };
@@ -163,12 +165,12 @@ impl Remnant {
         Self { image, pages, stamp_at: None, open: Mutex::new(None), failed: AtomicBool::new(false) }
     }
 
-    /// Keeps the stamp in the page at `offset` of the image.
+    /// Sets the image offset of the page that stores the stamp (session ID and update number).
     pub(super) fn stamped_at(self, offset: u64) -> Self {
         Self { stamp_at: Some(offset), ..self }
     }
 
-    /// Records in the image that it has the payload of all updates up to `number`.
+    /// Writes the stamp, which records that the image contains the payload of all updates up to `number`.
     fn stamp(&self, session: Uuid, number: u64) -> io::Result<()> {
         let Some(offset) = self.stamp_at else { return Ok(()) };
         let mut page = [0; PAGE_LEN];
@@ -177,7 +179,7 @@ impl Remnant {
         self.image.write_all_at(&page, offset)
     }
 
-    /// The image's stamp, whose session is nil if there is none.
+    /// Reads the session ID and update number from the image's stamp. The ID is nil if there is no stamp.
     fn read_stamp(&self) -> io::Result<(Uuid, u64)> {
         self.stamp_at.map_or(Ok((Uuid::nil(), 0)), |offset| read_stamp(&*self.image, offset))
     }
@@ -260,7 +262,8 @@ impl Remnant {
     pub fn end(&self) {
         if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() || self.has_failed() {
             self.image.drop_companion();
-            // Ignore errors: a leftover stamp names its session, so it cannot match a later sidecar.
+            // Clear the image's stamp, ignoring errors: a leftover stamp contains this session's ID, so it
+            // cannot match a later sidecar.
             if self.read_stamp().is_ok_and(|(session, _)| !session.is_nil()) {
                 drop(self.stamp(Uuid::nil(), 0));
             }
@@ -279,7 +282,8 @@ impl Remnant {
             return Ok(Vec::new());
         }
         file.read_exact_at(&mut owner, 0)?;
-        // The process may have been killed after recording a flush but before writing it.
+        // Also accept the next flush number: the process may have been killed after recording a flush in the
+        // sidecar but before writing it to the image.
         let begun = Mark { flush: mark.flush.wrapping_add(1), ..mark };
         if owner[..] != mark.encode() && owner[..] != begun.encode() {
             return Ok(Vec::new());

@@ -3,10 +3,10 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::num::NonZeroU64;
 
-/// What the server needs to schedule the I/O of a disk. The default is unknown storage.
+/// Describes a disk's host storage, for I/O scheduling. The default value means that the storage is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Storage {
-    /// Equal for disks on the same host devices.
+    /// An ID shared by all disks on the same host devices.
     pub(crate) id: Option<NonZeroU64>,
     /// Whether I/O bypasses the page cache.
     pub(crate) is_direct: bool,

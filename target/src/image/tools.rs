@@ -134,8 +134,8 @@ pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError>
     let geometry = disk.geometry();
     let (size, unit) = (geometry.size, u64::from(geometry.allocation_unit).max(PIECE as u64));
     let mut buf = buffer();
-    // Zero runs since the last unit boundary. They are coalesced, because the image frees a unit only if it
-    // is zeroed in one call.
+    // The zero runs since the last allocation unit boundary. They are coalesced, because the image frees an
+    // allocation unit only if a single call zeroes all of it.
     let mut zero: Vec<(u64, u64)> = Vec::new();
     let mut at = 0;
     while at < size {
@@ -143,8 +143,8 @@ pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError>
         let end = at + len;
         while at < end {
             if status == BlockStatus::Deallocated {
-                // A deallocated range may still occupy space, if the host preallocated it or its block has no
-                // sector in use.
+                // Zero deallocated ranges too. They may still occupy space, if the host preallocated them or
+                // they lie in an allocated block with no sector in use.
                 join(&mut zero, at, end - at);
                 at = end;
             } else {
@@ -233,7 +233,7 @@ pub fn digest(disk: &dyn Disk, progress: Progress<'_>) -> Result<[u8; 32], CopyE
     let mut at = 0;
     while at < size {
         let (status, len) = disk.block_status(at, size - at).map_err(CopyError::Read)?;
-        // Chunks are aligned, so the partial chunk at the end of a hole is read as data.
+        // Round the end of a hole down to a chunk boundary. The remaining partial chunk is read as data.
         let hole = (at + len) / PIECE as u64 * PIECE as u64;
         if status == BlockStatus::Deallocated && (at + len == size || hole > at) {
             at = if at + len == size { size } else { hole };

@@ -1,8 +1,8 @@
 //! Generates `schemas.rs` from the JSON Schemas that `schemars` derives for the request and response types.
 //!
-//! The public [`ROUTES`](crate::http::routes::ROUTES) refer to their schemas in a `static`, so
-//! these cannot be derived at run time. After changing a type, run this test and then that of `openapi` with
-//! `LUNKEEP_WRITE=1`. Add the types of a new route here first.
+//! The schemas cannot be derived at run time, because the public `static`
+//! [`ROUTES`](crate::http::routes::ROUTES) refers to them. After changing a type, set `LUNKEEP_WRITE=1` and
+//! run this module's test, then the `openapi` test. For a new route, first add its types to `definitions`.
 
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value};
@@ -59,7 +59,7 @@ fn definitions() -> Map<String, Value> {
     definitions
 }
 
-/// `LunHealth` as `LUN_HEALTH`.
+/// Converts a type name to a constant name, such as `LunHealth` to `LUN_HEALTH`.
 fn identifier(name: &str) -> String {
     let words = name.chars().flat_map(|c| c.is_ascii_uppercase().then_some('_').into_iter().chain([c]));
     words.skip(1).collect::<String>().to_uppercase()
@@ -72,7 +72,7 @@ fn about(schema: &Value) -> String {
 }
 
 fn shape(schema: &Value) -> String {
-    // An `Option` has its inner type first, then `null`.
+    // For an `Option`, use the inner type, which `anyOf` lists before `null`.
     let schema = schema["anyOf"].get(0).unwrap_or(schema);
     if let Some(reference) = schema["$ref"].as_str() {
         return format!("Object(&{})", identifier(reference.rsplit('/').next().unwrap()));

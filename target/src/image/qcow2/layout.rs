@@ -16,8 +16,8 @@ pub(in crate::image) fn layout(file: &dyn BlockFile, access: Access) -> Result<L
             allocated.insert(cluster..cluster + 1);
         }
     })?;
-    // Writing to a compressed cluster frees it, and QEMU may reuse the space while the tables on disk still
-    // point to it.
+    // Refuse write access if there are compressed clusters. A write frees the compressed cluster, and QEMU
+    // may reuse its space while the tables on disk still point to it.
     if has_compressed && access == Access::ReadWrite {
         let detail = "QEMU could destroy them if it is interrupted while writing";
         return Err(OpenError::new(

@@ -8,7 +8,7 @@ use crate::image::BlockFile;
 
 /// Bits 9 to 55 of an L1 entry or of a standard L2 entry.
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
-/// The cluster is not shared with an internal snapshot.
+/// Entry flag: the cluster is not shared with an internal snapshot.
 const COPIED: u64 = 1 << 63;
 pub(super) const COMPRESSED: u64 = 1 << 62;
 const READS_AS_ZERO: u64 = 1;
@@ -23,8 +23,8 @@ pub(super) enum Tail {
     Complete,
 }
 
-/// Returns the offset of an L2 table or data cluster that the file lacks. `visit` gets the number of each cluster
-/// in the active L2 tables, and its entry.
+/// Returns the offset of an L2 table or data cluster that is cut off by the end of the file, if any. Calls
+/// `visit` with the cluster number and the entry for each cluster in the active L2 tables.
 pub(super) fn scan(
     file: &dyn BlockFile,
     header: &Header,
@@ -40,7 +40,7 @@ pub(super) fn scan(
     let is_missing = |at: u64, bytes: u64| at + if tail == Tail::Complete { bytes } else { 1 } > len;
     let entry_len = l2_entry_len(header.features);
     let covered = cluster_size * (cluster_size / entry_len);
-    // Each table is read once, however many entries name it.
+    // Read each L2 table only once, even if several L1 entries point to it.
     let mut tables = BTreeMap::new();
     for (index, entry) in (0..).zip(words(header.l1.0, header.l1.1 * 8)?) {
         tables.entry(entry & OFFSET & !(cluster_size - 1)).or_insert(index * covered);
@@ -63,13 +63,13 @@ pub(super) fn scan(
     Ok(None)
 }
 
-/// Whether a write to the cluster of a standard L2 `entry` leaves that entry as it is.
+/// Whether the cluster of a standard L2 `entry` can be overwritten without changing the entry.
 pub(super) const fn is_written_in_place(entry: &[u64]) -> bool {
     matches!(*entry, [entry] if entry & (COPIED | COMPRESSED | READS_AS_ZERO) == COPIED && entry & OFFSET != 0)
 }
 
-/// The offset and least length of the data of an L2 `entry`, whose cluster starts `in_disk` bytes before the end
-/// of the disk.
+/// The file offset and minimum length of the data that an L2 `entry` points to. `in_disk` is the distance in
+/// bytes from the start of the cluster to the end of the virtual disk.
 fn stored(entry: &[u64], cluster_size: u64, in_disk: u64) -> Option<(u64, u64)> {
     let (offset, bytes) = match *entry {
         [entry, ..] if entry & COMPRESSED != 0 => {

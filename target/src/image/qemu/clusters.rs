@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Enough for 256 GiB in clusters of the default size, in about 2 MiB.
+/// Maximum number of bitmap words. They cover 256 GiB at the default cluster size, in about 2 MiB of memory.
 const WORDS_MAX: usize = 1 << 16;
 
-/// Clusters that are known to be allocated and not shared, so that a write to them changes no table. Once the set
-/// is full it ignores further ones.
+/// Clusters that are known to be allocated and not shared, so that writing to them changes no qcow2 table.
+/// Once the set is full, further clusters are not recorded.
 #[derive(Debug, Default)]
 pub(crate) struct AllocatedClusters {
     /// One bit per cluster.
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn full_set_does_not_grow() {
+    fn full_set_does_not_record_new_clusters() {
         let mut set = AllocatedClusters::default();
         (1..=WORDS_MAX as u64).for_each(|word| assert!(set.insert(word * 64..word * 64 + 1)));
         assert_eq!([0..1, 0..1, 64..65].map(|range| set.insert(range)), [true, true, false]);

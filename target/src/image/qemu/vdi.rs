@@ -15,7 +15,7 @@ const SIGNATURE: u32 = 0xbeda_107f;
 const VERSION: u32 = 0x0001_0001;
 /// Map entries from this value on mean that the block is not allocated.
 const UNALLOCATED: u32 = 0xffff_fffe;
-/// 64 TiB in the only block size that QEMU supports.
+/// Maximum number of blocks: 64 TiB at 1 MiB per block, the only block size that QEMU supports.
 const BLOCKS_MAX: u32 = 64 << 20;
 
 type Id = [u8; 16];
@@ -24,7 +24,8 @@ pub(super) fn has_signature(head: &[u8]) -> bool {
     le32(head, 0x40) == SIGNATURE
 }
 
-/// The identifiers of the image and of its parent, which is zero if it has none. `None` for another format.
+/// Returns the UUIDs of the image and of its parent (zero if there is no parent), or `None` if `file` is not
+/// a VDI image.
 pub(crate) fn identifiers(file: &dyn BlockFile) -> io::Result<Option<(Id, Id)>> {
     let head = head(file)?;
     Ok(has_signature(&head).then(|| (field(&head, 0x188), field(&head, 0x1a8))))
@@ -46,19 +47,20 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
     let size = le64(&header, 0x170);
     let map = read(VDI, file, le32(&header, 0x154).into(), u64::from(blocks) * 4)?;
     let used = || entries(&map).zip(0_u64..).filter(|(entry, _)| *entry < UNALLOCATED);
-    // The disk may end within its last block.
+    // The file offset at which a block's data ends. The disk's last block may be partial.
     let end = |(entry, index): (u32, u64)| {
         let len = size.saturating_sub(index * u64::from(block)).min(block.into());
         u64::from(le32(&header, 0x158)) + u64::from(entry) * u64::from(block) + len
     };
     check_length(VDI, file, used().map(end).max().unwrap_or(0))?;
-    // QEMU places new blocks from index `allocated` on, and would overwrite any block already in use there.
+    // Refuse write access if a block is stored at index `allocated` or above, because QEMU would overwrite it
+    // with a new block.
     if access == Access::ReadWrite && used().any(|(entry, _)| entry >= allocated) {
         return Err(VDI.error(OpenErrorKind::NotWritable, "its header counts fewer blocks than are in use"));
     }
     let used_len = u64::from(le32(&header, 0x158)) + u64::from(allocated) * u64::from(block);
-    // Report `used_len` only for a usual layout. QEMU refuses other block sizes, and a file that it refuses
-    // must not be truncated.
+    // Report `used_len` only for the standard layout, because the file may be truncated to that length. QEMU
+    // refuses other block sizes, and a refused file must stay unchanged.
     let is_usual = block == 1 << 20 && used_len >= u64::from(le32(&header, 0x154)) + map.len() as u64;
     Ok(Layout {
         size: size.checked_next_multiple_of(512),

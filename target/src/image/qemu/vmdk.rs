@@ -1,7 +1,7 @@
 //! Inspects a VMDK image: a descriptor with extent files, or one sparse file with an embedded descriptor.
 //!
-//! A descriptor may hold only lines that are understood here, so that QEMU cannot find another extent in it.
-//! The header of a sparse file is little-endian, with positions and lengths in sectors:
+//! Descriptors with unrecognised lines are refused, so that QEMU cannot find an extent that this module
+//! missed. The header of a sparse file is little-endian, with positions and lengths in sectors:
 //!
 //! ```text
 //! 0 "KDMV"   4 version   12 capacity   20 grain size   28 descriptor offset   36 descriptor length
@@ -18,15 +18,16 @@ const VMDK: QemuFormat = QemuFormat::Vmdk;
 const SPARSE_SIGNATURE: &[u8] = b"KDMV";
 const ESXI_SIGNATURE: &[u8] = b"COWD";
 const SECTOR: u64 = 512;
-/// The directory offset of a stream whose real header is in its last but one sector.
+/// This grain directory offset marks a stream-optimized image whose real header is in the second-to-last
+/// sector.
 const DIRECTORY_AT_END: u64 = u64::MAX;
 const NO_PARENT: u32 = u32::MAX;
 
-/// QEMU reads no more of a descriptor.
+/// Maximum descriptor length in bytes. QEMU reads no more than this.
 const DESCRIPTOR_LEN_MAX: u64 = (1 << 20) - 1;
-/// Limited because each extent needs an open file here and in QEMU, and an option on QEMU's command line.
+/// Maximum number of extents. Each needs an open file here and in QEMU, and an option on QEMU's command line.
 const EXTENTS_MAX: usize = 2048;
-/// 32 TiB with the usual grains and tables.
+/// Maximum number of grain tables: enough for 32 TiB at the usual grain and table sizes.
 const TABLES_MAX: u64 = 1 << 20;
 
 fn damaged(detail: impl std::fmt::Display) -> OpenError {
@@ -77,7 +78,8 @@ impl Extent {
             |text: &str| text.parse::<u64>().ok().filter(|number| *number < 1 << 48).ok_or_else(invalid);
         let (sectors, kind) = match words[..] {
             ["RW", sectors, kind @ ("FLAT" | "VMFS" | "SPARSE")] => (number(sectors)?, kind),
-            // QEMU would skip such a line, which shifts the later extents to wrong offsets.
+            // Refuse other extent types and access modes: QEMU would skip the line, which shifts the later
+            // extents to wrong offsets.
             [access @ ("RW" | "RDONLY" | "NOACCESS"), _, kind] => {
                 return Err(unsupported(format_args!("extents of type {access} {kind:?} are not supported")));
             }
@@ -175,7 +177,7 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
     }
     let extent_lines = lines.filter(|line| setting(line).is_none());
     let (sectors, extents) = if is_embedded {
-        // QEMU ignores the extents of an embedded descriptor.
+        // Refuse multiple extents, because QEMU ignores the extent lines of an embedded descriptor.
         if extent_lines.count() > 1 {
             return Err(unsupported("its embedded descriptor has several extents"));
         }
@@ -199,7 +201,7 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
 /// Checks that a sparse file has all its grains, and returns its capacity in sectors.
 fn check_sparse(file: &dyn BlockFile, access: Access) -> Result<u64, OpenError> {
     let mut header = read(VMDK, file, 0, SECTOR)?;
-    // With a capacity of zero, QEMU would open the extents of the embedded descriptor.
+    // Refuse a capacity of zero, which would make QEMU open the extents named in the embedded descriptor.
     if !header.starts_with(SPARSE_SIGNATURE) || le64(&header, 12) == 0 {
         return Err(unsupported("the file is not a sparse extent of the hosted kind"));
     }
@@ -230,7 +232,7 @@ fn check_sparse(file: &dyn BlockFile, access: Access) -> Result<u64, OpenError> 
     }
     for (table, index) in entries(&directory).zip(0_u64..).filter(|(table, _)| *table != 0) {
         let table = read(VMDK, file, u64::from(table) * SECTOR, per_table * 4)?;
-        // The entry 1 marks a grain of zeros.
+        // Skip entries 0 (unallocated) and 1 (a grain of zeros), which have no data in the file.
         let grains = entries(&table).zip(index * per_table..).filter(|(at, _)| *at > 1);
         let sizes =
             grains.map(|(at, index)| (u64::from(at), capacity.saturating_sub(index * grain).min(grain)));

@@ -27,9 +27,9 @@ pub(super) struct DirtyBits {
 struct Entry {
     at: u64,
     bits: Vec<u8>,
-    /// Whether the bitmap was modified since a flush last took it.
+    /// Whether the bitmap was modified since a flush last copied it.
     dirty: bool,
-    /// Taken by a flush, and possibly not yet written.
+    /// Whether a running flush has copied the bitmap and may not have written it yet.
     taken: bool,
 }
 
@@ -80,8 +80,8 @@ impl Bitmaps {
         Some(look(&self.entries.try_read().ok()?.get(&block)?.bits))
     }
 
-    /// Sets the bits of `sectors`, whose data must already be written to the file. Calls `changed` if any was
-    /// clear. Returns whether the first `of` bits are now all set.
+    /// Sets the bits of `sectors`, whose data must already be written to the file. Calls `changed` if any bit
+    /// was clear. `of` is the number of sectors in the block; returns whether all of them are now present.
     pub(super) fn set(
         &self,
         (block, at): (u32, u64),

@@ -38,7 +38,8 @@ use crate::image::{
 
 /// Number of block locks: more than the threads likely to allocate blocks at the same time.
 const STRIPES: u32 = 64;
-/// Number of pin counters. A block whose counter is non-zero keeps its slot when it is unmapped.
+/// Number of counters for the `Extent`s in use. Unmapping a block does not free its slot in the file while
+/// the block's counter is non-zero.
 const PIN_COUNTERS: usize = 1024;
 /// Maximum number of blocks that one call to `block_status` examines.
 const STATUS_BLOCKS: usize = 4096;
@@ -119,7 +120,8 @@ impl DynamicDisk {
             }
             let within = at % block_size;
             let len = (block_size - within).min(end - at);
-            // The disk has fewer than 2^32 blocks, and the caller stays within it.
+            // The conversion cannot fail: the disk has fewer than 2^32 blocks, and requests lie within the
+            // disk.
             let block = u32::try_from(at / block_size).unwrap_or(u32::MAX);
             at += len;
             Some(Piece { block, within, len })
@@ -138,7 +140,8 @@ impl DynamicDisk {
         self.stripe(block).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether an extent of `block` may be in use. The caller holds the block's lock exclusively.
+    /// Whether I/O through an `Extent` may be in flight on `block`. The caller holds the block's lock
+    /// exclusively.
     pub(super) fn is_pinned(&self, block: u32) -> bool {
         self.pins.any(pin_index(block))
     }
@@ -264,7 +267,7 @@ impl DynamicDisk {
         Ok(true)
     }
 
-    /// Whether this file supplies the start of `piece`, and the length of that run.
+    /// Whether the start of `piece` comes from this file rather than the parent, and the length of that run.
     fn is_present(&self, piece: &Piece) -> Result<(bool, u64), DiskError> {
         let _shared = self.lock_shared(piece.block);
         match self.table.get(piece.block) {

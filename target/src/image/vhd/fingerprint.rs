@@ -21,7 +21,7 @@ use crate::image::{BlockFile, Disk, Format, OpenError, OpenErrorKind};
 const HEAD: u64 = (1 << 20) + (128 << 10);
 const SAMPLES: u64 = 64;
 const SAMPLE_LEN: u64 = 4096;
-/// Restoring a footer may lengthen a file by less than this.
+/// Tolerated growth of the parent file in bytes, because restoring its footer may lengthen it slightly.
 const SLACK: u64 = 64 << 10;
 
 fn samples(disk: &dyn Disk) -> Result<u32, OpenError> {
@@ -49,8 +49,8 @@ pub(crate) fn record_parent(
 ) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let (header, at) = (Layout::load(file, &found)?.header, found.footer.data_offset());
-    // A rebase or a merge can grow a parent that is itself a child without changing its content, so its
-    // length is not recorded.
+    // Do not record the length of a parent that is itself a differencing disk, because a rebase or a merge
+    // can grow its file without changing its content.
     let len = if parent.chain_depth() == 1 { parent_file.len() } else { Ok(u64::MAX) };
     let len = len.map_err(|error| OpenError::io(Format::Vhd, "parent", error))?;
     let sums = [id_sum(&header), samples(parent)?].map(u32::to_be_bytes).concat();

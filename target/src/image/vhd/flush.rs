@@ -18,7 +18,7 @@ impl DynamicDisk {
         drop(space);
         if needed {
             self.flush()?;
-            // The initiator's next flush must still cause a sync.
+            // Set the flag again, so that the initiator's next flush still syncs despite this internal flush.
             self.unsynced.store(true, Ordering::Release);
         }
         Ok(())
@@ -26,7 +26,7 @@ impl DynamicDisk {
 
     /// Performs one flush. No other flush may be running.
     pub(super) fn flush_now(&self) -> Result<(), DiskError> {
-        // Changes from here on need another sync.
+        // Clear the flag first, so that a change made during this flush sets it again for the next one.
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);
         let batch = self.lock_space().take_batch(|block| self.table.raw(block), &self.bits);
         if !unsynced && batch.is_empty() {

@@ -131,8 +131,8 @@ impl Footer {
         Self { bytes }
     }
 
-    /// The journal generation, and how many of its records have their payload in the image. Releases up to
-    /// 0.1.1 wrote a tag without this stamp.
+    /// Returns the stamp: a journal generation, and the number of its records whose payload is in the image.
+    /// Releases up to 0.1.1 wrote the journal tag without a stamp.
     pub(super) fn stamp(&self) -> Option<(u64, u64)> {
         self.tag()?;
         Some((be64(&self.bytes, STAMP_AT), be64(&self.bytes, STAMP_AT + 8).checked_sub(1)?))
@@ -158,7 +158,8 @@ impl Footer {
         let mut bytes = self.bytes;
         put(&mut bytes, 48, &size.to_be_bytes());
         put(&mut bytes, 56, &Chs::for_size(size).to_bytes());
-        // With Virtual PC or QEMU as creator, readers use the geometry, which cannot express every size.
+        // Replace the creator too. If it is Virtual PC or QEMU, readers take the size from the CHS geometry,
+        // which cannot express every size.
         put(&mut bytes, 28, &CREATOR);
         let sum = checksum(&bytes, CHECKSUM_AT);
         put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());

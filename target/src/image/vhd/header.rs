@@ -23,7 +23,7 @@ const CHECKSUM_AT: usize = 36;
 /// other programs ignore it, and shares the first sector with the primary ID, so that both change in one
 /// write.
 const SECOND_ID_AT: usize = 496;
-/// Location of the parent's [fingerprint](super::fingerprint). Like the second ID, it follows the parent
+/// Location of the parent's [fingerprint](super::fingerprint). Like `SECOND_ID_AT`, it follows the parent
 /// name's terminator.
 const FINGERPRINT: std::ops::Range<usize> = 476..492;
 const LOCATORS: std::ops::Range<usize> = 576..768;
@@ -124,7 +124,8 @@ impl Header {
     pub(super) fn with_parent_ids(&self, now: Uuid, next: Uuid) -> Self {
         let mut header = self.clone();
         put(&mut header.bytes, 40, next.as_bytes());
-        // This truncates a longer name. The locators still hold the full path.
+        // Terminate the parent name before the second ID. This truncates a long name, but the locators still
+        // hold the full path.
         put(&mut header.bytes, SECOND_ID_AT - 2, &[0, 0]);
         put(&mut header.bytes, SECOND_ID_AT, now.as_bytes());
         header.seal();

@@ -50,7 +50,7 @@ pub(super) struct Change {
 
 impl Change {
     fn encode(&self, generation: u64, salt: u32) -> Vec<u8> {
-        // A block has fewer than 2^32 sectors.
+        // The conversion cannot fail: a block has fewer than 2^32 sectors.
         let [first, end] =
             [self.sectors.start, self.sectors.end].map(|n| u32::try_from(n).unwrap_or(u32::MAX));
         let mut bytes = generation.to_be_bytes().to_vec();
@@ -70,11 +70,11 @@ fn record_offset(generation: u64, index: u64) -> u64 {
     HEADER_LEN as u64 + (index * 2 + generation % 2) * RECORD_LEN as u64
 }
 
-/// What a sidecar holds.
+/// The journal records read from a sidecar file.
 #[derive(Debug)]
 pub(super) struct Records {
     tag: Uuid,
-    /// The live changes, in order.
+    /// The changes that no flush has retired yet, in order.
     pub(super) changes: Vec<Change>,
     /// The generation of the last change, and the number of changes in it.
     end: (u64, u64),
@@ -164,11 +164,12 @@ pub(super) struct Journal {
     env: Arc<dyn Environment>,
     owner: Owner,
     footer: Footer,
-    /// The sidecar and its salt. It is created by the first change.
+    /// The sidecar file, created on the first change, and the salt for its record checksums.
     sidecar: Option<(Arc<dyn BlockFile>, u32)>,
-    /// False where the caller wants no sidecar: offline tools flush before they report success.
+    /// False if the image's `BlockFile` provides no sidecar. Offline tools need none, because they flush
+    /// before they report success.
     enabled: bool,
-    /// The tag that the image has now.
+    /// The journal tag that is currently in the image's footer copy.
     tag: Option<Uuid>,
     oldest: u64,
     current: u64,
@@ -285,7 +286,7 @@ impl Journal {
     /// far, and the existing records stay valid until then.
     pub(super) fn miss(&mut self) {
         self.missed = Some(self.current);
-        // Counts as a change, so that the next flush ends this generation.
+        // Count the missed change too, so that the next flush starts a new generation.
         self.changes += 1;
     }
 
@@ -297,8 +298,8 @@ impl Journal {
         }
     }
 
-    /// Starts a new generation for a flush. After a failed flush the older generation is still live, and the
-    /// current one continues.
+    /// Starts a new generation of records for a flush. If an earlier flush failed, two generations are
+    /// already live, so the current generation continues instead.
     pub(super) fn begin_flush(&mut self) {
         if self.oldest == self.current && self.changes > 0 {
             self.current += 1;
@@ -325,7 +326,7 @@ impl Journal {
         freed.then_some(file)
     }
 
-    /// Restores the footer copy. If that fails, the next writable open does it.
+    /// Rewrites the footer copy without the journal tag. On failure, the next writable open removes the tag.
     fn remove_tag(&mut self) {
         if self.tag.take().is_some()
             && let Err(error) = self.image.write_all_at(self.footer.bytes(), 0)

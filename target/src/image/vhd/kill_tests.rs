@@ -33,7 +33,8 @@ impl Environment for Boot {
     }
 }
 
-/// An image with a sidecar, in a process that dies after a number of changes to either.
+/// An image and its sidecar in a simulated process, which is killed after a set number of changes to the two
+/// files.
 #[derive(Clone, Debug)]
 struct Process {
     file: Arc<MemoryFile>,
@@ -231,7 +232,7 @@ fn run_steps(process: &Process, lineage: &Lineage) -> (Vec<u8>, Vec<u8>, bool) {
 }
 
 #[test]
-fn acknowledged_writes_survive_any_kill() {
+fn acknowledged_writes_survive_kill_at_any_point() {
     for (file, lineage) in [dynamic(), differencing()] {
         let survivor = (0..500).find(|changes| {
             let first = Process::new(&file, None, *changes);
@@ -315,7 +316,7 @@ fn changes_during_flush_stay_journalled() {
     journal.begin_flush();
     assert!(journal.end_flush().is_some(), "a freed place is reused only after the sidecar is synced");
     assert_eq!(live(), []);
-    // A failed sidecar write keeps the records that the running flush does not cover.
+    // After a sidecar write fails, the journal must keep the records that the running flush does not cover.
     journal.record(&change(0));
     journal.begin_flush();
     journal.record(&change(3));
@@ -332,7 +333,7 @@ fn changes_during_flush_stay_journalled() {
 }
 
 #[test]
-fn newer_journal_is_refused_and_kept() {
+fn journal_with_newer_version_is_refused_but_not_deleted() {
     let (file, lineage) = dynamic();
     let first = Process::new(&file, None, u64::MAX);
     run_steps(&first, &lineage);
@@ -356,7 +357,7 @@ fn assert_sidecar_changes_nothing(image: &MemoryFile, killed: &Process, lineage:
 }
 
 #[test]
-fn stale_journal_preserves_flushed_writes() {
+fn stale_journal_does_not_undo_later_flushed_writes() {
     let free = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0)];
     for ((file, lineage), steps) in [(dynamic(), &free[..]), (differencing(), &[Step::Write(0..8, 1)])] {
         let killed = killed_after(&file, &lineage, 1, steps);
@@ -388,13 +389,13 @@ fn journal_is_ignored_for_restored_backup() {
 }
 
 #[test]
-fn missing_boot_id_forces_flush() {
+fn write_survives_kill_on_host_without_boot_id() {
     let (file, lineage) = dynamic();
     assert_eq!(killed_after(&file, &lineage, 0, &[Step::Write(0..1, 1)]).content(&lineage, 0)[0], 1);
 }
 
 #[test]
-fn partial_unmap_in_child_does_not_fill_reused_slot() {
+fn partial_unmap_in_child_keeps_reused_block_space_sparse() {
     let (file, lineage) = differencing();
     let gap =
         [Step::Write(1024..1025, 1), Step::Write(2048..2049, 1), Step::Write(1024..2048, 0), Step::Flush];

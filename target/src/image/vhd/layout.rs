@@ -168,8 +168,9 @@ impl Shape {
         end.next_multiple_of(SECTOR) + SECTOR
     }
 
-    /// Whether a file of `len` bytes, whose last block ends at `end`, ends before the next block's payload.
-    /// Stale bytes before that are harmless: they lie in padding, or in the bitmap, which is always written.
+    /// Whether a file of `len` bytes stops short of where the next new block's payload would start. `end` is
+    /// the end of the last block. Stale bytes before that payload are harmless: they lie in padding, or in
+    /// the new block's bitmap, which is always written.
     pub(super) fn is_trimmed(&self, end: u64, len: u64) -> bool {
         (Self::file_len(end)..=self.slot_after(end) + self.bitmap_len).contains(&len)
     }
@@ -190,7 +191,7 @@ pub(super) struct BlockScan {
     pub(super) fault_count: u64,
     /// Gaps large enough for a block, at most [`MAX_VHD_FREE_SLOTS`].
     pub(super) gaps: Vec<Range<u64>>,
-    /// Total bytes in such gaps and in the unused tail.
+    /// Total bytes in gaps large enough for a block and in the file's unused tail.
     pub(super) unused: u64,
     /// End offset of the last block or metadata structure.
     pub(super) end: u64,
@@ -344,8 +345,8 @@ fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError
     Ok(table)
 }
 
-/// Scans all blocks for faults and gaps. `spaces` are reserved for locators: another program's blocks may
-/// overlap them, but they are never offered as gaps.
+/// Scans all blocks for faults and gaps. `spaces` are the ranges reserved for parent locators. Blocks written
+/// by another program may overlap these ranges, but the ranges are never reported as gaps.
 fn scan(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]), body_end: u64) -> BlockScan {
     let mut scan = BlockScan { aligned: true, ..BlockScan::default() };
     let mut places: Vec<(u32, u32)> = table

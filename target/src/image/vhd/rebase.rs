@@ -102,15 +102,15 @@ fn write_temporary_header(
 ) -> Result<u64, OpenError> {
     let (locators, at) = consecutive_locators(texts, end_of(layout));
     let len = Shape::file_len(at + HEADER_LEN as u64);
-    // The copy at the start stays valid while the footer at the end moves.
+    // Move the trailing footer. This is crash-safe, because the footer copy at offset 0 stays valid.
     file.set_len(len).map_err(failed)?;
     file.write_all_at(found.footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
     write(file, &layout.header.with_parent(parent, &locators), at, &locators, texts)?;
     Ok(at)
 }
 
-/// Writes the header at its original offset, and the names in the first free space, usually that of the old
-/// names.
+/// Writes the header at its original offset, and the parent's names in the first free space, which is usually
+/// where the old names were.
 fn write_final_header(
     file: &dyn BlockFile,
     found: &FoundFooter,

@@ -21,9 +21,10 @@ use crate::image::{Access, BlockFile, Environment, Format, OpenError};
 /// The combined changes of one block.
 #[derive(Debug, Default)]
 struct Block {
-    /// Its table entries from the oldest to the newest. An interrupted flush may have written any of them.
+    /// The successive values of the block's table entry, oldest first. An interrupted flush may have written
+    /// any of them.
     entries: Vec<u32>,
-    /// Bits to set in the bitmap of its newest slot.
+    /// The sectors to mark present in the bitmap at the block's newest location.
     sectors: Vec<Range<u64>>,
 }
 
@@ -95,7 +96,8 @@ fn pending(
     }
     let layout = Layout::load(file, found)?;
     layout.require_sound()?;
-    // QEMU copies the footer from the start to the end, so a tag there means that it changed the image.
+    // Ignore the journal if the trailing footer has the tag too. That shows that QEMU has changed the image,
+    // because QEMU copies the footer from the start of the file to the end.
     let is_tagged =
         found.copy.as_ref().is_ok_and(|copy| records.belong_to(copy) && found.footer.tag() != copy.tag());
     let blocks = match combine(records.changes, &layout.shape).filter(|_| is_tagged) {

@@ -139,7 +139,7 @@ fn move_table(
     let at = layout.scan.end.max(layout.metadata_end).next_multiple_of(512);
     let end = at + u64::from(entries) * 4;
     let len = Shape::file_len(end);
-    // The copy at the start stays valid while the footer at the end moves.
+    // Move the trailing footer. This is crash-safe, because the footer copy at offset 0 stays valid.
     file.set_len(len).map_err(failed)?;
     file.write_all_at(found.footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
     let mut table: Vec<u8> = layout.table.iter().flat_map(|place| place.to_be_bytes()).collect();

@@ -57,7 +57,8 @@ pub(super) struct Space {
     pub(super) changed: Vec<u32>,
     /// See [`Batch::freed`].
     pub(super) freed: Vec<u64>,
-    /// Kept under the same lock, so that a batch and a journal generation hold the same changes.
+    /// The journal shares the allocator's lock, so that a flush's `Batch` and a journal generation contain
+    /// the same changes.
     pub(super) journal: Journal,
 }
 
@@ -109,7 +110,7 @@ impl Space {
         let len = Shape::file_len(end);
         let grown = file.set_len(len).and_then(|()| file.write_all_at(self.footer.bytes(), len - 512));
         grown.map_err(|e| {
-            // Truncate back to the old footer. If that fails too, the copy at the start remains.
+            // Truncate back to the old footer. If that fails too, the footer copy at offset 0 is still valid.
             let _ = file.set_len(self.len);
             DiskError::of_write(e)
         })?;

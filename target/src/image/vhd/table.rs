@@ -61,7 +61,8 @@ impl Table {
         }
     }
 
-    /// Like [`Table::set_fullness`], but keeps a known state, which is newer than the one read from the file.
+    /// Like [`Table::set_fullness`], but only replaces `Unknown`, because any other cached state is newer
+    /// than the bitmap that the caller read from the file.
     pub(super) fn learn_fullness(&self, block: u32, fullness: Fullness) {
         let code = if fullness == Fullness::Full { 1 } else { 2 };
         if let Some(entry) = usize::try_from(block).ok().and_then(|i| self.fullness.get(i)) {

@@ -54,7 +54,8 @@ impl DynamicDisk {
         let of = self.shape.sectors_in(piece.block);
         let place = self.table.raw(piece.block);
         let change = Change { block: piece.block, old: place, new: place, sectors: sectors(piece) };
-        // Hold the lock while setting the bits: a write that finds them set relies on this journal record.
+        // Hold the `space` lock while setting the bits: a concurrent write that finds them set adds no
+        // journal record of its own, and relies on this one.
         let mut space = self.lock_space();
         let full =
             self.bits.set((piece.block, at), load, sectors(piece), of, || space.journal.record(&change));
@@ -151,7 +152,7 @@ impl DynamicDisk {
         let zeroed = if may_deallocate { self.file.punch_hole(range) } else { self.file.zero_range(range) };
         self.unsynced.store(true, Ordering::Release);
         zeroed.map_err(DiskError::of_write)?;
-        // Without a parent, sectors whose bits are clear read as zero anyway.
+        // Without a parent, skip the bitmap update: sectors whose bits are clear read as zero anyway.
         if full || self.backing.is_none() { Ok(()) } else { self.mark_present(piece, at) }
     }
 

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn chunk_ratio_follows_sizes() {
+    fn chunk_ratio_depends_on_block_and_sector_size() {
         for (block, sector, ratio) in
             [(1, 512, 4096), (2, 512, 2048), (32, 4096, 1024), (256, 512, 16), (1, 4096, 32768)]
         {

@@ -54,7 +54,7 @@ pub(super) const BITMAP_PAGES: u64 = MIB / PAGE_LEN as u64;
 /// The changes that the next log entry must include.
 #[derive(Debug, Default)]
 pub(super) struct Dirty {
-    /// Pages that differ from their newest image in the log. Each holds one pin.
+    /// Pages that were changed since they were last logged. Each is pinned once in the cache for being dirty.
     pub(super) pages: BTreeSet<u32>,
     /// Offsets of blocks that these pages no longer refer to.
     pub(super) freed: Vec<u64>,
@@ -71,7 +71,8 @@ struct Shard {
 struct Page {
     entries: Box<[u64; PAGE_ENTRIES]>,
     used: AtomicBool,
-    /// One pin for being dirty, and one for each logged image that is not yet written in place.
+    /// Pin count, which prevents eviction: one if the page is dirty, plus one for each logged copy that is
+    /// not yet written in place.
     pins: u32,
 }
 
@@ -80,7 +81,7 @@ struct Page {
 pub(super) struct Lookup {
     /// The entry.
     pub(super) entry: Entry,
-    /// Whether its page was changed in this session, and so has been validated in full.
+    /// Whether the entry's page was changed in this session, and so has been validated in full.
     pub(super) page_changed: bool,
 }
 
@@ -225,8 +226,8 @@ impl BatPages {
         }
     }
 
-    /// Returns the entry at `index` if that does not block. An update holds its shard's lock while it writes
-    /// the sidecar.
+    /// Returns the entry at `index`, or `None` if that would block. Does not wait for the shard's lock,
+    /// because an update holds that lock while writing the sidecar.
     pub(super) fn peek(&self, index: u64) -> Option<Lookup> {
         self.find(&*self.shard(place(index).0).pages.try_read().ok()?, index)
     }
@@ -443,7 +444,7 @@ mod tests {
         let taken = table.take_dirty();
         assert_eq!(taken.pages.iter().copied().collect::<Vec<_>>(), [0]);
         assert_eq!(le::u64_at(&table.image(0).unwrap()[..], 40), 99 << 20 | 6);
-        // Dirty the page again while its first image is in flight, then release both pins.
+        // Dirty the page again while its first version is being flushed, then release both pins.
         table.set(6, Entry::ZERO, Some(7), ok).unwrap();
         table.unpin(0);
         sweep();
@@ -467,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_page_is_not_changed() {
+    fn set_fails_if_another_entry_in_page_is_invalid() {
         let table = table();
         let bad = |index: u64, _| if index == 9 { Err("bad".to_owned()) } else { Ok(()) };
         assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(ChangeError::Damaged(_))));

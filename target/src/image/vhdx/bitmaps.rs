@@ -175,7 +175,7 @@ impl Vhdx {
         self.backing.as_ref().map_or(Ok(true), |backing| backing.is_empty(offset, piece.len))
     }
 
-    /// Whether this file supplies the start of `piece`, and the length of that run.
+    /// Whether the start of `piece` comes from this file rather than the parent, and the length of that run.
     pub(super) fn is_present(&self, piece: Piece) -> Result<(bool, u64), DiskError> {
         let _held = self.lock_shared(piece.block);
         match self.mapping(piece.block)? {

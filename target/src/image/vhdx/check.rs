@@ -161,7 +161,8 @@ impl Blocks<'_> {
             }
             State::NotPresent | State::Zero => {
                 if entry.offset() != 0 {
-                    // The offset field is reserved in this state, and every reader except Hyper-V ignores it.
+                    // Report only a note: the offset field is reserved in this state, and every reader except
+                    // Hyper-V ignores it.
                     self.found(
                         Severity::Note,
                         format!("{name} is unallocated, but has offset {}", entry.offset()),

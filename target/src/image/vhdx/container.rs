@@ -100,7 +100,8 @@ impl Container {
             .map_err(|detail| damaged("headers", detail))?;
         let mut anomalies = Vec::new();
         if let Some((number, reason)) = headers.invalid() {
-            // A crash during a header write causes this. The next session rewrites both headers.
+            // One invalid header is normal after a crash during a header write. The next write session
+            // rewrites both headers.
             anomalies.push((
                 Severity::Note,
                 format!("header {number} is not valid ({reason}); the other one is used"),

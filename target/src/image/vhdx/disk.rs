@@ -28,8 +28,8 @@ use crate::limits::MAX_VHDX_FREE_PLACES;
 
 const STRIPES: usize = 256;
 
-/// Number of pin counters. There are more of them than locks, because a block whose counter is non-zero keeps
-/// its slot when it is unmapped.
+/// Number of counters for the `Extent`s in use. It exceeds `STRIPES` so that few blocks share a counter:
+/// unmapping a block does not free its slot while its counter is non-zero.
 const PIN_COUNTERS: usize = 4096;
 
 /// Maximum number of blocks that one call to `block_status` examines.
@@ -60,7 +60,7 @@ pub(super) struct Vhdx {
     pub(super) backing: Option<Backing>,
     pub(super) space: Space,
     stripes: Vec<RwLock<()>>,
-    /// Pin counts of extents in use, by block.
+    /// Counts the `Extent`s in use, which pin their blocks. `pin_index` maps a block to its counter.
     pins: Loans,
     pub(super) gate: FlushGate,
     pub(super) writer: Mutex<Writer>,
@@ -336,7 +336,8 @@ impl Vhdx {
         extent.pinned(&self.pins, pin_index(block))
     }
 
-    /// Whether an extent of `block` may be in use. The caller holds the block's lock exclusively.
+    /// Whether I/O through an `Extent` may be in flight on `block`. The caller holds the block's lock
+    /// exclusively.
     pub(super) fn is_pinned(&self, block: u64) -> bool {
         self.pins.any(pin_index(block))
     }

@@ -87,7 +87,7 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
         return refuse(format!("{size} bytes; it must be a positive multiple of {sector} up to 64 TiB"));
     }
     if size == old {
-        // Finish an interrupted shrink, but keep the identity, which the disk's children have recorded.
+        // Finish any interrupted shrink. Keep the data write GUID, because the disk's children refer to it.
         begin(file, env, None)?;
         return cut(file);
     }

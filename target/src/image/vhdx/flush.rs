@@ -29,8 +29,8 @@ pub(super) struct Writer {
     ring: Option<Ring>,
     /// The log of this session, once it has started.
     log: Option<LogWriter>,
-    /// Page images that are logged but not yet written in place, in log order. Each holds one pin of its
-    /// page.
+    /// Page images that are logged but not yet written in place, in log order. Each pins its page in the
+    /// cache.
     images: Vec<Image>,
     /// Number of leading `images` that are durable in the log.
     durable: usize,
@@ -44,7 +44,7 @@ struct Image {
     image: PageImage,
 }
 
-/// Identifies the page that an image belongs to.
+/// Identifies a cached BAT page or bitmap page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Page {
     Bat(u32),
@@ -111,8 +111,8 @@ impl Vhdx {
         log.append(file, [].iter(), writer.durable_len, self.space.last_length())
             .map_err(DiskError::of_write)?;
         writer.log = Some(log);
-        // Find and punch the free slots before the sync below, which makes the punched slots reusable. They
-        // are never added twice, because any later failure poisons the disk.
+        // Find and punch the free slots before the sync below, which makes the punched slots reusable. A
+        // retry cannot add them to the allocator twice, because any later failure poisons the disk.
         if let Err(shared) = self.find_free_slots() {
             self.health.poison();
             writer.log = None;
@@ -164,7 +164,7 @@ impl Vhdx {
     pub(super) fn flush_if_unprotected(&self) -> Result<(), DiskError> {
         if self.is_unprotected() {
             flush(self)?;
-            // The initiator's next flush must still cause a sync.
+            // Set the flag again, so that the initiator's next flush still syncs despite this internal flush.
             self.unsynced.store(true, Ordering::Release);
         }
         Ok(())
@@ -193,7 +193,8 @@ impl Vhdx {
         if writer.log.is_none() {
             return Ok(());
         }
-        // Take the BAT before the bitmaps, so that the bits of every entry taken here are included.
+        // Collect the dirty BAT pages before the bitmap pages, so that this flush includes the sector bits of
+        // every BAT entry that it logs.
         let Dirty { pages, freed } = self.bat.take_dirty();
         let table = self.images(pages.iter().rev().map(|page| Page::Bat(*page)));
         let bitmaps = self.bitmaps.take_dirty().pages;
@@ -201,7 +202,8 @@ impl Vhdx {
         let has_pages = !pages.is_empty() || !bitmaps.is_empty();
         self.committing.store(has_pages, Ordering::SeqCst);
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);
-        // Images logged by an earlier, failed flush also need a sync.
+        // Skip the sync only if nothing has changed and no earlier, failed flush left unsynced pages in the
+        // log.
         if !has_pages && !unsynced && writer.durable == writer.images.len() {
             return Ok(());
         }
@@ -246,7 +248,8 @@ impl Vhdx {
             let image = PageImage { offset: of.page_offset(number)?, bytes: of.image(number)? };
             Some(Image { page, image })
         };
-        // Pinned pages are never evicted. If one were missing, continuing would lose a change.
+        // Pinned pages are never evicted. If one is missing anyway, poison the disk rather than lose a
+        // change.
         let lost = || self.poison(io::Error::other("a modified table page is missing from the cache"));
         pages.map(|page| image(page).ok_or_else(lost)).collect()
     }
@@ -265,7 +268,8 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Appends a log entry. The images must be copied first, so that their blocks lie within `last_length`.
+    /// Appends a log entry. The page `images` must have been copied before this call, so that the
+    /// `last_length` read here covers every block that they refer to.
     fn append<'a>(
         &self,
         writer: &mut Writer,
@@ -316,8 +320,8 @@ impl Vhdx {
 
     fn sync(&self, writer: &mut Writer) -> Result<(), DiskError> {
         let (len, punched) = (self.space.len(), self.space.take_punched());
-        // Any sync covers all payload written before it, including writes that are still waiting for the next
-        // flush.
+        // Clear the flag, because this sync covers all payload written so far, including writes that are
+        // still waiting for the next flush.
         self.unsynced.swap(false, Ordering::AcqRel);
         self.file.sync_data().map_err(|e| self.poison(e))?;
         if let Some(log) = &mut writer.log {
@@ -342,7 +346,7 @@ impl Vhdx {
                 remnant.end();
             }
         }
-        // An unused tail is harmless: new blocks are allocated after it.
+        // Only warn if truncation fails. An unused tail is harmless: new blocks are allocated after it.
         if let Err(error) = self.space.cut(file) {
             tracing::warn!(%error, "cannot truncate the unused end of a VHDX file");
         }

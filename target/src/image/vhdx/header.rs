@@ -90,7 +90,7 @@ pub(super) fn checksum(buf: &[u8]) -> u32 {
 #[derive(Clone, Debug)]
 pub(super) struct Headers {
     current: Header,
-    /// Index of the current one in [`HEADER_OFFSETS`].
+    /// Index of the current header in [`HEADER_OFFSETS`].
     slot: usize,
     /// Why the other copy is invalid, if it is.
     other: Option<String>,
@@ -198,13 +198,13 @@ mod tests {
     }
 
     #[test]
-    fn larger_sequence_number_wins() {
+    fn header_with_larger_sequence_number_is_current() {
         assert_eq!(read(&file(&header(8).encode(), &header(9).encode())).unwrap().current().sequence, 9);
         assert_eq!(read(&file(&header(10).encode(), &header(9).encode())).unwrap().current().sequence, 10);
     }
 
     #[test]
-    fn equal_sequences_require_identical_headers() {
+    fn differing_headers_with_same_sequence_number_are_refused() {
         let mut other = header(5);
         assert_eq!(read(&file(&header(5).encode(), &other.encode())).unwrap().slot, 0);
         other.log = Uuid::from_u128(3);

@@ -30,7 +30,8 @@ pub(super) struct LogWriter {
     used: u32,
     /// Entries that are not yet retired, oldest first.
     live: VecDeque<Live>,
-    /// The tails recorded by unsynced entries. The space before them becomes free at the next sync.
+    /// The tail positions recorded in unsynced entries. The next sync frees the log space before these
+    /// positions.
     unsynced: VecDeque<u32>,
 }
 

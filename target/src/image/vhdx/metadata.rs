@@ -54,7 +54,7 @@ pub(super) struct Metadata {
 pub(super) struct Place {
     /// File range of the item's value.
     pub(super) item: Range<u64>,
-    /// File offset of its table entry.
+    /// File offset of the item's entry in the metadata table.
     pub(super) entry: u64,
     /// The ranges that all items occupy, relative to the region.
     pub(super) taken: Vec<Range<u64>>,
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_value_names_its_item() {
+    fn error_names_the_invalid_metadata_item() {
         let item = |n: usize| TABLE_LEN + [0, 8, 16, 32, 36][n];
         for (n, bytes, field) in [
             (0, 0_u32.to_le_bytes(), "block size"),

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_runs_complement_used_ranges() {
+    fn free_runs_returns_gaps_between_used_ranges() {
         for mibs in [1, 63, 64, 65, 200] {
             let mut map = MibMap::new(mibs * MIB - 5);
             assert_eq!(map.free_runs().next(), Some(0..mibs * MIB));

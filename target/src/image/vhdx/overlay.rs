@@ -167,7 +167,8 @@ impl BlockFile for Overlay {
         let page = page.map(|(start, _)| (*start).max(offset)..start.saturating_add(PAGE).min(self.len));
         Ok(match (inner, page.filter(|range| !range.is_empty())) {
             (Some(inner), Some(page)) if page.start < inner.start => Some(page),
-            // Zeroed ranges are reported as data, which is allowed, and they are rare.
+            // This may report ranges that the log zeroed as data. `next_data` allows that, and such ranges
+            // are rare.
             (Some(inner), _) => Some(inner),
             (None, page) => page,
         })
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_read_misses_on_changed_ranges() {
+    fn cached_read_returns_false_for_ranges_changed_by_log() {
         let mut buf = [9; 100];
         assert!(overlay().read_cached_at(&mut buf, 0).unwrap());
         assert!(!overlay().read_cached_at(&mut buf, 4090).unwrap());
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_pages_count_as_data_and_are_limited_in_number() {
+    fn overlay_reports_its_pages_as_data_and_enforces_page_limit() {
         assert_eq!(overlay().next_data(45_000).unwrap(), Some(53_248..57_344));
         assert_eq!(overlay().next_data(58_000).unwrap(), None);
         let mut overlay = overlay();

@@ -75,7 +75,8 @@ pub(super) fn recover(
     truncate_tail(file, container).map_err(failed)
 }
 
-/// The sidecar's stamp is in the header section, of which only the first 320 KiB are used (MS-VHDX §2.2).
+/// File offset of the stamp (session ID and update number) that ties the image to its sidecar. It lies in the
+/// header section, of which VHDX uses only the first 320 KiB (MS-VHDX §2.2).
 const STAMP_AT: u64 = 512 << 10;
 
 /// Number of BAT pages. In the sidecar, the bitmap pages follow them.
@@ -118,7 +119,7 @@ pub fn take_up(
         return Ok(!pages.is_empty());
     }
     if pages.is_empty() {
-        // Any sidecar that exists is stale or empty.
+        // Remove the sidecar, if there is one, because it is stale or empty.
         file.drop_companion();
         return Ok(false);
     }
@@ -165,7 +166,7 @@ fn end_session(
     Ok(())
 }
 
-/// A killed session whose log has been replayed.
+/// The write session of a killed process, after its log has been replayed.
 struct KilledSession<'a> {
     file: &'a dyn BlockFile,
     container: &'a Container,

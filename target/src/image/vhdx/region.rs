@@ -9,7 +9,7 @@ use super::{MIB, guid, le};
 
 /// Length of a region table in bytes.
 pub(super) const TABLE_LEN: usize = 64 << 10;
-/// File offsets of its two copies.
+/// File offsets of the two copies of the region table.
 pub(super) const TABLE_OFFSETS: [u64; 2] = [192 << 10, 256 << 10];
 const ENTRIES_MAX: u32 = 2047;
 
@@ -18,9 +18,9 @@ const ENTRIES_MAX: u32 = 2047;
 pub(super) struct Region {
     /// The region's type.
     pub(super) id: Uuid,
-    /// Its range in the file.
+    /// The region's range in the file.
     pub(super) range: Range<u64>,
-    /// Whether a reader must understand it to open the file.
+    /// Whether a reader must support this region type to open the file.
     pub(super) required: bool,
 }
 
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn known_regions_need_no_required_flag() {
+    fn known_regions_are_accepted_without_required_flag() {
         let mut buf = table().encode();
         buf[16 + 28] = 0;
         buf[48 + 28] = 0;
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn each_corruption_has_own_message() {
+    fn decode_error_describes_the_corruption() {
         let text = |e: TableError| match e {
             TableError::Damaged(text) => text,
             TableError::Unknown(id) => panic!("unknown region {id}"),

@@ -18,7 +18,8 @@ use super::overlay::Overlay;
 use crate::image::{BlockFile, Format, OpenError};
 use crate::limits::{MAX_VHDX_FILE_LEN, MAX_VHDX_LOG_LEN, MAX_VHDX_OVERLAY_PAGES};
 
-/// At most this multiple of the ring's length is checksummed. A valid ring needs little more than one pass.
+/// Limits the bytes checksummed while searching the log, as a multiple of the log's length. A valid log needs
+/// little more than one pass.
 const WORK_FACTOR: u64 = 16;
 
 /// The part of the log that is to be applied.
@@ -28,7 +29,7 @@ pub(super) struct Replay {
     log: Uuid,
     /// The entries with their ring positions, from the tail to the newest.
     entries: Vec<(u32, EntryHeader)>,
-    /// The file must have at least this length afterwards.
+    /// The minimum length of the file after the replay.
     last_length: u64,
 }
 
@@ -145,7 +146,7 @@ impl Replay {
         self.visit(file, |change| match change {
             Change::Page(offset, bytes) => file.write_all_at(bytes, offset),
             Change::Zero(range) if range.is_empty() => Ok(()),
-            // One descriptor can zero any amount of data, so this must not allocate space.
+            // Punch a hole instead of allocating space, because one descriptor can zero any amount of data.
             Change::Zero(range) => file.punch_hole(range),
         })?;
         file.sync_data()

@@ -73,7 +73,8 @@ impl Space {
     ) -> io::Result<u64> {
         let mut state = self.state();
         if let Some(place) = state.clean.pop() {
-            // The slot may extend past the end of the file, if it held a truncated last block.
+            // Grow the file if necessary: a slot that held a truncated last block extends past the end of the
+            // file.
             if let Err(e) = self.grow(file, place.saturating_add(self.block_size)) {
                 state.clean.push(place);
                 return Err(e);
@@ -139,7 +140,7 @@ impl Space {
         Ok(())
     }
 
-    /// Returns slots that no durable entry refers to. They may hold stale data.
+    /// Gives slots back to the allocator once no durable BAT entry refers to them. They may hold stale data.
     pub(super) fn release(&self, places: impl IntoIterator<Item = u64>) {
         self.state().unpunched.extend(places);
     }
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_reuse_needs_punch_then_sync() {
+    fn freed_slot_is_reused_only_after_hole_punch_and_sync() {
         let file = MemoryFile::with_len(64 * MIB);
         file.write_all_at(&[7; 4096], 8 * MIB).unwrap();
         let space = Space::new(BLOCK, 64 * MIB, Some(20 * MIB));
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_growth_fails_allocation() {
+    fn allocation_fails_if_file_cannot_grow() {
         let file = MemoryFile::with_len(4 * MIB);
         let space = Space::new(BLOCK, 4 * MIB, Some(u64::MAX - MIB));
         assert!(space.allocate(&file, || Ok(0)).is_err());

@@ -103,7 +103,7 @@ fn zeroing_frees_blocks_and_host_space() {
     disk.flush().unwrap();
     assert!(file.allocated() < taken, "the space went back to the host");
     disk.close().unwrap();
-    // The last block's slot was truncated. Block 1 leaves a gap in the middle of the file.
+    // Closing truncated the last block's slot, so the only leak is block 1's slot in the middle of the file.
     assert_eq!(errors_and_leaks(&file), ["1 MiB of the file are unreferenced"]);
     let entry = |index: u64| bytes_at(&*file, 3 * MIB + index * 8, 8);
     assert_eq!(entry(1), 2_u64.to_le_bytes(), "zero, with an offset of zero");
@@ -143,13 +143,13 @@ fn fixed_disk_never_deallocates() {
 }
 
 #[test]
-fn freed_slot_is_reused_as_zeros() {
+fn space_of_freed_block_is_zeroed_before_reuse() {
     let file = created(&options(64 * MIB, MIB));
     let disk = open(&file);
     write(&*disk, 0, &vec![7; 1 << 20]);
     disk.flush().unwrap();
     disk.write_zeroes(0, MIB, true).unwrap();
-    // Freed but not flushed, so the slot must not be reused.
+    // The unmap of block 0 is not flushed yet, so this write must not reuse its slot.
     write(&*disk, MIB, &[8; 512]);
     assert_eq!(bytes_at(&*file, 4 * MIB, 1), [7]);
     disk.flush().unwrap();
@@ -168,7 +168,7 @@ fn freed_slot_is_reused_as_zeros() {
 }
 
 #[test]
-fn closed_or_read_only_rejects_writes() {
+fn closed_or_read_only_disk_rejects_writes() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     write(&*disk, 0, &[1; 512]);
@@ -197,7 +197,7 @@ fn out_of_range_io_is_refused() {
 }
 
 #[test]
-fn cached_read_needs_cached_bat_page() {
+fn cached_read_misses_until_bat_page_is_loaded() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     let mut buf = [9; 512];

@@ -39,7 +39,7 @@ fn concurrent_writers_allocate_block_once() {
 }
 
 #[test]
-fn slot_reuse_never_exposes_other_blocks() {
+fn reads_never_see_another_blocks_data_when_space_is_reused() {
     const BLOCKS: u64 = 12;
     let file = created(&options(BLOCKS * MIB, MIB));
     let disk = open(&file);
@@ -86,7 +86,7 @@ fn slot_reuse_never_exposes_other_blocks() {
 }
 
 #[test]
-fn concurrent_flushes_cover_their_writes() {
+fn concurrently_flushed_writes_survive_process_kill() {
     let file = created(&options(256 * MIB, MIB));
     let probe = ProbeFile::new(&file);
     let disk = probe.open();

@@ -20,7 +20,7 @@ fn try_write(disk: &dyn Disk, block: u64) -> Result<(), DiskError> {
 }
 
 #[test]
-fn flush_needs_one_sync() {
+fn flush_syncs_file_at_most_once() {
     let (_, probe, disk) = probe(2000);
     assert_eq!(probe.syncs(), 0, "opening a clean file changes nothing");
     try_write(&*disk, 0).unwrap();
@@ -63,11 +63,11 @@ fn flush_after_write_to_reused_slot_syncs_once() {
 }
 
 #[test]
-fn failed_growth_leaves_disk_usable() {
+fn disk_stays_usable_if_file_cannot_grow() {
     let (file, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     probe.set(Some(Fault::SetLen(ErrorKind::StorageFull)));
-    // Writes succeed until the space that the file has already grown by is used up.
+    // The file grows in large steps, so writes succeed until the space from the last step is used up.
     let full = (1..64).find(|block| try_write(&*disk, *block).is_err()).unwrap();
     assert!(matches!(try_write(&*disk, full), Err(DiskError::NoSpace)));
     assert_eq!(read(&*disk, full * MIB, 512), [0; 512]);
@@ -81,7 +81,7 @@ fn failed_growth_leaves_disk_usable() {
 }
 
 #[test]
-fn failed_payload_leaves_block_unallocated() {
+fn failed_payload_write_leaves_block_unallocated() {
     let (file, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     probe.set(Some(Fault::Write(4 * MIB, u64::MAX, ErrorKind::StorageFull)));
@@ -119,7 +119,7 @@ fn flush_recovers_from_full_storage() {
 }
 
 #[test]
-fn metadata_failure_blocks_only_writes() {
+fn disk_serves_only_reads_after_metadata_write_or_sync_fails() {
     for fault in [
         Fault::Write(MIB, 2 * MIB, ErrorKind::Other),
         Fault::Write(BAT, BAT + MIB, ErrorKind::Other),
@@ -208,7 +208,7 @@ fn check_reports_overlapping_blocks() {
 }
 
 #[test]
-fn failed_fixed_resize_releases_space() {
+fn failed_resize_of_fixed_disk_releases_space() {
     let file = created(&CreateOptions { block_size: Some(MIB), ..CreateOptions::fixed(4 * MIB) });
     let (before, probe) = (file.len().unwrap(), ProbeFile::new(&file));
     probe.set(Some(Fault::Reserve(before, ErrorKind::StorageFull)));
@@ -221,7 +221,7 @@ fn failed_fixed_resize_releases_space() {
 }
 
 #[test]
-fn same_size_resize_keeps_identity() {
+fn resize_to_same_size_keeps_data_write_guid() {
     let file = created(&options(4 * MIB, MIB));
     let shared: Arc<dyn BlockFile> = file;
     let identity = || super::super::identity(&shared).unwrap();
@@ -257,9 +257,9 @@ fn image_with_overlapping_blocks_rejects_writes() {
     disk.close().expect("nothing that was written can be lost");
 }
 
-/// The entry points past the end of the file, where it would overlap a block that is allocated later.
+/// A BAT entry that points past the end of the file would overlap a block that is allocated later.
 #[test]
-fn dangling_entry_is_refused() {
+fn bat_entry_pointing_past_end_of_file_is_refused() {
     // 512 entries in a page: block 600 is in the second page, 5 in the first.
     for block in [600, 5] {
         let file = created(&options(1024 * MIB, MIB));

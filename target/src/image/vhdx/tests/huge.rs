@@ -12,7 +12,7 @@ fn opened(file: &Arc<MemoryFile>) -> Vhdx {
 }
 
 #[test]
-fn largest_disk_is_writable_throughout() {
+fn maximum_size_disk_is_writable_at_start_middle_and_end() {
     for (block, sector) in [(1, 512), (1, 4096), (32, 512), (256, 4096)] {
         let block = block * MIB;
         let file = created(&CreateOptions { logical_sector: Some(sector), ..options(SIZE, block) });

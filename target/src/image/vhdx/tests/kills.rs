@@ -157,7 +157,7 @@ fn sidecar_failure_preserves_earlier_writes() {
 }
 
 #[test]
-fn missing_boot_id_forces_flush() {
+fn write_survives_kill_on_host_without_boot_id() {
     #[derive(Debug)]
     struct NoBootId;
     impl Environment for NoBootId {

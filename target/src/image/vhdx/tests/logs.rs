@@ -40,7 +40,7 @@ fn pages(changed: &[(usize, u8)]) -> Vec<u8> {
 }
 
 #[test]
-fn replay_restores_whole_page() {
+fn replay_restores_every_byte_of_logged_page() {
     let page: Vec<u8> = (0..4096_u32).map(|n| (n * 31 + n / 256).to_le_bytes()[0]).collect();
     let changes = vec![Change::Page(BLOCK + 8192, page.clone())];
     let file = dirty(&[(0, RawEntry { changes, ..entry(u64::MAX - 1, 0, &[], 0) }.bytes())]);
@@ -60,7 +60,8 @@ fn replay_starts_at_tail() {
 #[test]
 fn replay_wraps_around_ring() {
     let first = RING_LEN - 3 * 4096;
-    // The second entry has its header in the last sector and its page in the first.
+    // The second entry wraps: its header is in the ring's last sector, and its page in the ring's first
+    // sector.
     let laid = [
         (first, entry(7, first, &[0], 50).bytes()),
         (RING_LEN - 4096, entry(8, first, &[1], 51).bytes()),
@@ -70,13 +71,13 @@ fn replay_wraps_around_ring() {
 }
 
 #[test]
-fn foreign_and_stale_entries_are_ignored() {
+fn replay_ignores_stale_entries_and_other_log_guids() {
     let other = |sequence, page| RawEntry { log: Uuid::from_u128(9), ..entry(sequence, 0, &[page], 99) };
     let laid = [
         (0, other(5, 0).bytes()),
         (8192, entry(6, 8192, &[1], 60).bytes()),
         (16_384, other(7, 2).bytes()),
-        // A stale run of the same log, and an isolated entry.
+        // Two stale entries with the right log GUID, but older, non-consecutive sequence numbers.
         (40_960, entry(3, 40_960, &[3], 99).bytes()),
         (49_152, entry(5, 49_152, &[4], 99).bytes()),
     ];
@@ -84,7 +85,7 @@ fn foreign_and_stale_entries_are_ignored() {
 }
 
 #[test]
-fn highest_sequence_wins() {
+fn replay_picks_entry_with_highest_sequence_number() {
     let old = (0, entry(100, 0, &[1], 61).bytes());
     let new = (81_920, entry(200, 81_920, &[2], 62).bytes());
     assert_eq!(replayed(&dirty(&[old, new])), pages(&[(2, 62)]));
@@ -95,7 +96,8 @@ fn highest_sequence_wins() {
 
 #[test]
 fn valid_entry_after_corrupt_entry_is_not_replayed() {
-    // Number 12 was lost, so 13 cannot be replayed: its tail is 11.
+    // Entry 12 is corrupt, so entry 13 cannot be replayed: it needs an unbroken sequence from its tail, entry
+    // 11.
     let laid = [
         (0, entry(11, 0, &[1], 71).bytes()),
         (8192, {
@@ -126,7 +128,7 @@ fn replay_stops_at_torn_entry() {
 }
 
 #[test]
-fn empty_zero_and_long_entries_replay() {
+fn replay_handles_empty_entries_zero_descriptors_and_long_entries() {
     let nothing = entry(1, 0, &[], 0).bytes();
     assert_eq!(nothing.len(), 4096);
     assert_eq!(replayed(&dirty(&[(0, nothing.clone())])), pages(&[]));
@@ -181,7 +183,7 @@ fn truncated_file_is_refused() {
 }
 
 #[test]
-fn forbidden_log_targets_are_refused() {
+fn log_entry_that_writes_to_invalid_range_is_refused() {
     let page = |offset| Change::Page(offset, vec![9; 4096]);
     for (change, what) in [
         (page(0), "headers"),
@@ -210,7 +212,7 @@ fn forbidden_log_targets_are_refused() {
 }
 
 #[test]
-fn mismatched_entry_parts_are_refused() {
+fn entry_with_invalid_descriptor_or_data_sector_is_refused() {
     let spoil = |at: usize| {
         let mut bytes = entry(5, 0, &[1], 9).bytes();
         bytes[at] ^= 1;
@@ -231,7 +233,7 @@ fn mismatched_entry_parts_are_refused() {
 }
 
 #[test]
-fn replay_restores_lost_file_growth() {
+fn replay_extends_file_to_logged_length() {
     // The logged BAT page puts block 1 at 5 MiB, where the file ends.
     let mut table = bytes_at(&*base(), 3 * MIB, 4096);
     table[8..16].copy_from_slice(&((5 * MIB) | 6).to_le_bytes());
@@ -252,7 +254,7 @@ fn replay_restores_lost_file_growth() {
 }
 
 #[test]
-fn replay_truncates_unlogged_tail() {
+fn replay_truncates_unreferenced_data_at_end_of_file() {
     let file = dirty(&[(0, entry(1, 0, &[1], 9).bytes())]);
     file.write_all_at(&[7; 4096], 9 * MIB).unwrap();
     let disk = open(&file);
@@ -283,7 +285,7 @@ fn interrupted_replay_is_repeated() {
 }
 
 #[test]
-fn log_version_matters_only_for_replay() {
+fn unknown_log_version_is_refused_only_if_replay_is_needed() {
     let with_version = |log: Uuid| {
         let file = dirty(&[(0, entry(1, 0, &[1], 9).bytes())]);
         let mut headers = super::super::header::Headers::read(&*file).unwrap().unwrap();
@@ -308,7 +310,7 @@ fn log_version_matters_only_for_replay() {
 }
 
 #[test]
-fn overlapping_entries_hit_work_limit() {
+fn log_with_too_many_overlapping_entries_is_refused() {
     let file = base();
     let mut header = entry(1, 0, &[], 0).bytes();
     header[8..12].copy_from_slice(&u32::try_from(RING_LEN).unwrap().to_le_bytes());
@@ -346,7 +348,7 @@ fn repair_keeps_block_device_length() {
 }
 
 #[test]
-fn replayed_zeros_allocate_nothing() {
+fn replay_of_zero_descriptor_allocates_no_space() {
     let zeros = RawEntry { changes: vec![Change::Zero(BLOCK, 8192)], ..entry(1, 0, &[], 0) };
     let probe = ProbeFile::new(&dirty(&[(0, zeros.bytes())]));
     probe.set(Some(Fault::Reserve(BLOCK, io::ErrorKind::StorageFull)));

@@ -28,7 +28,7 @@ pub(super) struct RawEntry {
     pub(super) changes: Vec<Change>,
 }
 
-/// An entry that writes pages full of `value` to pages of block 0.
+/// Builds a log entry that fills the given `pages` of block 0 with `value`.
 pub(super) fn entry(sequence: u64, tail: u64, pages: &[u64], value: u8) -> RawEntry {
     let changes = pages.iter().map(|n| Change::Page(BLOCK + n * 4096, vec![value; 4096])).collect();
     RawEntry { sequence, tail, log: LOG, flushed: 5 * MIB, last: 5 * MIB, changes }
@@ -110,7 +110,7 @@ pub(super) fn lay(file: &MemoryFile, entries: &[(u64, Vec<u8>)]) {
     }
 }
 
-/// A file that has to replay `entries`.
+/// Builds an image whose log contains `entries` and needs replay.
 pub(super) fn dirty(entries: &[(u64, Vec<u8>)]) -> Arc<MemoryFile> {
     let file = base();
     lay(&file, entries);
