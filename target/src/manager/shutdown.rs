@@ -14,7 +14,7 @@ use crate::volume::lun::PreparedLun;
 use crate::volume::parallel::parallel_map;
 use crate::volume::rbd;
 
-/// How long the shutdown waits for a change in progress: one that hangs must not keep all images open.
+/// How long the shutdown waits for a change in progress, so that a hung change cannot keep all images open.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the shutdown waits for I/O on the images of removed LUNs.
@@ -34,7 +34,8 @@ impl Manager {
                 drop(lun.disk.flush());
                 lun.close()
             });
-            // Report an overwritten disk explicitly, since the monitor has already closed it.
+            // Report an overwritten image as an error here, because the health monitor has already closed its
+            // disk.
             let finding = health.finding();
             let overwritten = (finding.block == Block::Everything && !lun.disk.geometry().read_only)
                 .then(|| DiskError::Write(io::Error::other(finding.reason)).into());
@@ -65,17 +66,18 @@ impl Manager {
         let leaving = self.leaving.wait(Instant::now());
         let mut paths: BTreeSet<_> = leaving.iter().map(|lun| lun.image().spec.path.clone()).collect();
         paths.extend(self.busy.lock().iter().cloned());
-        // Sessions end only after their writes.
+        // Include images with writes in flight, because a session cannot close until its writes complete.
         let writing = self.units().into_iter().filter(|(_, health)| health.write_version().is_none());
         paths.extend(writing.map(|(lun, _)| lun.image().spec.path.clone()));
         paths
     }
 
-    /// Each unit once, however many targets export it.
+    /// All logical units with their health. A unit that several targets export is listed once.
     fn units(&self) -> Vec<(Arc<PreparedLun>, Arc<Health>)> {
         let mut seen = HashSet::new();
         let once = self.inventoried().into_iter().filter(|(_, lun)| seen.insert(Arc::as_ptr(lun)));
-        // A LUN that is being removed has already left the engine, but must still be closed.
+        // Use the default health for a LUN that is being removed: the server no longer has the LUN, but its
+        // image must still be closed.
         once.map(|(at, lun)| (lun, self.server.health(&at.target, at.number).unwrap_or_default())).collect()
     }
 }

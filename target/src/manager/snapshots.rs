@@ -34,7 +34,8 @@ use crate::volume::snapshots::transaction::{ABORTED, Outcome, Participant, Trans
 use crate::volume::snapshots::tree::Tree;
 use crate::volume::snapshots::{Volume, delete, replace, space};
 
-/// Each LUN needs one of the runtime's 512 blocking threads at the same time.
+/// Maximum number of LUNs in one snapshot transaction. All LUNs are processed at the same time, each on one
+/// of the runtime's 512 blocking threads.
 const LUNS_MAX: usize = 256;
 
 /// A LUN that can have snapshots.
@@ -120,7 +121,8 @@ impl Group {
         self.members.iter().filter_map(move |member| Some((member, member.catalog.entry(name)?)))
     }
 
-    /// Why reverting to a snapshot would not give the target a state that it once had.
+    /// Explains why the snapshot `name` is partial, meaning that a revert would not restore the whole target
+    /// to one point in time. Returns `None` otherwise.
     fn why_partial(&self, name: &str) -> Option<String> {
         let (_, first) = self.entries(name).next()?;
         if self.members.len() + self.excluded.len() > self.entries(name).count() {
@@ -155,7 +157,8 @@ impl Group {
         }
     }
 
-    /// Writes back most of the cached data, so that no LUN waits for another's while its I/O is paused.
+    /// Flushes the LUNs before the transaction, so that no LUN has its I/O paused while another LUN writes
+    /// back a large cache.
     fn flush(&self) {
         let luns = self.members.iter().map(|member| &member.named.lun).collect();
         // Ignore a failed flush here: it fails again in the transaction.
@@ -212,7 +215,7 @@ impl Manager {
         Ok(Group { target, members: members.collect::<Result<_, _>>()?, excluded, hung })
     }
 
-    /// The group of a target, for a caller that changes nothing.
+    /// Collects the target's writable LUNs for a read-only request, without resolving pending transactions.
     fn inspect(&self, target: IscsiName) -> Result<Group, Refusal> {
         let hung = self.hung(&target);
         self.group(target, hung, false)
@@ -337,7 +340,7 @@ impl Manager {
         .await
     }
 
-    /// The group of one LUN, whose image must be a writable file.
+    /// Builds a `Group` with this LUN as its only member. The LUN's image must be a writable file.
     fn alone(&self, named: Named) -> Result<Group, Refusal> {
         let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
         settle(&image.spec.path)?;
@@ -404,8 +407,8 @@ impl Manager {
         .await
     }
 
-    /// Runs `action` on all `members`. `work` makes the change of one LUN, and calls [`Voter::commit`]
-    /// while its I/O is paused.
+    /// Runs `action` on all `members` as one transaction. Each closure in `work` changes one LUN, and calls
+    /// [`Voter::commit`] while that LUN's I/O is paused.
     async fn transact<W>(
         &self,
         (members, guests): (&[Member], Vec<Guest>),
@@ -480,8 +483,8 @@ impl Manager {
         request: model::RevertSnapshot,
     ) -> Result<SnapshotChanged, Refusal> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
-        // A snapshot of image files never includes an RBD LUN, so a name without files must be an RBD
-        // snapshot.
+        // If no image file has a snapshot of this name, look for an RBD snapshot. A snapshot never spans both
+        // image files and RBD LUNs.
         if let Some(name) = request.name.as_ref().filter(|name| group.entries(name).next().is_none()) {
             let all = self.writable_luns(&group.target);
             let is_alone = all.len() + self.unopened(&group.target).count() == 1;
@@ -516,8 +519,8 @@ impl Manager {
         let (group, change) = self.begin_group(target.as_deref())?;
         // Refuse while any LUN of the target is not open, since that LUN may have the snapshot too.
         self.unopened(&group.target).next().map_or(Ok(()), Err)?;
-        // A snapshot of image files never includes an RBD LUN, so a name without files must be an RBD
-        // snapshot.
+        // If no image file has a snapshot of this name, look for an RBD snapshot. A snapshot never spans both
+        // image files and RBD LUNs.
         if group.entries(&name).next().is_none() {
             let luns = rbd::delete_snapshot(self.writable_luns(&group.target), &name).await?;
             if !luns.is_empty() {
@@ -608,7 +611,8 @@ impl Manager {
 
     async fn resume_merge(&self, target: &IscsiName, name: &str) -> Result<SnapshotChanged, Refusal> {
         let (mut group, change) = self.begin_group(Some(target.as_str()))?;
-        // Another LUN may have a snapshot of that name which is not being deleted.
+        // Resume only on the LUNs that were deleting the snapshot. Other LUNs may have a snapshot of the same
+        // name that must be kept.
         group.members.retain(|member| member.catalog.entry(name).is_some_and(|entry| entry.deleting));
         self.delete(group, &change, name.into()).await
     }

@@ -32,7 +32,7 @@ use crate::store::claims::ImageId;
 use crate::store::{Naa, StateLocation};
 use crate::volume::lun::{FailedLun, FailedLuns, Prepared, PreparedLun, PreparedTarget};
 
-/// The running server, its images, and what is needed to open more.
+/// Manages the running server and its open images, and holds the settings needed to open more images.
 #[derive(Debug)]
 pub struct Manager {
     pub(crate) server: ServerHandle,
@@ -48,7 +48,7 @@ pub struct Manager {
     failed: Mutex<FailedLuns>,
     /// Serializes the duplicate-identity check with the addition of a LUN.
     pub(super) additions: tokio::sync::Mutex<()>,
-    /// Held while CHAP users change: no mutual CHAP secret may equal a user's secret.
+    /// Serializes changes to CHAP users with the check that no mutual CHAP secret equals a user's secret.
     pub(crate) users: tokio::sync::Mutex<()>,
     pub(super) numbers: SeenNumbers,
     pub(crate) leaving: Leaving,
@@ -64,7 +64,7 @@ pub struct Manager {
 pub(crate) struct ServedTarget {
     pub(crate) name: IscsiName,
     pub(crate) alias: Option<String>,
-    /// Targets that export the same unit hold the same `Arc`.
+    /// The LUNs by number. Targets that export the same logical unit share one `Arc`.
     pub(crate) luns: BTreeMap<u16, Arc<PreparedLun>>,
     pub(crate) access: AccessRules,
     pub(crate) login: LoginKeys,
@@ -103,7 +103,8 @@ impl Named {
         self.address().to_string()
     }
 
-    /// The scopes of a change to this LUN, including the unit, which other targets may export.
+    /// The `Scope`s that a change to this LUN affects: its address, and its logical unit, which other targets
+    /// may also export.
     pub(crate) fn touched(&self) -> Vec<Scope> {
         vec![Scope::Lun(self.address()), self.unit()]
     }
@@ -176,7 +177,7 @@ impl Manager {
         self.discovery.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The configured LUNs that could not be opened. They keep their numbers.
+    /// The configured LUNs that could not be opened. Their LUN numbers stay reserved.
     pub(crate) fn failed(&self) -> MutexGuard<'_, FailedLuns> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -185,12 +186,12 @@ impl Manager {
         self.failed().clone()
     }
 
-    /// The address that `text` names, if that LUN could not be opened.
+    /// Resolves `text` to a LUN address, and returns the address only if that LUN failed to open.
     pub(crate) fn failed_at(&self, text: &str) -> Option<LunAddress> {
         self.address(text).ok().filter(|address| self.failed().contains_key(address))
     }
 
-    /// Begins a change of a LUN.
+    /// Looks up a LUN by name and begins a `Change` on it.
     pub(crate) fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), Refusal> {
         let named = self.named(lun)?;
         let change = self.changes.begin(named.touched())?;
@@ -206,7 +207,7 @@ impl Manager {
         Err(Refusal::conflict(format!("another LUN was just added as {}; nothing was changed", now.name())))
     }
 
-    /// The scopes of a target's removal.
+    /// The `Scope`s that removing a target affects: the target and each of its logical units.
     pub(crate) fn touched(&self, target: &IscsiName) -> Vec<Scope> {
         let inventory = self.inventory();
         let luns = inventory.get(target).into_iter().flat_map(|own| &own.luns);
@@ -317,7 +318,7 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    /// Runs a round now, so that new files are watched from the start.
+    /// Wakes the monitor to run its checks now, so that newly opened files are watched from the start.
     pub(crate) fn wake(&self) {
         self.thread.get().into_iter().for_each(Thread::unpark);
     }
@@ -332,7 +333,7 @@ impl BusyImages {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lists the image of `lun` while `work` runs.
+    /// Marks the image of `lun` as busy while `work` runs.
     pub(crate) fn during<T>(&self, lun: &PreparedLun, work: impl FnOnce() -> T) -> T {
         let path = lun.image().spec.path.clone();
         self.lock().push(path.clone());
@@ -360,5 +361,5 @@ pub(super) struct DiskId {
 
 pub(super) type Luns = BTreeMap<u16, DiskId>;
 
-/// For each target and logged-in initiator, the disk that it last saw under each number.
+/// For each target and logged-in initiator, the disk that the initiator last saw at each LUN number.
 pub(super) type SeenNumbers = Mutex<BTreeMap<(IscsiName, IscsiName), Luns>>;

@@ -112,7 +112,7 @@ impl Manager {
         let luns = opened.values().map(OpenLun::lun);
         let ports = self.keep_ports(&target.name, &target.portal_groups, luns);
         let users = self.users.lock().await;
-        // Check again: other users may have been added meanwhile.
+        // Check the secrets again under the lock, because another request may have added CHAP users.
         if let Err(refusal) =
             ports.and_then(|()| self.check_own_secrets([(Some(&name), &target.access)], &[]))
         {
@@ -242,7 +242,7 @@ impl Manager {
     }
 }
 
-/// Converts the result of a logout in which all sessions had to end.
+/// Converts a logout result to an API response, for a request that must close all affected sessions.
 ///
 /// # Errors
 /// Fails if sessions remain: their I/O in flight can still reach a medium.

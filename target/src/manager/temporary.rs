@@ -23,7 +23,8 @@ pub(crate) enum Temporary {
     LunAdded(LunAddress),
     LunRemoved(LunAddress),
     Limits(LunAddress),
-    /// Never saved: the LUN's identity belongs to its first image.
+    /// A different medium is loaded. This change is never saved, because the LUN's identity belongs to its
+    /// original image.
     Medium(LunAddress),
 }
 
@@ -91,7 +92,7 @@ impl Manager {
         changes.extend(targets.cloned().map(Temporary::TargetAdded));
         for (address, lun) in served {
             if added.targets.contains(&address.target) {
-                // Covered by `TargetAdded`.
+                // Do not list the LUN separately, because `TargetAdded` covers all LUNs of the new target.
             } else if added.lun(&address, &lun).is_some() {
                 changes.push(Temporary::LunAdded(address.clone()));
             } else if self.has_other_limits(&address, &config) {

@@ -54,11 +54,11 @@ impl Manager {
         } else if !new.removable && is_ejected() {
             Err("its medium is ejected")
         } else if changes_access && !lun.folder.counts() {
-            // A read-only LUN may be using a stale copy of its state, which lacks later fences, so it must
-            // not become writable.
+            // A LUN that was opened read-only must not become writable. It may be using a stale copy of its
+            // state, which does not show the initiators fenced since.
             Err("it was opened read-only; remove the LUN and add it again")
         } else if changes_access && has_failed() {
-            // Reopening the image would clear the failure.
+            // Refuse, because changing `read_only` reopens the image, which would clear the failure.
             Err("it has failed")
         } else if changes_access && !new.read_only && new.break_children {
             Err("`break_children` applies only to a LUN that is added")
@@ -104,7 +104,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Checks that no other LUN has an identifier of `properties`.
+    /// Checks that no other LUN uses any of the identifiers in `properties`.
     fn refuse_taken(&self, named: &Named, properties: &Properties) -> Result<(), Refusal> {
         let mut others = self.served();
         others.retain(|(_, other)| !Arc::ptr_eq(other, &named.lun));

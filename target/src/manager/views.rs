@@ -26,7 +26,7 @@ use crate::store::audit::timestamp;
 
 /// Default number of history entries.
 const HISTORY_DEFAULT: usize = 100;
-/// Allows for two polls of the other gateways' heartbeats.
+/// How long `await_reports` waits: enough for two polls of the other gateways' heartbeats.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl Manager {
@@ -54,12 +54,13 @@ impl Manager {
         })
     }
 
-    /// Whether a LUN's last reservation change is not known to be enforced by all its gateways.
+    /// Whether any of a LUN's gateways has yet to confirm that it enforces the latest reservation change.
     fn has_pending_change(&self, target: &IscsiName, number: u16) -> bool {
         self.server.reports(target, number).is_some_and(|reports| reports.earlier_record().is_some())
     }
 
-    /// Waits briefly for pending reservation changes, which another gateway may have just completed.
+    /// Waits briefly for pending reservation changes to be confirmed, because another gateway may have just
+    /// completed one.
     async fn await_reports(&self) {
         let (mut luns, deadline) = (self.inventoried(), Instant::now() + REPORT_TIMEOUT);
         loop {
@@ -189,7 +190,8 @@ impl Manager {
     ) -> Result<model::Reservations, Refusal> {
         let only = request.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
         let only = only.map(|Named { target, number, .. }| (target, number));
-        // Confirm LUNs without registrations too: an evicted gateway may have missed new registrations.
+        // Confirm that the reservations are current even for LUNs that show no registrations, because an
+        // evicted gateway may have missed new registrations.
         let mut asked = self.inventoried();
         asked.retain(|(at, _)| {
             only.as_ref().is_none_or(|(name, number)| *name == at.target && *number == at.number)
@@ -272,7 +274,7 @@ impl Manager {
         let after = request.after.unwrap_or(0);
         if let Some(wait) = request.wait {
             let patience = Duration::from_secs(wait.min(EVENTS_WAIT_MAX));
-            // After a timeout the list is empty.
+            // A timeout is not an error: the response then lists no events.
             let _ = tokio::time::timeout(patience, events.wait(after)).await;
         }
         let mut found = events.named_after(after);

@@ -35,9 +35,10 @@ const SLEEPING: u8 = 2;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Blocking work that an event loop may do itself.
+/// Blocking work that an event loop may run on its own thread.
 pub(crate) trait Call: Send {
-    /// Identifies the storage. While one call hangs, the loop makes no other on the same storage.
+    /// Identifies the storage that this call accesses. While a call hangs, the loop passes further calls for
+    /// the same storage to other threads.
     fn storage(&self) -> u64;
 
     /// Does the work, or passes it to another thread if it is likely to be slow. `is_alone` means that the
@@ -53,7 +54,8 @@ thread_local! {
     static DEFERRED: RefCell<Option<VecDeque<Box<dyn Call>>>> = const { RefCell::new(None) };
 }
 
-/// Queues `call` for the loop that polls the current task. Outside a loop it is handed over.
+/// Queues `call` on the event loop that is polling the current task. Outside an event loop, passes `call` to
+/// another thread.
 pub(crate) fn defer(call: Box<dyn Call>) {
     let refused = DEFERRED.with_borrow_mut(|deferred| match deferred {
         Some(calls) => {
@@ -98,7 +100,7 @@ impl Shared {
         self.wake_by_ref();
     }
 
-    /// Ends the loop once it has no tasks and calls.
+    /// Makes the loop exit once no tasks or deferred calls remain.
     pub(super) fn stop(self: &Arc<Self>) {
         self.is_stopped.store(true, Ordering::Release);
         self.wake_by_ref();
@@ -161,7 +163,7 @@ impl EventLoop {
         }
         let timeout = (!sleeps).then(Timespec::default);
         let mut events = [MaybeUninit::uninit(); EVENTS_MAX];
-        // With valid arguments the only error is an interruption.
+        // Treat an error as no events: with valid arguments, the only possible error is `EINTR`.
         let events =
             epoll::wait(epoll, &mut events, timeout.as_ref()).map(|(events, _)| events).unwrap_or_default();
         if sleeps {
@@ -175,7 +177,7 @@ impl EventLoop {
         self.tasks.extend(self.shared.incoming.lock().unwrap_or_else(PoisonError::into_inner).drain(..));
         DEFERRED.set(Some(std::mem::take(&mut self.calls)));
         let context = &mut Context::from_waker(&self.waker);
-        // `FuturesUnordered` drops a task that panics, and stays usable.
+        // Keep polling after a panic: `FuturesUnordered` drops the task that panicked and stays usable.
         while !matches!(
             catch_unwind(AssertUnwindSafe(|| self.tasks.poll_next_unpin(context))),
             Ok(Poll::Pending | Poll::Ready(None))

@@ -30,7 +30,8 @@ impl Reactors {
         self.most
     }
 
-    /// Adds a connection to the loop that has the fewest, or to a new one.
+    /// Adds a connection to the event loop with the fewest connections. If every loop has a connection,
+    /// starts a new loop for it where possible.
     pub(crate) fn register(&self, stream: std::net::TcpStream) -> io::Result<Socket> {
         let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
         let least = others.iter().fold(&self.first, |least, other| {

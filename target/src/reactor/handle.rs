@@ -36,7 +36,8 @@ impl Reactor {
         &self.0.0
     }
 
-    /// Starts `task` on the loop. The returned future ends with it, and cancels it when dropped.
+    /// Starts `task` on the event loop. The returned future completes when the task does, and dropping the
+    /// future cancels the task.
     pub(crate) fn run<F>(&self, task: F) -> impl Future<Output = ()> + use<F>
     where
         F: Future<Output = ()> + Send + 'static,

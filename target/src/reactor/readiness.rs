@@ -9,7 +9,8 @@ use futures_util::task::AtomicWaker;
 use rustc_hash::FxHashMap;
 use rustix::event::epoll::{self, EventFlags};
 
-/// Consecutive commands of one socket at queue depth 1 after which no other work is expected.
+/// After this many consecutive commands at queue depth 1 from one socket, the loop expects no concurrent
+/// work.
 const SERIAL_MIN: u32 = 4;
 
 #[derive(Debug, Default)]
@@ -26,7 +27,8 @@ pub(super) struct Readiness {
 pub(super) struct Sockets {
     by_token: Mutex<FxHashMap<u64, Arc<Readiness>>>,
     last_token: AtomicU64,
-    /// The socket that last received commands, and the number of its consecutive commands at queue depth 1.
+    /// `active` is the token of the socket that last received commands. `serial` counts that socket's
+    /// consecutive commands at queue depth 1.
     active: AtomicU64,
     serial: AtomicU32,
 }

@@ -14,7 +14,7 @@ use rustix::event::epoll::{self, EventFlags};
 use super::handle::Reactor;
 use super::readiness::Readiness;
 
-/// A non-blocking socket. One task of its loop at a time may use it.
+/// A non-blocking socket. Only tasks on its event loop may use it, one at a time.
 #[derive(Debug)]
 pub(crate) struct Socket {
     stream: TcpStream,
@@ -53,7 +53,8 @@ impl Socket {
     pub(crate) async fn read(&self, buffer: &mut impl BufMut) -> io::Result<usize> {
         let Readiness { is_readable, is_closed, waker, .. } = &*self.readiness;
         poll_fn(|context| {
-            // A peer that never stops sending must not keep the loop from other work.
+            // Yield between reads, so that a peer that never stops sending cannot starve the loop's other
+            // tasks.
             if self.has_read.swap(false, Relaxed) && is_readable.load(Relaxed) {
                 context.waker().wake_by_ref();
                 return Poll::Pending;

@@ -8,7 +8,8 @@ use std::net::TcpStream;
 use bytes::BufMut;
 use rustix::net::{RecvFlags, recv};
 
-/// Appends what the socket has to `buffer`, up to its next chunk, and returns the count. Does not block.
+/// Receives the available bytes into the next free chunk of `buffer`, and returns their count. Does not
+/// block.
 pub(super) fn receive(stream: &TcpStream, buffer: &mut impl BufMut) -> io::Result<usize> {
     // SAFETY: `recv` only writes initialised bytes to the slice, and reads none.
     let spare = unsafe { buffer.chunk_mut().as_uninit_slice_mut() };

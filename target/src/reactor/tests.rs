@@ -50,7 +50,7 @@ async fn eventually_makes(reactor: &Reactor, storage: u64) -> bool {
 }
 
 #[tokio::test]
-async fn hung_call_does_not_affect_other_storage() {
+async fn calls_to_other_storage_run_inline_while_one_call_hangs() {
     let reactor = Reactor::start(Handle::current()).unwrap();
     let (release, released) = mpsc::channel::<()>();
     assert!(makes(&reactor, 1, move || assert!(released.recv().is_err())).await);

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::{Call, EventLoop};
 
-/// How often the standby looks at a busy leader. A call delays the loop by at most two ticks.
+/// How often the standby thread checks whether the leader thread is stuck in a call. A call delays the loop
+/// by at most two ticks.
 pub(crate) const TICK: Duration = Duration::from_millis(2);
 
 /// How long a call must hang before a new standby is started.
@@ -21,15 +22,15 @@ const REPLACE_AFTER: Duration = Duration::from_millis(500);
 /// Once this many calls are hung, no further standby thread is started.
 const HUNG_MAX: usize = 4;
 
-/// The most calls, and the longest time, after which the tasks are polled, so that responses leave while
-/// later requests are still being processed.
+/// The loop polls its tasks again after this many calls or after `SLICE_TIME`, so that responses are sent
+/// while later requests are still being processed.
 const SLICE_CALLS: usize = 16;
 const SLICE_TIME: Duration = Duration::from_micros(150);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standby {
     MissingSince(Instant),
-    /// The standby saw no call for a whole tick, and sleeps until it is woken.
+    /// The standby thread saw no blocking call for a whole tick, and sleeps until the leader wakes it.
     Sleeping,
     Watching,
 }
@@ -65,7 +66,7 @@ impl Watchdog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the leader of `event_loop`, or with `None` a standby.
+    /// Spawns a leader thread to run `event_loop`, or a standby thread if `event_loop` is `None`.
     fn spawn(self: &Arc<Self>, mut event_loop: Option<Box<EventLoop>>) -> io::Result<()> {
         let watchdog = self.clone();
         let work = move || {
@@ -106,8 +107,8 @@ impl Watchdog {
         false
     }
 
-    /// Makes one call. If the loop was taken over meanwhile, the error says whether this thread is now the
-    /// standby.
+    /// Runs one blocking call and returns the event loop. If the standby took over the loop meanwhile,
+    /// returns `Err(is_standby)`, which says whether this thread is the new standby.
     fn call(
         self: &Arc<Self>,
         event_loop: Box<EventLoop>,

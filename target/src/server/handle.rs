@@ -162,7 +162,7 @@ impl Remaining {
     /// Waits for the operations to end, without a timeout.
     pub async fn ended(mut self) {
         for ended in &mut self.0 {
-            // A dropped sender means that the operations are gone too.
+            // Ignore the error: a dropped sender also means that the operations have ended.
             let _ = ended.wait_for(|&ended| ended).await;
         }
     }
@@ -199,7 +199,7 @@ impl ServerHandle {
         self.shared.topology_mut().number(ports, known).cloned()
     }
 
-    /// The target ports that a target, served or not, has in these portal groups.
+    /// The ports that `target` has in these portal groups. The target need not be served yet.
     #[must_use]
     pub fn ports_in(&self, target: &IscsiName, groups: &PortalGroups) -> Vec<TargetPort> {
         self.shared.topology().ports_in(target, groups)
@@ -218,8 +218,8 @@ impl ServerHandle {
         Ok(())
     }
 
-    /// Loads the state of new units, then takes the change lock. Retries if a removal has made the state
-    /// stale.
+    /// Loads the stored state of new logical units, then takes the change lock. Retries if a concurrent
+    /// removal has made the loaded state stale.
     async fn load(
         &self,
         plan: impl Fn(&Topology) -> Result<LoadPlan, ChangeError>,
@@ -315,7 +315,8 @@ impl ServerHandle {
                     session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
                 }
             }
-            // Sessions of a target that removed this unit earlier may still have I/O on it.
+            // If this was the unit's last export, check the sessions of all targets. A target that removed
+            // the unit earlier may still have I/O in flight on it.
             let mut leaving = if last { self.shared.sessions.all() } else { sessions };
             leaving.retain(|session| session.view.has(&unit));
             (unit, last, leaving, finishing)
@@ -332,8 +333,8 @@ impl ServerHandle {
         }
     }
 
-    /// Returns a flag that becomes true once these sessions have drained from a removed unit and no medium or
-    /// reservation change is running.
+    /// Returns a flag that becomes true once these sessions have no tasks left on the removed unit and no
+    /// medium or reservation change is running.
     fn leaving(
         &self,
         unit: Arc<Unit>,
@@ -368,8 +369,8 @@ impl ServerHandle {
             .await
     }
 
-    /// As [`Self::change_medium`]. With `replaces_content` the content identifier changes first, which ends
-    /// claims.
+    /// As [`Self::change_medium`]. If `replaces_content` is set, first renews the content identifier, which
+    /// invalidates the claims on the LUN.
     pub(crate) async fn change_medium_as<T: Send + 'static>(
         &self,
         target: &IscsiName,
@@ -393,7 +394,7 @@ impl ServerHandle {
         let waited = self.shared.settings.drain_timeout;
         let finished = async {
             for left in finishing {
-                // An error means that the unit is gone, and the task with it.
+                // Ignore the error, which means that the logical unit was dropped along with the task.
                 let _ = left.await;
             }
         };
@@ -401,7 +402,8 @@ impl ServerHandle {
             return Err(ChangeError::Busy { target: target.clone(), number, waited });
         }
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
-        // This runs to completion even if the caller is dropped, and only then ends the change.
+        // The blocking task owns the guard, so the change stays active until `work` finishes, even if this
+        // future is dropped.
         let worked = self.shared.tasks.spawn_blocking(move || {
             let _maintenance = unit.health.maintenance();
             let renewed = if replaces_content { renew_content(&unit) } else { Ok(()) };
@@ -444,8 +446,8 @@ impl ServerHandle {
         let read_only = flushing.geometry().read_only;
         if !read_only {
             let _maintenance = unit.health.maintenance();
-            // This does not cover writes that are still in flight; their initiators must request durability
-            // themselves.
+            // The flush does not cover writes that are still in flight. Their initiators must request
+            // durability themselves.
             let flushed = self.shared.tasks.spawn_blocking(move || flushing.flush()).await;
             flushed
                 .map_err(|error| failed(error.to_string()))?
@@ -523,7 +525,7 @@ fn find(
     Ok((served.clone(), unit.clone()))
 }
 
-/// Drains these sessions' tasks from a unit that was removed from their views.
+/// Drains these sessions' tasks from a logical unit that is no longer visible to the sessions.
 async fn leave(
     shared: Arc<Shared>,
     unit: Arc<Unit>,
@@ -539,7 +541,7 @@ async fn leave(
             break;
         }
         for left in interrupted.finishing {
-            // An error means that the unit is gone, and the task with it.
+            // Ignore the error, which means that the logical unit was dropped along with the task.
             let _ = left.await;
         }
         match unit.interrupt(|unit| Ok(unit.continue_withdrawal(&ids))) {
@@ -586,7 +588,7 @@ impl ChangeGuard {
 impl Drop for ChangeGuard {
     fn drop(&mut self) {
         if !self.over {
-            // This cannot fail without a new geometry.
+            // Ignore the result: `end` can fail only when it is given a new geometry.
             let _ = self.end(None);
         }
         self.unit.changing.send_replace(false);

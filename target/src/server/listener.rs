@@ -15,7 +15,7 @@ const BACKLOG: i32 = 1024;
 /// File descriptors at the top of the limit that are reserved for state files, images and the control socket.
 const HEADROOM: u64 = 32;
 
-/// How many times a new connection waits [`CLOSE_PAUSE`] for an evicted connection's descriptor.
+/// Maximum number of [`CLOSE_PAUSE`] intervals to wait for an evicted connection to free its descriptor.
 const CLOSE_STEPS: usize = 200;
 const CLOSE_PAUSE: Duration = Duration::from_millis(1);
 
@@ -28,7 +28,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    // A restart must not wait for connections of the last run to time out.
+    // Let a restarted server bind without waiting for the previous run's connections to time out.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;

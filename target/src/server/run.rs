@@ -116,8 +116,8 @@ impl Server {
     }
 }
 
-/// Reports a failure to start threads. [`StartError`] is a released exhaustive enum, and has no variant for
-/// it.
+/// Reports a failure to start threads as a bind error. [`StartError`] is public and exhaustive, so adding a
+/// variant would break the API.
 fn cannot_start_threads(portals: &[PortalConfig], error: &std::io::Error) -> StartError {
     let reason = format!(
         "cannot start the server's threads: {error}; allow {TASKS_NEEDED} tasks (TasksMax, --pids-limit, ulimit -u)"
@@ -160,7 +160,7 @@ async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
                     continue;
                 };
                 failing = false;
-                // Take the slot before spawning, so that slots are in arrival order.
+                // Take the login slot before spawning, so that pending logins are ordered by arrival.
                 let place = shared.logins.enter();
                 shared.tasks.spawn(connection::serve(shared.clone(), portal, stream, peer, place));
             }

@@ -21,7 +21,7 @@ use crate::limits;
 struct Ping {
     ttt: TargetTransferTag,
     sent: Instant,
-    /// How often it was sent.
+    /// Number of times the NOP-In was sent.
     tries: u32,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Connection {
     pub(super) stat_sn: StatSn,
     /// The initiator's ExpStatSN: every status before it has arrived.
     pub(super) acknowledged: StatSn,
-    /// In StatSN order; empty at error recovery level 0.
+    /// Unacknowledged statuses, kept for retransmission in StatSN order. Empty at error recovery level 0.
     pub(super) retained: VecDeque<Retained>,
     pub(super) queue: VecDeque<Item>,
     pub(super) text: TextExchange,

@@ -78,9 +78,9 @@ impl DataInTransfer {
         self.next_data_sn
     }
 
-    /// The next piece, of at most `segment_max` bytes and within a sequence of `burst_max` bytes; `None` when
-    /// all is sent. If the history is enabled, each sequence but the last requests an acknowledgement, which
-    /// is as often as RFC 7143 §11.7.2 allows.
+    /// The data for the next Data-In PDU, at most `segment_max` bytes and within a sequence of `burst_max`
+    /// bytes; `None` once all data is sent. If the retransmission history is enabled, each sequence but the
+    /// last requests an acknowledgement, which is as often as RFC 7143 §11.7.2 allows.
     pub(super) fn next_piece(
         &mut self,
         segment_max: u32,
@@ -177,7 +177,7 @@ mod tests {
     const TAG: TargetTransferTag = TargetTransferTag(7);
 
     #[test]
-    fn pieces_are_retained_until_acknowledged() {
+    fn sent_data_is_retained_until_acknowledged() {
         let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100).into(), 100);
         transfer.keep_history();
         let sent: Vec<_> = std::iter::from_fn(|| transfer.next_piece(30, 40, || TAG)).collect();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_and_sequences_keep_their_limits() {
+    fn data_is_split_at_segment_and_burst_limits() {
         assert_eq!(pieces(0, 512, 1024), []);
         assert_eq!(pieces(512, 512, 1024), [(0, 512, true)]);
         assert_eq!(pieces(1025, 512, 1024), [(0, 512, false), (512, 512, true), (1024, 1, true)]);

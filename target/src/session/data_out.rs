@@ -34,7 +34,7 @@ struct OutstandingR2t {
     offset: u32,
     /// Length of the requested range.
     length: u32,
-    /// Bytes of it received so far.
+    /// Bytes of the requested range received so far.
     received: u32,
     next_data_sn: DataSn,
     /// The R2T was retransmitted after a timeout.
@@ -120,7 +120,7 @@ pub(super) struct DataOutTransfer {
     outstanding: VecDeque<OutstandingR2t>,
     next_r2t_sn: R2tSn,
     segments: Vec<Bytes>,
-    /// The short segments since the last long one, coalesced.
+    /// Buffer that coalesces the short data segments received since the last long segment.
     short: BytesMut,
     /// The immediate data was passed to the caller with the command.
     handed_over: bool,
@@ -128,7 +128,7 @@ pub(super) struct DataOutTransfer {
     abandoned: bool,
     /// The current sequence has a gap, so the rest of it is dropped.
     broken: bool,
-    /// The announced unsolicited data is no longer awaited.
+    /// Error recovery has stopped waiting for the unsolicited data, and requests it with R2Ts instead.
     unsolicited_cancelled: bool,
     /// R2Ts that were sent, by R2TSN.
     history: Vec<R2tRequest>,
@@ -247,7 +247,8 @@ impl DataOutTransfer {
     /// Checks the PDU's DataSN. Returns `None` if it is the next in its sequence.
     fn check_order(&mut self, header: &DataOut) -> Option<Taken> {
         let expected = if header.ttt == TargetTransferTag::RESERVED {
-            // A retried command resends its unsolicited data.
+            // Drop cancelled or duplicate unsolicited data, which an initiator resends when it retries a
+            // command.
             if self.unsolicited_cancelled || header.data_sn < self.next_unsolicited_sn {
                 return Some(Taken::Dropped);
             }

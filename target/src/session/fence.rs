@@ -62,8 +62,8 @@ impl Session {
         }
     }
 
-    /// Queues an item on its connection, bypassing any fence. For responses already in progress, and for
-    /// other PDUs.
+    /// Queues an item on its connection, bypassing any response fence. Use it for responses already in
+    /// progress, and for PDUs that are not responses.
     pub(super) fn requeue(&mut self, cid: Cid, item: Item) {
         if let Some(connection) = self.connection_mut(cid) {
             connection.push(item);

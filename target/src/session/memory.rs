@@ -15,7 +15,7 @@ use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
 use crate::budget::{Account, Lease};
 use crate::limits::RESERVATION_LIST_LEN_MAX;
 
-/// A session's account, and the waker for granted leases.
+/// A session's account in the server's memory budget, and the waker to call when a memory lease is granted.
 #[derive(Debug)]
 pub(super) struct Memory {
     pub(super) account: Arc<Account>,
@@ -68,8 +68,8 @@ impl Memory {
     }
 }
 
-/// PERSISTENT RESERVE OUT never waits for memory, so that a fence succeeds even if I/O has exhausted the
-/// budget.
+/// Whether a command is exempt from the memory budget. PERSISTENT RESERVE OUT is exempt, so that a node can
+/// be fenced even if I/O has exhausted the budget.
 pub(super) fn is_exempt(command: &ScsiCommand) -> bool {
     const RESERVE_OUT: OpcodeSet = OpcodeSet::of(&[Operation::PersistentReserveOutRegister]);
     RESERVE_OUT.contains(command.cdb[0]) && command.expected_data_transfer_length <= RESERVATION_LIST_LEN_MAX
@@ -83,7 +83,8 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// Moves the leases into `data`, which can outlive its task and its session.
+    /// Attaches the leases to `data`, so that the memory stays charged even if `data` outlives its task and
+    /// its session.
     pub(super) fn attach(&mut self, data: &mut [Bytes]) {
         struct Leased(Bytes, #[expect(dead_code, reason = "held for its drop")] Leases);
         impl AsRef<[u8]> for Leased {

@@ -187,7 +187,8 @@ pub struct Session {
     unseen: Vec<Unseen>,
     /// Task management requests whose response is fenced.
     fenced: FxHashSet<InitiatorTaskTag>,
-    /// Task management functions that overtook commands which they must abort.
+    /// Task management functions that arrived ahead of earlier commands, and must abort those commands on
+    /// arrival.
     cutoffs: Vec<Cutoff>,
     /// See [`Session::take_serial`].
     serial: Option<bool>,
@@ -278,13 +279,14 @@ impl Session {
         }
     }
 
-    /// Counts write data in `account`. After `waker` is woken, [`Session::handle_memory`] must be called.
+    /// Charges write data to `account` in the server's memory budget. After `waker` is woken,
+    /// [`Session::handle_memory`] must be called.
     pub(crate) fn set_account(&mut self, account: Arc<Account>, waker: Waker) {
         self.memory = Some(Memory { account, waker });
         self.open_window();
     }
 
-    /// Names the LUN that the task's solicited data counts against in the memory budget.
+    /// Sets the LUN to which the memory budget charges the task's solicited data.
     pub(crate) fn set_owner(&mut self, handle: TaskHandle, owner: Owner) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.owner = owner;
@@ -300,7 +302,8 @@ impl Session {
         waiting.into_iter().for_each(|handle| self.progress(handle));
     }
 
-    /// Adds a connection that has just logged in. One with the same CID must have been removed before.
+    /// Adds a connection that has just logged in. Any earlier connection with the same CID must be removed
+    /// first.
     pub fn add_connection(&mut self, connection: NewConnection, now: Instant) {
         self.lost.retain(|&(cid, _)| cid != connection.cid);
         self.connections.push(Connection::new(connection, now));
@@ -410,7 +413,8 @@ impl Session {
         }
     }
 
-    /// The device server needs `wanted` bytes for a task, and has consumed the command's immediate data.
+    /// Records that the device server needs `wanted` bytes for a task and has consumed the command's
+    /// immediate data.
     pub fn took_data(&mut self, handle: TaskHandle, wanted: u64) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.out_length = wanted;

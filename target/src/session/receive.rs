@@ -204,8 +204,8 @@ impl Session {
     fn deliver_held(&mut self) -> Result<(), ConnectionFault> {
         while let Some(cmd_sn) = self.window.release() {
             match self.held.remove(&cmd_sn) {
-                // A later logout or task management function has aborted it silently (RFC 7143 §11.14,
-                // §4.2.3.3).
+                // Drop the held request without a response, because a later logout or task management
+                // function has aborted it (RFC 7143 §11.14, §4.2.3.3).
                 Some((cid, _, pdu, _)) if self.is_ended_by_logout(cid) || self.is_cut_off(&pdu.header) => {
                     if let InitiatorHeader::ScsiCommand(command) = &pdu.header {
                         self.early_data.remove(&command.itt);
@@ -356,7 +356,7 @@ impl Session {
         if self.by_itt.contains_key(&itt) || self.requests.contains_key(&itt) {
             return Err(RejectReason::TaskInProgress);
         }
-        // An initiator may abort all its commands at once.
+        // Allow one extra request per task, because an initiator may abort all its commands at once.
         if self.requests.len() >= limits::REQUESTS_PER_SESSION_MAX + self.tasks.len() {
             return Err(RejectReason::ImmediateCommandReject);
         }
@@ -430,13 +430,15 @@ impl Session {
                 data_deadline: None,
             }),
         );
-        // Reusing a tag shows that the initiator is done with the old task.
+        // Release any completed task with this tag: by reusing the tag, the initiator shows that it is done
+        // with that task.
         if let Some(old) = self.answered_by_itt.get(&itt).copied() {
             self.forget_answered(old);
         }
         self.by_itt.insert(itt, handle);
         if is_refused {
-            // TASK SET FULL tells the initiator to wait for one of its own tasks (SAM-5 §5.3.1).
+            // Return BUSY if the session has no other task on this LUN, because TASK SET FULL makes the
+            // initiator wait for one of its own tasks to complete (SAM-5 §5.3.1).
             let has_others = self
                 .tasks
                 .values()
@@ -495,7 +497,8 @@ impl Session {
             return Ok(());
         }
         let (bursts, recovers) = (self.bursts, self.recovers());
-        // Data on another connection belongs to an earlier command with this tag (RFC 7143 §4.2.2.1).
+        // Ignore data that arrives on a connection other than the task's, because it belongs to an earlier
+        // command with this tag (RFC 7143 §4.2.2.1).
         let takes = |task: &&mut Box<Task>| task.cid == cid && !task.out.is_abandoned();
         let Some(task) = self.tasks.get_mut(&handle).filter(takes) else { return Ok(()) };
         let taken = if recovers {

@@ -250,7 +250,7 @@ impl Session {
                 self.suspend_tasks(cid, now + retention);
                 Vec::new()
             }
-            // A logout for recovery has already suspended its tasks.
+            // Keep the connection's tasks, because a logout for recovery has already suspended them.
             _ if self.lost.iter().any(|&(lost, _)| lost == cid) && !self.ending => Vec::new(),
             _ => self.end_tasks_of(cid),
         };

@@ -104,8 +104,8 @@ impl Session {
         };
         let leaving = self.connection(cid)?.leaving.filter(|_| begins)?;
         match header {
-            // The connection with the session logout may have been lost with its response, so accept a retry
-            // here.
+            // Accept a retry of a session logout on this connection, because the connection that carried the
+            // first request may have been lost before the response arrived.
             InitiatorHeader::LogoutRequest(_) if !leaving.arrived_here => None,
             InitiatorHeader::LogoutRequest(logout) if logout.itt == leaving.itt => Some(AfterLogout::Dropped),
             _ if leaving.arrived_here => Some(AfterLogout::Refused),
@@ -113,7 +113,8 @@ impl Session {
         }
     }
 
-    /// Whether a logout silently aborts this connection's held commands. A logout for recovery keeps them.
+    /// Whether a pending logout silently aborts this connection's commands that wait behind a CmdSN gap. A
+    /// logout for recovery keeps those commands.
     pub(super) fn is_ended_by_logout(&self, cid: Cid) -> bool {
         let leaving = self.connection(cid).and_then(|connection| connection.leaving);
         leaving.is_some_and(|leaving| leaving.reason != LogoutReason::RemoveForRecovery)

@@ -93,7 +93,7 @@ pub(super) struct Task {
     pub(super) leases: Leases,
     /// The LUN that its solicited data counts against.
     pub(super) owner: Owner,
-    /// Its data is exempt from the quota and the memory budget.
+    /// Whether the task's data is exempt from the session's quota and the server's memory budget.
     pub(super) is_exempt: bool,
     /// Whether the task holds a command window slot. Immediate commands do not.
     pub(super) holds_window_slot: bool,

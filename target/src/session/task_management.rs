@@ -33,7 +33,7 @@ impl Cutoff {
         let InitiatorHeader::ScsiCommand(command) = header else { return false };
         let in_scope = match self.scope {
             ManagementScope::Task { .. } => false,
-            // A LUN has two possible encodings.
+            // Compare the decoded numbers, because the same LUN has two possible encodings.
             ManagementScope::LogicalUnit(lun) => {
                 lun.number().ok_or(lun) == command.lun.number().ok_or(command.lun)
             }
@@ -101,14 +101,15 @@ impl Session {
 
     fn cut_off(&mut self, request: &TaskManagementRequest, scope: ManagementScope) {
         let (due, last) = (self.window.exp_cmd_sn(), self.window.max_cmd_sn());
-        // No command can have been sent beyond the window.
+        // Add a `Cutoff` only if earlier commands are still missing. Ignore a CmdSN beyond the command
+        // window, where no command can have been sent.
         if request.cmd_sn > due && request.cmd_sn <= last.next() {
             self.cutoffs.push(Cutoff { request: Some(request.itt), scope, before: request.cmd_sn });
         }
     }
 
-    /// Drops the cutoff of a failed function. A successful one discards its held commands, so that their tags
-    /// can be reused.
+    /// Updates the `Cutoff` of a completed task management function. On failure, removes the cutoff. On
+    /// success, discards the held commands that the function aborted, so that their tags can be reused.
     fn finish_cutoff(&mut self, itt: InitiatorTaskTag, response: TaskManagementResult) {
         let Some(at) = self.cutoffs.iter().position(|cutoff| cutoff.request == Some(itt)) else { return };
         let mut cutoff = self.cutoffs.remove(at);
@@ -124,7 +125,7 @@ impl Session {
         self.cutoffs.iter().any(|cutoff| cutoff.ends(header))
     }
 
-    /// Drops the cutoffs whose earlier commands have all arrived.
+    /// Removes each `Cutoff` once all commands sent before its task management function have arrived.
     pub(super) fn forget_cutoffs(&mut self) {
         let due = self.window.exp_cmd_sn();
         self.cutoffs.retain(|cutoff| cutoff.before > due);
@@ -158,7 +159,8 @@ impl Session {
             let missing = request.ref_cmd_sn;
             let due = missing >= self.window.exp_cmd_sn() && missing < request.cmd_sn;
             if due && self.window.arrive(missing, false) != Arrival::OutOfWindow {
-                // The missing command's window slot is released when its CmdSN becomes due, which may be now.
+                // Release the aborted command's window slot here only if ExpCmdSN has moved past it.
+                // Otherwise `deliver_held` releases the slot later.
                 self.held.remove(&missing);
                 self.early_data.remove(&request.referenced_task_tag);
                 if self.window.exp_cmd_sn() > missing {

@@ -241,7 +241,7 @@ fn delivered(peer: &mut Peer) -> Vec<u8> {
 }
 
 #[test]
-fn command_event_carries_lengths() {
+fn command_event_carries_expected_transfer_lengths() {
     let mut peer = Peer::normal();
     let command = ScsiCommand { read: true, ..peer.command(7, 4096) };
     peer.send(command, &[]);
@@ -289,7 +289,7 @@ fn reads_report_underflow_and_overflow() {
 }
 
 #[test]
-fn check_condition_uses_separate_response() {
+fn check_condition_is_sent_in_scsi_response_with_sense_data() {
     let mut peer = Peer::normal();
     let task = peer.read(1, 512);
     let sense = Sense::new(SenseKey::IllegalRequest, Asc::INVALID_FIELD_IN_CDB);
@@ -324,7 +324,7 @@ fn write_solicits_remaining_data() {
 }
 
 #[test]
-fn early_status_waits_for_outstanding_data() {
+fn response_to_failed_write_waits_for_outstanding_data_out() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 1024, &[], false);
     peer.session.complete(
@@ -451,7 +451,7 @@ fn commands_outside_the_window_are_ignored() {
 }
 
 #[test]
-fn command_waits_for_cmd_sn_gap() {
+fn command_is_held_until_cmd_sn_gap_is_filled() {
     let mut peer = Peer::normal();
     let first = ScsiCommand { read: true, ..peer.command(1, 512) };
     let second = ScsiCommand { read: true, ..peer.command(2, 512) };
@@ -523,7 +523,7 @@ fn unknown_transfer_tag_is_rejected() {
 }
 
 #[test]
-fn session_level_tmfs_complete_immediately() {
+fn tmf_for_unknown_task_or_unsupported_function_is_answered_at_once() {
     use TaskManagementFunction as F;
     use TaskManagementResult as R;
     for (function, expected) in [
@@ -540,7 +540,7 @@ fn session_level_tmfs_complete_immediately() {
 }
 
 #[test]
-fn ping_echo_consumes_stat_sn() {
+fn reply_to_nop_out_echoes_data_and_advances_stat_sn() {
     let mut peer = Peer::normal();
     peer.nop_out(8, TargetTransferTag::RESERVED, b"hello");
     let pdu = peer.sent_one();
@@ -661,7 +661,7 @@ fn ask(peer: &mut Peer, itt: u32, ttt: TargetTransferTag, text: &[u8]) -> Target
 }
 
 #[test]
-fn long_listing_spans_several_responses() {
+fn long_send_targets_list_spans_several_responses() {
     let mut peer = Peer::new(SessionKind::Discovery, |_, _, _| {});
     let mut ttt = TargetTransferTag::RESERVED;
     let mut text = Vec::new();
@@ -705,7 +705,7 @@ fn send_targets_scope_follows_session_type() {
 }
 
 #[test]
-fn unknown_text_tag_is_rejected() {
+fn text_request_with_unknown_transfer_tag_is_rejected() {
     let mut peer = Peer::normal();
     let pdu = ask(&mut peer, 1, TargetTransferTag(77), b"");
     assert!(
@@ -738,7 +738,7 @@ fn damaged_data_out_fails_only_its_command() {
 }
 
 #[test]
-fn damaged_command_closes_level_zero_connection() {
+fn data_digest_error_in_command_closes_connection_at_erl_0() {
     let mut peer = Peer::normal();
     let command = peer.command(1, 512);
     let fault = peer.session.handle_data_digest_error(CID, command.to_bhs(), peer.now).unwrap_err();
@@ -747,7 +747,7 @@ fn damaged_command_closes_level_zero_connection() {
 }
 
 #[test]
-fn unacknowledged_backlog_closes_connection() {
+fn too_many_unacknowledged_responses_close_connection() {
     let mut peer = Peer::new(SessionKind::Normal, |session, _, _| session.error_recovery_level = 1);
     let mut ping = |n: u32| {
         let (itt, ttt, cmd_sn) = (InitiatorTaskTag(n), TargetTransferTag::RESERVED, peer.cmd_sn);

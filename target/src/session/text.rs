@@ -18,9 +18,9 @@ use super::{Session, SessionKind};
 /// Which targets a SendTargets asks for (RFC 7143 appendix C).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendTargets<'a> {
-    /// All, in a discovery session only.
+    /// All targets. Valid only in a discovery session.
     All,
-    /// The one named.
+    /// The target with this name.
     Named(&'a IscsiName),
     /// The session's own target.
     Own,
@@ -145,8 +145,8 @@ impl Session {
         let which = match (value, self.kind) {
             ("All", SessionKind::Discovery) => SendTargets::All,
             ("", SessionKind::Normal) => SendTargets::Own,
-            // Appendix C: All must not be supported in a normal session, and a discovery session has no own
-            // target.
+            // RFC 7143 appendix C: `All` must not be supported in a normal session. An empty value means the
+            // session's target, which a discovery session does not have.
             ("All" | "", _) => return refused(),
             (name, _) => {
                 let Ok(name) = IscsiName::foreign(name) else { return refused() };

@@ -93,7 +93,7 @@ impl Item {
         }
     }
 
-    /// Whether it belongs to a command, so that the command window bounds how many there are.
+    /// Whether this item belongs to a SCSI command. The command window bounds the number of these items.
     pub(super) const fn is_of_command(&self) -> bool {
         matches!(self, Self::Answer(_) | Self::R2t { .. })
     }
@@ -231,7 +231,8 @@ impl Session {
         let (mut time2wait, mut time2retain) =
             (self.parameters.default_time2wait, self.parameters.default_time2retain);
         if ends == LogoutEnds::Session {
-            // A logged-out session retains nothing, and the initiator may log in again at once.
+            // Report both times as zero: a logged-out session retains nothing, and the initiator may log in
+            // again at once.
             (time2wait, time2retain) = (0, 0);
         }
         let Numbers { stat_sn, exp_cmd_sn, max_cmd_sn } = self.consume_stat_sn(cid)?;
@@ -356,7 +357,7 @@ impl Session {
         if next.next() < until {
             self.requeue(cid, Item::StatusAgain { next: next.next(), until });
         }
-        // The status is gone if it was acknowledged meanwhile.
+        // Send nothing if the status was acknowledged meanwhile, and so is no longer retained.
         let mut pdu = self.connection_mut(cid)?.retained(next)?.clone();
         set_window(&mut pdu, exp_cmd_sn, max_cmd_sn);
         Some(pdu)

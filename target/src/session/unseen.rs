@@ -51,9 +51,9 @@ impl Session {
         }
     }
 
-    /// Whether the initiator had seen the LUN's last report when it sent this command. Only the command's own
-    /// ExpStatSN counts, because later commands may have acknowledged more by now. Call this in CmdSN order:
-    /// once it is true, it stays true for later commands.
+    /// Whether the initiator had seen the LUN's last tracked unit attention when it sent this command. Only
+    /// the command's own ExpStatSN counts, because later commands may have acknowledged more by now. Call
+    /// this in CmdSN order: once the result is true, it stays true for later commands.
     pub(super) fn knows_unit(&mut self, request: &ScsiRequest) -> bool {
         let Some(at) = self.unseen.iter().position(|unseen| unseen.lun == request.lun) else { return true };
         let seen = self.unseen[at].sent.is_some_and(|Sent { cid, stat_sn, last }| {

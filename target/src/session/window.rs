@@ -1,7 +1,8 @@
 //! Flow control through the command window.
 //!
-//! Each open slot lets the initiator send up to FirstBurstLength bytes unasked, and MaxCmdSN cannot decrease
-//! (RFC 7143 §4.2.2.1). So a slot opens only when the memory budget has promised room for that data.
+//! Each open slot lets the initiator send up to FirstBurstLength bytes of unsolicited data, and MaxCmdSN
+//! cannot decrease (RFC 7143 §4.2.2.1). So a slot opens only when the memory budget has reserved memory for
+//! that data (`Account::promise`).
 //!
 //! Commands on a hung LUN keep their slots. When they have closed the window, a few more slots open for
 //! reservation commands and for the session's other LUNs.
@@ -28,8 +29,8 @@ const SPARE_SLOTS: u32 = 16;
 /// slots open without reserved memory, and are few because the initiator may fill them with more writes.
 const RESERVATION_SLOTS: u32 = 2;
 
-/// Number of window updates after which the budget's promise of memory is renewed, so that it adapts to the
-/// number of sessions.
+/// Number of window updates after which the memory reserved for unsolicited data is recalculated, so that it
+/// adapts to the number of sessions.
 const RENEW_AFTER: u32 = 64;
 
 /// Commands that do not need the LUN's storage.
@@ -47,15 +48,16 @@ pub(super) struct FlowControl {
     max_cmd_sn: CmdSn,
     /// The window's ExpCmdSN and MaxCmdSN at the last update.
     updated_for: (CmdSn, CmdSn),
-    /// Slots for which the budget has promised memory.
+    /// Number of window slots for which the server's memory budget has reserved memory.
     promised: u32,
-    /// Window updates and unsolicited bytes since the promise was last renewed.
+    /// Window updates, and unsolicited bytes received, since `promised` was last recalculated.
     updates: u32,
     received: u64,
     closed_since: Option<Instant>,
     /// The number of hung commands of each LUN.
     hung: FxHashMap<Lun, usize>,
-    /// The first LUN that got a media command, and whether another one did.
+    /// The first LUN that received a command needing storage. `has_several_luns` is set once a second LUN
+    /// does.
     first_lun: Option<Lun>,
     has_several_luns: bool,
 }
@@ -75,9 +77,9 @@ impl FlowControl {
         }
     }
 
-    /// Records a command with `bytes` of immediate data. Returns false if it is for a hung LUN and would take
-    /// a spare slot from the session's other LUNs. A session with one LUN is never refused, because QEMU
-    /// fails a command after seven refusals.
+    /// Records a command with `bytes` of immediate data. Returns false if the command is for a hung LUN and
+    /// would take an extra slot meant for the session's other LUNs. Commands are never refused in a session
+    /// with one LUN, because QEMU fails a command after seven refusals.
     pub(super) fn admits(&mut self, command: &ScsiCommand, bytes: usize) -> bool {
         self.received +=
             if command.is_final { bytes as u64 } else { command.expected_data_transfer_length.into() };
@@ -132,7 +134,7 @@ impl Session {
         if is_covered { self.advance_to(self.window.max_cmd_sn()) } else { self.renew_window() }
     }
 
-    /// Renews the budget's promise, and opens the slots that it covers.
+    /// Recalculates the memory reserved for unsolicited data, and opens as many slots as that memory covers.
     pub(super) fn renew_window(&mut self) {
         let takes_data = self.parameters.immediate_data || !self.parameters.initial_r2t;
         let (open, wanted) =
@@ -162,8 +164,8 @@ impl Session {
     /// Whether MaxCmdSN may have to be sent although no response is due.
     pub(super) fn has_window_update(&self) -> bool {
         let (known, last) = (self.advertised_max_cmd_sn, self.flow.max_cmd_sn);
-        // While memory limits the window, it advances with every command. Responses then report it often
-        // enough.
+        // While memory limits the window, MaxCmdSN advances with every command and responses carry it often
+        // enough. Send a separate update only if the initiator knows of less than half the open slots.
         let is_needed =
             last == self.window.max_cmd_sn() || 2 * self.slots_up_to(known) < self.slots_up_to(last);
         !self.ending
@@ -179,12 +181,13 @@ impl Session {
         is_closed.then(|| *self.flow.closed_since.get_or_insert(now) + HUNG_AFTER)
     }
 
-    /// Opens the spare slots if the window has stayed closed.
+    /// Opens extra slots if hung commands have kept the command window closed for `HUNG_AFTER`.
     pub(super) fn handle_closed_window(&mut self, now: Instant) {
         if self.flow.closed_since.take_if(|since| now >= *since + HUNG_AFTER).is_none() {
             return;
         }
-        // An initiator that does not read its responses has closed the window itself.
+        // Mark the tasks as hung only if none has a result. Otherwise the initiator has closed the window
+        // itself, by not reading its responses.
         if self.flow.hung.is_empty()
             && !self.tasks.is_empty()
             && !self.tasks.values().any(|task| task.has_result())

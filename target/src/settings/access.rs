@@ -33,8 +33,8 @@ impl AccessRules {
         Self { others: rules.implied_others(), ..rules }
     }
 
-    /// The names that may log in, and their LUNs. It leaves out addresses, write protection and the CHAP
-    /// users of entries, so it is only a summary and must not be used to enforce the rules.
+    /// The initiator names that may log in, and their LUNs. This summary omits addresses, write protection
+    /// and per-initiator CHAP users, so it must not be used to enforce the rules.
     pub(crate) fn list(&self) -> Access {
         let view = |entry: &Entry<_>| entry.grant.luns.clone().map_or(LunView::All, LunView::Map);
         let named = self.entries.iter().map(|(selector, entry)| Some((selector.name.clone()?, view(entry))));
@@ -44,14 +44,15 @@ impl AccessRules {
             .map_or(Access::Everyone, Access::Only)
     }
 
-    /// How the first initiator of [`Self::list`] authenticates.
+    /// The authentication that applies to the first initiator in [`Self::list`], or else the target's
+    /// default.
     pub(crate) fn listed_authentication(&self) -> &Authentication {
         let first = self.entries.values().next().filter(|_| self.list() != Access::Everyone);
         first.and_then(|entry| entry.authentication.as_ref()).unwrap_or(&self.authentication)
     }
 
-    /// Whether a generated file must state `others`. If the denial were only implied, removing the last entry
-    /// would admit everyone.
+    /// Whether a generated configuration file must set the `others` key explicitly. If unlisted initiators
+    /// were denied only by default, removing the last entry would admit everyone.
     pub(crate) fn states_others(&self) -> bool {
         self.others != Others::Allow || !self.entries.is_empty()
     }
@@ -70,7 +71,8 @@ impl AccessRules {
         Ok(())
     }
 
-    /// These rules, with each part that differs between two versions of the file taken from the `new` one.
+    /// Three-way merge: returns these rules with the changes between the `old` and `new` configuration files
+    /// applied.
     pub(crate) fn updated(&self, old: &Self, new: &Self) -> Self {
         fn pick<T: Clone + PartialEq>(own: &T, old: &T, new: &T) -> T {
             if old == new { own } else { new }.clone()
@@ -85,8 +87,8 @@ impl AccessRules {
         }
         Self {
             sources: pick(&self.sources, &old.sources, &new.sources),
-            // Take the authentication as a whole: merging two removals of users could leave none, and turn
-            // authentication off.
+            // Replace the authentication as a whole. Merging user by user could combine two removals into an
+            // empty user list, which would turn authentication off.
             authentication: pick(&self.authentication, &old.authentication, &new.authentication),
             entries,
             others: pick(&self.others, &old.others, &new.others),
@@ -125,7 +127,8 @@ impl Grant {
         problems
     }
 
-    /// Checks that the initiator sees each write-protected number. A mistake there would leave a LUN writable.
+    /// Checks that each LUN number in `read_only` is visible to the initiator. A wrong number would leave the
+    /// intended LUN writable.
     pub(crate) fn check_read_only(&self, exists: impl Fn(u16) -> bool) -> Result<(), String> {
         let ReadOnly::Luns(numbers) = &self.read_only else { return Ok(()) };
         let is_seen =

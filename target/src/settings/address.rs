@@ -16,8 +16,8 @@ pub const NAME: &str = "control.sock";
 /// Size of `sun_path` on Linux, including the terminating NUL.
 const ADDRESS_LEN: usize = 108;
 
-/// A path that fits into a socket address: the path itself, or if that is too long, one through
-/// `/proc/self/fd` and the open directory.
+/// A socket path that fits into `sun_path`. A path that is too long is shortened by opening its directory and
+/// referring to the directory through `/proc/self/fd`.
 #[derive(Debug)]
 pub struct Reachable {
     path: PathBuf,

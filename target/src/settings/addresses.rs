@@ -15,7 +15,7 @@ pub fn reachable(bound: SocketAddr, announce: Option<&Announce>, interfaces: &[I
     if !bound.ip().is_unspecified() {
         return vec![shown(bound.ip())];
     }
-    // A link-local address is useless without the name of the initiator's interface.
+    // Skip link-local addresses, which are unusable without the name of the initiator's interface.
     let usable = |ip: &&IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_link_local() && bound.is_ipv4(),
         IpAddr::V6(ip) => !ip.is_unicast_link_local() && bound.is_ipv6(),

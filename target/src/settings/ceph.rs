@@ -1,4 +1,4 @@
-//! How the server reaches Ceph, and which options suit an RBD image.
+//! Ceph connection settings, and validation of the options of RBD LUNs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use crate::server::config::Settings;
 use crate::store::StoreError;
 use crate::store::rules_version::RulesVersion;
 
-/// A LUN moves when its owner has no sessions, so a gateway must notice dead connections within seconds.
+/// The ping timer of a gateway. A LUN moves to another gateway when the gateway that owns it has no sessions,
+/// so dead connections must be detected within seconds.
 pub(super) const GATEWAY_PING: Duration = Duration::from_secs(2);
 
 /// How this server reaches Ceph, and its name in a group.
@@ -18,10 +19,10 @@ pub(super) const GATEWAY_PING: Duration = Duration::from_secs(2);
 pub(crate) struct CephSpec {
     pub(crate) client: ClientConfig,
     pub(crate) gateway: Option<String>,
-    /// Where the gateways keep one configuration for all.
+    /// The name under which the gateways of a group store their shared configuration.
     pub(crate) group: Option<ImageName>,
-    /// Whether the group's configuration has changed since its first version. From then on, gateways that do
-    /// not use the group's configuration cannot share its LUNs.
+    /// Whether the group's configuration has changed since its first version. Once it has, a gateway must use
+    /// that configuration to serve the group's LUNs.
     pub(crate) has_changed: bool,
     pub(crate) rules: RulesVersion,
 }
@@ -55,7 +56,7 @@ pub(crate) fn snapshot_of(path: &Path) -> Option<(ImageName, String)> {
     Some((image.parse().ok()?, snapshot.into()))
 }
 
-/// The image that `spec` names, if its options suit RBD.
+/// Parses the RBD image name in `spec`. Fails if `spec` has options that RBD does not support.
 pub(crate) fn image_of(spec: &LunSpec) -> Result<ImageName, StoreError> {
     if spec.removable || spec.format.is_some_and(|format| format != Format::Raw) {
         return Err(refused(spec, "an RBD image is always raw and cannot be removable"));

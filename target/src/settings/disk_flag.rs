@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_suggest_nearest_option() {
+    fn invalid_options_are_reported_with_hints() {
         for (text, part) in [
             ("", "path"),
             (",ro", "path"),

@@ -32,7 +32,8 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    /// Fails if another gateway could not serve `spec`.
+    /// Converts the shared settings of `spec` to their stored form. Fails if another gateway could not serve
+    /// `spec`.
     pub(crate) fn of(spec: &ServeSpec) -> Result<Self, String> {
         let (mut stored, mut document) = (Self::default(), DocumentMut::new());
         if let Some(group) = &spec.ceph.group {
@@ -138,8 +139,8 @@ impl Stored {
         Ok(self.fill_secrets(loaded.map_err(|error| error.to_string())?))
     }
 
-    /// The value that the parser sees for the secret `name`. It is the name itself, since a secret need not
-    /// be text.
+    /// The placeholder that the parser gets for the stored secret `name`. The placeholder is the name itself,
+    /// because the real secret may not be text.
     fn placeholder(&self, name: &str) -> Option<String> {
         self.secrets.contains_key(name).then(|| name.to_owned())
     }
@@ -193,8 +194,8 @@ impl ServeSpec {
         self
     }
 
-    /// `new` without the targets and LUNs that would have to be opened. Its access rules and removals can
-    /// then be applied even if an image cannot be opened.
+    /// Returns `new` without the targets and LUNs that would have to be opened, so that its access rules and
+    /// removals can be applied even if an image fails to open.
     pub(crate) fn without_additions(&self, mut new: Self) -> Self {
         new.targets.retain_mut(|target| {
             let Some(old) = target.name.as_ref().and_then(|name| self.target(name)) else { return false };

@@ -50,7 +50,8 @@ impl TgtIdentity {
 
     /// Gives `lun` this identity. Fails if a text is empty or not printable ASCII.
     pub(crate) fn apply(&self, lun: &mut LunSettings) -> Result<(), String> {
-        // Each character is one digit, and those that do not fit are shifted out on the left.
+        // Derive the NAA designator by reading each character of `scsi_id` as a hex digit (0 if invalid).
+        // Only the last 31 digits are kept.
         let digits = self.scsi_id.chars().map(|c| u128::from(c.to_digit(16).unwrap_or(0)));
         let naa = digits.fold(0, |value, digit| value << 4 | digit) & u128::MAX >> 4 | 6 << 124;
         lun.serial = field("scsi_sn", &self.scsi_sn)?;
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn tgt_keeps_last_digits_of_truncated_id() {
+    fn tgt_naa_uses_last_digits_of_truncated_scsi_id() {
         let mut identity = TgtIdentity::new(1, 1);
         assert!(identity.set("scsi_id", "a19767d8-31bc-4396-a62f-3b35fd57185f-cut"));
         assert!(identity.set("vendor_id", "ABCDEFG HIJ") && !identity.set("removable", "1"));

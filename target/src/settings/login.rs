@@ -65,7 +65,8 @@ fn preset(name: Option<&str>, server: &Offer) -> Result<Offer, String> {
     match name {
         None | Some("lunkeep") => Ok(server.clone()),
         Some("tgt") => Ok(tgt),
-        // LIO declares its parameter MaxXmitDataSegmentLength, and not the 8192 of its MaxRecvDataSegmentLength.
+        // At login, LIO declares MaxRecvDataSegmentLength from its MaxXmitDataSegmentLength setting (256
+        // KiB), not from its MaxRecvDataSegmentLength setting (8192).
         Some("lio") => Ok(Offer {
             header_digest: DigestPolicy::Accept,
             data_digest: DigestPolicy::Accept,
@@ -83,7 +84,7 @@ fn digest(text: Option<&str>, default: DigestPolicy) -> Result<DigestPolicy, Str
 }
 
 impl LoginKeys {
-    /// The offer of a target with these keys, on a server that offers `server`.
+    /// Builds a target's login offer by applying the preset and these keys to the server-wide offer `server`.
     pub(crate) fn offer(&self, server: &Offer) -> Result<ValidOffer, String> {
         let base = preset(self.preset.as_deref(), server)?;
         if self.max_connections.is_some_and(|count| count > CONNECTIONS_PER_SESSION_MAX) {
@@ -119,7 +120,7 @@ impl LoginKeys {
         self.offer(&Offer::target()).map(drop)
     }
 
-    /// Every key with the value that is offered.
+    /// Returns a copy in which every key is set to the value that the target actually offers.
     pub(crate) fn in_force(&self, server: &Offer) -> Result<Self, String> {
         let offer = self.offer(server)?;
         let digest =
@@ -184,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_override_preset_until_next_preset() {
+    fn keys_override_preset_and_new_preset_resets_them() {
         let keys = |text: &str| text.parse::<LoginKeys>().unwrap();
         let first = keys("preset=tgt,max_burst_length=16K").changed_by(&keys("data_digest=require")).unwrap();
         let offer = first.offer(&Offer::target()).unwrap();

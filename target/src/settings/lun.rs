@@ -138,25 +138,25 @@ pub(crate) enum Kind {
     Number,
     /// Bytes: a string such as `"10G"` in TOML, and a number in JSON.
     Size,
-    /// As `Number`; 0 in JSON means none.
+    /// Like `Number`, but 0 in JSON means no limit.
     Limit,
-    /// As `Size`; 0 in JSON means none.
+    /// Like `Size`, but 0 in JSON means no limit.
     SizeLimit,
 }
 
-/// When an option applies, which decides what a reload does with a change.
+/// When an option takes effect. This determines how a reload handles a change to the option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Once, when the image is created or first opened. It is not saved, so that an image that goes missing is
-    /// an error and not a new empty disk.
+    /// Applies once, when the image is created or first opened. The option is not saved to the configuration,
+    /// so that a missing image causes an error instead of being recreated empty.
     Create,
-    /// When the image is next opened.
+    /// Applies when the image is next opened.
     Open,
     /// The LUN is removed and added again.
     Reopen,
-    /// In place where the LUN allows that, else as `Reopen`.
+    /// The LUN is updated in place if possible, and otherwise removed and added again.
     Update,
-    /// At once.
+    /// Applies immediately to the running LUN.
     Online,
 }
 
@@ -230,7 +230,7 @@ impl LunSettings {
         Self { path: path.as_ref().into(), ..Self::default() }
     }
 
-    /// Checks the combination of options. An error has the key that it is about.
+    /// Checks the combination of options. On failure, returns the offending key and a message.
     pub(crate) fn validate(&self) -> Result<(), (&'static str, &'static str)> {
         let ChosenIdentity { naa, second_naa, .. } = &self.identity;
         if is_nbd(&self.path) {
@@ -301,12 +301,12 @@ impl LunSettings {
         self.path != new.path || self.differences(new).any(|option| option.effect == Effect::Reopen)
     }
 
-    /// Whether getting the `new` settings needs either a reopen or an update in place.
+    /// Whether applying the `new` settings requires reopening the LUN or updating it in place.
     pub(crate) fn needs_update(&self, new: &Self) -> bool {
         self.needs_reopen(new) || self.differences(new).any(|option| option.effect == Effect::Update)
     }
 
-    /// The options that `new` gives another value.
+    /// The options whose values differ between `self` and `new`.
     pub(crate) fn differences(&self, new: &Self) -> impl Iterator<Item = &'static LunOption> {
         OPTIONS.iter().filter(move |option| (option.get)(self) != (option.get)(new))
     }

@@ -31,7 +31,7 @@ use crate::store::StateLocation;
 pub(crate) struct ServeSpec {
     /// Where to listen; at least one.
     pub(crate) portals: Vec<PortalSpec>,
-    /// Whether the portals are the default ones, so that a host without IPv6 is no error.
+    /// Whether `portals` holds the defaults. If so, a lack of IPv6 on the host is not an error.
     pub(crate) default_portals: bool,
     /// Where LUN identities and reservations are stored.
     pub(crate) state: StateLocation,
@@ -113,7 +113,7 @@ impl ServeSpec {
         self.targets.iter().flat_map(|target| target.access.credentials()).chain(self.discovery.credentials())
     }
 
-    /// The access rules of discovery sessions, which have no entries.
+    /// The access rules for discovery sessions. These rules have no per-initiator entries.
     pub(crate) fn discovery_access(&self) -> AccessRules {
         AccessRules { sources: self.discovery_sources.clone(), ..AccessRules::open(self.discovery.clone()) }
     }
@@ -208,7 +208,7 @@ pub(crate) struct WebSpec {
     pub(crate) listen: SocketAddr,
     /// The token that clients must present.
     pub(crate) token: Token,
-    /// A second token, which allows no changes.
+    /// A second token, for read-only access.
     pub(crate) read_token: Option<Token>,
 }
 

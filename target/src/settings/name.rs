@@ -24,7 +24,8 @@ pub(crate) fn note(name: &IscsiName) -> Option<String> {
     Some(format!("{error}. The target is served, but some initiators may refuse its name"))
 }
 
-/// A target's name as discovery reports it. An initiator may compare a non-standard name byte by byte.
+/// A target's name as discovery reports it. A non-standard name keeps its original spelling, because an
+/// initiator may compare it byte by byte.
 pub(crate) fn shown(name: &IscsiName) -> &str {
     if name.is_standard() { name.as_str() } else { name.as_given() }
 }
@@ -35,7 +36,8 @@ pub fn of_host() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// At most `room` bytes of `text`, in lower case, with runs of other characters as one `-`; never empty.
+/// Lowercases `text`, replaces each run of characters other than ASCII letters, digits and `.` with one `-`,
+/// and truncates it to `room` bytes. The result is never empty.
 fn clean(text: &str, room: usize) -> String {
     let mut clean = String::new();
     for c in text.chars().flat_map(char::to_lowercase) {

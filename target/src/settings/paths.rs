@@ -39,8 +39,8 @@ pub(crate) fn is_nbd(path: &Path) -> bool {
     path.to_str().is_some_and(NbdUrl::has_scheme)
 }
 
-/// The NBD `url` with an absolute socket path, which otherwise starts at `directory`. An invalid URL is kept,
-/// to be reported by the LUN's validation.
+/// Resolves a relative socket path in the NBD `url` against `directory`. An invalid URL is returned
+/// unchanged, for the LUN's validation to report.
 pub(crate) fn nbd_url(url: &Path, directory: &Path) -> PathBuf {
     NbdUrl::parse(&url.to_string_lossy(), directory).map_or_else(|_| url.into(), |url| url.to_string().into())
 }

@@ -27,9 +27,9 @@ pub(crate) struct Plan {
     pub(crate) removed_luns: Vec<LunAddress>,
     /// New or replaced LUNs.
     pub(crate) added_luns: Vec<(LunAddress, LunSource)>,
-    /// LUNs that get other options in place.
+    /// LUNs whose options are changed in place.
     pub(crate) updated_luns: Vec<(LunAddress, LunSettings)>,
-    /// Image LUNs that are new, replaced, or have other I/O settings.
+    /// Image LUNs that are new or replaced, or whose I/O settings changed.
     pub(crate) io: Vec<IoChange>,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct IoChange {
 }
 
 impl Plan {
-    /// Whether a LUN that is served stays as it is.
+    /// Whether the plan keeps a served LUN, rather than removing or replacing it.
     pub(crate) fn keeps(&self, lun: &LunAddress) -> bool {
         !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)
     }
@@ -221,7 +221,8 @@ fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
         && one.login == other.login
 }
 
-/// The tables whose credentials or address lists differ. The new ones apply to subsequent clients.
+/// The names of the server-wide access settings that differ between `old` and `new`. The new values apply to
+/// subsequent clients.
 pub(crate) fn guards_changed(old: &ServeSpec, new: &ServeSpec) -> impl Iterator<Item = &'static str> {
     let same = [
         ("[discovery]", old.discovery == new.discovery && old.discovery_sources == new.discovery_sources),

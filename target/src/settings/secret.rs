@@ -14,7 +14,7 @@ use super::paths::absolute;
 use super::spec::{Credential, Origin, Secret};
 use crate::limits::CHAP_SECRET_LEN_MAX;
 
-/// Room for the longest secret in UTF-16, and for blank lines.
+/// Size limit for a secret file: enough for the longest secret in UTF-16, plus blank lines.
 const FILE_LEN_MAX: usize = 4 * CHAP_SECRET_LEN_MAX;
 
 /// Reads a secret from a file: the decoded text, or the bytes of a binary file without one trailing line end.
@@ -88,7 +88,8 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
 
 fn content(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let name = path.display();
-    // Opening a named pipe without a writer would block, now or at a reload. Process substitution is fine.
+    // Reject a named pipe, because opening it without a writer would block, now or at a reload. Allow pipes
+    // under `/dev` and `/proc`, which shell process substitution uses.
     let named = !["/dev", "/proc"].iter().any(|opened| path.starts_with(opened));
     if named && path.metadata().is_ok_and(|found| found.file_type().is_fifo()) {
         return Err(format!("cannot read the secret file {name}: it is a pipe"));
@@ -154,7 +155,7 @@ mod tests {
             (b"secret-of-12-or-more\r\n", b"secret-of-12-or-more"),
             (b"secret-of-12-or-more\n\n", b"secret-of-12-or-more"),
             (b"\xef\xbb\xbfsecret-of-12-or-more\r\n", b"secret-of-12-or-more"),
-            // Long enough only with its byte order mark.
+            // The byte order mark is kept here, because the secret would be too short without it.
             (b"\xef\xbb\xbfnine-long\n", b"\xef\xbb\xbfnine-long"),
             (b"\x00\xff\x01 binary bytes", b"\x00\xff\x01 binary bytes"),
         ] {

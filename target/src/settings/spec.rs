@@ -39,7 +39,8 @@ const fn scope(address: SocketAddr) -> u32 {
 /// Where the control socket is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Control {
-    /// `control.sock` in the state directory, or if each image has its own, in that of the first LUN.
+    /// `control.sock` in the server's state directory. If each image has its own state directory, the first
+    /// LUN's directory is used.
     #[default]
     InState,
     /// At this path.
@@ -151,8 +152,8 @@ pub enum Authentication {
 }
 
 impl Authentication {
-    /// CHAP with these users, or no authentication if there are none. [`Self::check_own_secret`] has the
-    /// check that spans targets.
+    /// CHAP with these users, or no authentication if there are none. Use [`Self::check_own_secret`] to check
+    /// the mutual CHAP secret across targets.
     ///
     /// # Errors
     /// Fails on a duplicate user, or mutual CHAP without a user.
@@ -177,8 +178,8 @@ impl Authentication {
     pub fn check_own_secret<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
         let Self::Chap { mutual: Some(own), .. } = self else { return Ok(()) };
         let mut users = all.into_iter().flat_map(Self::users);
-        // RFC 7143 §9.2.1: an initiator could reflect that user's challenge to this target, and replay the
-        // response.
+        // RFC 7143 §9.2.1: if a user had the same secret, an initiator could reflect that user's challenge to
+        // this target and replay the response.
         users.find(|user| user.secret.for_login().overlaps(&own.secret.for_login())).map_or(Ok(()), |user| {
             Err(format!(
                 "the secret of CHAP user {:?} is also the mutual CHAP secret of {:?}: they must differ, even across \
@@ -273,7 +274,7 @@ impl Secret {
         Self::checked(bytes, false)
     }
 
-    /// With `allow_short`, one byte is enough.
+    /// Validates the length of a secret. With `allow_short`, the minimum is one byte.
     pub(crate) fn checked(bytes: Zeroizing<Vec<u8>>, allow_short: bool) -> Result<Self, String> {
         match bytes.len() {
             0 if allow_short => Err("the secret is empty".into()),
@@ -324,14 +325,14 @@ impl fmt::Debug for Secret {
 pub enum Access {
     /// Every initiator, and each sees every LUN.
     Everyone,
-    /// Only these.
+    /// Only the listed initiators, each with its own view of the LUNs.
     Only(BTreeMap<IscsiName, LunView>),
 }
 
 /// What one initiator sees of a target's LUNs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LunView {
-    /// All, under their own numbers.
+    /// All LUNs, without renumbering.
     All,
     /// Only some: maps the number that the initiator sees to the target's LUN.
     Map(BTreeMap<u16, u16>),
@@ -389,7 +390,7 @@ impl FromStr for Announce {
             HostPort::parse(text).filter(|address| address.port != Some(0)).ok_or_else(wrong)?;
         match host.parse() {
             Ok(ip) => Ok(Self { host: host_of(ip), port }),
-            // The zone of an IPv6 address means nothing on another host.
+            // Reject an IPv6 address with a zone ID, which is meaningless on another host.
             Err(_) if text.contains(['[', '%']) => Err(wrong()),
             Err(_) => Ok(Self { host: host.into(), port }),
         }
@@ -504,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_addresses_may_be_names() {
+    fn announced_address_may_be_host_name_or_ip_address() {
         for (text, shown) in [
             ("storage.example", "storage.example"),
             ("storage.example:860", "storage.example:860"),
@@ -522,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_bounded_and_redacted() {
+    fn secret_length_is_checked_and_debug_output_is_redacted() {
         assert!(Secret::new(Zeroizing::new(vec![b'x'; 11])).is_err());
         assert!(Secret::new(Zeroizing::new(vec![b'x'; 12])).is_ok());
         assert!(Secret::new(Zeroizing::new(vec![b'x'; 255])).is_ok());
@@ -541,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn serial_numbers_have_bounds() {
+    fn serial_number_length_and_characters_are_validated() {
         assert!("x".repeat(SERIAL_LEN_MAX).parse::<Serial>().is_ok());
         for text in [String::new(), "x".repeat(SERIAL_LEN_MAX + 1), " x".into(), "é".into(), "a\nb".into()] {
             assert!(text.parse::<Serial>().is_err(), "{text:?}");

@@ -28,7 +28,7 @@ pub(crate) struct BackingFile {
     /// The last component of the path by which this file is referenced.
     pub(crate) name: String,
     pub(crate) len: u64,
-    /// In milliseconds since 1970.
+    /// Modification time in milliseconds since 1970.
     pub(crate) modified: i64,
 }
 

@@ -1,5 +1,5 @@
-//! Records of the children that were created from an image: `lunkeep-children/IDENTITY-HASH.json` in its
-//! directory.
+//! Records of the child images created from a parent image, stored as `lunkeep-children/IDENTITY-HASH.json`
+//! in the parent's directory.
 //!
 //! They are ordinary files named by the parent's identity, so they survive copies, archives and a rename of
 //! the parent. Each child has its own file, because several processes may clone one parent at a time.
@@ -36,7 +36,7 @@ impl Record for ChildRecord {
 }
 
 impl ChildRecord {
-    /// The file of this record, for the parent with the identity `id` in `folder`.
+    /// The path of this record's file. `id` is the parent image's identity, and `folder` is its directory.
     pub(crate) fn file(&self, folder: &Path, id: Uuid) -> PathBuf {
         let hash = Sha256::digest(self.absolute.as_os_str().as_encoded_bytes());
         folder.join(FOLDER).join(format!("{id}-{}.json", hex(&hash[..8])))

@@ -101,20 +101,21 @@ impl FileClaims {
         match self.content() {
             Ok(Some(content)) if content.image == Some(image) && !changed => return,
             Ok(_) | Err(StoreError::Damaged { .. }) => {}
-            // Other errors are reported when the LUN is loaded.
+            // Ignore other errors here, because they are reported when the LUN is loaded.
             Err(_) => return,
         }
         if let Err(error) =
             renew_content_id(None).and_then(|id| self.save(&Content { id, image: Some(image) }))
         {
             tracing::warn!(%error, "cannot store the content identifier");
-            // Removal works on a full file system, and changes the identifier to zero.
+            // Remove the file instead. That works on a full file system, and still changes the identifier (to
+            // zero).
             drop(self.files.remove(&self.folder.join(CONTENT)));
         }
     }
 
-    /// Binds the current content identifier to another file. With `None`, or after a failure, the next start
-    /// renews it.
+    /// Binds the current content identifier to the file `image`. If `image` is `None` or saving fails, the
+    /// LUN gets a new identifier at its next start.
     pub(super) fn bind(&self, image: Option<ImageId>) {
         let bound = self.content().and_then(|content| match content {
             Some(content) if content.image != image => self.save(&Content { image, ..content }),

@@ -64,8 +64,8 @@ pub enum StoreError {
         /// The image that was to be served.
         image: PathBuf,
     },
-    /// The image has replaced another file, which may still need the state. The other file was at the image's
-    /// path, or at the same relative path before the state directory was moved.
+    /// The state belongs to an earlier image file, which may still need it. The earlier file was at this
+    /// image's path, or at the same relative path before the state directory was moved.
     #[error(
         "{} is not the file whose identity and reservations are in {}, and {}.lunkeep does not link it to them. If the \
          original file was moved, or this is a new disk, rename {} to {}, where the original will find it. If this is \
@@ -75,9 +75,10 @@ pub enum StoreError {
     Replaced {
         /// The image.
         image: PathBuf,
-        /// The state directory of the other file.
+        /// The state directory of the earlier image file.
         folder: PathBuf,
-        /// A suggested new name for that directory, under which only the other file finds it.
+        /// A suggested new name for `folder`. After the rename, the state is found only for the earlier image
+        /// file.
         aside: PathBuf,
     },
     /// The state is stale: the image has since been served with another copy of it.

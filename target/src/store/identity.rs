@@ -121,8 +121,8 @@ impl Record for ServedImage {
     const VERSION: u32 = 1;
 }
 
-/// The sector size of a raw LUN, stored in `sector-size.json`. Without that file, a
-/// previously served LUN has 512.
+/// The sector size of a raw LUN, stored in `sector-size.json`. If that file is missing, a previously served
+/// LUN uses 512-byte sectors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SectorSize {
@@ -167,7 +167,8 @@ impl Record for TargetName {
 pub struct Moved {
     /// Absolute path of that directory.
     pub to: String,
-    /// The LUN, so that another LUN's state in that directory is not mistaken for it. Absent in version 1.
+    /// The LUN's NAA designator, to detect that the directory `to` now holds another LUN's state. Absent in
+    /// version 1.
     pub naa: Option<Naa>,
     /// The number of the LUN's last start, which a stale copy of the state lacks. Absent before version 3.
     #[serde(default)]

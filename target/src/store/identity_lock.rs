@@ -19,7 +19,7 @@ const FILE: &str = "identities.lock";
 
 struct Locks {
     file: Option<File>,
-    /// The number of holders of each byte in this process.
+    /// For each locked byte offset, the number of `IdentityLock`s that this process holds on it.
     held: BTreeMap<i64, usize>,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct IdentityLock(i64);
 impl IdentityLock {
     /// Returns `None` if another process has a conflicting lock. Without a runtime directory there is no conflict.
     pub(crate) fn take(naa: Naa, is_exclusive: bool) -> Option<Self> {
-        // The first four bits are the designator's type (SPC-4 §7.8.6.6).
+        // Derive the offset by masking off the top four bits, which hold only the NAA type (SPC-4 §7.8.6.6).
         let at = i64::from_be_bytes(naa.to_bytes()) & (i64::MAX >> 3);
         let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
         if locks.file.is_none() {
@@ -70,7 +70,7 @@ impl Locks {
 fn open() -> Option<File> {
     let path = runtime::create().ok()??.join(FILE);
     let file = File::options().read(true).write(true).create(true).truncate(false).open(path).ok()?;
-    // systemd-tmpfiles does not remove an old file that has such a lock (tmpfiles.d(5)).
+    // Hold a shared `flock` on the file, so that systemd-tmpfiles does not age it out (tmpfiles.d(5)).
     drop(file.try_lock_shared());
     Some(file)
 }

@@ -11,13 +11,13 @@ use super::error::StoreError;
 use super::files::HostFiles;
 use super::record::{self, Record};
 
-/// The NAA designator of the disk under each LUN number. It is folded to 8 bytes, and includes the block size.
+/// Maps each LUN number to an 8-byte fingerprint of its disk, which covers the NAA designator and block size.
 pub(crate) type Disks = BTreeMap<u16, u64>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct KnownDisks {
-    /// Keyed by initiator and target name. There are entries for both port names and node names.
+    /// The known disks by initiator and target name. There are entries for both port names and node names.
     pub(crate) nexuses: BTreeMap<String, Disks>,
 }
 
@@ -32,7 +32,7 @@ impl KnownDisks {
         folder.join(format!("initiators-{}-{}.json", portal.ip(), portal.port()).replace(':', "_"))
     }
 
-    /// The files in `folder` of the servers that initiators could reach at one of `portals`.
+    /// The record files in `folder` written by servers whose listen address overlaps one of `portals`.
     pub(crate) fn files(folder: &Path, portals: &[SocketAddr]) -> Vec<PathBuf> {
         let overlaps = |one: SocketAddr, other: &SocketAddr| {
             let (a, b) = (one.ip(), other.ip());

@@ -94,8 +94,9 @@ impl StateLocation {
         checked.map_err(StoreError::host("create the state directory", &folder))
     }
 
-    /// Chooses where the state of `image` goes. Returns `fallback` for a device, and for a file without state
-    /// in `self` if it has state in `fallback` or `self` is not writable. Otherwise returns `self`.
+    /// Chooses where to store the state of `image`. A device uses `fallback`. A file uses `self` if it
+    /// already has state there. Otherwise the file uses `fallback` only if it has state there or `self` is
+    /// not writable.
     pub(crate) fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
         let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
         let Ok(real) = image.canonicalize() else { return self };
@@ -112,16 +113,16 @@ impl StateLocation {
         }
     }
 
-    /// Candidates for the state after the server's state directory was moved, when the hash no longer
-    /// matches: all LUN directories with the image's name. Not used for state next to the image, where
-    /// similar names belong to other files.
+    /// All LUN directories named after the image, whatever their path hash, which may no longer match once
+    /// the server's state directory was moved. Empty for `BesideImage`, where similar names belong to other
+    /// files.
     fn renamed(&self, image: &Path) -> Vec<PathBuf> {
         let Self::Folder(folder) = self else { return Vec::new() };
         let name = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
         folders_in(&folder.join(LUNS), &name)
     }
 
-    /// All LUN directories in this location, and the siblings of `left`, where the state was last recorded.
+    /// All LUN directories in this location, plus those next to `left`, the state's last recorded directory.
     fn all(&self, left: &Path) -> Vec<PathBuf> {
         let mut luns: Vec<_> =
             left.parent().filter(|above| above.ends_with(LUNS)).map(Path::to_owned).into_iter().collect();
@@ -322,8 +323,8 @@ impl LunFolder {
             && !record().is_ok_and(|(record, _)| record.registrations.is_empty())
     }
 
-    /// Follows any pointers from `folder`, and returns the directory that holds the state if that state has
-    /// registrations or cannot be read.
+    /// Follows any `moved.json` pointers from `folder` to the LUN's state. Returns the state's directory if
+    /// the state has registrations or cannot be read.
     pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
         let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
         let lookup = lookup?;
@@ -334,12 +335,13 @@ impl LunFolder {
         (!is_empty).then_some(lookup.folder)
     }
 
-    /// Follows any pointers from `folder`, and returns the directory that holds the state, with its identity.
+    /// Follows any `moved.json` pointers from `folder`, and returns the state's directory and the LUN's
+    /// identity.
     pub(crate) fn state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
         follow(&HostFiles, folder).ok()?.and_then(|lookup| Some((lookup.folder, lookup.identity?)))
     }
 
-    /// The directory that the pointer in `folder` names, if there is one.
+    /// The directory to which `moved.json` in `folder` points, if that file exists.
     pub(crate) fn pointer_in(folder: &Path) -> Option<PathBuf> {
         record::load::<Moved>(&HostFiles, &folder.join(MOVED)).ok()?.map(|moved| moved.to.into())
     }
@@ -382,7 +384,8 @@ impl LunFolder {
         location: &StateLocation,
         image: &Path,
     ) -> Result<Option<(BackingFiles, PathBuf)>, StoreError> {
-        // The state of a golden image may be unreadable to this user. Serving a LUN reports such errors itself.
+        // Treat inaccessible state as absent, because this user may be unable to read a golden image's state.
+        // For a LUN's own state, these errors are reported when the LUN is opened.
         let image = image.canonicalize().unwrap_or_else(|_| image.into());
         let in_state = || {
             Some(StatePaths::find(location, &image).ok()?.look(&HostFiles, Access::ReadOnly).ok()??.folder)
@@ -392,7 +395,8 @@ impl LunFolder {
         Ok(record::load(&HostFiles, &path)?.map(|files| (files, path)))
     }
 
-    /// The record is kept beside `image` if possible, so that commands without `--state` find it after a move.
+    /// Records the backing files of `image`. The record is stored next to the image if possible, so that
+    /// commands without `--state` find it after a move.
     pub(crate) fn keep_backing(&self, image: &Path, files: &BackingFiles) -> Result<(), StoreError> {
         let path = adjacent_folder(image).as_ref().unwrap_or(&self.path).join(BACKING);
         if record::load::<BackingFiles>(&HostFiles, &path)?.unwrap_or_default() == *files {
@@ -501,14 +505,15 @@ impl LunFolder {
     }
 }
 
-/// A locked state directory whose start is not committed yet. Other LUNs can be opened in the meantime.
+/// A locked state directory for which `begin` has not yet recorded the LUN's start. Other LUNs can be opened
+/// in the meantime.
 #[must_use]
 pub struct Settled<'a> {
     place: StatePaths<'a>,
     folder: LunFolder,
     /// Seed for the start number; `None` if the start is already committed.
     random: Option<[u8; 8]>,
-    /// Another process has changed the image in place, so the start ends the claims on it.
+    /// Another process has changed the image in place, so starting the LUN invalidates the claims on it.
     pub(crate) image_changed: bool,
 }
 
@@ -537,7 +542,8 @@ impl Settled<'_> {
     /// Takes the [`IdentityLock`], which lasts as long as the directory's lock.
     pub(crate) fn lock_identity(&self) -> Result<(), StoreError> {
         let LunFolder { path, identity, identity_lock, .. } = &self.folder;
-        // Ignore the marker in a read-only LUN's copy of the state, which inherits it.
+        // Ignore the `restored` marker for a read-only LUN, whose copy of the state merely inherits the
+        // marker.
         let is_restored = path.join(RESTORED).exists() && self.folder.counts();
         let Some(lock) = IdentityLock::take(identity.naa, is_restored) else {
             let other = if is_restored {

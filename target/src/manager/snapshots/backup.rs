@@ -93,7 +93,8 @@ impl Manager {
         luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }).collect()
     }
 
-    /// Begins a change of the LUNs that `find` returns, once no other change involves them.
+    /// Waits until no other change involves the LUNs that `find` returns, then begins a `Change` on those
+    /// LUNs.
     async fn wait_for(&self, find: impl Fn() -> Vec<Named>) -> Result<(Vec<Named>, Change<'_>), Refusal> {
         let scopes = |luns: &[Named]| luns.iter().flat_map(Named::touched).collect::<Vec<_>>();
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
@@ -115,7 +116,8 @@ impl Manager {
         }
     }
 
-    /// How a LUN can be frozen, or why it cannot. Blocks for a bounded time.
+    /// Chooses how to freeze a LUN for a backup, or explains why it cannot be frozen. Blocks for a bounded
+    /// time.
     fn method(&self, named: &Named) -> Result<Method, String> {
         let LunImage { spec, format, file } = named.lun.image().clone();
         let health = self.health_of(named).map_err(|refusal| refusal.reason)?.report();
@@ -145,7 +147,8 @@ impl Manager {
             }
         }
         let geometry = named.lun.disk.geometry();
-        // The `backup` command reads the frozen file without QEMU.
+        // Refuse images that only QEMU can read, because the `backup` command reads the frozen file without
+        // QEMU.
         match format.known() {
             None => Err(format!("it is a {format} image, which only QEMU reads")),
             Some(Format::Qcow2) if geometry.logical_block != 512 => {
@@ -228,7 +231,7 @@ impl Manager {
                 }
             }
         }
-        // Write back first, so that no LUN waits for another's cached data while its I/O is paused.
+        // Flush first, so that no LUN has its I/O paused while another LUN writes back a large cache.
         parallel_map(units.iter().map(|(named, _)| &named.lun).collect(), |lun| drop(lun.disk.flush()));
         let action = Action::Create { name: name.into(), luns: members.len(), created };
         let (event, work) = (format!("frozen for {name}"), std::iter::repeat(replace::create));
@@ -251,7 +254,7 @@ impl Manager {
         };
         let failed = |error: std::io::Error| Refusal::failed(format!("{}: {error}", path.display()));
         let inode = match files.first() {
-            // The name may lead to another file by now.
+            // Take the inode from the open file, because the path may refer to a different file by now.
             Some(file) if method == Method::ReadOnly => file.key().map(|key| key.inode),
             _ => path.metadata().map(|found| found.ino()),
         };
@@ -283,7 +286,7 @@ impl Manager {
         spec.targets = self.inventory().values().map(|target| target.spec()).collect();
         spec.targets.retain(|target| {
             let Some(name) = target.name.clone() else { return false };
-            // No LUN has this number, so it matches only if the whole target is selected.
+            // Test whether the whole target is selected by looking up a number that no LUN can have.
             let is_whole = selection.has(&LunAddress { target: name.clone(), number: u16::MAX });
             is_whole || luns.iter().any(|named| named.target == name)
         });
@@ -333,7 +336,8 @@ impl Manager {
                     && is_backup(name)
                     && !request.keep.contains(&format!("{}/{name}", named.lun.naa))
             };
-            // The newest first, since a branch must go before the snapshot that it starts from.
+            // Delete the newest snapshot first, because a branch must be deleted before the snapshot it is
+            // based on.
             for name in entries.into_iter().rev().map(|entry| entry.name).filter(is_spent) {
                 if let Err(Refusal { reason, .. }) = self.delete_spent(&named, &name).await {
                     notes.push(format!("snapshot {name} stays until a later backup can delete it: {reason}"));
@@ -349,7 +353,8 @@ impl Manager {
     }
 }
 
-/// Reads the state of each LUN, and gives it a name that no other has, even on a file system that ignores case.
+/// Reads the state of each LUN, and gives each LUN a name that is unique even on a case-insensitive file
+/// system.
 fn describe(units: &[(Named, Method)], server: &ServerHandle) -> Result<Vec<SavedDisk>, Refusal> {
     let mut taken = BTreeSet::new();
     let disk = |(named, _): &(Named, Method)| {

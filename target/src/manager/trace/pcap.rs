@@ -57,7 +57,7 @@ fn packet(from: SocketAddr, to: SocketAddr, (sequence, acknowledged): (u32, u32)
     let mut segment = Vec::with_capacity(20 + data.len());
     segment.extend([from.port(), to.port()].iter().flat_map(|port| port.to_be_bytes()));
     segment.extend([sequence, acknowledged].iter().flat_map(|number| number.to_be_bytes()));
-    // Five words of header, the flags, a window, no checksum yet, no urgent data.
+    // TCP data offset (five words), flags, window size, checksum (filled in below) and urgent pointer.
     segment.extend([5 << 4, FLAGS, 0xff, 0xff, 0, 0, 0, 0]);
     segment.extend(data);
     let length = u16::try_from(segment.len()).unwrap_or(u16::MAX);
@@ -66,7 +66,7 @@ fn packet(from: SocketAddr, to: SocketAddr, (sequence, acknowledged): (u32, u32)
         (IpAddr::V4(from), IpAddr::V4(to)) => {
             let addresses = [from.octets(), to.octets()].concat();
             let total = length.saturating_add(20).to_be_bytes();
-            // Version and length, total length, not to be fragmented, time to live, TCP.
+            // IPv4 version and header length, total length, Don't Fragment flag, TTL and protocol (TCP).
             let mut header = vec![0x45, 0, total[0], total[1], 0, 0, 0x40, 0, 64, 6, 0, 0];
             header.extend(&addresses);
             let sum = checksum(&[&header]);

@@ -64,7 +64,7 @@ fn of_initiator(pdu: &InitiatorPdu) -> String {
         InitiatorHeader::SnackRequest(own) => {
             format!(" itt {:x}: {:?} from {}, {}", own.itt.0, own.kind, own.beg_run, own.run_length)
         }
-        // A trace begins after the login.
+        // Login requests need no details, because tracing starts only after login.
         InitiatorHeader::LoginRequest(_) => String::new(),
     }
 }

@@ -15,7 +15,7 @@ impl ServerHandle {
         unit.lock().whole_disk_record()
     }
 
-    /// Checks that a change of the LUN's content would not be refused now, without interrupting its commands.
+    /// Checks that the LUN's content may be replaced now. The check does not interrupt running commands.
     pub(crate) fn may_replace_content(
         &self,
         target: &IscsiName,
@@ -35,7 +35,8 @@ impl ServerHandle {
         renew_content(&found.map_err(|error| error.to_string())?.1).map_err(|error| error.to_string())
     }
 
-    /// Checks that giving a LUN this size moves no metadata that connected nodes may be using.
+    /// Refuses a resize that would move the claim metadata in the LUN's last MiB while connected nodes may be
+    /// using it.
     pub(crate) fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), String> {
         let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) else {
             return Ok(());

@@ -157,7 +157,7 @@ impl ServerHandle {
             }
             let disk = unit.config.disk.clone();
             unit.state_threads.call(move || disk.reset_cache_id()).await.ok_or(FaultError::NoThread)?;
-            // There are no sessions, and so no tasks to abort.
+            // Discard the result: all sessions are closed, so there are no tasks to abort.
             drop(unit.abort(|unit| unit.power_on(left)));
         }
         self.log_fault("", "", "power lost");

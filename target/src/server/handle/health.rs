@@ -1,4 +1,4 @@
-//! Access to the health of LUNs for the daemon's monitor, and the notifications that initiators get about it.
+//! Gives the daemon's monitor access to LUN health, and notifies initiators of health changes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,8 +42,8 @@ impl ServerHandle {
         self.shared.topology().may_fence(naa)
     }
 
-    /// Records that the disk of a removed LUN could not be flushed. If it is added again, flushes fail as after
-    /// [`Self::reopened`].
+    /// Records that the disk of a removed LUN could not be flushed. If the LUN is added again, each
+    /// initiator's next flush fails, as described for [`Self::reopened`].
     pub(crate) fn closed_with_loss(&self, naa: &[u8]) {
         let logged_in = self.sessions().into_iter().map(|session| session.initiator.name);
         self.shared.topology_mut().lose_writes(naa, logged_in);

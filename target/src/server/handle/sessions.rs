@@ -121,7 +121,8 @@ impl ServerHandle {
             };
             let last: Vec<u16> = removed.units.keys().filter(|number| !elsewhere(number)).copied().collect();
             let own = self.sessions_of(name);
-            // Sessions of a target that removed one of these units earlier may still have I/O on it.
+            // Also wait for sessions of other targets. A target that removed one of these units earlier may
+            // still have I/O in flight on that unit.
             let units: Vec<_> = last.iter().filter_map(|number| removed.units.get(number).cloned()).collect();
             let held = units.iter().map(|unit| {
                 let mut others = self.shared.sessions.all();
@@ -143,7 +144,8 @@ impl ServerHandle {
             held.into_iter().map(|(unit, others)| self.leaving(unit, others, Finishing::nothing())).collect(),
         );
         let ended = self.end_sessions(sessions, within).await;
-        // The write of a reservation record can outlast its command and its session.
+        // Also wait for reservation records that are being written, because the write can outlast its command
+        // and its session.
         let writing = units.into_iter().filter(|unit| unit.lock().is_changing_reservations());
         elsewhere.0.extend(writing.map(|unit| self.leaving(unit, Vec::new(), Finishing::nothing())));
         remaining.0.extend(elsewhere.0.iter().cloned());
@@ -171,7 +173,7 @@ impl ServerHandle {
         self.shared.sessions.disks_in_use(target)
     }
 
-    /// Takes note of the disks that initiators have used through other gateways.
+    /// Records the disks that initiators have used through other gateways.
     pub(crate) fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
         self.shared.sessions.learn(target, news);
     }
@@ -213,7 +215,8 @@ impl ServerHandle {
         sessions: Vec<Arc<SessionHandle>>,
         within: Option<u16>,
     ) -> (usize, Vec<Arc<SessionHandle>>) {
-        // Ignore the negotiated timeouts: the initiator's access may have been revoked.
+        // Set the deadline regardless of the session's negotiated timeouts, because the initiator's access
+        // may have been revoked.
         let seconds = within.unwrap_or(LOGOUT_SECONDS);
         let deadline = Instant::now() + Duration::from_secs(seconds.into());
         for session in &sessions {

@@ -40,7 +40,7 @@ impl ServerHandle {
         *self.shared.discovery_sources.write().unwrap_or_else(PoisonError::into_inner) = sources;
     }
 
-    /// Sets the initiators that follow their LUNs between gateways, from their next login on.
+    /// Sets the initiators that are redirected to the gateway that owns their LUNs, from their next login on.
     pub(crate) fn set_single_path(&self, initiators: Vec<NamePattern>) {
         *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
     }
@@ -107,7 +107,8 @@ impl Excluded {
     }
 }
 
-/// Updates the grant of a session. Returns whether each of its connections would be admitted on the same terms.
+/// Updates a session's `Grant` from the target's access rules. Returns whether those rules would still admit
+/// all of the session's connections with the same access.
 pub(super) fn readmit(session: &SessionHandle, target: &Target) -> bool {
     let mut peers = session.peers();
     if peers.is_empty() {

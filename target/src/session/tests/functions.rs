@@ -15,8 +15,8 @@ fn begun(peer: &mut Peer) -> Vec<u8> {
         .collect()
 }
 
-/// Sends a function after three writes, of which the first is delayed and the last is for another LUN.
-/// Returns the commands delivered once the first write arrives.
+/// Sends a task management function after three writes. The first write is delayed, and the last is for
+/// another LUN. Returns the commands delivered once the first write arrives.
 fn begun_after(function: TaskManagementFunction, result: TaskManagementResult) -> (Peer, Vec<u8>) {
     let mut peer = Peer::normal();
     let write = |peer: &mut Peer, itt, lun| {
@@ -51,7 +51,7 @@ fn tmf_aborts_earlier_commands_that_arrive_late() {
         let (mut peer, begun) = begun_after(function, TaskManagementResult::FunctionComplete);
         assert_eq!(begun, expected, "{function:?}");
         assert_eq!(peer.session.window.room() as usize, 4 - expected.len(), "{function:?}");
-        // A later command runs with its own data, even if it reuses a tag.
+        // A new write that reuses the tag of an aborted write must not receive the aborted write's data.
         let task = peer.write(2, 512, &[], false);
         peer.session.solicit(task, 512);
         peer.data_out(2, TargetTransferTag::RESERVED, 0, 0, &[8; 512], true);

@@ -17,12 +17,12 @@ const OTHER: Cid = Cid(2);
 const READ: u32 = 7;
 const WRITE: u32 = 8;
 
-/// A session in a given state. Unless the state ends tasks, its first connection has a completed read and a
-/// write that waits for data.
+/// A session in a given state. Its first connection has a completed read and a write that waits for data,
+/// unless reaching that state terminates them.
 struct Case {
     name: &'static str,
     peer: Peer,
-    /// The connection that sends the events. A lost connection cannot.
+    /// The connection on which the test sends its events. It must not be a lost connection.
     from: Cid,
     ttt: TargetTransferTag,
 }
@@ -523,7 +523,7 @@ fn requests_after_logout_are_rejected() {
 /// Requests in transit on another connection predate the logout. They must survive a logout for recovery, and
 /// are not protocol errors in a session logout.
 #[test]
-fn logout_elsewhere_does_not_reject_requests() {
+fn requests_are_not_rejected_after_logout_on_another_connection() {
     for (reason, begins) in [
         (LogoutReason::RemoveForRecovery, true),
         (LogoutReason::CloseConnection, true),

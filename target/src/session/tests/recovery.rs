@@ -198,7 +198,7 @@ fn unacknowledged_status_triggers_nop_in() {
 }
 
 #[test]
-fn retention_limit_holds_back_responses() {
+fn responses_wait_while_too_many_statuses_are_unacknowledged() {
     let mut peer = Peer::new(SessionKind::Normal, |parameters, _, settings| {
         parameters.error_recovery_level = 1;
         settings.queue_depth = 2000;
@@ -226,7 +226,7 @@ fn with_two_connections(reporting: TaskReporting) -> Peer {
 }
 
 #[test]
-fn fenced_response_orders_all_connections() {
+fn response_fence_orders_responses_across_connections() {
     for (reporting, fences) in [(TaskReporting::Rfc3720, false), (TaskReporting::ResponseFence, true)] {
         let mut peer = with_two_connections(reporting);
         let before = peer.read(7, 0);

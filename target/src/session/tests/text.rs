@@ -19,7 +19,8 @@ fn answered(peer: &mut Peer, text: &str) -> String {
 fn only_valid_full_feature_phase_keys_are_accepted() {
     for (text, expected) in [
         ("", ""),
-        // A declaration takes effect at once. The target's own value was declared at login.
+        // The initiator's declaration takes effect at once. The response is empty, because the target
+        // declared its own value at login.
         ("MaxRecvDataSegmentLength=8192 ", ""),
         ("MaxRecvDataSegmentLength=511 ", "Reject ProtocolError"),
         ("MaxRecvDataSegmentLength=8192 MaxRecvDataSegmentLength=8192 ", "Reject ProtocolError"),
@@ -99,7 +100,7 @@ fn request_can_be_split_anywhere() {
 }
 
 #[test]
-fn reserved_tag_restarts_exchange() {
+fn reserved_transfer_tag_restarts_text_exchange() {
     let mut peer = Peer::normal();
     let first = piece(&mut peer, TargetTransferTag::RESERVED, b"X-com.example.first=", true);
     let open = tag(&first);

@@ -18,7 +18,7 @@ fn tell(peer: &mut Peer, task: TaskHandle, asc: Asc) {
 }
 
 #[test]
-fn commands_sent_before_unit_attention_are_flagged() {
+fn unit_attention_is_unseen_until_exp_stat_sn_acknowledges_it() {
     let mut peer = Peer::normal();
     let (first, seen) = known(&mut peer, 1, 1, 100);
     assert_eq!(seen, [true]);
@@ -34,7 +34,7 @@ fn commands_sent_before_unit_attention_are_flagged() {
 }
 
 #[test]
-fn unacknowledged_attention_counts_as_seen_after_one_window() {
+fn unacked_unit_attention_counts_as_seen_after_queue_depth_commands() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);
@@ -52,7 +52,7 @@ fn unacknowledged_attention_counts_as_seen_after_one_window() {
 }
 
 #[test]
-fn mode_change_attention_does_not_flag_commands_in_flight() {
+fn mode_change_unit_attention_needs_no_acknowledgement() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::MODE_PARAMETERS_CHANGED);
@@ -60,7 +60,7 @@ fn mode_change_attention_does_not_flag_commands_in_flight() {
 }
 
 #[test]
-fn command_sent_before_attention_is_flagged_despite_later_ack() {
+fn unit_attention_ack_does_not_apply_to_earlier_commands() {
     for cid in [CID, Cid(2)] {
         let mut peer = Peer::normal();
         let (parameters, directory) = (ConnectionParameters::default(), Arc::new(Listing(1)));

@@ -21,7 +21,7 @@ fn nop_in_advertises_freed_slot() {
 }
 
 #[test]
-fn rejected_header_does_not_block_window() {
+fn command_with_invalid_header_does_not_block_later_commands() {
     let mut peer = Peer::normal();
     let reserved_attribute = |peer: &mut Peer| {
         let mut bhs = peer.command(1, 0).to_bhs();

@@ -27,7 +27,7 @@ pub(crate) enum EditError {
     Changed(PathBuf),
     #[error("{} exceeds the limit of {CONFIG_LEN_MAX} bytes", .0.display())]
     TooLong(PathBuf),
-    /// Its problems, which name the file.
+    /// The configuration is invalid. The inner error already includes the file name.
     #[error(transparent)]
     Invalid(Box<dyn Error + Send + Sync>),
     #[error("{}: {source}", path.display())]
@@ -78,7 +78,7 @@ impl Editor {
         parse(&self.path, &self.text(), self.allow_short_secrets)
     }
 
-    /// Lets the file start without `--allow-short-secrets`.
+    /// Sets `allow_short_secrets` in the file, so that the server can start without `--allow-short-secrets`.
     pub(crate) fn allow_short_secrets(&mut self) {
         set(self.document.as_table_mut(), "allow_short_secrets", Some(true.into()));
     }
@@ -88,7 +88,7 @@ impl Editor {
         if self.has_crlf { text.replace("\r\n", "\n").replace('\n', "\r\n") } else { text }
     }
 
-    /// Replaces the file atomically and durably. Its mode stays, and so does a symbolic link to it.
+    /// Replaces the file atomically and durably, preserving its permissions and any symbolic link to it.
     pub(crate) fn write(&self) -> Result<(), EditError> {
         let new = NewFile::beside(&place_of(&self.path)?)?;
         new.file().write_all_at(self.text().as_bytes(), 0).map_err(at(&self.path))?;
@@ -98,7 +98,8 @@ impl Editor {
         Ok(new.commit(Existing::Replace)?)
     }
 
-    /// An absolute `path` as the file should name it: relative if it is below the file's directory.
+    /// Converts an absolute `path` to a TOML value, made relative if it is below the configuration file's
+    /// directory.
     pub(crate) fn path_value(&self, path: &Path) -> Value {
         path_value(&self.path, path)
     }
@@ -122,7 +123,7 @@ impl Editor {
         let Some(index) = self.target_index(name) else { return };
         let removed = remove(self.document.as_table_mut(), "target", index);
         self.keep_comments(removed);
-        // A file without any key is invalid.
+        // Write `target = []` if nothing else is left, because the parser rejects a file without keys.
         let is_empty = |item: &Item| item.as_array_of_tables().is_some_and(ArrayOfTables::is_empty);
         if self.document.iter().all(|(_, item)| is_empty(item)) {
             self.document.insert("target", Item::Value(Array::new().into()));
@@ -135,7 +136,8 @@ impl Editor {
         self.keep_comments(removed);
     }
 
-    /// Changes the access rules of a target, or with `None` of discovery. What stays the same is not touched.
+    /// Changes the access rules of `target`, or of discovery if it is `None`. Unchanged keys are not
+    /// rewritten.
     pub(crate) fn set_access(
         &mut self,
         target: Option<&IscsiName>,
@@ -246,7 +248,8 @@ impl Editor {
 
 pub(super) fn path_value(config: &Path, path: &Path) -> Value {
     let relative = folder_of(config).canonicalize().ok().and_then(|folder| path.strip_prefix(folder).ok());
-    // A relative path such as `rbd:a` would be taken for an RBD image.
+    // Keep the absolute path if the relative path is ambiguous. For example, `rbd:a` would be parsed as an
+    // RBD image.
     let relative = relative.filter(|relative| !relative.to_string_lossy().contains([':', '~', '=']));
     relative.unwrap_or(path).to_string_lossy().as_ref().into()
 }
@@ -306,7 +309,8 @@ fn selector_of(table: &dyn TableLike) -> Selector {
     Selector { name, from: from.filter_map(|network| network.as_str()?.parse().ok()).collect() }
 }
 
-/// Removes the tables of the array `key` that do not `stay`. Returns those that had a header.
+/// Removes each table of the array `key` whose flag in `stay` is false. Returns the removed tables, except
+/// inline ones.
 fn retain(parent: &mut dyn TableLike, key: &str, stay: &[bool]) -> Vec<Table> {
     let gone = stay.iter().enumerate().rev().filter(|(_, stays)| !**stays);
     gone.filter_map(|(index, _)| remove(parent, key, index)).collect()
@@ -345,7 +349,8 @@ fn push(parent: &mut dyn TableLike, key: &str, keys: InlineTable, position: Opti
     }
 }
 
-/// In an array of several lines the value gets a line of its own, below the comments that end the array.
+/// Appends `value` to an inline array. In a multi-line array, the value gets its own line below any trailing
+/// comments.
 fn push_inline(values: &mut Array, value: Value) {
     let mut end = text_of(Some(values.trailing())).to_owned();
     let mut indent = String::new();

@@ -21,7 +21,7 @@ use toml::de::{DeTable, Deserializer};
 use super::model::ServeSpec;
 use crate::limits::CONFIG_LEN_MAX;
 
-/// Reads a configuration, with what it needs from outside the file.
+/// A configuration parser with its external inputs: the environment and command-line overrides.
 #[derive(Clone, Copy)]
 pub(crate) struct Parser<'a> {
     /// Looks up an environment variable.
@@ -50,7 +50,7 @@ impl Parser<'_> {
             ConfigError::toml(name, text, error.span(), error.message(), &tables::WORDS)
         };
         let document = DeTable::parse(text).map_err(explain)?;
-        // A reload of a truncated file must not remove every target.
+        // Reject an empty file, so that reloading a truncated file cannot remove every target.
         if document.get_ref().is_empty() {
             let help = "add a [[target]] with a `name` and its LUNs, or write `target = []` to serve none";
             return Err(ConfigError::new(

@@ -59,9 +59,9 @@ struct Resolver<'a> {
     allow_short: bool,
     problems: Vec<Problem>,
     notes: Vec<String>,
-    /// Portal groups of the portals.
+    /// The portal groups that have at least one portal.
     groups: BTreeSet<PortalGroupTag>,
-    /// Each authentication that has mutual CHAP, with its position.
+    /// Each authentication setting that uses mutual CHAP, with its position in the file.
     mutual: Vec<(Range<usize>, Authentication)>,
 }
 
@@ -359,7 +359,8 @@ impl Resolver<'_> {
         TargetSpec { name, alias, luns, access, login, portal_groups, redirect }
     }
 
-    /// Each group must have a portal, or the target would be unreachable through it.
+    /// Resolves a target's `portal_groups`. Each listed group must have a portal through which to reach the
+    /// target.
     fn portal_groups(&mut self, groups: Option<&At<Vec<At<u16>>>>) -> PortalGroups {
         let Some(groups) = groups else { return PortalGroups::All };
         if groups.get_ref().is_empty() {
@@ -412,7 +413,8 @@ impl Resolver<'_> {
         }
     }
 
-    /// Every `same_as` must name an image of another target, and each only once in a target.
+    /// Checks that every `same_as` names an image LUN of another target, and that no target refers to the
+    /// same LUN twice.
     fn references(&mut self, tables: &[Target], targets: &[TargetSpec]) {
         for (table, target) in tables.iter().zip(targets) {
             let mut named: Vec<LunAddress> = Vec::new();
@@ -450,7 +452,8 @@ impl Resolver<'_> {
         if path.get_ref().is_empty() {
             self.problem(path.span(), "the path is empty", "write the path of the image");
         }
-        // Test the name first, so that no ordinary image is accessed: its file system may hang.
+        // Call `exists` only for `rbd:` names, because accessing an ordinary image could block on a hung file
+        // system.
         let is_file = |text: &str| !is_rbd(text.as_ref()) || self.folder.join(text).exists();
         let resolved = |text: &str| match Path::new(text) {
             url if is_nbd(url) => nbd_url(url, self.folder),
@@ -464,7 +467,8 @@ impl Resolver<'_> {
                 if option.kind == Kind::Path { &resolved(text).to_string_lossy().into() } else { text };
             problems.extend((option.set)(&mut lun, text).err().map(|reason| (value.span(), reason)));
         }
-        // An invalid `size` or `from` is unset, and must not be reported as missing too.
+        // Skip `validate` if `size` or `from` failed to parse. The option is then unset, and would also be
+        // reported as missing.
         let is_unset = |(option, _): &(&LunOption, _)| {
             matches!(option.key, "size" | "from") && (option.get)(&lun).is_none()
         };

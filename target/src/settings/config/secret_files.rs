@@ -1,5 +1,5 @@
-//! Provides references to the secrets of a configuration that is being saved. A secret that is in no file or
-//! variable yet gets a file in the directory `CONFIG.secrets`.
+//! Provides the `secret_file` and `secret_env` values for a configuration that is being saved. A secret that
+//! is not yet in a file or environment variable is written to a new file in the directory `CONFIG.secrets`.
 //!
 //! A file is never rewritten, so the old configuration stays valid until the new one replaces it.
 
@@ -17,7 +17,7 @@ use crate::settings::paths::{absolute, real_name};
 use crate::settings::secret;
 use crate::settings::spec::{Credential, Origin};
 
-/// The beginning of the name of each file that is made here.
+/// File name prefix of the generated secret files.
 const PREFIX: &str = "saved-";
 
 /// The secret files for one save. Dropping this removes the newly created files, unless `keep` was called.
@@ -36,7 +36,8 @@ impl<'a> SecretFiles<'a> {
         Self { config, before, folder: real_name(folder_of(&absolute(config))).join(name), new: Vec::new() }
     }
 
-    /// The key and value for a secret. [`Self::write`] creates its file.
+    /// The TOML key and value that refer to a credential's secret. If the secret needs a new file,
+    /// [`Self::write`] creates the file later.
     pub(crate) fn name(&mut self, credential: &Credential) -> (&'static str, Value) {
         let configured = self.before.credentials().find(|own| *own == credential);
         let is_intact = |path: &Path| secret::file(path, true).is_ok_and(|now| now == credential.secret);
@@ -66,7 +67,7 @@ impl<'a> SecretFiles<'a> {
             for (path, credential) in &self.new {
                 let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
                 let [_, verbatim] = credential.secret.forms();
-                // Reading the file strips one line ending.
+                // Append a newline, because one line ending is stripped when the secret is read back.
                 file.write_all(verbatim)?;
                 file.write_all(b"\n")?;
                 file.sync_all()?;
@@ -83,7 +84,7 @@ impl<'a> SecretFiles<'a> {
         self.new.clear();
     }
 
-    /// Removes the files that were made here and that `after`, which is now in place, no longer names.
+    /// Removes the generated secret files that the newly saved configuration, `after`, no longer refers to.
     pub(crate) fn remove_unused(&self, after: &ServeSpec) {
         let files = |spec: &ServeSpec| -> Vec<PathBuf> {
             let file = |credential: &Credential| match &credential.secret.origin {

@@ -185,7 +185,7 @@ pub(crate) struct Web {
     pub(crate) token_file: Option<At<String>>,
     /// Environment variable with the token.
     pub(crate) token_env: Option<At<String>>,
-    /// File with the token that allows no changes.
+    /// File with the token for read-only access.
     pub(crate) read_token_file: Option<At<String>>,
 }
 
@@ -306,7 +306,8 @@ impl<'de> Deserialize<'de> for Lun {
     }
 }
 
-/// A key of `[[target.lun]]`. It is checked while it is read, so that an error has its position.
+/// A key of `[[target.lun]]`. It is validated during deserialization, so that an error carries the key's
+/// position in the file.
 struct LunKey(&'static str);
 
 impl<'de> Deserialize<'de> for LunKey {

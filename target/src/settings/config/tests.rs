@@ -54,7 +54,7 @@ fn image(lun: &LunSource) -> LunSpec {
 }
 
 #[test]
-fn full_file_sets_every_key() {
+fn file_with_every_key_is_parsed_correctly() {
     let path = fixtures("good").into_iter().find(|path| path.ends_with("full.toml")).unwrap();
     let folder = path.parent().unwrap().to_owned();
     let spec = load(&path, &variable).unwrap();
@@ -78,7 +78,7 @@ fn full_file_sets_every_key() {
         tables::KEYS.iter().flat_map(|(table, keys)| keys.iter().map(move |key| (*table, *key)))
     {
         let has = |end| text.contains(&format!("{key}{end}"));
-        // `token_env` cannot be combined with `token_file`.
+        // The fixture omits `token_env`, because that key cannot be combined with `token_file`.
         assert!(has(" =") || has("]") || (table, key) == ("web", "token_env"), "[{table}] {key}");
     }
 
@@ -137,8 +137,8 @@ fn full_file_sets_every_key() {
 }
 
 #[test]
-fn key_table_matches_parser() {
-    // Each key alone in its table, with a value of no accepted type: the error must not be "unknown".
+fn parser_recognises_every_listed_key() {
+    // Parse each key on its own, with a value of an invalid type. The error must not be "unknown key".
     for (table, keys) in tables::KEYS {
         let header = match table {
             "" => String::new(),

@@ -16,7 +16,7 @@ pub(crate) fn table(keys: impl IntoIterator<Item = (&'static str, Option<Value>)
     keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
-/// `None` if there are no items.
+/// A TOML array of `items`, or `None` if there are no items.
 pub(crate) fn list(items: impl IntoIterator<Item: Into<Value>>) -> Option<Value> {
     Some(items.into_iter().collect::<Array>()).filter(|array| !array.is_empty()).map(Value::Array)
 }
@@ -75,7 +75,7 @@ pub(crate) fn entry(
     table(keys.into_iter().chain(accounts.into_iter().flatten()))
 }
 
-/// `None` if no key is set.
+/// An inline table of the login keys that are set, or `None` if no key is set.
 pub(crate) fn login(keys: &LoginKeys) -> Option<Value> {
     let convert = |(key, value): (String, serde_json::Value)| {
         let number = || value.as_i64().map(Value::from);

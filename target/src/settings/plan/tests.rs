@@ -68,7 +68,7 @@ fn plan_contains_only_differences() {
 }
 
 #[test]
-fn targets_are_added_removed_changed() {
+fn plan_lists_added_removed_and_changed_targets() {
     let third = "[[target]]\nname = \"iqn.2026-11.org.example:c\"\nlun = [{ path = \"c.raw\" }, { same_as = \"iqn.2026-11.org.example:b/1\" }]\n";
     let with = format!("{OLD}{third}");
     assert_eq!(told(&between(OLD, &with).unwrap()), ["+c", "+c/1"]);
@@ -80,7 +80,7 @@ fn targets_are_added_removed_changed() {
 }
 
 #[test]
-fn all_restart_keys_are_reported() {
+fn all_changed_keys_that_need_a_restart_are_reported() {
     let new = format!(
         "state = \"elsewhere\"\nparent_dirs = [\"p\"]\n[limits]\nsessions = 5\n[[portal]]\nlisten = \"127.0.0.1\"\n{OLD}"
     );

@@ -1,4 +1,5 @@
-//! Spare file descriptors, so that reservations can be recorded when the process has no other left.
+//! Spare file descriptors, so that reservations can be saved even when the process has run out of
+//! descriptors.
 
 use std::fs::File;
 use std::io;
@@ -13,10 +14,10 @@ use rustix::process::{Resource, getrlimit};
 /// Number of spare descriptors. Each writer needs one at a time, and keeps it while its file system hangs.
 const SPARES: usize = 8;
 
-/// Descriptors that optional users, such as io_uring, leave free.
+/// Number of descriptors that optional features, such as io_uring, must leave free for logins.
 const KEPT_FOR_LOGINS: u64 = 128;
 
-/// When all spares are in use, wait for one in steps of [`RETRY_PAUSE`].
+/// Number of retries, [`RETRY_PAUSE`] apart, while all spare descriptors are in use.
 const RETRIES: usize = 500;
 const RETRY_PAUSE: Duration = Duration::from_millis(4);
 

@@ -23,14 +23,14 @@ pub(in crate::store) struct FollowedFiles(Option<Arc<Anchor>>);
 
 #[derive(Debug)]
 struct Anchor {
-    /// Weak, so that a store never keeps the directory locked.
+    /// The directory's lock file. The reference is weak, so that it never keeps the directory locked.
     lock: Weak<File>,
     /// The lock file's path when it was opened.
     opened: PathBuf,
 }
 
 impl FollowedFiles {
-    /// Takes every path as it is.
+    /// An instance that uses paths unchanged and does not follow renames.
     pub(in crate::store) const FIXED: Self = Self(None);
 
     /// Follows the directory that contains `lock`.

@@ -61,7 +61,7 @@ impl StatePaths<'_> {
                 return Ok((held, self.take(files, &found, random)?, true));
             }
             Some(Found { identity: kept, .. }) => match self.keep(files, Some(kept.clone()), random) {
-                // The existing record is still valid.
+                // Tolerate a full file system, because the existing identity record is still valid.
                 Err(error) if error.is_full() => {
                     tracing::warn!("{error}. The image is served with the existing state");
                     kept
@@ -80,7 +80,7 @@ impl StatePaths<'_> {
         }
         remove_pointer(files, &self.folder)?;
         let beside = StateLocation::BesideImage.folder_of(&self.image);
-        // LUNs that are opened later inspect this image's `IMAGE.lunkeep`. Commit the start now if they would
+        // LUNs that are opened later inspect this image's `IMAGE.lunkeep`. Call `begin` now if they would
         // otherwise find that directory outdated or empty.
         let is_plain = if is_new {
             !beside.exists()
@@ -94,7 +94,7 @@ impl StatePaths<'_> {
         Ok((held, identity, !can_wait))
     }
 
-    /// Commits the start: makes the state durable, and all older copies of it stale.
+    /// Records the start of the LUN: makes its state durable, and makes all older copies of the state stale.
     pub(super) fn begin(
         &self,
         files: &impl Files,
@@ -110,9 +110,9 @@ impl StatePaths<'_> {
         Ok(())
     }
 
-    /// Renames the directory if it holds the state of another LUN, whose image was moved away from this path.
-    /// That image still finds it by its NAA designator. Returns the lock of the directory that is then in
-    /// place.
+    /// Renames the state directory if it belongs to another LUN whose image was moved away from this path.
+    /// That LUN's state can still be found by its NAA designator. Returns the lock of the directory now at
+    /// the original path.
     fn move_foreign_state_aside(
         &self,
         files: &impl Files,
@@ -164,8 +164,8 @@ impl StatePaths<'_> {
         Ok(LunIdentity { image: self.text()?.into(), inode: self.inode, born: self.born, ..identity })
     }
 
-    /// Uses a copy of `found`, which stays in place and authoritative. An existing copy is kept, with the
-    /// changes made to it since.
+    /// Copies the state `found` for a read-only LUN. The original stays in place and remains authoritative.
+    /// If a copy already exists, it is reused with any changes made to it.
     fn copy(&self, files: &impl Files, found: &Found, random: [u8; 8]) -> Result<LunIdentity, StoreError> {
         match self.own(files)?.filter(|own| own.naa == found.identity.naa) {
             None => Ok(self.copy_from(files, found, random)?.0),
@@ -185,8 +185,9 @@ impl StatePaths<'_> {
         }
         // After an interrupted move, the old directory may still point here.
         remove_pointer_durably(files, &found.folder)?;
-        // Update the source first: after a power cut, devices may be renumbered, so it must already have the
-        // device's stable name. Older copies are stale from here on.
+        // Update the identity in the source directory first. Devices may be renumbered after a power cut, so
+        // the identity must already hold the device's stable name. This makes older copies of the state
+        // stale.
         let identity = self.bind_to_image(found.identity.clone())?;
         let last = identity.starts[1];
         let identity = LunIdentity { starts: [last, next_start(last, random)], ..identity };
@@ -197,8 +198,8 @@ impl StatePaths<'_> {
         save_pointer(files, &found.folder, &new)?;
         unmark_reader(files, &self.folder)?;
         remove_pointer_durably(files, &self.folder)?;
-        // If the pointer next to the image leads here, the old directory is free for another LUN. Otherwise
-        // it must keep its own pointer.
+        // Remove the old directory's pointer, freeing that directory for another LUN, only if the pointer in
+        // `IMAGE.lunkeep` leads directly to the new directory.
         let beside = StateLocation::BesideImage.folder_of(&self.image);
         let drop_pointer =
             self.write_adjacent_pointer(files, &new.identity, random)? && !is_same(&beside, &found.folder);
@@ -208,8 +209,8 @@ impl StatePaths<'_> {
         Ok(new.identity)
     }
 
-    /// Copies all of `found` into this directory, which first gets a pointer to it so that a partial copy is
-    /// never used. Returns the identity and the paths that were copied.
+    /// Copies all files of `found` into this directory. A pointer to `found` is written first, so that a
+    /// partial copy is never used. Returns the identity and the paths that were copied.
     fn copy_from(
         &self,
         files: &impl Files,
@@ -273,20 +274,23 @@ impl StatePaths<'_> {
         let identity = LunIdentity { starts: [before, start], ..identity.clone() };
         let pointer = pointer_to(&self.folder, &identity);
         let leave = || {
-            // If a pointer exists, only reader state can be in use there, so no lock is needed.
+            // Lock `IMAGE.lunkeep` only if it has no pointer yet. With a pointer, only a read-only LUN can be
+            // using the state in that directory.
             let _lock = if old.is_none() {
                 make_folder(files, &beside)?;
                 Some(lock(&beside, &self.image)?)
             } else {
                 None
             };
-            // Write the identity first: it accepts both the old and the new pointer, in case of a power cut.
+            // Write the identity first. It holds the start numbers of both the old and the new pointer, so a
+            // power cut between the two writes is harmless.
             write(files, &self.folder, &identity)?;
             record::save(files, &beside.join(MOVED), &pointer)
         };
         match leave() {
             Ok(()) => Ok(true),
-            // Fail, since a stale copy that matches the old pointer would still be accepted.
+            // Refuse to start, because a stale copy of the state that matches the old pointer would still be
+            // accepted.
             Err(error) if before != 0 && !error.is_full() => {
                 Err(StoreError::Unnumbered { folder: beside, source: Box::new(error) })
             }
@@ -342,7 +346,7 @@ pub(super) fn save_pointer(files: &impl Files, folder: &Path, state: &Found) -> 
     record::save(files, &folder.join(MOVED), &pointer_to(&state.folder, &state.identity))
 }
 
-/// Marks the present or future state in `folder` as reader state.
+/// Marks the state in `folder`, which need not exist yet, as created for a read-only LUN.
 fn mark_as_reader(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     let path = folder.join(READER);
     files.write(&path, b"").map_err(StoreError::host("write", &path))?;

@@ -59,7 +59,7 @@ pub(super) struct Lookup {
     start: PathBuf,
     /// Where the state is, or should be.
     pub(super) folder: PathBuf,
-    /// The LUN, if a pointer or the identity names it.
+    /// The LUN's NAA designator, if a pointer or the identity record contains it.
     naa: Option<Naa>,
     /// `None` if the state is missing.
     pub(super) identity: Option<LunIdentity>,
@@ -105,14 +105,16 @@ impl<'a> StatePaths<'a> {
         record::load(files, &self.folder.join(IDENTITY))
     }
 
-    /// The identity stored in this directory, unless it is reader state or overridden by a pointer.
+    /// The identity stored in this directory, unless it was created for a read-only LUN or a pointer
+    /// overrides it.
     pub(super) fn active_identity(&self, files: &impl Files) -> Result<Option<LunIdentity>, StoreError> {
         let has_pointer = record::load::<Moved>(files, &self.folder.join(MOVED))?.is_some();
         Ok(if has_pointer || is_reader_state(files, &self.folder)? { None } else { self.own(files)? })
     }
 
-    /// The directory for reader state while the image's own state is unavailable. It is a separate one if the
-    /// usual directory holds state that may still be needed.
+    /// The state directory for a read-only LUN while the image's authoritative state is unavailable. This is
+    /// the usual directory, or `reader-NAME` next to it if the usual directory holds state that may still be
+    /// needed.
     pub(super) fn reader_folder(&self, files: &impl Files) -> Result<PathBuf, StoreError> {
         let name = self.folder.file_name().unwrap_or_default().to_string_lossy();
         let apart = || self.folder.with_file_name(format!("reader-{name}"));
@@ -166,21 +168,21 @@ impl<'a> StatePaths<'a> {
         starts
     }
 
-    /// Searches the LUN directories: by NAA designator if `away` names the LUN whose newest state is missing,
-    /// otherwise by the image's path.
+    /// Searches the LUN directories for the image's state. `away` is a lookup that failed to find the newest
+    /// state. Matches by the NAA designator in `away` if there is one, and otherwise by the image's path.
     fn search(&self, files: &impl Files, away: Option<&Lookup>) -> Result<Vec<Lookup>, StoreError> {
         let naa = away.and_then(|away| away.naa);
         let folders = match away.filter(|_| naa.is_some()) {
             Some(away) => self.location.all(&away.folder),
             None if self.is_file => self.location.renamed(&self.image),
-            // A device may have been served under another name.
+            // Search all directories for a device, because it may have been served under another name.
             None => self.location.all(&self.folder),
         };
         let named = self.location.renamed(&self.image.canonicalize().unwrap_or_default());
         let mut found = Vec::new();
         for start in folders {
             let lookup = match follow(files, &start) {
-                // This directory is safe to skip. Either its name shows that it belongs to another LUN, or
+                // Skip this unreadable directory. Either its name shows that it belongs to another LUN, or
                 // the state will be reported as missing anyway.
                 Err(error) if naa.is_some() || !named.contains(&start) => {
                     tracing::warn!(
@@ -237,8 +239,9 @@ impl<'a> StatePaths<'a> {
         })
     }
 
-    /// Whether LUN `naa` still belongs to a different file, at the path `served`. A file there whose
-    /// `IMAGE.lunkeep` is gone counts as a new image, since that directory moves with the original.
+    /// Whether the file at `served` differs from this image and is still the image of LUN `naa`. If that
+    /// file's `IMAGE.lunkeep` is gone, the file counts as a new image, because the directory moves with the
+    /// original.
     fn is_original(&self, files: &impl Files, served: &Path, naa: Naa) -> Result<bool, StoreError> {
         match served.metadata() {
             Ok(other) if (other.dev(), other.ino()) != (self.device, self.inode) => {}
@@ -290,7 +293,8 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Lookup>,
     let is_meant = |naa: Option<Naa>, other: Naa| naa.is_none_or(|naa| naa == other);
     for _ in 0..MOVES_MAX {
         let moved: Option<Moved> = record::load(files, &folder.join(MOVED))?;
-        // Two directories that point to each other hold the same state.
+        // Ignore a pointer back to the previous directory. An interrupted move can leave two directories that
+        // point to each other, and both hold the same state.
         let moved = moved.filter(|moved| before.as_deref() != Some(Path::new(&moved.to)));
         let Some(moved) = moved else {
             let identity: Option<LunIdentity> = record::load(files, &folder.join(IDENTITY))?;
@@ -300,7 +304,7 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Lookup>,
             return Ok(has_any.then(|| Lookup { start: start.into(), folder, naa, identity }));
         };
         if moved.naa.is_some_and(|other| !is_meant(naa, other)) {
-            // Another LUN has since taken over that directory.
+            // Report the state as missing, because this directory now belongs to another LUN.
             break;
         }
         naa = naa.or(moved.naa);
@@ -309,8 +313,8 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Lookup>,
     Ok(Some(Lookup { start: start.into(), folder, naa, identity: None }))
 }
 
-/// A free name to which `folder` can be renamed, so that it is found by its LUN's designator but no longer by
-/// the image's path.
+/// An unused name to which `folder` can be renamed. After the rename, its state is still found by NAA
+/// designator, but no longer by the image's path.
 #[must_use]
 pub fn aside_of(folder: &Path) -> PathBuf {
     let mut aside = folder.to_owned();
@@ -323,8 +327,8 @@ pub fn aside_of(folder: &Path) -> PathBuf {
     }
 }
 
-/// Whether the image's `IMAGE.lunkeep` was removed, as opposed to being impossible to create. Reader state
-/// created there since is ignored.
+/// Whether the image's `IMAGE.lunkeep` was removed, as opposed to being impossible to create. The directory
+/// still counts as removed if a read-only LUN has since recreated it.
 fn lost_adjacent_folder(files: &impl Files, image: &Path) -> Result<bool, StoreError> {
     let beside = StateLocation::BesideImage.folder_of(image);
     if !image.is_file() || beside.join(MOVED).exists() {

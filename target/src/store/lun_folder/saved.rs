@@ -35,7 +35,7 @@ pub(crate) struct SavedState {
     pub(crate) claims: String,
 }
 
-/// What a restore writes.
+/// The LUN state that a restore writes to the new state directory.
 pub(crate) struct RestoredState<'a> {
     pub(crate) naa: Naa,
     pub(crate) serial: String,
@@ -68,7 +68,7 @@ impl LunFolder {
         let mut area = empty_area();
         let claims = FileClaims::new(self.files.clone(), &self.path, naa);
         let mut read = || claims.open_area().read_at(&mut area, 0).map_err(io::Error::other);
-        // A read that overlaps a write may find both copies of the area torn.
+        // Retry once, because a read that races with a write may find both copies of the metadata area torn.
         read().or_else(|_| read()).map_err(StoreError::host("read", &self.path.join(AREA)))?;
         area.truncate(area.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         let path = self.path.join(PARAMETERS);
@@ -85,8 +85,8 @@ impl LunFolder {
         (is_there && Self::is_in_use(folder)) || IdentityLock::take(naa, true).is_none()
     }
 
-    /// Creates the state directory for the file `id`, which is about to get the canonical name `image`. It has
-    /// no content identifier, so the first start ends all claims.
+    /// Creates the state directory for the file `id`, which is about to get the canonical name `image`. No
+    /// content identifier is written, so the LUN's first start invalidates all claims.
     pub(crate) fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
         let RestoredState { naa, serial, is_new, parameters, area, is_lost } = state;
         let folder = StateLocation::BesideImage.folder_of(image);

@@ -57,7 +57,7 @@ fn naa(location: &StateLocation, image: &Path, random: [u8; 8]) -> Naa {
 }
 
 #[test]
-fn identity_persists_in_both_locations() {
+fn identity_persists_beside_image_and_in_state_directory() {
     let dir = tempfile::tempdir().unwrap();
     for location in [StateLocation::BesideImage, StateLocation::Folder(dir.path().join("a/state"))] {
         let image = image(dir.path(), "disk.raw");
@@ -134,7 +134,7 @@ fn copied_identity_is_refused() {
 }
 
 #[test]
-fn hard_link_is_not_a_copy() {
+fn hard_link_to_image_may_share_its_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (one, two) = (image(dir.path(), "one.raw"), dir.path().join("two.raw"));
     naa(&StateLocation::BesideImage, &one, ONE);
@@ -162,7 +162,7 @@ fn similarly_named_state_is_ignored() {
 }
 
 #[test]
-fn state_follows_configured_directory() {
+fn state_moves_to_newly_configured_directory() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -186,7 +186,7 @@ fn state_follows_configured_directory() {
 }
 
 #[test]
-fn moves_never_restore_stale_state() {
+fn switching_state_directories_keeps_latest_reservations() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -203,7 +203,7 @@ fn moves_never_restore_stale_state() {
 }
 
 #[test]
-fn copied_moved_json_is_refused_and_its_directory_reported() {
+fn copied_pointer_file_is_refused_and_error_names_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     let (original, later) = (image(dir.path(), "one.raw"), StateLocation::Folder(dir.path().join("state")));
     naa(&StateLocation::BesideImage, &original, ONE);
@@ -228,7 +228,7 @@ fn copied_moved_json_is_refused_and_its_directory_reported() {
 }
 
 #[test]
-fn state_directory_moves_without_images() {
+fn identity_survives_moving_only_the_state_directory() {
     let dir = tempfile::tempdir().unwrap();
     let (lab, elsewhere) = (dir.path().join("lab"), dir.path().join("elsewhere/state"));
     std::fs::create_dir_all(elsewhere.parent().unwrap()).unwrap();
@@ -240,7 +240,7 @@ fn state_directory_moves_without_images() {
 }
 
 #[test]
-fn image_and_state_move_separately() {
+fn identity_survives_moving_image_and_state_separately() {
     let dir = tempfile::tempdir().unwrap();
     let [lab, images, states] = ["lab", "images", "states"].map(|name| dir.path().join(name));
     for folder in [&lab, &images, &states] {
@@ -256,7 +256,7 @@ fn image_and_state_move_separately() {
 }
 
 #[test]
-fn reader_copies_state_without_moving_it() {
+fn read_only_open_copies_state_without_moving_it() {
     let dir = tempfile::tempdir().unwrap();
     let (image, elsewhere) = (image(dir.path(), "disk.raw"), StateLocation::Folder(dir.path().join("state")));
     let read = || LunFolder::open(&elsewhere, &image, Access::ReadOnly, TWO).unwrap();
@@ -279,19 +279,20 @@ fn reader_copies_state_without_moving_it() {
 }
 
 #[test]
-fn reader_state_is_never_authoritative() {
+fn state_of_read_only_lun_never_overrides_writable_state() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
     let reads = |location: &StateLocation| LunFolder::open(location, &image, Access::ReadOnly, TWO).unwrap();
-    // The owner's state is unmounted, so the reader creates its own. Then the owner returns.
+    // While the writable LUN's state directory is unmounted, a read-only open creates separate state. Once
+    // remounted, the original state takes precedence.
     naa(&at("state"), &image, ONE);
     std::fs::rename(dir.path().join("state"), dir.path().join("unmounted")).unwrap();
     assert_eq!(reads(&at("reader")).identity().naa, Naa::generate(TWO));
     std::fs::rename(dir.path().join("unmounted"), dir.path().join("state")).unwrap();
     assert_eq!(naa(&StateLocation::BesideImage, &image, TWO), Naa::generate(ONE));
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate(ONE));
-    // A reader that starts while the owner is stopped does not take its state away.
+    // A read-only open does not move the writable LUN's state, even while that LUN is stopped.
     assert_eq!(reads(&at("other")).identity().naa, Naa::generate(ONE));
     std::fs::remove_dir_all(dir.path().join("other")).unwrap();
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate(ONE));
@@ -302,7 +303,8 @@ fn reader_state_is_never_authoritative() {
     std::fs::remove_dir_all(dir.path().join("reader")).unwrap();
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     assert_eq!(naa(&at("reader"), &image, ONE), Naa::generate(ONE));
-    // With no pointer to the owner's state, the reader creates its state in `IMAGE.lunkeep`.
+    // Without a pointer to the writable LUN's state, a read-only open creates its own state in
+    // `IMAGE.lunkeep`.
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     assert_eq!(reads(&StateLocation::BesideImage).identity().naa, Naa::generate(TWO));
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate(ONE));
@@ -404,7 +406,7 @@ fn swapped_images_keep_their_state() {
 }
 
 #[test]
-fn replacement_file_is_refused_old_state() {
+fn new_file_at_path_of_moved_image_does_not_inherit_its_state() {
     for (by_copy, is_same) in [(false, false), (true, false), (false, true)] {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
@@ -434,7 +436,7 @@ fn replacement_file_is_refused_old_state() {
 }
 
 #[test]
-fn move_by_copy_keeps_identity() {
+fn image_moved_by_copy_and_delete_keeps_identity() {
     for in_folder in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
@@ -449,7 +451,7 @@ fn move_by_copy_keeps_identity() {
 }
 
 #[test]
-fn user_resolves_duplicate_identity() {
+fn deleting_old_state_directory_resolves_duplicate_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     naa(&StateLocation::BesideImage, &old, ONE);
@@ -466,7 +468,7 @@ fn user_resolves_duplicate_identity() {
 }
 
 #[test]
-fn renamed_image_finds_moved_state() {
+fn identity_survives_renaming_image_and_state_directory() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     naa(&StateLocation::Folder(dir.path().join("state")), &old, ONE);
@@ -476,7 +478,7 @@ fn renamed_image_finds_moved_state() {
 }
 
 #[test]
-fn abandoning_lost_state_removes_stale_copy() {
+fn lost_state_error_advises_deleting_the_stale_copy() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (state, beside) = (dir.path().join("state"), dir.path().join("disk.raw.lunkeep"));
@@ -538,7 +540,7 @@ fn copy_state(from: &Path, to: &Path) {
 }
 
 #[test]
-fn restored_image_keeps_newer_state() {
+fn identity_survives_restoring_an_older_pointer_file() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -553,7 +555,7 @@ fn restored_image_keeps_newer_state() {
 }
 
 #[test]
-fn unwritable_pointer_prevents_start() {
+fn open_fails_if_state_pointer_file_cannot_be_written() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -567,7 +569,7 @@ fn unwritable_pointer_prevents_start() {
 }
 
 #[test]
-fn copy_is_detected_after_original_restarts() {
+fn copied_state_is_detected_after_original_lun_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let (original, copy) = (image(dir.path(), "one.raw"), image(dir.path(), "two.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -630,7 +632,7 @@ fn image_with_same_name_does_not_get_moved_state() {
 }
 
 #[test]
-fn setting_copied_state_aside_keeps_original_identity() {
+fn original_image_keeps_identity_after_conflicting_state_is_renamed() {
     let dir = tempfile::tempdir().unwrap();
     let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
     for folder in [&srv, &mnt] {
@@ -640,7 +642,8 @@ fn setting_copied_state_aside_keeps_original_identity() {
     naa(&StateLocation::Folder(srv.join("state")), &old, ONE);
     std::fs::rename(srv.join("state"), mnt.join("state")).unwrap();
     let (state, new) = (StateLocation::Folder(mnt.join("state")), image(&mnt, "disk.raw"));
-    // The user declares the new file a restored copy, although the original still exists.
+    // Create an empty `IMAGE.lunkeep` to declare the new file a restored copy, although the original still
+    // exists.
     std::fs::create_dir(mnt.join("disk.raw.lunkeep")).unwrap();
     let error = open(&state, &new, TWO).unwrap_err();
     let StoreError::Copied { folder, aside, .. } = error else { panic!("{error}") };
@@ -650,7 +653,7 @@ fn setting_copied_state_aside_keeps_original_identity() {
 }
 
 #[test]
-fn read_only_open_does_not_give_new_file_old_state() {
+fn replaced_image_is_still_detected_after_read_only_open() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -682,7 +685,7 @@ fn device_opens_despite_damaged_state_of_another_lun() {
 }
 
 #[test]
-fn images_and_state_move_together() {
+fn identity_survives_moving_images_and_state_together() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     std::fs::create_dir(&old).unwrap();
@@ -724,7 +727,7 @@ fn state_directory_is_locked_exclusively() {
 }
 
 #[test]
-fn device_needs_state_directory() {
+fn device_without_state_directory_is_refused() {
     let error = open(&StateLocation::BesideImage, Path::new("/dev/null"), ONE).unwrap_err();
     assert!(matches!(error, StoreError::NeedsStateFolder { .. }), "{error}");
 }
@@ -751,7 +754,7 @@ fn device_symlink_keeps_identity_when_nodes_are_swapped() {
 }
 
 #[test]
-fn first_target_name_is_kept() {
+fn stored_target_name_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let folder = open(&StateLocation::BesideImage, &image, ONE).unwrap();

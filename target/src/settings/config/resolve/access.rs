@@ -86,7 +86,7 @@ impl Resolver<'_> {
                 self.mutual.extend(valid.clone().filter(|_| mutual.is_some()).map(|own| (at, own)));
                 valid.unwrap_or(Authentication::None)
             }
-            // CHAP is not configured, or a problem already prevents the start.
+            // Either CHAP is not configured, or an error was recorded and the configuration will be rejected.
             _ => Authentication::None,
         }
     }
