@@ -40,8 +40,9 @@ struct Worker {
 }
 
 impl Load {
-    /// Zeroes the first `size` bytes of a device and starts the load on them. With `restarts`, a flush may
-    /// report a lost cache, which the test knows to be intact. Must be called within a tokio runtime.
+    /// Zeroes the first `size` bytes of a device and starts the workload on that range. Set `restarts` if the
+    /// test restarts the target without losing its cache: `CacheLost` errors from flushes are then ignored.
+    /// Must be called within a tokio runtime.
     ///
     /// # Panics
     /// In its tasks, and so at [`Load::end`], if a request fails or data does not verify.

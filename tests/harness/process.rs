@@ -65,8 +65,8 @@ impl std::fmt::Display for Outcome {
     }
 }
 
-/// Keeps a server out of the user's runtime directory, and `ctl` from finding the user's servers. A test may
-/// name a directory of its own.
+/// Sets `LUNKEEP_RUNTIME_DIR` to empty unless the test has set it, so that test servers do not use the user's
+/// runtime directory and `ctl` does not find the user's servers.
 fn isolated(command: &mut Command) -> &mut Command {
     const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
     if command.get_envs().any(|(name, _)| name == VARIABLE) { command } else { command.env(VARIABLE, "") }
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn hang_is_distinct_from_failure() {
+    fn run_distinguishes_timeout_from_nonzero_exit() {
         let hung = run(&mut shell("echo begun; exec sleep 60"), Duration::from_millis(200));
         assert!(hung.status.is_none() && hung.stdout == "begun\n", "{hung}");
         assert_eq!(run(&mut shell("exit 3"), PATIENCE).code(), Some(3));

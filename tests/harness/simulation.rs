@@ -63,7 +63,7 @@ impl Host {
 
 #[derive(Debug)]
 struct Due<E> {
-    /// The node that receives the event, and the incarnation to which it is restricted.
+    /// The node that receives the event. If `life` is set, only that incarnation of the node receives it.
     node: Option<usize>,
     life: Option<u32>,
     event: E,

@@ -77,7 +77,7 @@ impl Target {
     /// Starts `command`, which must be a `serve --json`, and waits for its JSON startup output.
     pub fn start(mut command: Command) -> Self {
         let daemon = Daemon::start(&mut command);
-        // The document may span several lines: it is complete when it parses.
+        // The JSON may span several lines, so keep reading until it parses.
         let document = daemon.wait_for_output(|lines| serde_json::from_str(&lines.join("\n")).ok());
         Self { daemon, document, finished: false }
     }

@@ -38,7 +38,8 @@ impl TargetHost {
     }
 
     fn mount(&self) -> Option<Mount> {
-        // `mount -o loop` queries every loop device, and would hang on one that waits for this target.
+        // Use `losetup`, because `mount -o loop` queries every loop device and would hang on a device that is
+        // waiting for I/O from this target.
         let losetup = |words: &[&str]| run(foreign::command("losetup").args(words), PATIENCE);
         let attached = losetup(&["--find", "--show", &self.folder.name("host.ext4")]);
         if !attached.success() {

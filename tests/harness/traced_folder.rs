@@ -402,7 +402,8 @@ fn choices(pending: &[(usize, &Change)], most: usize, random: &mut Random) -> Ve
         };
         all.push((0..len).map(|_| kept(random)).collect());
     }
-    // Always include the choices with all changes and with none, and a random sample of the others.
+    // Drop random crash outcomes until the limit is met. Always keep the first two, in which all changes are
+    // lost or all survive.
     while all.len() > most.max(2) {
         let victim = 2 + random.index(all.len() - 2);
         all.swap_remove(victim);
@@ -411,8 +412,8 @@ fn choices(pending: &[(usize, &Change)], most: usize, random: &mut Random) -> Ve
 }
 
 impl Follower<'_> {
-    /// Handles one complete call, `name(arguments) = result`, that ended at `at` and began after `covers`
-    /// events.
+    /// Processes one complete system call from strace, `name(arguments) = result`. `at` is the trace offset
+    /// at which the call ended, and `covers` is the number of events recorded before it began.
     fn call(&mut self, call: &str, at: usize, covers: usize) {
         let Some((name, rest)) = call.split_once('(') else { return };
         let Some((arguments, result)) = rest.rsplit_once(" = ") else { return };
@@ -623,7 +624,8 @@ mod tests {
         History::parse(Path::new("/f"), BTreeMap::from([("old".to_owned(), MemoryFile::with_len(1))]), &trace)
     }
 
-    /// The possible states of "old" after a cut: its length, and whether it contains `ab` and `c`.
+    /// The possible states of the file "old" after a power cut: its length, and whether it contains the
+    /// writes `ab` and `c`.
     fn seen(
         history: &History,
         works: impl Fn(Synced<'_>) -> bool,

@@ -99,7 +99,7 @@ fn shared_claims_fence_safely() {
 }
 
 #[test]
-fn target_fences_node_ignoring_permits() {
+fn target_fences_a_node_that_writes_without_io_permits() {
     // Without permits a node may overwrite its own acknowledged write with an older one (property P2), which
     // the target cannot prevent. All other properties must still hold.
     let plan = Plan { sabotage: NO_PERMITS, ..EXCLUSIVE };

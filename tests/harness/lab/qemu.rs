@@ -61,9 +61,9 @@ impl Lab {
         guest.ready()
     }
 
-    /// Starts a guest at host `number` whose root disk is LUN 0 of [`IQN`]. The host claims the LUN, and QEMU
-    /// uses the claim's NBD socket. `claim` are flags for the claim, `more` for QEMU. Killing the guest
-    /// simulates the death of its host.
+    /// Starts a guest on host `number`, with LUN 0 of [`IQN`] as its root disk. The host claims the LUN, and
+    /// QEMU uses the claim's NBD socket. `claim` has extra flags for the `claim` command, and `more` has
+    /// extra flags for QEMU. Killing the guest simulates a crash of its host.
     pub fn claim_for_guest(&self, number: u32, claim: &[&str], more: &str) -> Guest {
         let folder = self.folder.file(&format!("host{number}"));
         std::fs::create_dir_all(&folder).expect("a folder for a guest");

@@ -57,7 +57,8 @@ impl Members {
         Self { network: Network::new(nodes, networks), members }
     }
 
-    /// Starts the node that `config` names. `forgets` may modify its stored state first.
+    /// Starts node `config.node`. The `forgets` callback can modify the node's persisted state before the
+    /// node loads it.
     pub fn start<E>(&mut self, sim: &Simulation<E>, config: Config, forgets: impl Fn(&mut Durable)) {
         let node = usize::from(config.node.number());
         let member = &mut self.members[node];

@@ -18,7 +18,7 @@ use stateright::{Model, Property};
 use crate::queue::Queue;
 
 const NODES: usize = 3;
-/// No write of an older epoch lands after a claim was granted.
+/// Once a claim is granted, no write from an older epoch reaches the medium.
 pub const P1: &str = "P1";
 /// The content is never older than an acknowledged write.
 pub const P2: &str = "P2";
@@ -60,7 +60,7 @@ pub enum Reset {
 pub enum Unknown {
     /// The node continues as the winner if it holds the reservation.
     Adopt,
-    /// Unregister, regardless of the outcome.
+    /// Unregister the key without finding out whether the command succeeded.
     Unregister,
 }
 
@@ -380,8 +380,8 @@ impl Config {
             Request::Register(key) => {
                 state.registered[node] = Some(key);
                 let Some(attempt) = attempt.filter(|attempt| attempt.key == key) else { return Some(()) };
-                // A node keeps its previous incarnation's reservation under the new key, unless it was
-                // preempted in the meantime.
+                // If the key to preempt is from this node's previous incarnation, skip PREEMPT: registering
+                // has moved the reservation to the new key, unless another node preempted it first.
                 if attempt.victim.is_some_and(|victim| usize::from(victim.node) == node) {
                     let ours = state.holder == Some(as_u8(node));
                     self.decided(state, node, attempt, ours);

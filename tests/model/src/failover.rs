@@ -31,7 +31,7 @@ pub const WITHDRAWN: &str = "a fenced owner withdraws its registration";
 pub struct Failover {
     /// Type 7, where every registration grants access; otherwise type 3.
     pub shared: bool,
-    /// Only registrations that were verified prove that the claim is alive.
+    /// When checking that the claim is still held, count only registrations that have been verified.
     pub verified_only: bool,
     /// Any verified registration proves that the claim is alive, not just the latest.
     pub keeps_verified: bool,

@@ -25,8 +25,8 @@ const EPOCH_MAX: u8 = 4;
 pub struct Layouts {
     /// A claim rereads the capacity instead of using the one from its login.
     pub rereads_capacity: bool,
-    /// A record in the last MiB is ignored if no reservation key confirms it and the user's volume may cover
-    /// it.
+    /// Ignore a claim record in the last MiB if no reservation key confirms that layout and the last MiB may
+    /// be part of the user's volume.
     pub distrusts_leftovers: bool,
     /// The target keeps the epoch outside the data.
     pub metadata_area: bool,
@@ -154,8 +154,8 @@ impl Model for Layouts {
             Action::Grow if next.size == SIZE_MAX => return None,
             Action::Grow => {
                 next.size += 1;
-                // Where the target cannot refuse the growth, the 0.1.0 node is restarted, as its manual
-                // requires.
+                // Update the size that the 0.1.0 node sees. Either the target grows the LUN only while no
+                // node is logged in, or the user restarts the node, as the 0.1.0 manual requires.
                 if hidden.is_none() || self.refuses_growth {
                     next.seen[RELEASED] = next.size;
                 }

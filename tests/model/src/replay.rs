@@ -28,7 +28,7 @@ pub struct Replay {
     pub writes: u8,
     /// Number of crashes, deferred errors and disconnections together.
     pub faults: u8,
-    /// Every new session starts a replay, not only one that reports a restart.
+    /// Replay writes after every new login, even if the target does not report a restart.
     pub distrusts_sessions: bool,
     /// A FUA write removes the block's entry from the replay buffer.
     pub fua_removes: bool,

@@ -52,11 +52,13 @@ pub struct Agreement {
     pub waits_after_start: bool,
     /// Coordinator records are updated with COMPARE AND WRITE.
     pub compares: bool,
-    /// A set of nodes can win a coordinator only if it overlaps the coordinator's record.
+    /// A set of nodes wins a coordinator's vote only if it includes a node listed in the coordinator's
+    /// record.
     pub in_common: bool,
     /// Coordinator records list only nodes that have votes.
     pub only_voters: bool,
-    /// The proposer's last view takes the place of an older coordinator record.
+    /// Check the overlap against the proposer's last membership view instead, if that view is newer than the
+    /// coordinator's record and shares a node with it.
     pub last_view_counts: bool,
 }
 
@@ -109,7 +111,8 @@ impl Agreement {
         2 * self.votes(nodes) > self.all() || (half && self.coordinators > 0)
     }
 
-    /// Whether `nodes`, whose last view is `view`, win a coordinator with this `record` at `epoch`.
+    /// Whether a coordinator that stores `record` gives its vote to `nodes` at `epoch`. `view` is the last
+    /// membership view of those nodes.
     fn gives(&self, state: &State, record: Option<u8>, epoch: u8, nodes: u8, view: Option<u8>) -> bool {
         let Some(record) = record.map(|record| state.ballot(record)) else { return true };
         let of = |ballot: Ballot| self.recorded(ballot.nodes);

@@ -213,7 +213,7 @@ fn data_read_after_takeover_survives_host_crash() {
 }
 
 #[test]
-fn crash_without_replay_ends_claim() {
+fn claim_exits_if_target_crash_loses_writes_and_replay_is_off() {
     let Some(mut cluster) = Cluster::new(&["--replay-buffer", "0"]) else { return };
     let (mut round, mut ended) = (0, 0);
     // Retry until enough crashes have ended the claim. On a slow machine, ext4's periodic commit can flush

@@ -72,7 +72,7 @@ fn group_device_is_always_cleaned_up() {
 }
 
 #[test]
-fn agent_replaces_only_frozen_owner() {
+fn resource_agent_takes_over_only_if_owner_is_frozen() {
     check("takeover");
 }
 

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::bench::{Attached, SIZE, qemu_io, serve, tool};
 
 #[test]
-fn ready_line_describes_export() {
+fn startup_json_describes_the_nbd_export() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw");
     let attached = Attached::to(&folder, &target.url(0), &[]);

@@ -49,7 +49,7 @@ impl Nodes {
 const LOAD: [&str; 4] = ["write -P 1 0 1M", "write -P 2 1M 1M", "read -P 1 0 1M", "read -P 2 1M 1M"];
 
 #[test]
-fn second_path_needs_reservation_key() {
+fn second_path_stays_down_without_reservation_key() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

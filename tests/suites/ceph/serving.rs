@@ -100,7 +100,7 @@ fn assert_refused(outcome: Outcome, reason: &str) {
 }
 
 #[test]
-fn added_lun_keeps_data_and_snapshots() {
+fn rbd_lun_added_at_runtime_keeps_data_and_snapshots_after_removal() {
     let Some(pool) = Pool::shared() else { return };
     let (site, image) = (Site::new(&pool, ""), pool.image("a"));
     let target = site.serve(FILE_LUN);
@@ -206,9 +206,10 @@ fn reload_applies_only_differences() {
     target.stop();
 }
 
-/// Each reload shuts a RADOS instance down just after its last notification.
+/// Each reload reopens the LUN, which shuts down a RADOS client just after its last notification. That must
+/// not crash the target.
 #[test]
-fn repeated_removal_does_not_crash() {
+fn reopening_rbd_lun_repeatedly_does_not_crash_target() {
     let Some(pool) = Pool::shared() else { return };
     let site = Site::new(&pool, "");
     let luns =
@@ -279,7 +280,7 @@ fn lun_masks_must_match_in_group() {
     let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
     assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());
 
-    // The masks may differ as long as they have the same effect on the shared LUN.
+    // Gateways may have different LUN masks, as long as the masks have the same effect on the shared LUN.
     first.stop();
     let first = a.serve(&tables("luns = [1]"));
     b.serve(&tables("")).stop();

@@ -17,7 +17,7 @@ fn run(seed: u64, without: Option<Safeguard>) -> Findings {
 }
 
 #[test]
-fn gateways_stay_linearizable_and_fence() {
+fn io_is_linearizable_and_fencing_works_under_all_faults() {
     let total = hold(TITLE, "all faults", [400, 20_000], |seed| run(seed, None));
     for what in [
         "reads and writes",

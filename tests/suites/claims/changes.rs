@@ -16,7 +16,7 @@ use super::World;
 /// Blocks after [`DATA_BLOCKS`] that whole-disk owners write. The last MiB starts among them.
 const TAIL: u64 = 3;
 
-/// The mix of node releases, and the disabled safeguard.
+/// Simulation settings: which nodes run release 0.1.0, and which safeguard is disabled, if any.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in super::super) struct Layouts {
     /// Nodes with lower numbers run release 0.1.0.
@@ -26,13 +26,13 @@ pub(in super::super) struct Layouts {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum Safeguard {
-    /// The target has a metadata area.
+    /// The target provides a metadata area, which stores the claim record outside the LUN's data.
     Area,
-    /// A whole-disk claim keeps no copy of its record in the last MiB.
+    /// A whole-disk claim does not write a copy of the claim record to the LUN's last MiB.
     RecordOutside,
     /// The target rejects nodes of release 0.1.0 on a whole-disk LUN.
     Guard,
-    /// Revalidation compares the content identifier.
+    /// When a node revalidates its claim, it checks that the LUN's content identifier has not changed.
     ContentCheck,
 }
 
@@ -49,8 +49,9 @@ impl World {
         self.nodes[node].machine.key().is_some_and(|key| KeyFlags::of(key).whole_disk)
     }
 
-    /// A node of release 0.1.0 can hold a LUN whose whole-disk record landed late, after a CLEAR. The target
-    /// then rejects its next attempt, so it cannot park its key, and another node has to take over by force.
+    /// Whether `node` runs release 0.1.0, has no claim, and is rejected by the target because the LUN is
+    /// marked whole-disk. The node may still hold the reservation, if the whole-disk claim record was written
+    /// late, after a CLEAR. It then cannot park its key, so another node has to take over by force.
     pub(super) fn is_locked_out(&self, node: usize) -> bool {
         let idle = matches!(self.nodes[node].machine.phase(), Phase::Idle | Phase::Lost);
         self.is_released(node) && idle && is_whole_disk(&self.san.target.block(AREA))

@@ -57,9 +57,10 @@ async fn owner_keeps_claim_while_saturating_slow_link() {
     runs.join_all().await;
 }
 
-/// Negative control: a plain disk is not paced, so a reservation command queues behind its data.
+/// Negative control: I/O to a LUN opened without a claim is not throttled, so on a slow link a reservation
+/// command queues behind the read data.
 #[tokio::test(flavor = "multi_thread")]
-async fn unpaced_data_delays_reservation_commands() {
+async fn unthrottled_reads_delay_reservation_commands_on_slow_link() {
     use lunkeep_initiator::block::{BlockDevice as _, Io, Lun, LunConfig};
     use lunkeep_initiator::iscsi::commands::PersistentReadKeys;
     use lunkeep_initiator::iscsi::engine::Config;

@@ -58,8 +58,9 @@ impl World {
         self.disconnect(node);
     }
 
-    /// An administrator sends CLEAR, which claims never do, or resets the LUN. Runs in which nodes ignore
-    /// their permits get no CLEAR, because nothing stops such a node while the LUN is unreserved.
+    /// Simulates an administrator who resets the LUN or sends CLEAR, which the claim code never sends. CLEAR
+    /// is skipped if nodes ignore their I/O permits, because nothing would stop their writes to an unreserved
+    /// LUN.
     fn operate(&mut self) {
         if self.plan.sabotage.ignores_permits || self.sim.random.one_in(2) {
             return self.san.operate(vec![Ask::Reset]);

@@ -71,7 +71,7 @@ fn killed_claims_on_two_luns_resume_in_reverse_order() {
 }
 
 #[test]
-fn old_release_claim_resumes_while_attach_uses_its_port() {
+fn legacy_claim_is_reacquired_while_attach_uses_its_initiator_port() {
     let rig = two_luns();
     let mut old = hold(&rig, 0, &LEGACY);
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7), "it is still running");

@@ -90,8 +90,8 @@ pub(super) struct Node {
     pub(super) copies: Vec<(u64, Vec<u8>)>,
     /// The content identifier when the record was read.
     pub(super) content: u64,
-    /// State at the start of its attempt: the highest epoch granted, and whether a whole-disk claim had been
-    /// granted.
+    /// The highest epoch granted (`floor`) and whether a whole-disk claim had been granted (`was_exposed`),
+    /// both as of the start of this node's claim attempt.
     pub(super) floor: u32,
     pub(super) was_exposed: bool,
 }

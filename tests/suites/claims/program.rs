@@ -274,8 +274,8 @@ fn exclusive_claim_succeeds_only_after_shared_holders_exit() {
 fn claims_handle_800_registrations() {
     let bench = Bench::new();
     let url = bench.target.url(0);
-    // Leave 800 registrations, as killed shared holders would. It takes several commands because the list of
-    // ports is limited.
+    // Create 800 stale registrations, as killed holders of a shared claim would leave behind. Use several
+    // commands, because each can register only a limited number of initiator ports.
     let key = "1ee7001300000001";
     for part in 0..8 {
         let state = bench.folder.name(&format!("killed{part}"));

@@ -368,8 +368,8 @@ impl World {
                 self.sim.pause(node, until, false);
             }
             _ => {
-                // The link to the helper breaks, and each side notices independently. A helper that has not
-                // responded yet keeps the LUN.
+                // Break the link between the owner and the helper node; each notices at a different time. A
+                // helper that has not responded yet is not notified, so it keeps its claim.
                 let (link, way) = (self.links, self.owner.as_ref().map(Owner::way));
                 if let Some(Way::Asking(_) | Way::Through(_) | Way::Draining(_)) = way {
                     self.sim.reach(OWNER, 0..50 * MS, Event::Broken { link });
@@ -396,7 +396,8 @@ impl World {
             }
             return;
         }
-        // The owner already knows this claim and asks for a newer one, so park the current claim first.
+        // If `over` is the helper's own current key, the owner is asking for a newer claim, so the helper
+        // must park its current claim first.
         this.leaving |= this.machine.key() == Some(over);
         if !free || self.san.ports[helper].session.is_none() || !this.requests.is_empty() {
             let result = Err(Refusal::Unreachable("busy".into()));
@@ -673,7 +674,8 @@ fn disabling_a_safeguard_violates_redirection_invariants() {
     let title = "redirected requests: runs until the oracle misses a safeguard";
     let no_fence = Plan { sabotage: Sabotage { no_drain: true, no_reset: true, ..NONE }, ..PLAN };
     missed(title, "a helper does not end what the owner has under way", "P2", |seed| run(no_fence, seed));
-    // Disable both checks: taking over only from the owner's own key would mask the missing epoch check.
+    // Also set `any_parked`. Otherwise takeovers would reject a LUN that the rival has parked, which would
+    // mask the missing epoch check.
     let trusting = Plan { rival: true, trusts_any_epoch: true, any_parked: true, ..PLAN };
     missed(title, "an owner goes on after another had the unit", "P1", |seed| run(trusting, seed));
     let hasty = Plan { asks_once: true, ..PLAN };

@@ -50,7 +50,7 @@ fn releasing_held_lun_needs_force() {
 }
 
 #[test]
-fn release_needs_matching_cluster_tag() {
+fn release_is_refused_if_cluster_tag_differs() {
     let rig = Rig::new();
     rig.run(1, &["--cluster", "beef", "--", "true"]).expect_success();
     let refused = rig.run(2, &["--release"]);

@@ -145,13 +145,13 @@ fn claim_survives_session_loss() {
         let first = open(&place, 1, EXCLUSIVE).await;
         let mut events = first.claim_events();
         assert_eq!(first.acquire().await.unwrap(), 1);
-        // A second login from the same initiator port ends the claim's session, and the claim's reconnect
-        // ends the second.
+        // Drop the claim's session by logging in from the same initiator port (session reinstatement). When
+        // the claim reconnects, it drops the rival's session in turn.
         let portal = place.portal.to_string().parse().unwrap();
         let target_name = place.target.parse().unwrap();
         let rival = Initiator::new(Config::new(identity(&place, 1)).unwrap());
-        // The initiator gives up after five short sessions in a row. A round can end two, because the claim
-        // may reconnect before the rival has logged in.
+        // Run only two rounds, because the initiator gives up after five short-lived sessions in a row. One
+        // round can drop two sessions, since the claim may reconnect before the rival has logged in.
         for byte in 1..=2 {
             let writes: Vec<_> = (0..32).map(|block| first.submit(write(block, byte))).collect();
             let session = rival.login(&portal, &target_name).await.unwrap();

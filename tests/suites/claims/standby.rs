@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use super::standby_rig::{PROGRAMS, Rig, connect, events, exit_code, wait_for};
 
 const FAST: [&str; 3] = ["--standby", "--standby-timeout", "0.25"];
-/// Longer than the standby's timeout of 2 s and its allowance of 2 s for a reconnection.
+/// Longer than a standby waits before taking over: a timeout of 2 s, plus 2 s for the owner to reconnect.
 const LONG: Duration = Duration::from_secs(5);
 
 fn write(block: u64, len: usize) -> Io {

@@ -219,7 +219,8 @@ fn process_tree_is_killed_if_initiator_is_stopped_too_long() {
             holder.signal(Signal::CONT);
             assert_eq!(exit_code(&mut holder), Some(10), "{holder}");
             assert!(holder.log().contains("stopped or hung for 3 s"), "{holder}");
-            // Nobody had taken over, so the holder has parked the LUN or released the lock.
+            // No other node took over, so the holder parked the LUN or released the lock before it exited.
+            // The next `claim` or `lock` must therefore succeed.
             let next = if tool.starts_with("lock") { "lock name --no-wait" } else { "claim" };
             run(&mut command(rig, &rig.target.url(0), "next", next, "true"), PATIENCE).expect_success();
         },
@@ -301,7 +302,7 @@ fn bad_socket_path_leaves_lun_available() {
 }
 
 #[test]
-fn self_fence_needs_standby_and_command() {
+fn invalid_self_fence_flag_combinations_are_usage_errors() {
     let rig = Rig::new();
     for flags in [
         "--self-fence -- true",

@@ -102,8 +102,8 @@ fn take_over(rounds: usize, timeout: &str) {
         let next = Owner::new(standbys.remove(at), &claimed, &runtime);
         if let Some(replaced) = owner.take() {
             assert!(next.epoch > replaced.epoch);
-            // On a loaded machine a healthy owner can starve and be replaced. Such a takeover must be safe
-            // too.
+            // Tolerate some takeovers without an injected fault, because a healthy owner can be starved of
+            // CPU on a loaded machine. Check their safety like that of any other takeover.
             unprovoked += usize::from(took.is_none());
             assert!(unprovoked <= rounds + 5, "healthy owners are replaced again and again");
             replaced.check(&image, &rig, &runtime);

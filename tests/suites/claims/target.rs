@@ -80,8 +80,8 @@ pub(super) enum Effect {
     },
 }
 
-/// For a completed read: the epoch under which it was sent, and the highest epoch granted when it read the
-/// medium.
+/// The epochs of a completed read: the sender's claim epoch, and the highest epoch that had been granted when
+/// the medium was read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sampled {
     pub(super) epoch: u32,
@@ -319,8 +319,9 @@ impl Target {
         let mut wait = self.leftovers.remove(&node).unwrap_or_default();
         if let Some(old) = self.sessions.remove(&node) {
             self.effects.push(Effect::Ended { node, session: old });
-            // The logical unit delays a new session's commands only for the writes of a detached session. The
-            // sabotage therefore aborts the old session's tasks without detaching it.
+            // For `login_leaves_tasks`, abort the old session's tasks without detaching the session.
+            // Detaching would make the new session's commands wait for the old writes, which would hide the
+            // injected bug.
             let aborted = if self.sabotage.login_leaves_tasks {
                 self.unit.abort_task_set(NexusId(old))
             } else {

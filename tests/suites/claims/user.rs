@@ -202,7 +202,7 @@ impl World {
             }
             ClaimEvent::Failed(Failure::Busy { holder }) => self.nodes[node].seen = holder,
             ClaimEvent::Failed(Failure::LostRace { now }) => self.nodes[node].seen = now,
-            // The target has rejected the node's probe.
+            // This failure is expected: the target rejects a 0.1.0 node's probe on a whole-disk LUN.
             ClaimEvent::Failed(Failure::Unfit { .. }) if self.is_locked_out(node) => {}
             ClaimEvent::Failed(Failure::Unfit { reason }) => self.sim.wrong(format!("unfit: {reason}")),
             ClaimEvent::Failed(Failure::Record(error)) => self.sim.wrong(format!("record: {error}")),

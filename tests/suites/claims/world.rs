@@ -112,7 +112,7 @@ pub(super) struct World {
     incarnations: u32,
     /// Fenced incarnations.
     fenced: BTreeSet<u32>,
-    /// The epoch of the last record in each block.
+    /// The epoch of the last claim record written to each block, by block address.
     recorded: BTreeMap<u64, u32>,
     /// A whole-disk claim was granted.
     exposed: bool,

@@ -1,5 +1,5 @@
-//! A resource that cannot be stopped blocks its group from starting on any node. `cleanup` tests a resource
-//! that opts out of blocking.
+//! A resource that cannot be stopped blocks its resource group from starting on any node. The `cleanup`
+//! module tests resources that are configured not to block.
 
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::Signal;
@@ -114,7 +114,8 @@ fn group_stays_blocked_across_restarts_until_unblock_command() {
     site.cluster("b", &["unblock", "data", "a"]).expect_success();
     site.wait_online("b");
     site.boot("a");
-    // The leftover resource keeps the group off node a, but no longer off the other nodes.
+    // The resource on node a still cannot be stopped, so the group cannot move there. After `unblock`, it can
+    // run on the other nodes.
     site.wait_failed("a");
     assert!(site.cluster("a", &["move", "data", "a", "--wait", "0"]).code() == Some(1));
     std::fs::remove_file(site.folder.file("busy")).unwrap();
@@ -185,7 +186,7 @@ fn group_is_blocked_if_stop_and_monitor_cannot_run() {
 }
 
 #[test]
-fn unrunnable_start_does_not_block_group() {
+fn missing_start_program_fails_group_without_blocking_it() {
     let mut site = scripted("");
     site.boot("a");
     assert_eq!(site.wait_failed("a"), "r: it exited with code 127");

@@ -205,7 +205,7 @@ fn hanging_stop_is_killed() {
 }
 
 #[test]
-fn failed_stop_ends_watchdog_keepalives() {
+fn watchdog_keepalives_cease_if_resource_fails_to_stop() {
     let mut site = Site::new(&["a"], "watchdog = \"device\"", &format!("retry_after = \"1s\"\n{MARKER}"));
     assert!(site.check().expect_failure().contains("cannot use the watchdog device"));
     site.folder.write("device", "");

@@ -16,7 +16,8 @@ fn status(lab: &Lab, node: &str) -> Option<Status> {
     serde_json::from_str(&process::run(&mut command, PATIENCE * 2).stdout).ok()
 }
 
-/// Whether a node of the clone reports the tag collision. Panics if the clone runs the group.
+/// Whether `node` of the cloned cluster reports that another cluster uses the same cluster tag. Panics if the
+/// cloned cluster has brought the resource group online.
 fn is_told(lab: &Lab, node: &str) -> bool {
     let status = status(lab, node);
     let shares =

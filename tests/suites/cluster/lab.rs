@@ -53,7 +53,8 @@ impl Lab {
         Self::build(PROGRAMS, group, false, 1)
     }
 
-    /// Like [`Lab::start`], with other binaries. [`Lab::boot`] still uses the current ones.
+    /// Like [`Lab::start`], but runs the binaries in `programs`. Nodes started later with [`Lab::boot`] run
+    /// the current build.
     pub(crate) fn start_as(programs: Programs) -> Self {
         Self::build(programs, "", false, 1)
     }
@@ -170,7 +171,7 @@ impl Lab {
         PROGRAMS.ctl(&self.target, &["lun", "add", &self.folder.name("spare.raw,size=1M")]);
         PROGRAMS.ctl(&self.target, &["lun", "remove", "0"]);
         std::fs::rename(backup, &image).unwrap();
-        // `--force` is needed because the nodes know LUN 0 as the old file.
+        // Reusing the number needs `--force`, because the nodes have seen a different image as LUN 0.
         PROGRAMS.ctl(&self.target, &["lun", "add", &image, "--number", "0", "--force"]);
     }
 

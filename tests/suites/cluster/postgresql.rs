@@ -75,7 +75,7 @@ fn move_group(rig: &Rig, to: usize) {
 fn failovers_keep_rows_and_one_address() {
     let Some(mut rig) = Rig::start(|config| config) else { return };
     let (mut outages, mut owner) = (Vec::new(), rig.settle());
-    // Former owners that have not run the group again.
+    // Nodes that lost the resource group and have not run it since. The group is moved to each at the end.
     let mut former = BTreeSet::new();
     for round in 0..if full() { 6 } else { 1 } {
         let mut faults = Fault::ALL;
@@ -154,11 +154,11 @@ fn host_crash_without_replay_restarts_group() {
 }
 
 #[test]
-fn address_is_duplicated_without_needs_quorum() {
+fn partition_duplicates_ip_address_if_needs_quorum_is_unset() {
     if !full() {
         return skip("", "needs --full");
     }
-    // The long `self_fence` makes the outcome independent of load.
+    // Set a long `self_fence` timeout, so that the outcome does not depend on the machine's load.
     let edit =
         |config: String| format!("self_fence = \"30s\"\n{}", config.replace("needs_quorum = true", ""));
     let Some(mut rig) = Rig::start(edit) else { return };

@@ -195,7 +195,7 @@ fn daemon_survives_binary_upgrade() {
 }
 
 #[test]
-fn replaced_disk_needs_daemon_restart() {
+fn node_does_not_use_replaced_disk_until_daemon_restarts() {
     let folder = Folder::new();
     let (portal, (socket, _)) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), sockets());
     let address = portal.local_addr().unwrap().to_string();
@@ -236,7 +236,8 @@ fn replaced_disk_needs_daemon_restart() {
     let target = serve("restored.raw");
     let socket = folder.name("state/one/a/control.sock");
     let end = Instant::now() + PATIENCE;
-    // The node must not adopt the new disk, which could belong to another group.
+    // The node must ask for a restart instead of using the new disk, which could belong to another resource
+    // group.
     while !PROGRAMS
         .initiator(["cluster", "--socket", &socket, "status"])
         .stdout

@@ -184,7 +184,7 @@ fn io_is_redirected_until_path_recovers() {
 }
 
 #[test]
-fn restore_during_path_outage_restarts_group() {
+fn group_restarts_if_lun_is_restored_during_path_outage() {
     let lab = Lab::relayed("path_wait = \"2s\"");
     let client = Client::new(&lab.begun()[0].socket);
     client.write(0, 7);
@@ -196,7 +196,8 @@ fn restore_during_path_outage_restarts_group() {
     lab.next(1);
 }
 
-/// The target cannot detect the overwrite, so the node must notice that its flushed blocks have changed.
+/// Overwrites a flushed block directly in the image file. The target cannot detect that, so the node itself
+/// must notice that the block has changed.
 #[test]
 fn flushed_data_loss_during_path_outage_restarts_group() {
     let lab = Lab::relayed("path_wait = \"2s\"");
@@ -250,7 +251,7 @@ fn io_stays_redirected_if_path_fails_again_during_return() {
     let Client { runtime, device } = Client::new(&lab.begun()[0].socket);
     lab.relay.cut();
     goes_through(&lab, Some("b"));
-    // The node cannot return to its own path until this slow flush completes.
+    // Delay a flush on node b. Node a cannot switch back to its direct path until the flush completes.
     lab.disturb_flush("b", ["delay", "8000"]);
     let last = runtime.spawn(device.submit(Io::Flush));
     lab.relay.heal();

@@ -150,7 +150,8 @@ fn orphans_die_before_resource_restart() {
         "setsid sh -c 'echo 0 $$ >> trace; exec sleep 1000' & sleep 0.5; exit 1",
         // The orphan has a cleared environment, as under `su -`.
         "setsid env -i sh -c 'echo 0 $$ >> trace; exec sleep 1000' & sleep 0.5; exit 1",
-        // The program also kills the subreaper that tracks its descendants.
+        // The program orphans itself by killing its parent, the subreaper that tracks the resource's
+        // processes.
         "echo 0 $$ >> trace; if mkdir once; then kill -9 $PPID; fi; exec sleep 1000",
     ] {
         let lone = Lone::with(&format!("run = \"{program}\""));
@@ -208,7 +209,7 @@ fn orphans_survive_without_cgroups() {
 }
 
 #[test]
-fn orphan_of_run_command_dies_with_watchdog_without_cgroups() {
+fn killing_watchdog_kills_orphaned_process_even_without_cgroups() {
     if !can_do_without() {
         return;
     }

@@ -149,7 +149,7 @@ fn change_reaches_every_gateway() {
 }
 
 #[test]
-fn secrets_are_hidden_from_other_clients() {
+fn other_ceph_users_cannot_read_chap_secrets() {
     if !full() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }
@@ -218,7 +218,7 @@ fn luns_and_masks_change_online() {
 }
 
 #[test]
-fn unusable_image_does_not_delay_revocation() {
+fn access_is_revoked_even_if_gateway_cannot_open_an_image() {
     if !full() {
         return skip("", "waits for retries: tests/run --full");
     }
@@ -338,7 +338,7 @@ fn no_gateway_gives_a_lun_number_to_another_image() {
     assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/2"));
     assert!(site.ctl("a", &["group", "show"]).expect_success().contains("number = 2"));
     site.ctl("b", &["--save", "lun", "remove", "2"]).expect_success();
-    // Another image under the same name gets a new number.
+    // Delete and recreate the image. It must get a new LUN number even though its name is the same.
     site.pool.rbd(&["rm", &site.pool.spec("z")]);
     assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/3"));
     site.ctl("b", &["--save", "lun", "remove", "3"]).expect_success();
@@ -346,7 +346,8 @@ fn no_gateway_gives_a_lun_number_to_another_image() {
     site.apply("a", &site.ctl("a", &["group", "show"]).expect_success()).expect_success();
 }
 
-/// Gateway `b` starts with another image as LUN 0 while gateway `a` is down, and no session exists.
+/// Gateway `b` must refuse to serve a different image as LUN 0, even while gateway `a` is down and no session
+/// exists.
 #[test]
 fn lun_numbers_keep_their_images_across_restarts() {
     let Some(site) = Site::new() else { return };
@@ -425,7 +426,7 @@ fn renamed_image_stays_served() {
     site.ctl("a", &["lun", "snapshot", "0", "--name", "gold"]).expect_success();
     site.pool.rbd(&["rename", &site.pool.spec("d0"), &site.pool.spec("new")]);
 
-    // Starting a gateway and cloning the LUN must both fail while the configuration has the old name.
+    // The configuration still has the image's old name, so starting a gateway and cloning the LUN must fail.
     let said = run(&mut site.command(PROGRAMS.target, "b", &site.group()), PATIENCE).expect_failure();
     assert!(said.contains("is no longer named"), "{said}");
     assert_eq!(site.pool.rbd(&["ls", site.pool.name()]).trim(), "new");
@@ -551,9 +552,9 @@ fn client_of(site: &Site, gateway: &str) -> String {
     state(site)["gateways"][gateway]["instance"]["address"].as_str().unwrap().to_owned()
 }
 
-/// Makes a change through gateway `a` while the owner `b` is paused, with a write waiting in the owner's
-/// socket. With `delay`, a short-lived blocklist entry keeps `a` from adding a long-lived one until it
-/// expires.
+/// Runs the `ctl` command `change` on gateway `a` while the LUN's owner `b` is paused. Checks that `b` is
+/// blocklisted and that a write queued in its socket never reaches the image. With `delay`, `b` already has a
+/// short-lived blocklist entry, which must expire before `a` can add a long-lived entry.
 fn paused_owner_is_shut_out(change: &[&str], delay: bool) {
     let Some(site) = Site::new() else { return };
     let limits = "[limits]\nping_interval = 300";

@@ -224,8 +224,8 @@ fn lands_late(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool 
 #[test]
 fn fenced_write_lands_if_blocklist_or_drain_is_skipped() {
     let Some(mut group) = Group::with_network() else { return };
-    // Allocate the objects first. The first write to an object also updates the object map, which would stop
-    // a stale write.
+    // Allocate the RADOS objects first. The first write to an object also updates the RBD object map, and
+    // that update would block the stale write that this test needs to get through.
     fail_over(&mut group, Fault::Kill, 0);
     assert!(!lands_late(&mut group, |group, fence| drop(fence.preempt(group).expect_success())));
 
@@ -235,7 +235,7 @@ fn fenced_write_lands_if_blocklist_or_drain_is_skipped() {
     };
     assert!(lands_late(&mut group, without_blocklist));
 
-    // Forged heartbeats stand in for a gateway that acknowledges every change without draining.
+    // Forge heartbeats to simulate a gateway that acknowledges every state change without draining its I/O.
     let (object, stop) = (group.object(), Arc::new(AtomicBool::new(false)));
     let mut forger = None;
     let without_drain = |group: &Group, fence: &Fence| {

@@ -95,7 +95,7 @@ fn read_only_lun(pool: &Pool, folder: &Folder) -> Target {
 }
 
 #[test]
-fn read_only_lun_blocks_rbd_rm_and_detects_trash() {
+fn read_only_lun_prevents_rbd_rm_and_fails_reads_once_in_trash() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let target = read_only_lun(&pool, &folder);

@@ -104,7 +104,7 @@ fn damaged_state_takes_lun_offline() {
     wait_for("the LUN is back", || read(&group).then_some(()));
     assert!(group.operator(0, &["pr", "keys"], &[]).expect_success().contains("0000000000000007"));
 
-    // The error message's other remedy: delete the state object.
+    // The error message also suggests deleting the state object. Check that this brings the LUN back too.
     group.take(0).stop();
     group.rados(&["rm", &object]).expect_success();
     group.start(0);

@@ -45,7 +45,7 @@ fn lun_number_conflict_is_refused_across_pools_and_namespaces() {
 }
 
 #[test]
-fn paused_gateway_loses_its_lun_number() {
+fn lun_is_not_ready_if_its_number_was_reused_during_gateway_pause() {
     if !full() {
         return skip("", "waits for missed heartbeats: tests/run --full");
     }
@@ -64,7 +64,7 @@ fn paused_gateway_loses_its_lun_number() {
 }
 
 #[test]
-fn number_seen_on_another_gateway_is_not_reused() {
+fn lun_number_known_to_initiator_on_other_gateway_is_not_reused() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 2);
     let _peer = session(&group, 1);
@@ -80,7 +80,8 @@ fn number_seen_on_another_gateway_is_not_reused() {
     assert_eq!(added["lun"], format!("{}/1", group.iqn));
 }
 
-/// The hung pool could hold another disk that a redirected initiator knows under the new LUN number.
+/// A new LUN number is refused because the hung pool cannot be checked: it could hold a different image that
+/// a redirected initiator already knows by that number.
 #[test]
 fn single_path_refuses_new_lun_number_while_a_pool_hangs() {
     if !full() {

@@ -31,7 +31,7 @@ fn wait_until_lost(group: &Group) {
 }
 
 #[test]
-fn restore_keeps_identity_and_does_not_lift_fences() {
+fn state_restore_keeps_serial_and_marks_reservations_lost() {
     if !full() {
         return skip("", "waits for the gateway to rejoin: tests/run --full");
     }
@@ -108,7 +108,7 @@ fn restore_reaches_all_gateways() {
 
 /// The fixture contains a claim parked by node 5.
 #[test]
-fn exported_fixture_restores() {
+fn lun_state_is_restored_from_export_fixture() {
     if !full() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }

@@ -61,7 +61,7 @@ impl Question {
     }
 }
 
-/// The data of one round.
+/// Writes the test data for one round, and sends the commands that check it.
 pub(super) struct Questions {
     round: usize,
 }

@@ -12,7 +12,7 @@ use super::group::{Group, IMAGE, NAMES, PROGRAMS, wait_for};
 use super::questions::{receive, session};
 
 #[test]
-fn evicted_gateway_reports_no_old_keys() {
+fn evicted_gateway_does_not_report_stale_reservation_keys() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     group.use_new_user(r#"profile rbd, allow command "osd blocklist" with blocklistop=rm"#, "profile rbd");
@@ -148,7 +148,7 @@ fn every_gateway_reports_unserved_lun() {
 }
 
 #[test]
-fn expiring_blocklist_entry_delays_takeover() {
+fn takeover_waits_if_paused_owner_is_only_temporarily_blocklisted() {
     if !full() {
         return skip("", "waits for a failed takeover: tests/run --full");
     }
@@ -158,8 +158,8 @@ fn expiring_blocklist_entry_delays_takeover() {
     let address = |group: &Group, at: usize| {
         group.state()["gateways"][NAMES[at]]["instance"]["address"].as_str().unwrap().to_owned()
     };
-    // A running owner shuts its client down once it is blocklisted, so the default entry of one hour is
-    // enough.
+    // First blocklist an owner that is running. It shuts down its Ceph client in response, so the takeover
+    // can proceed even though the entry expires after the default of one hour.
     let first = address(&group, owner);
     group.pool.ceph(&["osd", "blocklist", "add", &first]);
     wait_for("the owner is evicted", || {

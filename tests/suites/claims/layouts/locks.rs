@@ -114,7 +114,7 @@ async fn data_lun_fenced_before_lock_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_disk_on_third_party_target_needs_lock_lun() {
+async fn fully_partitioned_third_party_disk_requires_separate_lock_lun() {
     let bench = Bench::new();
     write(&bench.plain().await, 512, &gpt_header(SIZE)).await.unwrap();
     let before = bench.image();

@@ -16,7 +16,8 @@ use super::bench::{
 };
 use DiskLayout::{Auto, LastMib};
 
-/// Claims the image, fails it over, grows it and releases it. Only what the nodes wrote may differ.
+/// Claims the image, fails it over, grows it and releases it. Then checks that the image is unchanged apart
+/// from the test's own writes.
 async fn live_through(folder: Folder, name: &str) {
     let disk = folder.name(name);
     let bench = Bench::serve(folder, &[disk]);
@@ -174,8 +175,8 @@ async fn revert_ends_claim_and_keeps_epoch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_writes_fail_after_lun_content_reset() {
-    // Commands queued for the command window are sent with an ExpStatSN that acknowledges the unit attention,
-    // so the target does not repeat it for them.
+    // Use a small queue depth, so that writes wait for the command window. They are then sent with an
+    // ExpStatSN that acknowledges the unit attention, so the target does not report it again for them.
     let config = format!(
         "state = 'state'\n[limits]\nqueue_depth = 2\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\
          [[target.lun]]\nnumber = 0\npath = 'disk.vhdx'\nsize = '{SIZE}'\n"

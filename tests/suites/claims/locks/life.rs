@@ -52,7 +52,8 @@ impl World {
     }
 
     pub(super) fn connected(&mut self, node: usize) {
-        // The login ended all earlier commands, so their results can be read back.
+        // Resume the users whose last command had an unknown outcome. The login has terminated all earlier
+        // commands, so these users can now read their blocks back.
         for user in &mut self.nodes[node].users {
             if user.doing == Doing::Unsure {
                 user.doing = Doing::Holding;

@@ -128,7 +128,7 @@ fn list_fails_with_reason_on_exclusively_claimed_lun() {
     let left = list();
     assert!(left.code() == Some(7) && left.stderr.contains("nobody uses the LUN"), "{left}");
     assert!(left.stderr.contains("The next claim or lock with --cluster "), "{left}");
-    // The next lock succeeds, as the message says.
+    // Check that the next `lock` command succeeds, as the error message promises.
     ends_with(&mut lab.start("two", &["a"], "exit 3"), 3);
     assert_eq!(lab.list(), Vec::<Value>::new());
     lab.target.stop();

@@ -31,7 +31,7 @@ pub(super) enum Event {
     Start {
         node: usize,
     },
-    /// A state machine's deadline has passed. `due` identifies stale ticks.
+    /// A node's timer has expired. The event is stale, and ignored, if `due` differs from the node's `tick`.
     Tick {
         node: usize,
         due: u64,
@@ -79,8 +79,8 @@ fn target(missing: Missing) -> Target {
                 (entries(there) == entries(expected)).then(|| new.to_vec())
             }
         }
-        // These negative controls hide entries of the first bucket from the nodes, whose writes to it would
-        // then miscompare. Skip the comparison for that bucket.
+        // Skip the COMPARE AND WRITE comparison for the first lock bucket. These negative controls hide some
+        // of its entries from the nodes, so the nodes' writes would miscompare.
         Missing::RecoveryLock | Missing::Note => {
             target.swap = |block, there, expected, new| {
                 if block != AREA.0 {

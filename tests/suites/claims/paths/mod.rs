@@ -133,7 +133,7 @@ async fn rival(setup: &TwoGroups, mode: Mode) -> Claimed {
 }
 
 #[test]
-fn write_on_old_path_never_lands() {
+fn delayed_write_on_old_path_is_not_applied_after_failover() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let node = setup.open(1, mode, &setup.relayed()).await;
@@ -252,7 +252,7 @@ fn restarted_node_removes_its_key_from_old_portal_group() {
 }
 
 #[test]
-fn failover_to_other_cache_replays_or_reports_lost_writes() {
+fn writes_are_replayed_or_reported_lost_if_failover_changes_cache_id() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let other_cache = |pdu: &mut Lie| {

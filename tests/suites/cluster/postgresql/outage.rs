@@ -12,9 +12,9 @@ use super::client::Commit;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Outage {
     total: Duration,
-    /// PostgreSQL's share: its clean shutdown, and its startup time after it was launched and the address is
-    /// up. Everything else counts as Lunkeep's, including the resource agents and any time in which both
-    /// work.
+    /// The part of the outage attributed to PostgreSQL: its clean shutdown, plus its startup, counted from
+    /// when it has been launched and the IP address is up. The rest is attributed to Lunkeep, including the
+    /// resource agents and any time in which PostgreSQL and Lunkeep work concurrently.
     postgresql: Duration,
 }
 

@@ -12,9 +12,9 @@ fn starting_gateway_does_not_admit_a_revoked_initiator() {
     let _a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
     site.ctl("a", &["access", "allow", "iqn.2026-11.org.example:three"]).expect_success();
     site.ctl("a", &["access", "revoke", "iqn.2026-11.org.example:three"]).expect_success();
-    // Pause b after it has read the group's configuration, but before it serves. Configuring local targets
-    // makes b log a note right after that read. Killing b first makes it then wait for its old instance to
-    // miss some heartbeats.
+    // Pause gateway b after it has read the group's configuration, but before it starts serving. To detect
+    // that point, give b local targets, which makes it log a message right after the read. To widen the
+    // window, kill an earlier instance of b, so that the new instance has to wait for missed heartbeats.
     site.start("b", "").kill();
     let b = Daemon::start(&mut site.command(PROGRAMS.target, "b", &(site.group() + &site.target(""))));
     b.wait_for_log("the targets of group");
@@ -159,7 +159,7 @@ fn restore_without_targets_needs_force() {
 }
 
 #[test]
-fn image_stays_in_the_group_after_its_removal_and_a_state_restore() {
+fn image_stays_restricted_to_group_after_lun_removal_and_state_restore() {
     let Some(site) = Site::new() else { return };
     let (text, image, export) = (site.target(""), site.pool.image("d0"), site.folder.name("export"));
     let offline = |verb| {
