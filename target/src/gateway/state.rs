@@ -15,7 +15,7 @@ use crate::store::reservations::{Kept, KeptRegistration};
 use crate::store::{Naa, parameters, record};
 
 /// Number of recent reservation changes kept for their unit attentions. A gateway that falls further behind
-/// misses only the unit attentions of the older changes.
+/// misses the older changes' unit attentions and aborts, but still drains the I/O that the new record forbids.
 const CHANGES_MAX: usize = 16;
 
 pub(super) type State = protocol::State<Lun>;

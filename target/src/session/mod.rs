@@ -50,6 +50,7 @@ use lunkeep_common::pdu::async_message::AsyncEvent;
 use lunkeep_common::pdu::logout::LogoutResult;
 use lunkeep_common::pdu::reject::RejectReason;
 use lunkeep_common::pdu::{Bhs, DataOut, FrameError, InitiatorPdu, InitiatorTaskTag, TargetTransferTag};
+use lunkeep_common::scsi::Lun;
 use lunkeep_common::scsi::Sense;
 use lunkeep_common::serial::{CmdSn, StatSn};
 use lunkeep_common::window::CommandWindow;
@@ -218,6 +219,11 @@ pub struct NewConnection {
     pub stat_sn: StatSn,
     /// Answers SendTargets for this connection's portal.
     pub directory: Arc<dyn Directory>,
+}
+
+/// Compares the decoded numbers, because a LUN below 256 has a peripheral and a flat encoding.
+fn is_same_lun(a: Lun, b: Lun) -> bool {
+    a.number().ok_or(a) == b.number().ok_or(b)
 }
 
 impl Session {

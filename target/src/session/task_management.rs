@@ -12,7 +12,7 @@ use lunkeep_common::window::Arrival;
 
 use super::event::{Event, ManagementScope};
 use super::transmit::{Item, Message};
-use super::{Session, TaskHandle};
+use super::{Session, TaskHandle, is_same_lun};
 use crate::limits;
 
 /// A task management function that overtook earlier commands on other connections, and must still abort them.
@@ -33,10 +33,7 @@ impl Cutoff {
         let InitiatorHeader::ScsiCommand(command) = header else { return false };
         let in_scope = match self.scope {
             ManagementScope::Task { .. } => false,
-            // Compare the decoded numbers, because the same LUN has two possible encodings.
-            ManagementScope::LogicalUnit(lun) => {
-                lun.number().ok_or(lun) == command.lun.number().ok_or(command.lun)
-            }
+            ManagementScope::LogicalUnit(lun) => is_same_lun(lun, command.lun),
             ManagementScope::Target => true,
         };
         in_scope && !command.immediate && command.cmd_sn < self.before

@@ -8,7 +8,7 @@ use lunkeep_common::name::Cid;
 use lunkeep_common::scsi::{Asc, Lun, Sense, SenseKey};
 use lunkeep_common::serial::{CmdSn, StatSn};
 
-use super::{ScsiRequest, Session};
+use super::{ScsiRequest, Session, is_same_lun};
 
 /// A unit attention that the initiator has not acknowledged.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ fn signals_replacement(sense: &Sense) -> bool {
 impl Session {
     /// Records that a command completed with this sense data.
     pub(super) fn note_reported(&mut self, lun: Lun, sense: &Sense) {
-        if signals_replacement(sense) && self.unseen.iter().all(|unseen| unseen.lun != lun) {
+        if signals_replacement(sense) && self.unseen.iter().all(|unseen| !is_same_lun(unseen.lun, lun)) {
             self.unseen.push(Unseen { lun, sent: None });
         }
     }
@@ -45,7 +45,8 @@ impl Session {
     /// Records that the response with this sense data is being sent.
     pub(super) fn note_sent(&mut self, lun: Lun, sense: &Sense, cid: Cid, stat_sn: StatSn) {
         let last = self.window.max_cmd_sn();
-        let unseen = self.unseen.iter_mut().find(|unseen| unseen.lun == lun && unseen.sent.is_none());
+        let unseen =
+            self.unseen.iter_mut().find(|unseen| is_same_lun(unseen.lun, lun) && unseen.sent.is_none());
         if let Some(unseen) = unseen.filter(|_| signals_replacement(sense)) {
             unseen.sent = Some(Sent { cid, stat_sn, last });
         }
@@ -55,7 +56,9 @@ impl Session {
     /// the command's own ExpStatSN counts, because later commands may have acknowledged more by now. Call
     /// this in CmdSN order: once the result is true, it stays true for later commands.
     pub(super) fn knows_unit(&mut self, request: &ScsiRequest) -> bool {
-        let Some(at) = self.unseen.iter().position(|unseen| unseen.lun == request.lun) else { return true };
+        let Some(at) = self.unseen.iter().position(|unseen| is_same_lun(unseen.lun, request.lun)) else {
+            return true;
+        };
         let seen = self.unseen[at].sent.is_some_and(|Sent { cid, stat_sn, last }| {
             request.cmd_sn > last || request.cid == cid && request.exp_stat_sn > stat_sn
         });

@@ -34,6 +34,17 @@ fn unit_attention_is_unseen_until_exp_stat_sn_acknowledges_it() {
 }
 
 #[test]
+fn unseen_unit_attention_applies_to_both_lun_encodings() {
+    let mut peer = Peer::normal();
+    let (first, _) = known(&mut peer, 1, 1, 100);
+    tell(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
+    let command = peer.command(2, 0);
+    peer.send(ScsiCommand { lun: Lun(command.lun.0 | 0b01 << 62), ..command }, &[]);
+    let Some(Event::Command(request)) = peer.session.poll_event() else { panic!("no command") };
+    assert!(!request.knows_unit);
+}
+
+#[test]
 fn unacked_unit_attention_counts_as_seen_after_queue_depth_commands() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
