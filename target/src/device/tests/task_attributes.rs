@@ -145,10 +145,10 @@ fn dormant_task_is_in_task_set_and_can_be_aborted() {
 
 #[test]
 fn aborted_ordered_write_blocks_other_nexuses_until_drained() {
-    let ways: [fn(&mut LogicalUnit) -> Aborted; 3] = [
-        |unit| unit.abort_task_set(NexusId(1)),
-        |unit| unit.detach(NexusId(1)),
-        |unit| unit.abort_task(NexusId(1), TaskId(u64::MAX)),
+    let ways: [fn(&mut LogicalUnit, TaskId) -> Aborted; 3] = [
+        |unit, _| unit.abort_task_set(NexusId(1)),
+        |unit, _| unit.detach(NexusId(1)),
+        |unit, task| unit.abort_task(NexusId(1), task),
     ];
     for (number, way) in ways.into_iter().enumerate() {
         let mut bench = bench();
@@ -156,7 +156,7 @@ fn aborted_ordered_write_blocks_other_nexuses_until_drained() {
         let step = bench.unit.data_out(ordered, vec![Bytes::from_static(&[1; 512])]);
         assert!(matches!(step, Step::Media(MediaOp::Write { .. })), "{step:?}");
         let other = dormant(&mut bench, 2, TaskAttribute::Simple);
-        drop(way(&mut bench.unit));
+        drop(way(&mut bench.unit, ordered));
         // The ORDERED write, even if aborted, blocks the other nexus's task until its I/O completes.
         assert_eq!(resumed(&mut bench), []);
         finish(&mut bench, ordered);
