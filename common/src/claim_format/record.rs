@@ -55,7 +55,7 @@ impl ClaimRecord {
     /// # Errors
     /// Fails if the block holds foreign data or has a wrong checksum.
     pub fn decode(block: &[u8]) -> Result<Option<Self>, RecordError> {
-        if block.len() >= LEN && block.iter().all(|&byte| byte == 0) {
+        if block.len() >= LEN && crate::compare::is_zero(block) {
             return Ok(None);
         }
         let bytes: &[u8; LEN] = block.first_chunk().ok_or(RecordError::Foreign)?;

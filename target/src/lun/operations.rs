@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use lunkeep_common::compare::first_difference;
+use lunkeep_common::compare::{first_difference, is_zero};
 
 use super::admission::{Admitted, CHUNK, check_served, unless_aborted, unless_lost};
 use super::error::RequestError;
@@ -59,14 +59,14 @@ pub(super) async fn perform(
         }
         MediaOp::OrWrite { offset, data, force_unit_access } => {
             let mut merged = read(backend, offset, data.iter().map(Bytes::len).sum()).await?;
-            merged.iter_mut().zip(data.iter().flatten()).for_each(|(old, new)| *old |= new);
+            or_into(&mut merged, &data);
             backend.write(offset, vec![merged.freeze(())], fua(force_unit_access)).await?;
         }
         MediaOp::Verify { offset, len, compare } => {
             return verify(backend, offset, len, compare.as_deref()).await;
         }
         MediaOp::Prefetch { offset, len } => return verify(backend, offset, len, None).await,
-        MediaOp::WriteSame { offset, len, pattern, unmap } if pattern.iter().all(|&byte| byte == 0) => {
+        MediaOp::WriteSame { offset, len, pattern, unmap } if is_zero(&pattern) => {
             backend.write_zeroes(offset, len, unmap).await?;
         }
         MediaOp::WriteSame { offset, len, pattern, .. } => {
@@ -218,9 +218,31 @@ impl<'a> Expected<'a> {
     }
 }
 
+/// ORs the concatenation of `pieces` into `old`, which has the same length.
+fn or_into(mut old: &mut [u8], pieces: &[Bytes]) {
+    for piece in pieces {
+        let Some(part) = old.split_off_mut(..piece.len()) else { return };
+        let ((words, tail), (new_words, new_tail)) = (part.as_chunks_mut(), piece.as_chunks());
+        for (word, new) in words.iter_mut().zip(new_words) {
+            *word = (u128::from_ne_bytes(*word) | u128::from_ne_bytes(*new)).to_ne_bytes();
+        }
+        tail.iter_mut().zip(new_tail).for_each(|(byte, new)| *byte |= new);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn orwrite_merges_data_split_at_any_offset() {
+        let new = Bytes::from_iter(0..50);
+        for split in 0..=new.len() {
+            let mut old = [0x81; 50];
+            or_into(&mut old, &[new.slice(..split), new.slice(split..)]);
+            assert_eq!(old[..], Vec::from_iter(new.iter().map(|byte| byte | 0x81)));
+        }
+    }
 
     #[test]
     fn verify_pattern_repeats_across_chunks() {

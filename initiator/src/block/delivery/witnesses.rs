@@ -43,7 +43,7 @@ impl Witnesses {
     /// `None` if the write is already durable.
     pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
         // A block of zeroes would probably match a restored backup too, so it is useless as a witness.
-        if block.iter().all(|&byte| byte == 0) {
+        if lunkeep_common::compare::is_zero(&block) {
             return;
         }
         self.forget(&(offset..offset + block.len() as u64));

@@ -5,7 +5,6 @@ use std::io;
 use std::ops::{ControlFlow, Range};
 
 use super::bat::Entry;
-use super::le;
 use crate::image::BlockFile;
 
 const CHUNK: usize = 256 << 10;
@@ -35,8 +34,8 @@ pub(super) fn scan(
                 return Ok(());
             };
             file.read_exact_at(buf, at)?;
-            for (index, entry) in ((at - table.start) / 8..).zip(buf.chunks_exact(8)) {
-                let entry = Entry(le::u64_at(entry, 0));
+            for (index, entry) in ((at - table.start) / 8..).zip(buf.as_chunks().0) {
+                let entry = Entry(u64::from_le_bytes(*entry));
                 if entry.0 != 0 && see(index, entry).is_break() {
                     return Ok(());
                 }

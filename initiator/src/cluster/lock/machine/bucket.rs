@@ -185,7 +185,7 @@ impl Bucket {
     /// # Errors
     /// Fails if the block holds foreign data or is corrupt.
     pub fn decode(block: &[u8]) -> Result<Self, BucketError> {
-        if block.iter().all(|&byte| byte == 0) {
+        if lunkeep_common::compare::is_zero(block) {
             return Ok(Self::default());
         }
         if !block.starts_with(&MAGIC) {
