@@ -5,6 +5,7 @@
 //! content at the last completed flush or data written to *this* sector since, a later first write to a block
 //! exposes no stale data, and the image passes the check again after it is closed.
 
+use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -154,9 +155,8 @@ struct Record {
     block: usize,
     /// For each completed flush: the number of file changes by then, and the content of the disk.
     flushed: Vec<(usize, Vec<u8>)>,
-    /// For each block that a step may have changed: the number of file changes before the step, the block,
-    /// and its new content.
-    written: Vec<(usize, u64, Vec<u8>)>,
+    /// The contents written to each block, with the number of file changes before the step that wrote them.
+    written: BTreeMap<u64, Vec<(usize, Vec<u8>)>>,
 }
 
 /// The disk content of `file`, read through a separate open.
@@ -188,18 +188,18 @@ fn run(
         Eyes::Open => content(&*disk)?,
         Eyes::Shut => content_apart(format, lineage, before)?,
     };
-    let mut record = Record { block, flushed: vec![(0, model.clone())], written: Vec::new() };
+    let mut record = Record { block, flushed: vec![(0, model.clone())], written: BTreeMap::new() };
     for (generation, step) in script.iter().enumerate() {
         let before = file.changes();
         let mut may_hold = |block_number: u64, bytes: &[u8]| {
-            record.written.push((before, block_number, bytes.to_vec()));
+            record.written.entry(block_number).or_default().push((before, bytes.to_vec()));
         };
         let bytes = |at: u64, count: u64| at * block as u64..(at + count) * block as u64;
         let failed = |e| format!("step {generation}, {step:?}: {e}");
         match *step {
             Step::Write { at, count } => {
-                let payload: Vec<u8> =
-                    (at..at + count).flat_map(|b| stamp(b, generation as u64, block)).collect();
+                let payload =
+                    Vec::from_iter((at..at + count).map(|b| stamp(b, generation as u64, block))).concat();
                 for (number, piece) in (at..).zip(payload.chunks(block)) {
                     may_hold(number, piece);
                 }
@@ -325,11 +325,8 @@ impl Record {
         }
         for (number, now) in (0u64..).zip(seen.chunks(self.block)) {
             let old = piece_of(base, number, self.block);
-            let new = self
-                .written
-                .iter()
-                .filter(|(at, block, _)| *block == number && (*since..=after).contains(at));
-            if now != old && !new.into_iter().any(|(_, _, bytes)| bytes == now) {
+            let is_written = |(at, bytes): &(usize, Vec<u8>)| (*since..=after).contains(at) && bytes == now;
+            if now != old && !self.written.get(&number).is_some_and(|all| all.iter().any(is_written)) {
                 return Err(format!(
                     "block {number} holds {}, at the last answered flush it held {}",
                     describe(now),
@@ -383,13 +380,8 @@ pub fn content(disk: &dyn Disk) -> Result<Vec<u8>, String> {
 /// A pattern that is unique to `block` and `generation`.
 #[must_use]
 pub fn stamp(block: u64, generation: u64, len: usize) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(len);
-    while bytes.len() < len {
-        bytes.extend_from_slice(b"blk=");
-        bytes.extend_from_slice(&block.to_be_bytes());
-        bytes.extend_from_slice(b"gen=");
-        bytes.extend_from_slice(&generation.to_be_bytes());
-    }
+    let pattern = [&b"blk="[..], &block.to_be_bytes(), b"gen=", &generation.to_be_bytes()].concat();
+    let mut bytes = pattern.repeat(len.div_ceil(pattern.len()));
     bytes.truncate(len);
     bytes
 }
@@ -418,5 +410,8 @@ fn splice(content: &mut [u8], offset: u64, bytes: &[u8]) {
 }
 
 fn differs(a: &[u8], b: &[u8], block: usize) -> Option<usize> {
+    if a == b {
+        return None;
+    }
     a.chunks(block).zip(b.chunks(block)).position(|(a, b)| a != b)
 }

@@ -277,7 +277,7 @@ impl BlockFile for CrashFile {
     }
 
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        let bytes = bufs.iter().flat_map(|b| b.iter().copied()).collect();
+        let bytes = Vec::from_iter(bufs.iter().map(|buf| &**buf)).concat();
         self.change(Change::Write { offset, bytes });
         Ok(())
     }

@@ -21,7 +21,8 @@ pub(super) struct Tag {
 impl Tag {
     pub(super) fn encode(self) -> Bytes {
         let words = [self.epoch, self.number, self.node].map(u32::to_be_bytes).concat();
-        words.into_iter().cycle().take(BLOCK_LEN as usize).collect()
+        let len = BLOCK_LEN as usize;
+        Bytes::from(words.repeat(len.div_ceil(words.len()))).slice(..len)
     }
 
     pub(super) fn decode(block: &[u8]) -> Self {

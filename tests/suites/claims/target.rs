@@ -554,7 +554,9 @@ impl Target {
         match op {
             MediaOp::Read { offset, len } => {
                 let blocks = at(offset)..at(offset + u64::from(len));
-                return MediaReply::Data(blocks.flat_map(|block| self.block(block)).collect());
+                return MediaReply::Data(
+                    Vec::from_iter(blocks.map(|block| self.block(block))).concat().into(),
+                );
             }
             MediaOp::Write { offset, data, .. } => self.write(at(offset), data.concat().into()),
             MediaOp::CompareAndWrite { offset, expected, write, .. } => {

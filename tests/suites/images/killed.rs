@@ -107,14 +107,15 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
             ("larger", &["merge"]),
             ("larger", &["merge", "--replace"]),
         ] {
+            let [before, of_base, of_larger] = [name, "base", "larger"]
+                .map(|name| reads(&prepared.path().join(format!("{name}.{extension}"))));
             let mut faults = 0;
             let mut number = 1;
             loop {
                 let folder = lunkeep_tests::scratch::folder();
                 copy(prepared.path(), folder.path());
                 let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
-                let (image, base, other) = (path(name), path("base"), path("other"));
-                let (before, of_base, of_larger) = (reads(&image), reads(&base), reads(&path("larger")));
+                let (image, other) = (path(name), path("other"));
                 let inject = format!("inject={CALLS}:{}", fault(number));
                 let calls = folder.path().join("calls");
                 let mut command = foreign::command("strace");
@@ -139,7 +140,7 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                     after.len()
                 );
                 if grown {
-                    assert!(after[before.len()..].iter().all(|byte| *byte == 0), "{what}");
+                    assert!(lunkeep_common::compare::is_zero(&after[before.len()..]), "{what}");
                     after.truncate(before.len());
                 }
                 let reset = args[0] == "reset" && after == of_base;

@@ -59,7 +59,7 @@ impl Owner {
                     for (at, held) in &mut self.model {
                         if (start..end).contains(&(*at * block as u64)) {
                             *held = read(disk, *at * block as u64, block);
-                            assert!(held.iter().all(|b| *b == 0), "a freed unit reads as zero");
+                            assert!(lunkeep_common::compare::is_zero(held), "a freed unit reads as zero");
                         }
                     }
                 }
@@ -304,8 +304,8 @@ fn random_requests_match_byte_array() {
             let range = usize::try_from(at * 512).unwrap()..usize::try_from((at + count) * 512).unwrap();
             match random.below(8) {
                 0..=2 => {
-                    let bytes: Vec<u8> =
-                        (at..at + count).flat_map(|sector| stamp(sector, step, 512)).collect();
+                    let bytes =
+                        Vec::from_iter((at..at + count).map(|sector| stamp(sector, step, 512))).concat();
                     // Split the data into buffers of random length, as a network delivers it.
                     let pieces: Vec<IoSlice<'_>> = bytes
                         .chunks(1 + usize::try_from(random.below(3000)).unwrap())

@@ -60,7 +60,7 @@ impl BlockFile for Recorder {
         self.now.read_exact_at(buf, offset)
     }
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        let bytes = bufs.iter().flat_map(|buf| buf.iter().copied()).collect();
+        let bytes = Vec::from_iter(bufs.iter().map(|buf| &**buf)).concat();
         self.ops.lock().unwrap().push(Op::Write(offset, bytes));
         self.now.write_all_vectored_at(bufs, offset)
     }

@@ -24,7 +24,8 @@ pub(super) struct Content {
 impl Content {
     pub(super) fn encode(self) -> Bytes {
         let words = [self.count, self.writer.0, self.serial, self.victim.0].map(u64::to_be_bytes).concat();
-        words.into_iter().cycle().take(BLOCK_LEN as usize).collect()
+        let len = BLOCK_LEN as usize;
+        Bytes::from(words.repeat(len.div_ceil(words.len()))).slice(..len)
     }
 
     pub(super) fn decode(block: &[u8]) -> Self {
