@@ -24,8 +24,8 @@ pub const TEXT_LEN_MAX: usize = 64 * 1024;
 /// which can be longer than the request because each unknown key is answered with `NotUnderstood`.
 pub const TEXT_PAIRS_MAX: usize = 256;
 
-/// Maximum bytes of a SendTargets response, over all its PDUs. This holds about 10,000 targets with several
-/// portals each.
+/// Maximum bytes of a SendTargets response, over all its PDUs. This is enough for about 10,000 targets with
+/// several portals each.
 pub const LISTING_LEN_MAX: usize = 4 << 20;
 
 /// Maximum pairs in a SendTargets response, which has one per target and one per address.
@@ -38,7 +38,8 @@ pub const LOGIN_EXCHANGES_MAX: u32 = 64;
 /// Longest key name (RFC 7143 §6.1, `key-name`).
 pub const KEY_NAME_LEN_MAX: usize = 63;
 
-/// Longest value unless the key says otherwise (RFC 7143 §6.1, `text-value` and others: 255 bytes).
+/// Maximum length of a text key's value, unless the key has its own limit (RFC 7143 §6.1, `text-value` and
+/// others: 255 bytes).
 pub const KEY_VALUE_LEN_MAX: usize = 255;
 
 /// Longest CHAP challenge in bytes (RFC 7143 §12.1.3: binary, below 1024 bytes).

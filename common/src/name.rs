@@ -1,7 +1,7 @@
 //! iSCSI names and the identity of ports (RFC 7143 §4.2.7, §4.4).
 //!
-//! Persistent reservations are keyed by the values here, never by a session or a pointer, so that a
-//! registration survives a reconnect (RFC 7143 §4.4.3).
+//! Persistent reservations are keyed by these names and port identifiers, never by a session or a pointer, so
+//! that a registration survives a reconnect (RFC 7143 §4.4.3).
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::config::printable::is_unprintable;
 use crate::limits::ISCSI_NAME_LEN_MAX;
 
 /// An iSCSI node name of at most 223 bytes. `parse` requires the standard `iqn.`, `eui.` or `naa.` form.
-/// [`IscsiName::foreign`] also accepts the other names that are in use.
+/// [`IscsiName::foreign`] also accepts the nonstandard names that some peers use.
 ///
 /// Names are case-insensitive (RFC 7143 §4.2.7.1), so they are compared, printed and stored in lower case.
 /// [`IscsiName::as_given`] keeps the original spelling for peers that compare case-sensitively.

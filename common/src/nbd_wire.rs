@@ -14,7 +14,7 @@ const REQUEST: u32 = 0x2560_9513;
 const SIMPLE_REPLY: u32 = 0x6744_6698;
 const STRUCTURED_REPLY: u32 = 0x668e_33ef;
 
-/// Handshake flags of the server and, with the same numbers, of the client ("Flag fields").
+/// The server's handshake flags. The client flags have the same values (proto.md, "Flag fields").
 pub mod handshake {
     pub const FIXED_NEWSTYLE: u16 = 1;
     pub const NO_ZEROES: u16 = 1 << 1;
@@ -260,7 +260,7 @@ pub enum Chunk<'a> {
 }
 
 impl Chunk<'_> {
-    /// The chunk, without the data of [`Chunk::Data`].
+    /// Encodes the chunk. For [`Chunk::Data`], the caller must send the read data after it.
     pub fn encode(&self, cookie: u64) -> Bytes {
         let mut body = BytesMut::new();
         let (kind, follows) = match *self {
@@ -296,7 +296,7 @@ impl Chunk<'_> {
     }
 }
 
-/// Maximum length of an error message ("Values" limits strings to 4096 bytes).
+/// Maximum length of an error message in bytes. NBD allows strings of up to 4096 bytes (proto.md, "Values").
 const MESSAGE_LEN_MAX: usize = 1024;
 
 /// Truncates `text` to at most `len` bytes, at a character boundary.
@@ -327,7 +327,7 @@ impl<'a> Fields<'a> {
         Some(u64::from_be_bytes(self.take(8)?.try_into().ok()?))
     }
 
-    /// A length-prefixed string: UTF-8 of at most 4096 bytes ("Values").
+    /// Reads a length-prefixed UTF-8 string of at most 4096 bytes (proto.md, "Values").
     pub fn text(&mut self) -> Option<&'a str> {
         let len = usize::try_from(self.u32()?).ok().filter(|len| *len <= 4096)?;
         std::str::from_utf8(self.take(len)?).ok()

@@ -18,7 +18,8 @@ use crate::serial::CmdSn;
 pub enum Arrival {
     /// In order: execute it, then call [`CommandWindow::release`] for the commands queued behind it.
     Deliver,
-    /// An earlier command is missing, perhaps on another connection of the session: queue this one.
+    /// An earlier CmdSN has not arrived yet, perhaps because it was sent on another connection of the
+    /// session. Queue the command.
     Future,
     /// Already received: drop it silently.
     Duplicate,
@@ -26,7 +27,7 @@ pub enum Arrival {
     OutOfWindow,
 }
 
-/// ExpCmdSN, MaxCmdSN and the numbers that arrived out of order.
+/// A session's command window: ExpCmdSN, MaxCmdSN and the CmdSNs that arrived out of order.
 #[derive(Clone, Debug)]
 pub struct CommandWindow {
     exp_cmd_sn: CmdSn,
@@ -96,7 +97,7 @@ impl CommandWindow {
         if cmd_sn > self.exp_cmd_sn {
             return if self.ahead.insert(cmd_sn) { Arrival::Future } else { Arrival::Duplicate };
         }
-        // A number exactly 2^31 away is unordered, and so outside the window.
+        // A CmdSN exactly 2^31 away from ExpCmdSN is neither smaller nor larger, and counts as out of window.
         if cmd_sn < self.exp_cmd_sn { Arrival::Duplicate } else { Arrival::OutOfWindow }
     }
 
@@ -114,7 +115,7 @@ impl CommandWindow {
     }
 
     /// Accounts for a resent command whose slot in the window was already freed. Because MaxCmdSN must never
-    /// decrease, the slot is reclaimed by making the next `reopen` leave MaxCmdSN unchanged.
+    /// decrease, this takes the slot back by making the next `reopen` leave MaxCmdSN unchanged.
     pub fn take_beyond(&mut self) {
         self.beyond = self.beyond.saturating_add(1);
     }

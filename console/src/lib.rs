@@ -1,10 +1,11 @@
 //! Standard output, standard error, the log and the metrics format of both Lunkeep programs.
 //!
-//! A one-shot command writes directly and waits for its reader. A service calls [`detach`]; from then on its
-//! output goes through bounded queues, so that a stalled pipe, terminal or file cannot stop it.
+//! A one-shot command writes directly and blocks if the reader of its output is slow. A service calls
+//! [`detach`]; from then on its output goes through bounded queues, so that a stalled pipe, terminal or file
+//! cannot block the service.
 //!
-//! Every function here escapes control characters, and those for standard error hide the secrets of iSCSI
-//! URLs.
+//! Every function here escapes control characters. The functions that write to standard error also redact the
+//! secrets of iSCSI URLs.
 
 #![forbid(unsafe_code)]
 
@@ -36,7 +37,8 @@ const CAPACITY: usize = 1 << 20;
 /// standard error and the output of child processes.
 const ORDERING_WAIT: Duration = Duration::from_millis(50);
 
-/// Pause before retrying on a full stream that the parent process made non-blocking.
+/// The delay before retrying a write that would block, which can happen if the parent process made the stream
+/// non-blocking.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 static DETACHED: AtomicBool = AtomicBool::new(false);
@@ -44,7 +46,8 @@ static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);
 static STDOUT: LazyLock<Queue<Stream>> = LazyLock::new(|| Queue::new(Stream::Out, CAPACITY));
 static STDERR: LazyLock<Queue<Stream>> = LazyLock::new(|| Queue::new(Stream::Err, CAPACITY));
 
-/// Flushes the queues when dropped. It does not wait for a stream that has stalled.
+/// A guard that flushes the queued standard output and standard error when dropped. It does not wait for a
+/// stream that has stalled.
 #[derive(Debug)]
 #[must_use]
 pub struct Detached(());
@@ -56,7 +59,8 @@ impl Drop for Detached {
     }
 }
 
-/// Makes all further output non-blocking, panic messages included. Keep the result until the process ends.
+/// Makes all further output non-blocking, panic messages included. Keep the returned guard until the process
+/// ends.
 pub fn detach() -> Detached {
     DETACHED.store(true, Ordering::Relaxed);
     std::panic::set_hook(Box::new(|panic| {
@@ -99,7 +103,8 @@ pub fn screen(text: &str) {
     Stream::Out.print(format!("{clear}{}\n", escape_lines(text)));
 }
 
-/// Prints help, the version or a command line error. An error may quote the arguments.
+/// Prints help, the version or a command line error. Arguments quoted in an error are escaped, and their URL
+/// secrets are redacted.
 pub fn usage(mut error: clap::Error) {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into()).collect();
     let is_plain = |word: &String| escape(word) == *word && redact(word) == *word;

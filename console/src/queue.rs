@@ -1,7 +1,7 @@
-//! A bounded queue in front of a sink that may block.
+//! A bounded queue that decouples callers from an output (the sink) whose writes may block.
 //!
-//! `tracing-appender` has such a queue, but it cannot wait for a drain, mark where items were dropped, or
-//! carry anything but bytes.
+//! `tracing-appender` has a similar queue, but it cannot wait until the queue is empty, mark where items were
+//! dropped, or carry anything but bytes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,11 +23,11 @@ pub trait Sink: Send + 'static {
     /// The type of the queued items.
     type Item: Send + 'static;
 
-    /// Writes one item. Returns false if it was lost.
+    /// Writes one item. Returns false if the write failed.
     fn write(&mut self, item: Self::Item) -> bool;
 
-    /// Reports that `count` items are missing at this position. If this returns false, it is called again
-    /// before the next item.
+    /// Writes a notice that `count` items were dropped at this point in the output. If this method returns
+    /// false, it is called again before the next item.
     fn report_dropped(&mut self, count: u64) -> bool;
 }
 
@@ -37,7 +37,7 @@ pub struct Queue<S: Sink>(Arc<Shared<S>>);
 
 struct Shared<S: Sink> {
     state: Mutex<State<S::Item>>,
-    /// The sink, and the number of drops that it has yet to report.
+    /// The sink, and the number of dropped items that it has yet to report.
     sink: Mutex<(S, u64)>,
     pushed: Condvar,
     drained: Condvar,
@@ -115,7 +115,7 @@ impl<S: Sink> Queue<S> {
         self.wait(|_, progress| end.min(progress + STALL_TIMEOUT));
     }
 
-    /// How many items were dropped or lost so far.
+    /// The number of items dropped so far, because the queue was full or the write failed.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.0.lock().dropped
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn flush_drains_a_healthy_sink() {
+    fn flush_waits_until_all_queued_items_are_written() {
         let (queue, written, _) = gated(1000);
         (0..1000).for_each(|item| queue.push(item, 1));
         queue.flush();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_write_is_reported_as_dropped_before_the_next_item() {
+    fn item_that_sink_fails_to_write_is_reported_as_dropped() {
         let (queue, written, gate) = gated(10);
         gate.send(false).unwrap();
         drop(gate);

@@ -29,7 +29,8 @@ impl NodeId {
     }
 
     /// Derives a default node number from a hash of the initiator name, so two nodes may get the same number.
-    /// Claiming detects such a collision and fails, provided that the node's own initiator port is known.
+    /// An attempt to claim a LUN detects the collision and fails, provided that the node's own initiator port
+    /// is known.
     #[must_use]
     pub fn of_name(name: &IscsiName) -> Self {
         let [high, low, ..] = crc32c::crc32c(name.as_str().as_bytes()).to_be_bytes();
@@ -63,7 +64,7 @@ pub enum KeyKind {
     Probe = 15,
 }
 
-/// Properties of a claim that are encoded in its reservation key, where every node can read them. Release
+/// Properties of a claim that are encoded in its reservation key, where every node can read them. Lunkeep
 /// 0.1.0 treats a key with any flag set as belonging to other software.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -102,8 +103,8 @@ pub struct ClaimKey {
     pub node: NodeId,
     /// The kind of claim.
     pub kind: KeyKind,
-    /// For an exclusive claim, the epoch. For a shared claim, the node's incarnation number, which changes
-    /// when the node restarts.
+    /// For an exclusive claim, the epoch, which increases with each claim of the LUN. For a shared claim, the
+    /// node's incarnation number, which changes when the node restarts.
     pub epoch: u32,
 }
 

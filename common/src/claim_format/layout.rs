@@ -1,4 +1,4 @@
-//! The position of the claim record and the locks.
+//! The on-disk location of the claim record and the cluster locks.
 //!
 //! The claim record and the locks take [`Layout::RESERVED_LEN`] bytes: the record has the first block and the
 //! locks have the rest. The area is either the last MiB of the LUN ([`Layout::new`]) or the metadata area of
@@ -56,8 +56,8 @@ impl Layout {
     /// The byte address of a Lunkeep target's metadata area, far beyond the end of any LUN.
     pub const METADATA_OFFSET: u64 = 0x4c4b << 48;
 
-    /// The metadata area that a Lunkeep target stores outside the LUN's data. It accepts READ(16) and COMPARE
-    /// AND WRITE, under the LUN's reservation.
+    /// The layout of the metadata area that a Lunkeep target stores outside the LUN's data. The area is
+    /// accessed with READ(16) and COMPARE AND WRITE, subject to the LUN's reservation.
     ///
     /// # Errors
     /// Fails if the block size is not a power of two from 512 to 65536.

@@ -1,5 +1,5 @@
-//! The formats of claims: reservation keys, the claim record, where it is stored, and how a target announces
-//! its support.
+//! The data formats with which a node claims ownership of a LUN: reservation keys, the on-disk claim record
+//! and its location, and the VPD page in which a target announces support for claims.
 
 mod key;
 mod layout;

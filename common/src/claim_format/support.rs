@@ -21,7 +21,8 @@ pub struct ClaimSupport {
     /// Identifies the write cache. If the value is the same before and after a restart of the target, no
     /// acknowledged write was lost. With `None`, any restart may have lost writes.
     pub cache_id: Option<NonZeroU128>,
-    /// The LUN has a metadata area: see [`Layout::metadata`](super::Layout::metadata).
+    /// The target can store claim metadata outside the LUN's data: see
+    /// [`Layout::metadata`](super::Layout::metadata).
     pub metadata_area: bool,
 }
 

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warns_about_broad_permissions() {
+    fn secret_file_with_broad_permissions_causes_a_warning() {
         let (root, service, user) =
             (Ids { user: 0, group: 0 }, Ids { user: 99, group: 98 }, Ids { user: 1000, group: 98 });
         let of_service = Ids { user: 0, group: 98 };

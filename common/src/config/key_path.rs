@@ -107,7 +107,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn no_key_is_reported_before_first_delimiter(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
+        fn key_is_none_before_first_equals_sign_or_closing_bracket(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
             for (at, _) in text.char_indices() {
                 assert!(KeyPath::at(&text, at).key.is_none() || text[..at].contains(['=', ']', '}']));
             }

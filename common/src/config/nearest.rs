@@ -17,7 +17,7 @@ mod tests {
     use super::of;
 
     #[test]
-    fn suggests_only_close_names() {
+    fn name_is_suggested_only_if_similar_to_the_input() {
         let known = ["path", "size", "read_only", "format"];
         assert_eq!(of("pth", known), Some("path"));
         assert_eq!(of("readonly", known), Some("read_only"));

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn path_mistakes_are_explained() {
+    fn likely_mistakes_in_file_paths_get_specific_messages() {
         for (path, cause) in [
             (r"C:\disks\a.vhdx", "Windows"),
             (r"/etc/\\nas\share\a.vhdx", "Windows"),
@@ -77,7 +77,7 @@ mod tests {
         #![proptest_config(crate::config::seeded::config())]
 
         #[test]
-        fn ordinary_names_are_accepted(
+        fn ordinary_file_paths_are_accepted(
             path in r"(/dev/shm/|/srv/\$x/|\./|/srv/a\\x2db/)?[a-z0-9é]{1,2}([ ,.:=_'(-][A-Z0-9]{1,8}){0,3}\.vhdx",
         ) {
             assert_eq!(check(&path), None, "{path}");

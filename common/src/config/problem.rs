@@ -21,7 +21,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A problem with the text at `at`.
+    /// Creates a problem that refers to the byte range `at` of the file.
     pub fn new(at: Option<Range<usize>>, message: impl Into<String>, help: impl Into<String>) -> Self {
         Self { at, message: message.into(), help: help.into() }
     }
@@ -131,9 +131,9 @@ fn hide_secret(line: &str) -> Cow<'_, str> {
     mask(&line, |secret| "*".repeat(secret.chars().count())).into()
 }
 
-/// Whether the line that contains `at` may belong to a secret that began on an earlier line. The text may not
-/// parse, so this is a heuristic: it is true inside any multi-line string, and anywhere after a secret whose
-/// value is a multi-line string or an array.
+/// Whether the line that contains `at` may belong to a secret that began on an earlier line. The text may be
+/// invalid TOML, so this is a heuristic: it is true inside any multi-line string, and anywhere after a secret
+/// whose value is a multi-line string or an array.
 fn may_continue_secret(text: &str, at: usize) -> bool {
     let before = text.get(..at).and_then(|before| before.rsplit_once('\n')).unwrap_or_default().0;
     let lines = || before.lines().map(str::trim).filter(|line| !line.starts_with('#'));
@@ -265,7 +265,8 @@ fn wrong_header(text: &str, at: usize, here: &str, message: &str) -> Option<(Str
     in_header.then(|| (format!("this table must follow a [[{name}]]"), format!("begin with [[{name}]]")))
 }
 
-/// The message and advice for a table given in place of a list, or another value given in place of a table.
+/// The error message and suggested fix for a value of the wrong type: a table where a list is expected, or
+/// any other value where a table is expected.
 fn wrong_value_type(table: &str, key: &str, message: &str, words: &Dictionary) -> Option<(String, String)> {
     let (found, expected) = message.strip_prefix("invalid type: ")?.split_once(", expected ")?;
     if (found, expected) == ("map", "a sequence") {
@@ -301,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn multi_line_secret_is_hidden() {
+    fn multi_line_secret_is_redacted_from_error_message() {
         let words = Dictionary { keys: &[], elsewhere: &[], same_as: &[] };
         for text in [
             "secret = \"\"\"\nhunter2\\q\n\"\"\"",

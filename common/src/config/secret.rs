@@ -1,4 +1,5 @@
-//! Parses the contents of secret files. A secret may be binary, so only obvious text is converted.
+//! Parses the contents of secret files. A secret may be binary, so a file is decoded only if it is clearly
+//! text.
 
 use zeroize::Zeroizing;
 
@@ -20,7 +21,8 @@ pub fn typed(content: &[u8]) -> Option<Zeroizing<String>> {
     (!is_binary && !is_chance).then_some(text)
 }
 
-/// The file's bytes without one trailing newline, which `echo` writes and `printf` does not.
+/// Returns the file's bytes with at most one trailing newline removed, so that files written with `echo` and
+/// with `printf` give the same secret.
 #[must_use]
 pub fn verbatim(content: &[u8]) -> &[u8] {
     content.strip_suffix(b"\r\n").or_else(|| content.strip_suffix(b"\n")).unwrap_or(content)
@@ -54,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn binary_secrets_are_not_converted() {
+    fn binary_secrets_are_not_decoded_as_text() {
         for content in [&b"\x00\xff\x01 binary"[..], b"\x01\x02\x03\n\n", b"\xff\xfe\x12\x84\x99\x56\x31\x67"]
         {
             assert_eq!(typed(content), None, "{content:?}");
@@ -64,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn likely_mistakes_are_reported() {
+    fn extra_lines_spaces_and_quotes_in_secret_are_reported() {
         for (text, word) in [("a\nb", "lines"), ("a ", "space"), ("\"a\"", "quotes")] {
             assert!(surprise(text).unwrap().contains(word));
         }

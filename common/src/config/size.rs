@@ -108,8 +108,8 @@ pub fn parse_nonzero(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Formats a size in the largest unit that fits. A result without decimals is exact; others are rounded down
-/// to two decimals.
+/// Formats a size in the largest unit that fits. An exact multiple of the unit has no decimals. Any other
+/// size is rounded down to two decimals.
 #[must_use]
 pub fn display(bytes: u64) -> String {
     let unit = (bytes.max(1).ilog2() / 10) as usize;
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn display_uses_largest_unit() {
+    fn size_is_displayed_in_largest_unit_that_fits() {
         for (bytes, text) in [
             (0, "0 bytes"),
             (1023, "1023 bytes"),

@@ -1,7 +1,8 @@
 //! Finds the secrets of iSCSI URLs in a message.
 //!
 //! libiscsi accepts `user%secret@`, `user:secret@` and `?target_password=secret`, after `iscsi://` or
-//! `iser://`. A URL in an error message is usually malformed, so this hides too much rather than too little.
+//! `iser://`. A URL in an error message is usually malformed, so this module errs on the side of redacting
+//! too much.
 
 use std::ops::Range;
 
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_secret_forms_are_hidden() {
+    fn passwords_are_redacted_in_every_url_syntax() {
         for (text, shown) in [
             ("iscsi://u%hunter2@h/t/0: no", "iscsi://u%...@h/t/0: no"),
             ("iscsi://u:hunter2@h:3260/t/0", "iscsi://u:...@h:3260/t/0"),
@@ -137,7 +138,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn redaction_keeps_newlines_and_start(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
+        fn redaction_keeps_line_count_and_prefix(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
             assert_eq!(redact(&text).matches('\n').count(), text.matches('\n').count());
             assert!(text.starts_with(redact_argument(&text).trim_end_matches("...")));
         }

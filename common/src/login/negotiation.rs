@@ -76,7 +76,7 @@ pub enum NegotiationError {
         /// The reply.
         value: String,
     },
-    /// One of our keys has no reply at the end of the login.
+    /// The login ended without the peer replying to a key that we offered.
     #[error("the {peer} did not answer our {key}={offered} (RFC 7143 6.2)")]
     Unanswered {
         /// The peer's role.
@@ -190,7 +190,8 @@ impl Negotiation {
     /// Returns the keys that this side originates now, and records them as sent. No key is returned twice.
     ///
     /// An initiator originates every relevant key. A target originates only keys whose default it cannot
-    /// accept and that the initiator did not send, so it calls this once the initiator has no more keys.
+    /// accept and that the initiator did not send, so it calls this method after the initiator has sent all
+    /// its keys.
     pub fn begin(&mut self) -> Pairs {
         let mut pairs = Pairs::new();
         for row in KEYS {
@@ -209,7 +210,7 @@ impl Negotiation {
         pairs
     }
 
-    /// Processes one complete text from the peer.
+    /// Processes one complete set of key=value pairs from the peer.
     ///
     /// # Errors
     /// Fails if a key violates the protocol or has no acceptable value. The negotiation must then end.
@@ -250,7 +251,7 @@ impl Negotiation {
             .and_then(|value| u32::try_from(value).ok())
     }
 
-    /// One of our keys that still needs a reply, if any.
+    /// Returns a key that we offered and that the peer must still reply to, if any.
     #[must_use]
     pub fn open_key(&self) -> Option<Key> {
         self.outstanding.keys().copied().find(|&key| !self.answer_is_optional(key))

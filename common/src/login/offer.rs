@@ -130,7 +130,8 @@ impl Offer {
 
     /// An initiator's defaults, which differ from a target's in two keys. DefaultTime2Retain is 0, so that a
     /// takeover need not wait. MaxRecvDataSegmentLength equals MaxBurstLength, because fewer PDUs per read
-    /// cost less and Linux sizes the socket's receive buffer by how much is read at a time.
+    /// mean less overhead, and because Linux sizes a socket's receive buffer by the amount of data read at a
+    /// time.
     #[must_use]
     pub const fn initiator() -> Self {
         let target = Self::target();

@@ -13,7 +13,8 @@ pub const NOT_UNDERSTOOD: &str = "NotUnderstood";
 /// The reply to a key that does not apply, for example in a discovery session.
 pub const IRRELEVANT: &str = "Irrelevant";
 
-/// A key's result function with this side's value. The valid range is in the key table.
+/// How a key is negotiated (its result function), together with the value that this side offers. The key's
+/// valid range is in the key table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// The logical AND of both sides' values.

@@ -1,8 +1,8 @@
 //! The connection and session states of RFC 7143 §8.
 //!
 //! Neither side stores these states. Each derives them from its connections, its pending logouts and the
-//! tasks of lost connections. The types give the logs, tests and transition matrices of both sides one set of
-//! names.
+//! tasks of lost connections. These types exist so that both sides use the same state names in logs, tests
+//! and transition matrices. The table shows where each side implements the states.
 //!
 //! | States | Initiator | Target |
 //! |---|---|---|

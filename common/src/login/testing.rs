@@ -1,4 +1,5 @@
-//! Test helpers for both sides: PDU builders, a policy, and a run of one side against the other.
+//! Helpers for login tests: PDU builders, a `TargetPolicy`, and functions that run the initiator's login
+//! against the target's.
 
 use bytes::Bytes;
 

@@ -34,7 +34,7 @@ fn login_without_auth_takes_two_exchanges() {
 }
 
 #[test]
-fn discovery_skips_irrelevant_keys() {
+fn discovery_login_offers_no_keys_that_are_irrelevant_to_discovery() {
     let mut config = config(Offer::initiator());
     config.session = InitiatorSession::Discovery;
     let run = run(config, &Policy::open(), Offer::target());
@@ -66,20 +66,20 @@ fn wrong_secret_gets_authentication_failure() {
 }
 
 #[test]
-fn missing_credentials_are_refused() {
+fn login_without_credentials_fails_if_target_requires_chap() {
     let run = run(config(Offer::initiator()), &Policy::chap(), Offer::target());
     assert_eq!(run.status(), LoginStatus::AuthenticationFailure);
 }
 
 #[test]
-fn wrong_mutual_secret_fails() {
+fn mutual_chap_login_fails_if_target_secret_is_wrong() {
     let config = with_chap(config(Offer::initiator()), SECRET, Some("another secret"));
     let run = run(config, &Policy::chap(), Offer::target());
     assert_eq!(run.error(), &InitiatorLoginError::TargetNotProved);
 }
 
 #[test]
-fn target_without_auth_fails_only_mutual_chap_logins() {
+fn target_without_auth_accepts_one_way_but_not_mutual_chap_initiator() {
     let one_way = run(with_chap(config(Offer::initiator()), SECRET, None), &Policy::open(), Offer::target());
     assert!(one_way.initiator.is_ok());
     let mutual = with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET));

@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chains_round_trip(chain in strategies::ahs_chain()) {
+        fn ahs_lists_round_trip(chain in strategies::ahs_chain()) {
             let mut out = BytesMut::new();
             chain.iter().for_each(|segment| segment.encode_into(&mut out));
             prop_assert_eq!(out.len(), chain.iter().map(Ahs::wire_len).sum::<usize>());

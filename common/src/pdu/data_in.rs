@@ -39,13 +39,13 @@ pub struct DataIn {
     pub is_final: bool,
     /// A bit: the target requests a DataACK SNACK (error recovery level 1 and up).
     pub acknowledge: bool,
-    /// S bit with its status; StatSN is meaningful only then.
+    /// The command's status, if the S bit is set. StatSN is meaningful only in that case.
     pub status: Option<DataInStatus>,
-    /// Logical unit; set when `acknowledge` is.
+    /// Logical unit. Meaningful only if `acknowledge` is set.
     pub lun: Lun,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// Tag for the DataACK; reserved when `acknowledge` is not set.
+    /// Target transfer tag for the DataACK, or FFFFFFFFh if `acknowledge` is not set.
     pub ttt: TargetTransferTag,
     /// StatSN, or 0 if there is no status.
     pub stat_sn: StatSn,

@@ -21,11 +21,11 @@ use crate::serial::{DataSn, StatSn};
 pub struct DataOut {
     /// F bit: last PDU of this sequence.
     pub is_final: bool,
-    /// Logical unit; meaningful when the target transfer tag is not reserved.
+    /// Logical unit. Meaningful only if the target transfer tag is not FFFFFFFFh.
     pub lun: Lun,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// Tag of the R2T that requested the data; reserved for unsolicited data.
+    /// Target transfer tag of the R2T that requested the data, or FFFFFFFFh for unsolicited data.
     pub ttt: TargetTransferTag,
     /// ExpStatSN.
     pub exp_stat_sn: StatSn,

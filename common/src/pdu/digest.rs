@@ -1,7 +1,7 @@
 //! CRC32C header and data digests (RFC 7143 §13.1).
 //!
-//! The PDU code reaches the checksum crate only through this module. Digests are little-endian on the wire:
-//! RFC 3720 B.4 gives `aa 36 91 8a` for 32 zero bytes.
+//! The PDU code uses the checksum crate only through this module. Digests are little-endian on the wire: RFC
+//! 3720 B.4 gives `aa 36 91 8a` for 32 zero bytes.
 
 /// Length of a digest on the wire.
 pub const DIGEST_LEN: usize = 4;

@@ -82,7 +82,7 @@ pub enum AhsFault {
         /// Bytes left in the chain.
         available: usize,
     },
-    /// AHSLength does not fit the type.
+    /// AHSLength is invalid for the segment's AHSType.
     #[error("AHSLength {ahs_len} does not fit AHSType {kind}")]
     WrongLength {
         /// AHSType.
@@ -129,7 +129,7 @@ pub enum EncodeError {
         /// The segments' total length in bytes, with padding.
         len: usize,
     },
-    /// The PDU has no data segment, but the caller gave one.
+    /// The caller supplied data for a PDU type that allows no data segment.
     #[error("{pdu} has no data segment, but {len} bytes were given")]
     UnexpectedData {
         /// Name of the PDU.

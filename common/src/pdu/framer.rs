@@ -34,11 +34,11 @@ pub const READ_CHUNK: usize = 64 * 1024;
 const LARGE_PDU: usize = 32 * 1024;
 
 /// Bytes to read past the end of a large PDU: enough for the next PDU's headers, which give its length. Also
-/// the read size on a low-traffic connection, where it holds about forty commands without data.
+/// the read size on a low-traffic connection, where it is enough for about forty command PDUs without data.
 const READ_AHEAD: usize = 2 * 1024;
 
-/// Buffers kept for reuse, enough for the large PDUs that initiators keep in flight. A newly allocated buffer
-/// costs a page fault per page.
+/// The maximum number of receive buffers kept for reuse, which is enough for the large PDUs that initiators
+/// keep in flight. Reuse avoids the page faults of a newly allocated buffer.
 const SPARES_MAX: usize = 8;
 
 /// Capacities are multiples of this, so that PDUs of similar lengths can reuse each other's buffers.
@@ -80,18 +80,18 @@ pub enum FrameError {
     DataDigest {
         /// Header of the discarded PDU.
         bhs: Box<Bhs>,
-        /// Digest received.
+        /// The digest that the peer sent.
         found: u32,
-        /// Digest of the data received.
+        /// The digest computed over the received data.
         computed: u32,
     },
     /// The header digest is wrong, so the lengths cannot be trusted and the connection must be dropped (RFC
     /// 7143 §7.7). Nothing is sent.
     #[error("header digest is {found:#010x}, computed {computed:#010x}; PDU framing is lost")]
     HeaderDigest {
-        /// Digest received.
+        /// The digest that the peer sent.
         found: u32,
-        /// Digest of the headers received.
+        /// The digest computed over the received headers.
         computed: u32,
     },
     /// DataSegmentLength exceeds our declared limit. On the wire: a target may send Reject 09h with this
@@ -108,7 +108,7 @@ pub enum FrameError {
         /// The limit in force.
         limit: u32,
     },
-    /// TotalAHSLength is above our limit. On the wire: as for [`Self::DataTooLong`].
+    /// TotalAHSLength is above our limit. A target responds as it does for [`Self::DataTooLong`].
     #[error("PDU with opcode {:#04x}: TotalAHSLength of {len} bytes is above the limit of {limit}", .bhs[0] & OPCODE_MASK)]
     AhsTooLong {
         /// Header of the PDU.
@@ -238,7 +238,7 @@ impl Framer {
         self.spares.push(old);
     }
 
-    /// Frees spare memory. Call it when the connection has been idle for a while.
+    /// Frees unused receive buffers. Call it when the connection has been idle for a while.
     pub fn relax(&mut self) {
         self.spares = Vec::new();
         if self.buffer.is_empty() {
@@ -298,7 +298,7 @@ impl Framer {
                 return Err(FrameError::DataDigest { bhs: Box::new(bhs), found, computed });
             }
         }
-        // An empty slice must not keep the receive buffer alive.
+        // Use `Bytes::new` for an empty segment, so that it does not keep the receive buffer allocated.
         let part = |from, to| if from == to { Bytes::new() } else { pdu.slice(from..to) };
         Ok(Some(RawPdu {
             bhs,

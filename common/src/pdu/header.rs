@@ -1,7 +1,7 @@
 //! The table of all PDUs: opcode, name, allowed segments and codec.
 //!
 //! The figures of RFC 7143 §11 show which PDUs have a data segment. Only SCSI Command has additional header
-//! segments, since both types belong to a command (RFC 7143 §11.2.2).
+//! segments, since both defined AHS types apply to commands (RFC 7143 §11.2.2).
 
 use super::fields::OPCODE_MASK;
 use super::{
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn unexpected_segments_are_rejected() {
+    fn ahs_or_data_is_rejected_on_pdu_types_that_allow_none() {
         let raw = |opcode: u8, ahs: &'static [u8], data: &'static [u8]| {
             let mut bhs = [0; BHS_LEN];
             (bhs[0], bhs[1]) = (opcode, 0x80);

@@ -60,7 +60,7 @@ pub enum LoginStatus {
     TooManyConnections = 0x0206,
     /// A mandatory key is missing.
     MissingParameter = 0x0207,
-    /// The target does not include this connection in the session.
+    /// The target cannot add this connection to the session.
     CantIncludeInSession = 0x0208,
     /// The session type is not supported.
     SessionTypeNotSupported = 0x0209,
@@ -85,7 +85,7 @@ pub struct LoginRequest {
     pub continues: bool,
     /// CSG.
     pub current_stage: Stage,
-    /// NSG; meaningful when `transit` is set, and equal to `current_stage` after decoding otherwise.
+    /// NSG. Meaningful only if `transit` is set. Otherwise the decoder sets it to `current_stage`.
     pub next_stage: Stage,
     /// Version-max.
     pub version_max: u8,
@@ -114,7 +114,7 @@ pub struct LoginResponse {
     pub continues: bool,
     /// CSG.
     pub current_stage: Stage,
-    /// NSG; meaningful when `transit` is set, and equal to `current_stage` after decoding otherwise.
+    /// NSG. Meaningful only if `transit` is set. Otherwise the decoder sets it to `current_stage`.
     pub next_stage: Stage,
     /// Version-max.
     pub version_max: u8,

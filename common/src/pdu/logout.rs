@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn undefined_codes_are_rejected() {
+    fn undefined_reason_and_response_codes_are_rejected() {
         let wire = bhs("06830400 0 0 0 0 0 0 0 0 0 0 0");
         assert_eq!(LogoutRequest::decode(&wire), Err(undefined("Logout Request", "Reason Code", 3)));
         assert_eq!(LogoutResponse::decode(&wire), Err(undefined("Logout Response", "Response", 4)));

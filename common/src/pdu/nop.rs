@@ -23,9 +23,9 @@ pub struct NopOut {
     pub immediate: bool,
     /// Logical unit, copied from the NOP-In that this replies to.
     pub lun: Lun,
-    /// Task tag if a reply is wanted; reserved otherwise.
+    /// Initiator task tag, or FFFFFFFFh if no reply is requested.
     pub itt: InitiatorTaskTag,
-    /// Tag of the NOP-In that this replies to; reserved otherwise.
+    /// Target transfer tag of the NOP-In that this PDU replies to, or FFFFFFFFh if it is not a reply.
     pub ttt: TargetTransferTag,
     /// CmdSN.
     pub cmd_sn: CmdSn,
@@ -38,9 +38,9 @@ pub struct NopOut {
 pub struct NopIn {
     /// Logical unit, to be copied into the NOP-Out.
     pub lun: Lun,
-    /// Task tag of the NOP-Out that this replies to; reserved otherwise.
+    /// Initiator task tag of the NOP-Out that this PDU replies to, or FFFFFFFFh if it is not a reply.
     pub itt: InitiatorTaskTag,
-    /// Transfer tag if a reply is wanted; reserved otherwise.
+    /// Target transfer tag, or FFFFFFFFh if no reply is requested.
     pub ttt: TargetTransferTag,
     /// StatSN, which advances only in a reply to a NOP-Out.
     pub stat_sn: StatSn,

@@ -27,9 +27,9 @@ pub struct R2t {
     pub lun: Lun,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// Tag that the Data-Out PDUs must carry; never reserved.
+    /// Target transfer tag that the Data-Out PDUs must carry. Never the reserved value FFFFFFFFh.
     pub ttt: TargetTransferTag,
-    /// The next StatSN; not consumed.
+    /// The next StatSN. An R2T does not advance it.
     pub stat_sn: StatSn,
     /// ExpCmdSN.
     pub exp_cmd_sn: CmdSn,

@@ -38,7 +38,7 @@ pub struct SnackRequest {
     pub kind: SnackKind,
     /// Logical unit, for DataACK.
     pub lun: Lun,
-    /// Initiator task tag; reserved for Status and DataACK.
+    /// Initiator task tag, or FFFFFFFFh in a Status or DataACK SNACK.
     pub itt: InitiatorTaskTag,
     /// Target transfer tag for DataACK, SNACK Tag for R-Data.
     pub ttt: TargetTransferTag,

@@ -75,7 +75,7 @@ pub struct TaskManagementRequest {
     pub lun: Lun,
     /// Initiator task tag of this request.
     pub itt: InitiatorTaskTag,
-    /// Task to abort or reassign; reserved otherwise.
+    /// Tag of the task to abort or reassign, or FFFFFFFFh for other functions.
     pub referenced_task_tag: InitiatorTaskTag,
     /// CmdSN.
     pub cmd_sn: CmdSn,

@@ -26,11 +26,11 @@ pub struct TextRequest {
     pub is_final: bool,
     /// C bit: the text continues in the next request.
     pub continues: bool,
-    /// Logical unit, copied from the response when the tag is valid.
+    /// Logical unit, copied from the target's previous response unless `ttt` is FFFFFFFFh.
     pub lun: Lun,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// The tag from the target's last response, or reserved in the first request.
+    /// Target transfer tag from the target's previous response, or FFFFFFFFh in the first request.
     pub ttt: TargetTransferTag,
     /// CmdSN.
     pub cmd_sn: CmdSn,
@@ -49,7 +49,7 @@ pub struct TextResponse {
     pub lun: Lun,
     /// Initiator task tag.
     pub itt: InitiatorTaskTag,
-    /// Tag for the next request, or reserved in the last response.
+    /// Target transfer tag for the next request, or FFFFFFFFh in the final response.
     pub ttt: TargetTransferTag,
     /// StatSN.
     pub stat_sn: StatSn,

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_segments_fail_to_encode() {
+    fn oversized_or_disallowed_segments_fail_to_encode() {
         let too_long = Pdu::with_data(ping(b"").header, Bytes::from(vec![0; 1 << 24]));
         assert_eq!(too_long.encode(Digests::NONE), Err(EncodeError::DataTooLong { len: 1 << 24 }));
         let longest = Pdu::with_data(ping(b"").header, too_long.data.slice(1..));

@@ -1,7 +1,7 @@
 //! The additional sense codes that Lunkeep sends or recognises (SPC-4 table D.2).
 
 /// An additional sense code and its qualifier. In the notation `05/24/00`, the first number is the sense key,
-/// which is independent of the code.
+/// which is not part of this type.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Asc {
     /// ADDITIONAL SENSE CODE.
@@ -15,7 +15,7 @@ pub struct Asc {
 pub struct AscInfo {
     /// The code.
     pub asc: Asc,
-    /// The standard's text.
+    /// The code's description, as worded in the standard.
     pub text: &'static str,
     /// The clause of the standard that specifies when this code is sent.
     pub clause: &'static str,

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_terminated_and_padded() {
+    fn scsi_name_strings_are_nul_terminated_and_padded() {
         assert_eq!(scsi_name("abc"), b"abc\0");
         assert_eq!(scsi_name("abcd"), b"abcd\0\0\0\0");
     }

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn absent_lun_has_qualifier_three() {
+    fn absent_lun_has_peripheral_qualifier_3() {
         assert_eq!((Peripheral::ABSENT.qualifier(), Peripheral::ABSENT.device_type()), (3, 0x1f));
     }
 }

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn subpage_sets_spf() {
+    fn spf_bit_is_set_for_nonzero_subpage_code() {
         assert_eq!(encode_page(0x00, 0xff, &[]), [0x40, 0xff, 0, 0]);
     }
 }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_addressing_methods_round_trip() {
+    fn peripheral_and_flat_space_luns_round_trip() {
         for number in [0, 1, 255, 256, 4095, Lun::NUMBER_MAX] {
             assert_eq!(Lun::from_number(number).unwrap().number(), Some(number));
         }

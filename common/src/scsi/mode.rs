@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn changeable_values_round_trip() {
+    fn changeable_mode_page_fields_round_trip() {
         for page in PAGES {
             let (current, changeable) = (page.encode(), page.encode_changeable());
             let head = if page.code().1 == 0 { 2 } else { 4 };

@@ -113,7 +113,7 @@ pub enum ReservationRule {
     Always,
     /// Allowed under any persistent reservation.
     Allowed,
-    /// Allowed if the nexus may read.
+    /// Allowed if the reservation permits this I_T nexus to read.
     Read,
     /// Allowed only for reservation holders and, under a Registrants Only or All Registrants reservation, for
     /// registrants.
@@ -135,14 +135,14 @@ pub enum ReservationRule {
 pub struct OperationInfo {
     /// The command.
     pub operation: Operation,
-    /// The standard's name.
+    /// The command's name, as written in the standard.
     pub name: &'static str,
     /// OPERATION CODE.
     pub opcode: u8,
     /// SERVICE ACTION, in bits 4 to 0 of byte 1.
     pub service_action: Option<u8>,
-    /// CDB USAGE DATA for REPORT SUPPORTED OPERATION CODES, as long as the CDB: the operation code, the
-    /// service action in its field, and a mask of the evaluated bits.
+    /// CDB USAGE DATA for REPORT SUPPORTED OPERATION CODES. It has the same length as the CDB, and contains
+    /// the operation code, the service action in its field, and a mask of the evaluated bits.
     pub usage: &'static [u8],
     /// The ignored bits, as byte offset and mask.
     pub ignored: &'static [(usize, u8)],
@@ -182,8 +182,8 @@ impl Field {
         byte >= self.byte && byte - self.byte < self.len && self.mask >> bit & 1 != 0
     }
 
-    /// The first byte and most significant bit, for a sense field pointer. Whole-byte fields have no bit
-    /// (SPC-4 §4.5.2.4.2).
+    /// Returns the field's first byte and most significant bit, for the field pointer in sense data. The bit
+    /// is `None` for a field of whole bytes (SPC-4 §4.5.2.4.2).
     #[must_use]
     pub fn pointer(&self) -> (u16, Option<u8>) {
         let bit = if self.mask == 0xff {
@@ -293,7 +293,7 @@ const SYNC_NV: (usize, u8) = (1, 0x04);
 /// PBDATA and LBDATA of SBC-2.
 const LBDATA_PBDATA: (usize, u8) = (1, 0x06);
 /// The PMI bit of READ CAPACITY (SBC-2), which is ignored. A non-zero LOGICAL BLOCK ADDRESS is still
-/// rejected: SBC-2 allows it only with PMI, and we do not support that query.
+/// rejected: SBC-2 allows it only with PMI, and we do not support PMI queries.
 const PMI_10: (usize, u8) = (8, 0x01);
 const PMI_16: (usize, u8) = (14, 0x01);
 
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_maps_are_well_formed() {
+    fn cdb_usage_data_is_well_formed_for_every_command() {
         for info in TABLE {
             assert_eq!(Some(info.usage.len()), cdb_len(info.opcode), "{info:?}");
             assert_eq!(info.usage[0], info.opcode, "{info:?}");

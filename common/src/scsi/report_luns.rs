@@ -37,8 +37,9 @@ pub fn encode(luns: impl IntoIterator<Item = Lun>) -> Vec<u8> {
     out
 }
 
-/// Decodes a possibly truncated list into its LUNs and LUN LIST LENGTH. If that exceeds eight bytes per
-/// returned LUN, repeat the command with a larger allocation length. `None` if the header is incomplete.
+/// Decodes a possibly truncated list into its LUNs and LUN LIST LENGTH. If the length exceeds eight bytes per
+/// returned LUN, the list was truncated: repeat the command with a larger allocation length. `None` if the
+/// header is incomplete.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<(Vec<Lun>, u32)> {
     let len = u32_at(bytes, 0)?;

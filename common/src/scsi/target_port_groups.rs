@@ -36,7 +36,7 @@ pub struct TargetPortGroup {
     pub ports: Vec<u16>,
 }
 
-/// Decodes parameter data in the length only header format. `None` if it is truncated.
+/// Decodes parameter data in the "length only" header format. `None` if it is truncated.
 #[must_use]
 pub fn decode(data: &[u8]) -> Option<Vec<TargetPortGroup>> {
     let len = usize::try_from(u32_at(data, 0)?).ok()?;

@@ -77,7 +77,8 @@ impl<'a> HostPort<'a> {
         }
     }
 
-    /// An address to connect to, by default at port 3260. `None` for port 0.
+    /// Converts this to a portal to connect to. The TCP port defaults to 3260. Returns `None` if the port is
+    /// 0.
     #[must_use]
     pub fn into_portal(self) -> Option<TargetAddress> {
         let port = self.port.unwrap_or(ISCSI_PORT);

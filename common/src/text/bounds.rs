@@ -2,7 +2,7 @@
 
 use crate::limits::{LISTING_LEN_MAX, LISTING_PAIRS_MAX, TEXT_LEN_MAX, TEXT_PAIRS_MAX};
 
-/// The size limits of a text, summed over all its PDUs.
+/// Size limits for key=value text. They apply to the total over all PDUs that carry the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TextBounds {
     /// Maximum length in bytes.

@@ -146,7 +146,8 @@ pub enum Kind {
         /// Largest value.
         high: u32,
     },
-    /// Part of an authentication method's exchange. The reply uses other keys (RFC 7143 §12.1).
+    /// A key of an authentication method such as CHAP. The peer replies with different keys, rather than with
+    /// a value for this key (RFC 7143 §12.1).
     Authentication {
         /// The AuthMethod that the key belongs to.
         method: &'static str,
@@ -199,7 +200,7 @@ impl KeyRow {
         matches!(self.key, Key::TargetName | Key::TargetAddress)
     }
 
-    /// Whether the responder replies with the same key.
+    /// Whether the key is negotiated, meaning that the responder replies with a value for the same key.
     #[must_use]
     pub const fn is_negotiated(&self) -> bool {
         !matches!(self.kind, Kind::Declaration(_) | Kind::Authentication { .. })

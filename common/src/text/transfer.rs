@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::bounds::TextBounds;
 use super::pairs::{Pairs, TextError};
 
-/// Reassembles the text of one direction, up to a PDU without the C bit.
+/// Reassembles received key=value text that spans several PDUs. A PDU without the C bit completes the text.
 #[derive(Debug, Default)]
 pub struct TextReceiver {
     buffer: Vec<u8>,
@@ -46,14 +46,14 @@ impl TextReceiver {
         Pairs::decode_within(&whole, self.bounds).map(Some)
     }
 
-    /// Whether an incomplete text is buffered.
+    /// Whether part of a text has been received and its final PDU is still outstanding.
     #[must_use]
     pub fn is_partial(&self) -> bool {
         !self.buffer.is_empty()
     }
 }
 
-/// Splits the text of one direction into pieces that fit the peer's MaxRecvDataSegmentLength.
+/// Splits outgoing key=value text into pieces that fit the peer's MaxRecvDataSegmentLength.
 #[derive(Debug, Default)]
 pub struct TextSender {
     rest: Bytes,

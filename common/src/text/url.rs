@@ -1,9 +1,9 @@
 //! Parses `iscsi://[user[%password]@]host[:port][,tag]/target/lun[?argument&...]`, compatibly with libiscsi
 //! (`iscsi_parse_url`) and QEMU.
 //!
-//! As in libiscsi, only the target name is percent-decoded, and a `:` ends the user if there is no `%`. The
-//! exception is an IQN, which is a common CHAP user and contains colons. Unlike in libiscsi, a password may
-//! contain `@` and `?`. Errors never include a password.
+//! As in libiscsi, only the target name is percent-decoded, and a `:` separates the user name from the
+//! password if there is no `%`. The exception is an IQN, which is often used as a CHAP user name and contains
+//! colons. Unlike in libiscsi, a password may contain `@` and `?`. Errors never include a password.
 
 use std::fmt::{self, Write as _};
 use std::net::Ipv6Addr;
@@ -70,7 +70,7 @@ impl fmt::Debug for Url {
     }
 }
 
-/// The URL of a LUN, for [`parse`] and for libiscsi.
+/// Formats the URL of a LUN, for use with [`parse`] or libiscsi.
 ///
 /// libiscsi and Linux number a LUN by its first two bytes on the wire, so LUN 300 in flat space addressing is
 /// 16684.
@@ -133,8 +133,8 @@ fn without_scheme(text: &str) -> Result<Option<&str>, &'static str> {
     if text.starts_with("iser://") { Err(NO_ISER) } else { Ok(text.strip_prefix("iscsi://")) }
 }
 
-/// Splits from the right, since a password may contain a `/`. `None` if `body` does not have the shape of a
-/// URL.
+/// Parses `body`, the part of a URL between scheme and query. It is split from the right, since a password
+/// may contain a `/`. `None` if `body` does not have the structure of a URL.
 fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
     // Reject `target_password` outside the query. It could otherwise be parsed as part of the user name,
     // which is sent in clear text.
@@ -161,7 +161,7 @@ fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
 }
 
 /// Splits the user from the password. As in libiscsi, an empty user or password means no credentials, since a
-/// script's variables may be unset.
+/// script may build the URL from unset variables.
 fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), &'static str> {
     const AMBIGUOUS: &str = "cannot tell whether the IQN before the @ is followed by a password; write \
         user%password, or remove the user from the URL and give it with --chap-user (`user` in a node configuration)";
@@ -239,8 +239,8 @@ pub fn portal(text: &str) -> Result<TargetAddress, String> {
     }
 }
 
-/// Parses a discovery portal, which as a URL may have credentials and arguments. The result's target and LUN
-/// are placeholders.
+/// Parses a discovery portal, given as an address or as a URL with optional credentials and arguments. The
+/// result's target and LUN are placeholders.
 ///
 /// # Errors
 /// Returns a message for the user if the address or an argument is invalid.

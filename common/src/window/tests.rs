@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn delivers_until_window_is_full() {
+fn commands_are_accepted_until_window_is_full() {
     let mut window = CommandWindow::new(CmdSn(10), 3);
     assert_eq!((window.exp_cmd_sn(), window.max_cmd_sn()), (CmdSn(10), CmdSn(12)));
     for sn in 10..13 {
@@ -74,7 +74,7 @@ fn cmd_sn_half_the_range_away_is_out_of_window() {
 }
 
 #[test]
-fn freeing_a_slot_does_not_grow_window_beyond_its_depth() {
+fn command_window_never_grows_beyond_configured_depth() {
     let mut window = CommandWindow::new(CmdSn(0), 2);
     window.reopen();
     assert_eq!(window.max_cmd_sn(), CmdSn(1));
@@ -96,7 +96,7 @@ fn resent_command_does_not_advance_max_cmd_sn_twice() {
 proptest! {
     /// Commands arrive in any order, some twice, and complete at any time.
     #[test]
-    fn commands_delivered_once_in_order(
+    fn commands_are_delivered_exactly_once_in_cmd_sn_order(
         start in any::<u32>(),
         depth in 1u32..20,
         arrivals in proptest::collection::vec((0u32..30, any::<bool>()), 0..300),

@@ -1,4 +1,4 @@
-//! A claim that this node holds, and the task that detects its end.
+//! This node's claim on a LUN, and the task that detects when the claim is lost or given up.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use crate::cluster::claim::{Event, Phase};
 
 /// A LUN that this node owns. It dereferences to a [`Disk`].
 ///
-/// The target enforces the claim: once another node has taken over, no write of this one reaches the disk.
+/// The target enforces the claim: once another node has taken over, no write from this node reaches the disk.
 /// Requests wait while the claim is being revalidated, for example after a reconnection, and fail once it is
-/// [lost](Self::lost). A lost claim never comes back.
+/// [lost](Self::lost). A lost claim cannot be resumed.
 ///
 /// Clones share the claim. End it with [`park`](Self::park). Dropping it only logs out, and leaves the LUN
 /// reserved as a crash would.
@@ -30,7 +30,7 @@ pub struct Claim {
     epoch: u32,
 }
 
-/// State shared by the clones of a claim and of its disk.
+/// State shared by all clones of a `Claim` and of its `Disk`.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) claimed: Claimed,
@@ -86,8 +86,8 @@ impl Claim {
         }
     }
 
-    /// Flushes, gives up the claim and logs out. The LUN stays reserved for the cluster, and any of its nodes
-    /// can claim it at once.
+    /// Flushes, gives up the claim and logs out. The LUN stays reserved for the cluster, and any node of the
+    /// cluster can claim it immediately.
     ///
     /// If the flush fails, this node keeps the claim, so that it can repeat lost writes.
     pub async fn park(&self) -> Result<(), Error> {
@@ -110,8 +110,8 @@ impl Claim {
         Ok(keys.into_iter().filter(|&key| Some(key) != own).map(Owner).collect())
     }
 
-    /// Removes one of the [`peers`](Self::peers) from a shared claim. When this returns, none of its writes
-    /// can reach the disk any more.
+    /// Removes one of the [`peers`](Self::peers) from a shared claim. When this returns, none of that peer's
+    /// writes can reach the disk any more.
     pub async fn fence(&self, peer: Owner) -> Result<(), Error> {
         self.unless_lost(self.held.claimed.fence(peer.departure())).await
     }
@@ -177,8 +177,8 @@ fn set_once(end: &watch::Sender<Option<Cause>>, cause: Cause) {
     });
 }
 
-/// Publishes the end of the claim. A lost claim is also closed, so that it cannot resume and send heartbeats
-/// for a service that has stopped.
+/// Waits for the claim to end, and publishes the cause on `end`. Also closes a lost claim, so that it cannot
+/// resume and send heartbeats after the application has stopped its service.
 async fn monitor(
     claimed: Claimed,
     events: broadcast::Receiver<Event>,

@@ -111,8 +111,8 @@ impl Disk {
     /// Atomically and durably replaces `expected` with `data`, or fails with
     /// [`Miscompare`](super::ErrorKind::Miscompare).
     ///
-    /// If the response is lost, the blocks are read to find the outcome. Use values that never repeat, such
-    /// as counters.
+    /// If the response is lost, the blocks are read back to find out whether the write happened. For that to
+    /// be reliable, write values that never repeat, such as counters.
     pub async fn compare_and_write(
         &self,
         offset: u64,

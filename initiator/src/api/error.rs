@@ -37,9 +37,9 @@ pub enum ErrorKind {
     Unreachable,
     /// The target refused the login, or failed mutual CHAP. Trying again will not help.
     LoginRefused,
-    /// Another node holds the LUN. See [`Error::owner`].
+    /// Another node has reserved the LUN. See [`Error::owner`].
     Busy,
-    /// The claim has been lost. Stop the service.
+    /// This node has lost its claim on the LUN. Stop the service that uses the LUN.
     ClaimLost,
     /// The target may have lost unflushed writes. Repeat every write since the last successful flush, then
     /// flush.
@@ -50,7 +50,7 @@ pub enum ErrorKind {
     TimedOut,
     /// The LUN is read-only or lacks a required feature.
     Unsupported,
-    /// The disk was closed, or the claim was parked or released.
+    /// The disk was closed, or the claim was given up with `Claim::park` or `Claim::release`.
     Closed,
     /// Any other failure of the target or the LUN.
     Device,
@@ -75,9 +75,10 @@ impl Error {
         self.kind
     }
 
-    /// The owner that prevented a claim, for [`Options::take_over`](super::Options::take_over).
+    /// The LUN's owner, if a claim failed because the LUN is already reserved. It can be passed to
+    /// [`Options::take_over`](super::Options::take_over).
     ///
-    /// `None` for other errors, and if the LUN changed hands during the attempt and the new owner is unknown.
+    /// `None` for other errors, and if the LUN changed owner during the attempt and the new owner is unknown.
     #[must_use]
     pub fn owner(&self) -> Option<Owner> {
         match self.inner.downcast_ref()? {

@@ -31,13 +31,14 @@ pub(crate) const TIMEOUT: u64 = 30;
 /// The default time that requests wait for an unreachable target, in seconds.
 pub(crate) const PATH_TIMEOUT: u64 = 60;
 
-/// How long a claim waits for its path slot while a dropped claim logs out, and the pause between attempts.
+/// How long a new claim waits for a dropped claim to log out and unlock its path slot (ISID). `SLOT_PAUSE` is
+/// the polling interval.
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a claim waits for an unreachable target by default. The owner cannot distinguish a target restart
-/// from a broken path. With heartbeats, a broken path lets a standby take over, so the owner then waits only
-/// long enough for a target restart.
+/// The default time that a claim waits for an unreachable target. The LUN's owner cannot distinguish a target
+/// restart from a broken path. If the owner sends heartbeats, a broken path makes a standby take over, so the
+/// timeout is then just long enough for a target restart.
 pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
@@ -47,7 +48,8 @@ pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
 pub(crate) struct Login {
     pub(crate) initiator_name: Option<IscsiName>,
     pub(crate) state_dir: Option<PathBuf>,
-    /// The path slot of the first session. Further sessions take the slots after it.
+    /// The number of the path slot that determines the first session's ISID. Additional sessions use
+    /// consecutive numbers.
     pub(crate) slot: Option<u16>,
     /// ISIDs to skip when choosing a free slot.
     pub(crate) skipped: Vec<Isid>,
@@ -66,7 +68,7 @@ pub(crate) struct Login {
     pub(crate) warn: fn(&str),
 }
 
-/// The cluster and node that claim a LUN.
+/// Identifies the node that claims a LUN, by cluster tag and node number.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claimant {
     pub(crate) cluster: NonZeroU16,
@@ -205,13 +207,13 @@ impl Login {
         Limits { path: path_timeout, request: path_timeout.saturating_add(self.timeout), ..Limits::default() }
     }
 
-    /// Takes a path slot and configures a session for it.
+    /// Locks a path slot, and configures a session with that slot's ISID.
     pub(crate) fn session(&self, url: &Url, index: u16) -> Result<(Slot, Config), LoginError> {
         let (slot, identity) = self.take_slot(index)?;
         Ok((slot, self.for_url(url).config(identity)?))
     }
 
-    /// Takes a path slot, which determines the ISID, for a session that will not claim a LUN.
+    /// Locks a path slot, which determines the ISID, for a session that will not claim a LUN.
     pub(crate) fn take_slot(&self, index: u16) -> Result<(Slot, Identity), LoginError> {
         let state = self.state()?;
         let slot = match self.slot {
@@ -295,8 +297,8 @@ fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: 
     format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
 }
 
-/// Takes a path slot. Waits up to `SLOT_WAIT` if the slot is locked but has no active claim, because a
-/// dropped claim keeps its slot until it has logged out.
+/// Locks a path slot (ISID). Waits up to `SLOT_WAIT` if the slot is already locked but not by an active
+/// claim, because a dropped claim keeps its slot locked until it has logged out.
 async fn wait_for_slot(state: &StateFolder, slot: u16) -> Result<Slot, StateError> {
     let deadline = Instant::now() + SLOT_WAIT;
     while state.is_slot_idle(slot) && Instant::now() < deadline {
@@ -337,7 +339,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn claim_isid_is_stable() {
+    async fn isid_derived_for_a_claim_matches_known_value() {
         let directory = tempfile::tempdir().unwrap();
         let identity = r#"{"version": 1, "initiator_name": "iqn.2026-11.org:a", "isid_seed": [1, 2, 3]}"#;
         std::fs::write(directory.path().join("identity.json"), identity).unwrap();

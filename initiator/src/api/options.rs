@@ -27,7 +27,7 @@ pub enum Mode {
     /// Other nodes can neither read nor write.
     #[default]
     Exclusive,
-    /// Other nodes can read. A former owner can therefore read its successor's data.
+    /// Other nodes can read but not write. A former owner can therefore read data that the new owner writes.
     OpenReads,
     /// Nodes of the same cluster can claim the LUN too. They must coordinate their writes, and
     /// [fence](Claim::fence) failed nodes.
@@ -86,8 +86,8 @@ impl Options {
 
     /// Adds the URL of another path to the same LUN, in any portal group.
     ///
-    /// A [`Disk`] uses all paths at once. A [`Claim`] uses one at a time, and its URLs may differ only in the
-    /// portal.
+    /// A [`Disk`] uses all paths at once. A [`Claim`] uses one path at a time, and its URLs may differ only
+    /// in the portal.
     pub fn path(self, url: &str) -> Self {
         let url = url::parse(url).map_err(|error| format!("invalid URL: {error}"));
         self.set(url, |options, url| options.urls.push(url))
@@ -109,7 +109,7 @@ impl Options {
         self
     }
 
-    /// Overrides the initiator name in the state directory.
+    /// Uses `name` instead of the initiator name that is stored in the state directory.
     pub fn initiator_name(self, name: &str) -> Self {
         let name = IscsiName::foreign(name).map_err(|error| format!("invalid initiator name: {error}"));
         self.set(name, |options, name| options.login.initiator_name = Some(name))
@@ -186,7 +186,8 @@ impl Options {
         self.set(node, |options, node| options.node = Some(node))
     }
 
-    /// The nonzero tag that all nodes of the cluster use. The default is `0x1ee7`.
+    /// The nonzero number that identifies the cluster in reservation keys. All nodes of the cluster must use
+    /// the same value. The default is `0x1ee7`.
     pub fn cluster(self, tag: u16) -> Self {
         let tag = NonZeroU16::new(tag).ok_or_else(|| "the cluster tag must not be 0".to_owned());
         self.set(tag, |options, tag| options.cluster = tag)
@@ -198,16 +199,16 @@ impl Options {
         self
     }
 
-    /// Whether a claim exposes the whole LUN or keeps its metadata in the last MiB. By default this is
-    /// detected.
+    /// Whether the whole LUN is available for data, or its last MiB is reserved for claim metadata. By
+    /// default the layout is detected automatically.
     pub fn layout(mut self, layout: DiskLayout) -> Self {
         self.claim.layout = layout;
         self
     }
 
-    /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
-    /// cache. 64 MiB by default. If this is zero, a cache loss makes a flush fail with
-    /// [`WritesLost`](super::ErrorKind::WritesLost).
+    /// The maximum number of bytes of unflushed writes that an exclusive claim keeps in memory, in order to
+    /// write them again if the target loses its cache. 64 MiB by default. If this is zero, a cache loss makes
+    /// a flush fail with [`WritesLost`](super::ErrorKind::WritesLost).
     ///
     /// The claim holds on to the buffers that were passed to [`Disk::write`], and flushes by itself when half
     /// of the limit is used.
@@ -216,8 +217,9 @@ impl Options {
         self
     }
 
-    /// Makes [`acquire`](Self::acquire) and [`take_over`](Self::take_over) send heartbeats, so that a
-    /// [`Standby`] can replace this node. Off by default; a claim won by a standby always sends them.
+    /// Makes claims from [`acquire`](Self::acquire) and [`take_over`](Self::take_over) send heartbeats, so
+    /// that a [`Standby`] can take over if this node fails. Off by default. A claim acquired by a standby
+    /// always sends heartbeats.
     pub fn heartbeat(mut self, enabled: bool) -> Self {
         self.claim.heartbeat = enabled;
         self
@@ -255,7 +257,8 @@ impl Options {
         Ok(Disk::new(Backend::Multipath(self.login.clone().open_paths(&paths, settings).await?)))
     }
 
-    /// Claims the LUN if it is free or parked, or fails with [`ErrorKind::Busy`].
+    /// Claims the LUN if it is unreserved or its last owner gave it up with `Claim::park`. Otherwise fails
+    /// with [`ErrorKind::Busy`].
     ///
     /// If the target becomes unreachable or the future is dropped, the LUN may stay reserved for this node.
     /// This node's next claim then continues from that reservation.
@@ -263,8 +266,8 @@ impl Options {
         self.claim_from(None).await
     }
 
-    /// Fences `owner`, dead or alive, and claims the LUN. Fails with [`ErrorKind::Busy`] if a newer claim has
-    /// replaced `owner` in the meantime.
+    /// Fences `owner`, even if it is still running, and claims the LUN. Fails with [`ErrorKind::Busy`] if a
+    /// newer claim has replaced `owner` in the meantime.
     pub async fn take_over(&self, owner: Owner) -> Result<Claim, Error> {
         self.claim_from(Some(owner)).await
     }
@@ -298,7 +301,7 @@ impl Options {
         Claim::establish(&claimed, path_timeout, limited).await
     }
 
-    /// Logs in for a claim, without acquiring it yet. Returns the handle and the path timeout.
+    /// Logs in to the target without claiming the LUN yet. Returns the `Claimed` handle and the path timeout.
     async fn open_claimed(&self, heartbeat: bool) -> Result<(Claimed, Duration), Error> {
         let path_timeout = self.path_timeout.unwrap_or(login::claim_path_timeout(heartbeat));
         let url = self.url()?;

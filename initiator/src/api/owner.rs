@@ -1,4 +1,4 @@
-//! The other nodes that hold a LUN.
+//! `Owner`, which identifies another node's claim on a LUN.
 
 use std::fmt;
 
@@ -10,22 +10,25 @@ use crate::cluster::keys::{ClaimKey, Departure, Evidence, who};
 /// [`Claim::peers`](super::Claim::peers).
 ///
 /// An `Owner` identifies one claim, not the node: fencing it has no effect on a later claim by the same node.
-/// As an exception, when an exclusive claim finds the LUN shared, the `Owner` represents all nodes that share
-/// the LUN.
+/// As an exception, if an attempt to claim the LUN exclusively finds a shared claim, the `Owner` represents
+/// all nodes that share the LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner(pub(super) Key);
 
 impl Owner {
-    /// Represents all nodes that share a LUN, because preempting key zero preempts all registrants.
+    /// Represents all nodes that share a LUN. Its key is zero, because preempting key zero preempts all
+    /// registrants.
     pub(super) const ALL: Self = Self(Key(0));
 
-    /// The node number; `None` if the LUN is shared or reserved by other software.
+    /// The node number. `None` if this `Owner` represents all nodes that share the LUN, or if its key belongs
+    /// to other software.
     #[must_use]
     pub fn node(&self) -> Option<u16> {
         ClaimKey::of(self.0).map(|claim| claim.node.number())
     }
 
-    /// The cluster tag; `None` if the LUN is shared or reserved by other software.
+    /// The cluster tag. `None` if this `Owner` represents all nodes that share the LUN, or if its key belongs
+    /// to other software.
     #[must_use]
     pub fn cluster(&self) -> Option<u16> {
         ClaimKey::of(self.0).map(|claim| claim.cluster.get())

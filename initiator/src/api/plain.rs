@@ -1,8 +1,9 @@
 //! Opens a LUN without a claim, for the library and the command line alike.
 //!
-//! A claim with an explicit path slot leaves its registration on that slot's initiator port, as does every
-//! claim of release 0.1.1 or older. A session without a claim that picked the same slot automatically would
-//! inherit the reservation, so this module reopens the session with another slot.
+//! A path slot determines a session's ISID. A claim that was given an explicit slot leaves its reservation
+//! key registered for that slot's initiator port, as does every claim made by Lunkeep 0.1.1 or older. If an
+//! ordinary session picked the same slot automatically, it would inherit the reservation, so this module
+//! reopens the session with another slot.
 
 use std::time::Duration;
 
@@ -60,7 +61,7 @@ impl Login {
             let configs = configs.collect::<Result<Vec<_>, _>>()?;
             let ports: Vec<_> = configs.iter().map(|config| port(&config.engine)).collect();
             let multipath = Multipath::open(configs, settings).await?;
-            // Skip the check for claims' registrations if the caller gave a reservation key, because the
+            // Do not look for registrations left by claims if the caller gave a reservation key, because the
             // caller then manages registrations itself.
             match multipath.lun().filter(|_| settings.key.is_none()) {
                 Some(lun) if self.skip_claimed(&lun, &ports).await => multipath.close().await,
@@ -69,8 +70,9 @@ impl Login {
         }
     }
 
-    /// Finds the `ports` on which a claim has left a registration, and excludes them from automatic path slot
-    /// selection. Returns whether any were found. Does nothing if the caller chose the slot.
+    /// Finds the initiator ports in `ports` for which a claim has left a reservation key registered, and
+    /// excludes their ISIDs from automatic path slot selection. Returns whether any were found. Does nothing
+    /// if the caller chose the slot.
     async fn skip_claimed(&mut self, lun: &Lun, ports: &[InitiatorPort]) -> bool {
         if self.slot.is_some() {
             return false;

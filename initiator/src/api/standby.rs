@@ -26,9 +26,9 @@ impl Standby {
 
     /// Waits indefinitely until this node owns the LUN. The returned claim sends heartbeats.
     ///
-    /// A free or parked LUN is claimed at once. An owner is fenced when its heartbeats have stopped for
-    /// [`Options::standby_timeout`]. An owner that does not send heartbeats, or belongs to another cluster,
-    /// is never fenced.
+    /// The LUN is claimed immediately if it is unreserved or its last owner gave it up with `Claim::park`. An
+    /// owner is fenced when its heartbeats have stopped for [`Options::standby_timeout`]. An owner that does
+    /// not send heartbeats, or belongs to another cluster, is never fenced.
     ///
     /// Dropping the future logs out. If that interrupts a takeover, the LUN stays reserved until the next
     /// standby takes it.

@@ -7,7 +7,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::block::flush_queue::FlushQueue;
 use crate::block::{Answer, Cause, IoError, Outcome};
 
-/// The state of all handles of one disk, by handle number.
+/// The unflushed and lost writes of every clone of a `Disk`, keyed by `Writer::number`.
 #[derive(Default)]
 struct Table {
     handles: u64,
@@ -15,7 +15,7 @@ struct Table {
     losses: u64,
     /// The sequence number of each handle's last unflushed write.
     unflushed: FxHashMap<u64, u64>,
-    /// Handles whose next flush fails.
+    /// The handles whose next flush must report lost writes.
     lost: FxHashSet<u64>,
 }
 
@@ -27,7 +27,8 @@ fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
 #[derive(Default)]
 pub(super) struct Writer {
     number: u64,
-    /// The handle that this one was cloned from. The parent inherits this handle's unflushed writes on drop.
+    /// The handle that this one was cloned from. When this handle is dropped, the parent inherits its
+    /// unflushed writes.
     parent: Weak<Self>,
     table: Arc<Mutex<Table>>,
     flushes: Arc<FlushQueue>,
@@ -61,7 +62,8 @@ impl Writer {
         })
     }
 
-    /// Runs a flush. The flush also fails if this handle has lost writes that were not yet reported to it.
+    /// Runs a flush. Also fails if writes made through this handle were lost and only other handles' flushes
+    /// have reported the loss.
     pub(super) fn flush(self: &Arc<Self>, submit: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (writer, table) = (self.clone(), self.table.clone());
         let flush = self.flushes.flush(move || {
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cache_loss_is_reported_once_per_writer() {
+    async fn cache_loss_is_reported_once_to_each_handle_with_unflushed_writes() {
         let (device, root) = (MemoryDevice::new(512, 8), Arc::<Writer>::default());
         let [flushed, first, second, slow, parent] = [(); 5].map(|()| root.child());
         write(&flushed, &device).await.unwrap();

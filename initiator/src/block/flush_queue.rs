@@ -1,8 +1,8 @@
-//! Runs the flushes of several users of a device one at a time.
+//! Serialises flushes when several callers share a device.
 //!
 //! A device reports lost writes to one flush only. This queue therefore lets no flush succeed while an
-//! earlier flush may still report a loss. A flush continues if its requester goes away, so that its result is
-//! never dropped.
+//! earlier flush may still report a loss. A flush continues even if its caller drops the future, so that its
+//! result is never lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiters_share_the_next_flush() {
+    async fn flushes_requested_during_a_flush_are_merged_into_one() {
         let queue = Arc::default();
         let (mut first, complete_first) = flush(&queue);
         assert!(is_pending(&mut first).await);

@@ -43,8 +43,8 @@ pub use delivery::{Leave, Limits, Occasion, Policy, Reaction, ReconnectLimits};
 #[doc(inline)]
 pub use io::{Cause, Event, Geometry, Io, IoError, Outcome};
 
-/// The future of a request. Dropping it asks the provider to abort the request; its buffers stay alive until
-/// that is done.
+/// The future of a request. Dropping it asks the provider to abort the request. The request's buffers stay
+/// allocated until the abort has finished.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Bytes, IoError>> + Send + 'static>>;
 
 /// The future of [`BlockDevice::extents`].

@@ -34,7 +34,7 @@ struct State {
     failures: VecDeque<(Outcome, Cause)>,
     flush_failure: Option<Cause>,
     reports_extents: bool,
-    /// Zeroed blocks that the next refresh adds.
+    /// The number of zeroed blocks that the next `refresh` appends to the device.
     grown: usize,
 }
 
@@ -82,7 +82,7 @@ impl MemoryDevice {
         self
     }
 
-    /// Grows the device without an event. The new size shows after a refresh.
+    /// Grows the device without emitting an event. The new size becomes visible after `refresh`.
     pub(crate) fn grow(&self, blocks: usize) {
         self.state(|state| state.grown += blocks);
     }
@@ -92,7 +92,7 @@ impl MemoryDevice {
         self.shared.gate.forget_permits(Semaphore::MAX_PERMITS);
     }
 
-    /// Releases this many held requests.
+    /// Lets the given number of requests proceed after a call to `hold`.
     pub(crate) fn release(&self, requests: usize) {
         self.shared.gate.add_permits(requests);
     }

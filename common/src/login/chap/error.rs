@@ -47,7 +47,7 @@ pub enum ChapError {
         /// The algorithm's response length.
         expected: usize,
     },
-    /// The name is unknown or the secret is wrong. The peer cannot tell which.
+    /// The name is unknown or the secret is wrong. Both cases look the same to the peer.
     #[error("wrong CHAP name or secret for user {name:?}")]
     Denied {
         /// The name that was given.

@@ -125,7 +125,7 @@ pub struct ChapCredentials {
 pub struct ChapRandom {
     /// CHAP_I.
     pub identifier: u8,
-    /// The source of CHAP_C, truncated to the length of the hash.
+    /// Random bytes for CHAP_C. Only as many bytes as the hash length are used.
     pub challenge: [u8; 32],
 }
 
@@ -135,7 +135,7 @@ impl fmt::Debug for ChapRandom {
     }
 }
 
-/// The keys of one step, by name.
+/// The CHAP keys and values of one step of the exchange.
 pub(super) type Keys = [(Key, String)];
 
 fn find(keys: &Keys, key: Key) -> Option<&str> {

@@ -18,7 +18,7 @@ pub struct ChapSecret {
 /// How a peer read its copy of the secret file: as raw bytes or as decoded text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// The file's raw bytes. Also used for a secret that has only one form.
+    /// The file's raw bytes. Also used for a secret whose raw and decoded forms are identical.
     Verbatim,
     /// The decoded text of the file.
     Typed,

@@ -104,7 +104,7 @@ fn mutual_chap_checks_target_name() {
 }
 
 #[test]
-fn first_allowed_algorithm_is_chosen() {
+fn target_picks_first_offered_algorithm_that_it_allows() {
     for (offered, expected) in [("5,7", "5"), ("8,7,6,5", "8"), ("6,8", "6"), ("5", "5"), ("99,0x8,5", "8")] {
         let answer = target(None).receive(&list_of(&[(Key::ChapA, offered)])).unwrap();
         assert_eq!(answer.get(Key::ChapA), Some(expected), "{offered}");

@@ -30,7 +30,7 @@ pub struct InitiatorLoginConfig {
     pub offer: ValidOffer,
     /// The task tag of all requests of the login.
     pub itt: InitiatorTaskTag,
-    /// CmdSN of the login, and of the first command after it that is not immediate.
+    /// The CmdSN of the login requests, and of the first non-immediate command after the login.
     pub cmd_sn: CmdSn,
 }
 
@@ -51,14 +51,15 @@ pub enum InitiatorSession {
 pub enum InitiatorAuthentication {
     /// No authentication.
     None,
-    /// One-way CHAP if the target requires it, or mandatory mutual CHAP.
+    /// CHAP. With mutual credentials, authentication is mandatory. Otherwise it is used only if the target
+    /// requires it.
     Chap(Box<ChapIdentity>),
 }
 
 impl InitiatorAuthentication {
     /// The AuthMethod list to offer. With mutual CHAP, `None` is not offered. Otherwise `None` comes before
-    /// `CHAP`: LIO picks the first method even if it requires no authentication, and would then reject our
-    /// CHAP credentials.
+    /// `CHAP`: a LIO target picks the first method offered even when its authentication is disabled, and
+    /// would then reject our CHAP credentials.
     pub(super) fn methods(&self) -> &'static [&'static str] {
         match self {
             Self::None => &["None"],

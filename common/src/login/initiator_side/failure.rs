@@ -68,7 +68,7 @@ pub enum InitiatorLoginError {
         /// The field.
         field: &'static str,
     },
-    /// StatSN does not follow that of the last response.
+    /// StatSN is not one more than in the previous response.
     #[error("the target's login response has {found:?}, expected {expected:?} (RFC 7143 11.13.4)")]
     StatSn {
         /// The expected StatSN.
@@ -93,7 +93,7 @@ pub enum InitiatorLoginError {
     /// Both the T and C bits are set.
     #[error("the target's login response has both T and C (RFC 7143 11.13.2)")]
     TransitWithContinue,
-    /// A response that ends the stage has keys that need a reply.
+    /// The target ended the login stage in a response that also offered keys, so we cannot reply to them.
     #[error("the target ended the login stage while key {key} still needed an answer")]
     KeysWithTransit {
         /// The key's name.

@@ -185,7 +185,7 @@ impl InitiatorLogin {
             return Ok(InitiatorStep::Send(self.next_request()));
         }
         let Some(text) = self.receiver.push(&response.data, header.continues)? else {
-            // Fetch the rest with an empty request, keeping the same T bit.
+            // The response continues in another PDU. Fetch it with an empty request that has the same T bit.
             return Ok(InitiatorStep::Send(self.send(&Pairs::new(), self.wants_transit)));
         };
         let phase = if self.state == State::Security { Phase::Security } else { Phase::Operational };
@@ -300,8 +300,8 @@ impl InitiatorLogin {
         Ok(InitiatorStep::Send(self.send(&answers, true)))
     }
 
-    /// Enters the stage that the target agreed to. Fails if `text`, our replies to the target's last keys, is
-    /// not empty, because the stage for those replies has ended.
+    /// Enters the login stage that the target agreed to. `text` holds our replies to the target's last keys.
+    /// Fails if there are any replies, because they can no longer be sent in the stage that they belong to.
     fn enter(&mut self, header: &LoginResponse, text: Pairs) -> Result<InitiatorStep, InitiatorLoginError> {
         if let Some(pair) = text.iter().next() {
             return Err(InitiatorLoginError::KeysWithTransit { key: pair.name.clone() });

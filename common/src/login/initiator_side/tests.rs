@@ -87,7 +87,7 @@ fn first_request_has_target_name_and_auth_methods() {
 }
 
 #[test]
-fn names_keep_their_case() {
+fn initiator_and_target_names_are_sent_in_original_case() {
     let target = "iqn.2000-01.com.example:NAS.Target-1".parse().unwrap();
     let name = "iqn.2026-11.org.example:Node1".parse().unwrap();
     let session = InitiatorSession::Normal { target };
@@ -127,7 +127,7 @@ fn exp_stat_sn_advances_with_each_response() {
 }
 
 #[test]
-fn transit_is_requested_until_granted() {
+fn initiator_keeps_setting_transit_bit_until_target_changes_stage() {
     let mut login = operational();
     for number in 1..5 {
         let pairs = if number == 1 { ANSWERS } else { "" };
@@ -177,7 +177,7 @@ fn login_fails_if_target_does_not_answer_a_key() {
 }
 
 #[test]
-fn continued_response_is_reassembled() {
+fn response_split_across_pdus_is_reassembled() {
     let mut login = operational();
     let whole = text(ANSWERS);
     for (number, piece) in (1..).zip(whole.chunks(100)) {
@@ -218,7 +218,7 @@ fn login_fails_if_target_skips_mutual_chap() {
 }
 
 #[test]
-fn tampered_headers_are_rejected() {
+fn login_fails_if_response_header_has_unexpected_field_values() {
     use InitiatorLoginError as E;
     type Tamper = fn(&mut LoginResponse);
     type Expected = fn(&E) -> bool;

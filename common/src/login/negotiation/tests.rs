@@ -33,7 +33,7 @@ fn error(negotiation: &mut Negotiation, phase: Phase, offered: &str) -> Negotiat
 }
 
 #[test]
-fn replies_keep_key_order() {
+fn keys_are_answered_in_the_order_offered() {
     let offered =
         "MaxBurstLength=262144 HeaderDigest=CRC32C,None InitialR2T=No ImmediateData=Yes DefaultTime2Wait=0";
     let expected =
@@ -42,7 +42,7 @@ fn replies_keep_key_order() {
 }
 
 #[test]
-fn error_recovery_limits_outstanding_r2ts_to_one() {
+fn max_outstanding_r2t_is_1_if_error_recovery_level_is_above_0() {
     let recovering = |offer: &mut Offer| offer.error_recovery_level = 2;
     for offered in ["MaxOutstandingR2T=8 ErrorRecoveryLevel=1", "ErrorRecoveryLevel=2 MaxOutstandingR2T=8"] {
         let mut target = target(recovering);
@@ -58,7 +58,7 @@ fn error_recovery_limits_outstanding_r2ts_to_one() {
 }
 
 #[test]
-fn declarations_are_not_answered() {
+fn declarative_keys_are_recorded_without_a_reply() {
     let mut target = target(|_| {});
     assert_eq!(
         answers(&mut target, "MaxRecvDataSegmentLength=65536 InitiatorAlias=node X#NodeArchitecture=x86"),
@@ -77,7 +77,7 @@ fn unknown_keys_get_not_understood() {
 }
 
 #[test]
-fn obsolete_marker_keys_are_declined() {
+fn obsolete_marker_keys_are_answered_with_no_or_reject() {
     let offered = "IFMarker=Yes OFMarker=No IFMarkInt=1~2048 OFMarkInt=2048~8192";
     let expected = "IFMarker=No OFMarker=No IFMarkInt=Reject OFMarkInt=Reject";
     assert_eq!(answers(&mut target(|_| {}), offered), expected);
@@ -95,7 +95,7 @@ fn discovery_session_replies_irrelevant_to_inapplicable_keys() {
 }
 
 #[test]
-fn leading_only_keys_are_irrelevant_on_added_connection() {
+fn session_wide_keys_are_answered_irrelevant_on_additional_connection() {
     let mut further = target(|_| {});
     further.set_not_leading();
     assert_eq!(
@@ -159,7 +159,7 @@ fn declared_values_are_range_checked() {
 }
 
 #[test]
-fn first_burst_clamped_to_max_burst() {
+fn first_burst_length_is_clamped_to_max_burst_length() {
     for offered in
         ["FirstBurstLength=262144 MaxBurstLength=65536", "MaxBurstLength=65536 FirstBurstLength=262144"]
     {
@@ -223,7 +223,7 @@ fn negotiation_fails_if_peer_lacks_a_required_digest() {
 }
 
 #[test]
-fn inconsistent_reply_is_rejected() {
+fn reply_inconsistent_with_offered_value_is_rejected() {
     for answer in
         ["MaxBurstLength=16777215", "ImmediateData=Perhaps", "HeaderDigest=MD5", "DefaultTime2Wait=x"]
     {
@@ -235,7 +235,7 @@ fn inconsistent_reply_is_rejected() {
 }
 
 #[test]
-fn unsolicited_reply_is_rejected() {
+fn reply_to_a_key_that_was_not_offered_is_rejected() {
     for answer in [
         "MaxBurstLength=Reject",
         "TaskReporting=NotUnderstood",

@@ -57,7 +57,7 @@ fn numeric_keys_negotiate_to_minimum_or_maximum() {
 }
 
 #[test]
-fn invalid_values_get_reject() {
+fn invalid_offered_values_are_answered_with_reject() {
     let rejected = ("Reject".to_owned(), Outcome::Unchanged);
     for value in ["511", "16777216", "4294967808", "many", "-1", ""] {
         assert_eq!(respond(Key::MaxBurstLength, Rule::Minimum(65536), value), rejected, "{value}");

@@ -1,5 +1,5 @@
-//! The initiator's identity and the requested session, from a login's first text (RFC 7143 §6.3, §13.4,
-//! §13.5, §13.21).
+//! The initiator's identity and the requested session, from the first set of keys in a login (RFC 7143 §6.3,
+//! §13.4, §13.5, §13.21).
 
 use super::failure::TargetLoginError;
 use super::policy::{LoginIdentity, RequestedSession};
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_identity_keys_are_dropped() {
+    fn names_and_session_type_repeated_with_same_values_are_ignored() {
         let normal = identity(Some("iqn.2026-11.org.example:t"));
         let again = text(&[
             ("InitiatorName", "iqn.2026-11.org.Example:i"),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_key_repeated_with_new_value_is_rejected() {
+    fn name_or_session_type_repeated_with_different_value_is_rejected() {
         let normal = identity(Some("iqn.2026-11.org.example:t"));
         for (key, value) in [
             ("InitiatorName", "iqn.2026-11.org.example:j"),

@@ -203,7 +203,8 @@ impl TargetLogin {
         let header = &request.header;
         self.check_header(header)?;
         if self.sender.is_pending() {
-            // The initiator fetches the rest of our text with an empty request (RFC 7143 §6.2).
+            // Our response spans several PDUs, so the initiator may only send an empty request to fetch the
+            // next PDU (RFC 7143 §6.2).
             if !request.data.is_empty() || header.continues {
                 return Err(TargetLoginError::TextInsteadOfContinuation);
             }
@@ -361,7 +362,7 @@ impl TargetLogin {
         Ok(())
     }
 
-    /// Handles AuthMethod and the method's keys.
+    /// Handles AuthMethod and the CHAP keys, and returns the keys to reply with.
     fn authenticate(&mut self, keys: &[(Key, String)]) -> Result<Pairs, TargetLoginError> {
         let Some(admitted) = self.admitted.as_mut() else { return Ok(Pairs::new()) };
         let mut reply = Pairs::new();

@@ -46,7 +46,8 @@ pub trait TargetPolicy {
     /// Returns the reason for refusing the login, which determines its status code.
     fn admit(&self, identity: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal>;
 
-    /// The offer to use for an admitted login, in place of the offer that the login was created with.
+    /// The operational parameters to offer to an admitted initiator. With `None`, the login keeps the offer
+    /// that it was created with.
     fn offer(&self, _identity: &LoginIdentity<'_>) -> Option<ValidOffer> {
         None
     }
@@ -77,7 +78,7 @@ impl Admission {
         }
     }
 
-    /// Admits a new session subject to CHAP.
+    /// Admits a new session, provided that the initiator passes CHAP authentication.
     #[must_use]
     pub fn chap(portal_group: PortalGroupTag, chap: ChapPolicy) -> Self {
         Self { authentication: Authentication::Chap(chap), ..Self::open(portal_group) }
@@ -87,7 +88,7 @@ impl Admission {
 /// The authentication that a target requires.
 #[derive(Clone, Debug)]
 pub enum Authentication {
-    /// None: AuthMethod=None.
+    /// No authentication (AuthMethod=None).
     NotRequired,
     /// CHAP, with one of these accounts.
     Chap(ChapPolicy),

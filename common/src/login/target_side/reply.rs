@@ -53,7 +53,7 @@ pub enum LoginSession {
     Normal {
         /// The target's name.
         target: IscsiName,
-        /// The portal group, as the policy gave it.
+        /// The portal group tag that `TargetPolicy::admit` returned.
         portal_group: Option<PortalGroupTag>,
     },
     /// A discovery session, for SendTargets only.
@@ -111,7 +111,8 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// A response without T and C. ISID, TSIH and task tag are those of the request (RFC 7143 §11.13).
+    /// Builds a response with the T and C bits clear. ISID, TSIH and task tag are copied from the request
+    /// (RFC 7143 §11.13).
     pub(super) fn response(&self, status: LoginStatus) -> LoginResponse {
         let request = &self.request;
         LoginResponse {

@@ -79,7 +79,7 @@ fn session_type_defaults_to_normal() {
 }
 
 #[test]
-fn portal_group_only_in_first_response() {
+fn portal_group_tag_is_sent_only_in_first_response() {
     let (mut login, policy) = (login(), Policy::open());
     let first = send(&mut login, &policy, &request(Sec, None, &names()));
     assert!(shown(&first.data).starts_with("TargetPortalGroupTag=1 TargetAlias=first disk"));
@@ -194,7 +194,7 @@ fn policy_controls_adding_a_connection_to_a_session() {
 }
 
 #[test]
-fn refusals_map_to_status_codes() {
+fn each_login_refusal_maps_to_its_status_code() {
     let moved = Policy::moved;
     for (refusal, status) in [
         (LoginRefusal::MovedTemporarily(moved()), LoginStatus::TargetMovedTemporarily),
@@ -267,7 +267,7 @@ fn login_fails_after_too_many_exchanges() {
 }
 
 #[test]
-fn continued_request_is_reassembled() {
+fn request_split_across_pdus_is_reassembled() {
     let policy = Policy::open();
     let whole = request(Op, Some(Full), &names());
     for cut in [1, 20, whole.data.len() - 1] {
@@ -315,7 +315,7 @@ fn login_fails_if_keys_arrive_during_multi_pdu_response() {
 }
 
 #[test]
-fn target_delays_transition_until_its_offer_is_answered() {
+fn target_stays_in_login_stage_until_its_offered_key_is_answered() {
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut login = TargetLogin::new(offer.validate().unwrap(), random(1));
     let policy = Policy::open();
@@ -328,7 +328,7 @@ fn target_delays_transition_until_its_offer_is_answered() {
 }
 
 #[test]
-fn skipped_operational_stage_uses_defaults() {
+fn default_parameters_apply_if_operational_stage_is_skipped() {
     let done = complete(&mut login(), &Policy::open(), &request(Sec, Some(Full), &names()));
     let SessionLogin::New(session) = done.outcome.login else { panic!("a new session") };
     assert_eq!(session, crate::login::SessionParameters::default());
@@ -340,7 +340,7 @@ fn skipped_operational_stage_uses_defaults() {
 }
 
 #[test]
-fn outcome_has_connection_parameters() {
+fn login_result_contains_negotiated_connection_parameters() {
     let pairs = format!("{} InitiatorAlias=one MaxRecvDataSegmentLength={DATA_SEGMENT_LEN_MIN}", names());
     let done = complete(&mut login(), &Policy::open(), &request(Op, Some(Full), &pairs)).outcome;
     assert_eq!(done.connection.max_recv_data_segment_length, 262_144);

@@ -26,7 +26,7 @@ impl Placed {
         BHS_LEN + self.memory.len() - self.start
     }
 
-    /// The destination of the remaining data. Only append to it.
+    /// The buffer that receives the rest of the data segment. Callers may only append to it.
     pub(super) const fn memory_mut(&mut self) -> &mut BytesMut {
         &mut self.memory
     }
@@ -37,9 +37,9 @@ impl Placed {
 }
 
 impl Framer {
-    /// Receives the current PDU's data segment in place, if at least `least` bytes of it are still missing.
-    /// `memory` is called with the header and returns the buffer to append to, or `None` to receive the
-    /// segment as usual.
+    /// Receives the current PDU's data segment directly into a buffer from the caller, if at least `least`
+    /// bytes of the segment have yet to arrive. `memory` is called with the header and returns the buffer to
+    /// append to, or `None` to receive the segment as usual.
     ///
     /// Call it after [`Framer::next_pdu`] has returned `None`. Further bytes must then be read into
     /// [`Framer::room`], and [`Framer::next_placed`] returns the PDU.

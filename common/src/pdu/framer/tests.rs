@@ -100,7 +100,7 @@ fn oversized_length_in_header_does_not_grow_the_buffer() {
 }
 
 #[test]
-fn large_data_segment_fits_in_one_read() {
+fn read_size_grows_to_fit_a_large_data_segment() {
     let len = 1 << 20;
     let mut framer = Framer::new(FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() });
     framer.push(&header_with_lengths(0, len));
@@ -126,7 +126,7 @@ fn read_size_shrinks_after_large_pdu_and_grows_after_small_pdu() {
 }
 
 #[test]
-fn quiet_connection_uses_small_buffer() {
+fn low_traffic_connection_uses_small_receive_buffer() {
     let mut framer = framer(Digests::NONE);
     let small = |framer: &mut Framer| {
         let room = framer.room();
@@ -149,7 +149,7 @@ fn quiet_connection_uses_small_buffer() {
 }
 
 #[test]
-fn data_shares_the_receive_buffer() {
+fn data_segment_is_not_copied_out_of_the_receive_buffer() {
     let mut framer = framer(Digests::NONE);
     framer.push(&ping(&[7; 64], Digests::NONE));
     let expected = framer.buffer[BHS_LEN..].as_ptr();
@@ -157,7 +157,7 @@ fn data_shares_the_receive_buffer() {
 }
 
 #[test]
-fn released_buffer_is_reused() {
+fn receive_buffer_is_reused_after_its_pdus_are_dropped() {
     let mut framer = framer(Digests::NONE);
     // Make the connection busy, so that it uses a full-size buffer.
     framer.room().put_slice(&ping(&[7; 16], Digests::NONE).repeat(READ_AHEAD / 64));
@@ -176,7 +176,7 @@ fn released_buffer_is_reused() {
 }
 
 #[test]
-fn data_digest_error_drops_one_pdu() {
+fn data_digest_error_discards_only_the_corrupt_pdu() {
     let digests = Digests { header: false, data: true };
     let mut bad = ping(b"spoiled", digests);
     bad[BHS_LEN] ^= 1;
@@ -200,7 +200,7 @@ fn data_digest_covers_padding() {
 }
 
 #[test]
-fn padding_is_ignored_without_digest() {
+fn nonzero_padding_is_accepted_when_digests_are_off() {
     let mut wire = ping(b"abc", Digests::NONE);
     wire[BHS_LEN + 3] = 0xee;
     let mut framer = framer(Digests::NONE);
@@ -224,7 +224,7 @@ fn header_bit_flip_is_fatal() {
 }
 
 #[test]
-fn new_digests_apply_to_buffered_bytes() {
+fn enabling_digests_applies_to_pdus_already_buffered() {
     let mut framer = framer(Digests::NONE);
     framer.push(&ping(b"last of the login", Digests::NONE));
     framer.push(&ping(b"first of full feature", Digests::BOTH));
@@ -248,8 +248,9 @@ fn enabling_digests_rechecks_the_buffered_header() {
     }
 }
 
-/// Frames a stream that is split at `cuts` and returns all results. Data segments with at least `place` bytes
-/// missing after their header are received in place.
+/// Feeds `stream` to a framer, split at the offsets in `cuts`, and returns all PDUs and errors. A data
+/// segment uses direct placement if at least `place` of its bytes have yet to arrive once its header is
+/// checked.
 fn frame(stream: &[u8], cuts: &[usize], digests: Digests, place: usize) -> Vec<Result<RawPdu, FrameError>> {
     let mut framer = framer(digests);
     let mut out = Vec::new();
@@ -289,7 +290,7 @@ fn next(framer: &mut Framer) -> Result<Option<RawPdu>, FrameError> {
 }
 
 #[test]
-fn segments_received_in_place_are_contiguous() {
+fn data_segments_are_received_contiguously_into_caller_buffer() {
     let limits = FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() };
     let mut framer = Framer::new(limits);
     let mut whole = BytesMut::with_capacity(300_000);
@@ -315,7 +316,7 @@ fn segments_received_in_place_are_contiguous() {
 }
 
 #[test]
-fn direct_data_placement_waits_for_header_digest() {
+fn data_buffer_is_not_requested_until_header_digest_is_verified() {
     let mut framer = framer(Digests { header: true, data: false });
     framer.push(&header_with_lengths(0, 8000));
     assert_eq!(framer.next_pdu(), Ok(None));

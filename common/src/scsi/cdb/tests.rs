@@ -39,7 +39,7 @@ proptest! {
 }
 
 #[test]
-fn read_layouts_match_standard() {
+fn read_cdb_layouts_match_standard() {
     let bytes = |form, lba, blocks| Cdb::Read(Transfer { form, lba, blocks, ..ONE_READ }).encode().unwrap();
     assert_eq!(bytes(Form::Six, 0x01_0203, 4)[..6], [0x08, 1, 2, 3, 4, 0]);
     assert_eq!(bytes(Form::Ten, 0x0102_0304, 0x0506)[..10], [0x28, 0, 1, 2, 3, 4, 0, 5, 6, 0]);
@@ -59,7 +59,7 @@ fn read_6_transfer_length_0_means_256_blocks() {
 }
 
 #[test]
-fn field_overflow_is_rejected() {
+fn encoding_fails_if_value_does_not_fit_its_cdb_field() {
     let field = |transfer| Cdb::Write(transfer).encode().unwrap_err().field;
     let (lba, count) = ("LOGICAL BLOCK ADDRESS", "TRANSFER LENGTH");
     assert_eq!(field(Transfer { form: Form::Six, lba: 0x20_0000, ..ONE_READ }), lba);

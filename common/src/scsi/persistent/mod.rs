@@ -117,7 +117,7 @@ macro_rules! service_actions {
                 Self::ALL.iter().copied().find(|&action| action as u8 == bits & 0x1f)
             }
 
-            /// The standard's name.
+            /// The service action's name, as written in the standard.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $text),* }

@@ -220,7 +220,7 @@ fn read_full_status_preserves_non_iscsi_transport_ids() {
 }
 
 #[test]
-fn reserved_codes_are_rejected() {
+fn undefined_reservation_types_and_service_actions_are_rejected() {
     assert_eq!((0..16).filter_map(ReservationType::from_bits).collect::<Vec<_>>(), ReservationType::ALL);
     assert_eq!((0..32).filter_map(InAction::from_bits).count(), 4);
     assert_eq!((0..32).filter_map(OutAction::from_bits).count(), 9);

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_is_a_length_error() {
+    fn truncated_copy_list_gives_parameter_list_length_error() {
         let bytes = list().encode();
         for end in 0..bytes.len() {
             assert_eq!(asc(&bytes[..end]), Asc::PARAMETER_LIST_LENGTH_ERROR, "{end}");

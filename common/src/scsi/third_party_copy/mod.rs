@@ -1,8 +1,8 @@
 //! Third-party copy: parameter lists and data of EXTENDED COPY(LID1), RECEIVE COPY, and the token commands
 //! that Windows calls offloaded data transfer (SPC-4 §5.16, §6.5, §6.22 to §6.28; SBC-3 §5.7, §5.46).
 //!
-//! List decoders report errors as a [`Sense`](super::Sense). Resolving descriptors to logical units, and all
-//! checks that need one, are left to the target.
+//! The parameter list decoders report errors as a [`Sense`](super::Sense). Resolving descriptors to logical
+//! units, and all checks that need a logical unit, are left to the target.
 
 pub mod list;
 pub mod results;

@@ -87,7 +87,8 @@ pub struct OperatingParameters {
     pub segments: u16,
     /// MAXIMUM DESCRIPTOR LIST LENGTH.
     pub descriptors_len: u32,
-    /// MAXIMUM SEGMENT LENGTH in bytes. Zero means that only the descriptor's field limits it.
+    /// MAXIMUM SEGMENT LENGTH in bytes. Zero means no limit other than the width of the segment descriptor's
+    /// block count field.
     pub segment_len: u32,
     /// TOTAL CONCURRENT COPIES, with and without a list identifier.
     pub concurrent_copies: u16,

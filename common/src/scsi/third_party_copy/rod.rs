@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_is_a_length_error() {
+    fn truncated_token_list_gives_parameter_list_length_error() {
         let (populate, write) = (populate().encode(), write().encode());
         for end in 0..populate.len() {
             let sense = PopulateTokenList::decode(&populate[..end], 2).unwrap_err();

@@ -13,7 +13,8 @@ pub struct ThirdPartyCopy {
     pub descriptors: Vec<u8>,
     /// CSCD descriptor IDs that need no descriptor.
     pub cscd_ids: Vec<u16>,
-    /// MAXIMUM SEGMENT LENGTH in bytes. Zero means that only the descriptor's field limits it.
+    /// MAXIMUM SEGMENT LENGTH in bytes. Zero means no limit other than the width of the segment descriptor's
+    /// block count field.
     pub segment_len: u32,
     /// The maximum number of concurrent copies.
     pub concurrent_copies: u32,
@@ -182,8 +183,8 @@ impl TokenLimits {
         body
     }
 
-    /// Decodes the Block Device ROD Limits descriptor of a page body, if there is one. The page does not
-    /// include `block_len`.
+    /// Decodes the Block Device ROD Limits descriptor of a page body, if there is one. The caller supplies
+    /// `block_len`, because the page does not contain the block size.
     #[must_use]
     pub fn decode(body: &[u8], block_len: u32) -> Option<Self> {
         let all = ThirdPartyCopy::descriptors(body);

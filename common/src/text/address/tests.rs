@@ -72,7 +72,7 @@ proptest::proptest! {
     }
 
     #[test]
-    fn discovery_lists_nonstandard_names(name in crate::name::tests::any_name()) {
+    fn nonstandard_target_names_round_trip_in_send_targets_response(name in crate::name::tests::any_name()) {
         let targets = vec![DiscoveredTarget { name, addresses: vec![] }];
         let pairs = Pairs::decode(&encode_listing(&targets).encode()).unwrap();
         assert_eq!(decode_listing(&pairs).unwrap().targets, targets);
@@ -91,7 +91,7 @@ fn listing(text: &str) -> Result<Listing, ListingError> {
 }
 
 #[test]
-fn listing_groups_addresses_by_target() {
+fn send_targets_addresses_are_grouped_by_target() {
     let text = "TargetName=iqn.2026-11.org:a\0TargetAddress=a:1,1\0TargetName=iqn.2026-11.org:b\0\
                 TargetName=iqn.2026-11.org:a\0TargetAddress=[::1]:2,2\0";
     let Listing { targets, .. } = listing(text).unwrap();
@@ -103,7 +103,7 @@ fn listing_groups_addresses_by_target() {
 }
 
 #[test]
-fn listing_skips_malformed_entries() {
+fn malformed_send_targets_entries_are_skipped() {
     let text = "TargetName=iqn.2026-11.org:disk\t1\0TargetAddress=b:1,1\0TargetName=iqn.2026-11.org:a\0\
                 TargetAddress=a b:1,1\0TargetAddress=a:1,1\0";
     let Listing { targets, unreadable } = listing(text).unwrap();
@@ -122,7 +122,7 @@ fn target_is_omitted_if_all_its_addresses_are_malformed() {
 }
 
 #[test]
-fn invalid_listing_is_rejected() {
+fn send_targets_response_with_unexpected_key_is_rejected() {
     assert!(matches!(listing("TargetAddress=a:1,1\0"), Err(ListingError::NoTarget { .. })));
     assert!(matches!(listing("SendTargets=All\0"), Err(ListingError::Key { .. })));
     assert_eq!(listing(""), Ok(Listing::default()));

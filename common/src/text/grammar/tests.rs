@@ -104,7 +104,7 @@ fn binary_parses_hex_and_base64() {
 }
 
 #[test]
-fn binary_length_limit_is_exact() {
+fn binary_value_one_byte_over_length_limit_is_rejected() {
     let too_long = Err(ValueError::TooLong { limit: 3 });
     assert_eq!(binary("0x010203", 3).map(|b| b.len()), Ok(3));
     assert_eq!(binary("0x01020304", 3), too_long);

@@ -19,7 +19,7 @@ fn text_split_at_any_byte_is_reassembled() {
 }
 
 #[test]
-fn total_received_length_is_limited() {
+fn multi_pdu_text_over_the_length_limit_is_rejected() {
     let piece = vec![b'A'; TEXT_LEN_MAX / 2];
     let mut receiver = TextReceiver::default();
     assert_eq!(receiver.push(&piece, true), Ok(None));

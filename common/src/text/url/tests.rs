@@ -8,7 +8,7 @@ use crate::text::address::tests::any_portal;
 use crate::text::{escape, redact};
 
 #[test]
-fn credentials_split_like_libiscsi() {
+fn user_and_password_are_split_as_in_libiscsi() {
     for (credentials, user, password) in [
         ("me@", Some("me"), None),
         ("me%s%e@cret@", Some("me"), Some("s%e@cret")),

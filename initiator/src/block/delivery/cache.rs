@@ -6,15 +6,15 @@ use lunkeep_common::scsi::Asc;
 
 use super::RequestId;
 
-/// A running count of the changes that were acknowledged without being durable, in bytes if replay is on. A
-/// "cache position" is a value of this count.
+/// Tracks unflushed writes with a counter that advances for each write that is acknowledged but not durable.
+/// It counts bytes if replay is on. A "cache position" is a value of this counter.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     acknowledged: u64,
     flushed: u64,
     /// Some unflushed writes may be lost, and no flush has reported it yet.
     lost: bool,
-    /// The flush that last reported a loss.
+    /// The flush request that most recently reported lost writes.
     reported_to: Option<RequestId>,
     /// The write cache identifier that the device reported last. If a restart leaves it unchanged, no writes
     /// were lost.
@@ -36,12 +36,12 @@ impl Cache {
         self.acknowledged - self.flushed
     }
 
-    /// Forgets all unflushed changes, and any loss that is still to be reported.
+    /// Forgets all unflushed writes, and any cache loss that no flush has reported yet.
     pub(super) const fn forget(&mut self) {
         (self.flushed, self.lost, self.reported_to) = (self.acknowledged, false, None);
     }
 
-    /// The position that a flush sent now would cover.
+    /// The current cache position. A flush sent now would cover all writes up to this position.
     pub(super) const fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
@@ -71,7 +71,7 @@ impl Cache {
         self.lost
     }
 
-    /// Records that request `id` has reported the loss.
+    /// Records that the flush request `id` has reported the lost writes.
     pub(super) const fn handle_reported(&mut self, id: RequestId) {
         (self.lost, self.reported_to) = (false, Some(id));
     }

@@ -14,8 +14,8 @@ use crate::block::io::{Cause, Io};
 use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
 
 impl Delivery {
-    /// Handles the end of a command. Ignores a command that is no longer tracked, because its request has
-    /// already been handled.
+    /// Handles the result of a command. The result is ignored if the command is no longer tracked, which
+    /// means that its request has already been handled.
     pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
         let deferred = ended.deferred_error();
         self.take_end(command, ended, now);
@@ -46,8 +46,8 @@ impl Delivery {
         let probe = Piece::Read { lba: 0, blocks: 0 };
         let classified = if flight.reads_back { &probe } else { &flight.piece };
         match classify(classified, read_len, ended) {
-            // Resend the command after the probe, because its status may come from a different device or
-            // predate a cache loss.
+            // Resend the command, because its status may come from a different device or predate a cache
+            // loss.
             Verdict::Done(_) if self.unsure || is_suspect => self.resend(id, index, true),
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
                 self.resend(id, index, false);
@@ -112,7 +112,7 @@ impl Delivery {
         }
     }
 
-    /// Queues a piece to be sent again, because its status cannot be trusted.
+    /// Queues command `index` of request `id` to be sent again, because its status cannot be trusted.
     fn resend(&mut self, id: RequestId, index: usize, maybe_done: bool) {
         let Some(flight) = self.jobs.get_mut(&id).and_then(|job| job.flights.get_mut(index)) else { return };
         flight.place = PieceState::Waiting(None);
@@ -136,7 +136,8 @@ impl Delivery {
                 }
                 return self.failed(id, index, Cause::InDoubt, true);
             }
-            // The read-back found the new data, but it may be only in the cache and still need a flush.
+            // Reading the blocks back returned the new data, so the COMPARE AND WRITE executed. The data may
+            // be only in the cache, however, and still need a flush.
             (job.found_done, *force_unit_access) = (true, false);
         }
         let (flight, is_internal) = (job.flights.swap_remove(index), job.internal);
@@ -178,7 +179,8 @@ impl Delivery {
         self.complete_if_failed(id);
     }
 
-    /// Queues a request that has a piece to retry or more pieces to send, at `until` if given.
+    /// Queues a request that has commands left to send or retry. If `until` is given, the request is delayed
+    /// until that time.
     fn requeue(&mut self, id: RequestId, until: Option<Instant>) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         if job.failure.is_some() {
@@ -199,7 +201,8 @@ impl Delivery {
     }
 }
 
-/// Records that an earlier attempt may have executed. A COMPARE AND WRITE must then be read back.
+/// Records that an earlier attempt may have executed. For COMPARE AND WRITE, the blocks must then be read to
+/// find out whether it did.
 pub(super) const fn note_maybe_done(flight: &mut Flight, maybe_done: bool) {
     flight.maybe_done |= maybe_done;
     if maybe_done && matches!(flight.piece, Piece::CompareAndWrite { .. }) {

@@ -51,7 +51,7 @@ pub(super) struct Job {
     pub(super) flights: Vec<Flight>,
     /// Number of older, unfinished requests that write to the same blocks.
     pub(super) waits_for: usize,
-    /// Newer requests that wait for this one.
+    /// Newer requests that write to the same blocks, and so wait for this request to finish.
     pub(super) blocks: Vec<RequestId>,
     pub(super) changes: Vec<Range<u64>>,
     pub(super) queued: bool,
@@ -61,13 +61,13 @@ pub(super) struct Job {
     flush_after: bool,
     /// A command without FUA was issued, so its data may be only in the device's cache.
     cached: bool,
-    /// The COMPARE AND WRITE has executed once, according to its status or a read-back. If the device may
+    /// The COMPARE AND WRITE has already executed, according to its status or a read-back. If the device may
     /// then have lost its cache, the blocks are read again to check that the write survived.
     pub(super) found_done: bool,
     pub(super) failure: Option<Failure>,
     /// The caller has dropped the request.
     pub(super) abandoned: bool,
-    /// The `replay` module issued this request, not a caller.
+    /// The request was issued internally by the `replay` module, rather than by a caller.
     pub(super) internal: bool,
     /// This is a flush, and writes that it covers may be lost.
     pub(super) cache_lost: bool,
@@ -139,8 +139,9 @@ impl Job {
     }
 
     /// Whether the request needs a final SYNCHRONIZE CACHE to be durable. This depends on the commands
-    /// actually sent, because the device's FUA support can change during a request. COMPARE AND WRITE data
-    /// confirmed by a read-back may also be only in the cache.
+    /// actually sent, because the device's FUA support can change during a request. A COMPARE AND WRITE that
+    /// was confirmed by reading its blocks back also needs the flush, because the read may have come from the
+    /// cache.
     fn flushes_after(&self, shape: &Shape) -> bool {
         self.io.is_durable() && (self.cached || self.found_done) && shape.geometry.volatile_cache
     }
@@ -194,7 +195,7 @@ impl Job {
         if self.read.is_empty() { std::mem::take(&mut self.whole) } else { self.read.split().freeze() }
     }
 
-    /// Restarts the request, because the device may have lost the pieces that it completed.
+    /// Restarts the request from its beginning, because the device may have lost the data written so far.
     pub(super) fn rewind(&mut self) {
         if !self.touched {
             return;
@@ -235,7 +236,7 @@ impl Job {
         }
     }
 
-    /// Builds the request's error. Pieces still in flight count as possibly executed.
+    /// Builds the request's error. Commands still in flight count as possibly executed.
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
         let doubt =
             maybe_done || self.touched || self.is_in_flight() || self.flights.iter().any(|f| f.maybe_done);

@@ -7,8 +7,8 @@ use std::time::Duration;
 pub struct Limits {
     /// Time from the submission of a request until it is aborted.
     pub request: Duration,
-    /// How long requests wait for a new session after one is lost. After that they fail immediately, until a
-    /// session is established.
+    /// How long requests wait for a new session after a disconnect. Once this time has passed, requests fail
+    /// immediately until a session is established.
     pub path: Duration,
     /// Time for an abort to take effect before the session is dropped.
     pub abort: Duration,

@@ -80,7 +80,8 @@ use policy::Mode;
 use replay::Replay;
 use shape::Piece;
 
-/// Whether a safeguard is enabled. Always true, except in negative control tests, which disable one.
+/// Whether the given `tests::Safeguard` is enabled. Always true, except in a negative control test that
+/// disables that safeguard.
 macro_rules! keeps {
     ($delivery:expr, $safeguard:ident) => {{
         #[cfg(test)]
@@ -271,8 +272,9 @@ impl Delivery {
         self.complete_if_failed(id);
     }
 
-    /// Reports a new session, and the `shape` that its probe found. The session must have the same initiator
-    /// port and target portal group as the previous one, so that no tasks of the previous session remain.
+    /// Reports a new session, and the device capabilities (`shape`) that its probe found. The session must
+    /// have the same initiator port and target portal group as the previous one, so that no tasks of the
+    /// previous session remain.
     pub fn handle_up(&mut self, shape: Shape, now: Instant) {
         (self.shape, self.unsure) = (shape, false);
         self.link = Link::Up;
@@ -305,8 +307,8 @@ impl Delivery {
         self.unsure = false;
     }
 
-    /// Reports that the LUN has no logical unit. Queued requests fail with `cause`, and nothing is sent until
-    /// a probe finds the device.
+    /// Reports that no logical unit exists at this LUN. Queued requests fail with `cause`, and nothing is
+    /// sent until a probe finds the device.
     pub fn handle_absence(&mut self, cause: Cause) {
         self.unsure = true;
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
@@ -382,14 +384,15 @@ impl Delivery {
         }
     }
 
-    /// The cache position that a flush sent outside this queue would cover, or `None` if nothing is
-    /// unflushed. Valid only while no command is in flight.
+    /// The cache position (a running count of cached writes) that a flush would cover if it were sent now,
+    /// bypassing this queue. `None` if nothing is unflushed. Valid only while no command is in flight.
     #[must_use]
     pub fn unflushed(&self) -> Option<u64> {
         self.cache.unflushed().filter(|_| self.shape.geometry.volatile_cache)
     }
 
-    /// Reports the success of a flush sent outside this queue, with `covers` from [`Delivery::unflushed`].
+    /// Reports the success of a flush that bypassed this queue. `covers` is the value that
+    /// [`Delivery::unflushed`] returned when the flush was sent.
     pub fn handle_flushed(&mut self, covers: u64) {
         self.retire(covers);
         self.unblock();
@@ -576,7 +579,7 @@ impl Delivery {
         }
     }
 
-    /// Completes a failed request once none of its pieces is in flight.
+    /// Completes a failed request once none of its commands is in flight.
     fn complete_if_failed(&mut self, id: RequestId) {
         let Some(job) = self.jobs.get(&id).filter(|job| !job.is_in_flight()) else { return };
         let Some(failure) = &job.failure else { return };

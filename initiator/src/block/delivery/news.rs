@@ -9,10 +9,10 @@ use super::{CommandId, Delivery, Occasion, keeps};
 use crate::block::io::{Event, Io, is_restart};
 
 impl Delivery {
-    /// Handles sense data from a command outside this queue or from the session. Only [unit attentions and
-    /// deferred errors](Sense::is_news) have an effect. For sense data from a command, `sent` is the value of
-    /// [`Delivery::last_command`] when that command was sent. After a reset, the commands up to `sent` are
-    /// aborted and retried.
+    /// Handles sense data that came from the session itself, or from a command that bypassed this queue. Only
+    /// [unit attentions and deferred errors](Sense::is_news) have an effect. For sense data from a command,
+    /// `sent` is the value of [`Delivery::last_command`] when that command was sent. After a reset, the
+    /// commands up to `sent` are aborted and retried.
     pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
         if sense.deferred {
             self.handle_deferred_error(sense);
@@ -68,8 +68,8 @@ impl Delivery {
             self.cache.id = id;
             self.events.push_back(Event::UnitAttention { asc });
         } else if id.is_some() && id != before {
-            // The cache changed without a reported restart. The unit attention may have been lost in a
-            // disconnect.
+            // Assume a cache loss, because the cache identifier changed. No restart was reported, but its
+            // unit attention may have been lost in a disconnect.
             if before.is_some() {
                 self.handle_loss();
             }
@@ -106,7 +106,7 @@ impl Delivery {
         }
     }
 
-    /// Makes the next flush fail if any writes are unflushed, and starts partly completed requests over.
+    /// Makes the next flush fail if any writes are unflushed, and restarts partly completed requests.
     pub(super) fn lose_writes(&mut self) {
         if !keeps!(self, Cache) {
             return;

@@ -36,10 +36,11 @@ pub enum Reaction {
 /// Callback that decides whether I/O continues after an event. Claims use it to check their reservation.
 pub type Policy = Box<dyn FnMut(Occasion) -> Reaction + Send + Sync>;
 
-/// I/O gate, called before each command. No command is sent while it returns false. It must not block.
+/// A callback that runs before each command is sent, and suspends I/O while it returns false. The callback
+/// must not block.
 pub type Leave = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// Whether requests are sent, held or failed.
+/// Whether the retry queue sends its requests, suspends them or fails them.
 pub(super) enum Mode {
     Open(Option<Leave>),
     Held,
@@ -86,7 +87,8 @@ impl Delivery {
         self.queue_all();
     }
 
-    /// Lets the requests submitted so far finish, and holds later ones until [`Delivery::admit`].
+    /// Lets the requests submitted so far finish, and keeps later requests queued until [`Delivery::admit`]
+    /// is called.
     pub fn drain(&mut self) {
         self.admitted = self.admitted.min(self.next_number);
     }

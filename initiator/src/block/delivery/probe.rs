@@ -43,7 +43,7 @@ pub enum ProbeError {
     /// A command that every disk must support has failed.
     #[error("{0}")]
     Command(#[from] CommandError),
-    /// The LUN has no logical unit, or one that is not a disk.
+    /// No logical unit exists at this LUN, or the logical unit is not a disk.
     #[error("{}: peripheral device type {kind:#04x}", if *kind == 0x1f { "no such LUN" } else { "not a disk" })]
     NotADisk {
         /// PERIPHERAL DEVICE TYPE; 1Fh for no logical unit.
@@ -60,7 +60,7 @@ pub enum ProbeError {
     /// The device does not become ready, or reports unit attentions endlessly.
     #[error("the device did not become ready: {0}")]
     NotReady(CommandError),
-    /// A command was lost or refused by the target.
+    /// A command repeatedly ended without a SCSI status, because it was lost or the target rejected it.
     #[error("{operation} was not answered by the device")]
     Unanswered {
         /// The command.
@@ -208,8 +208,8 @@ impl Probe {
     }
 
     /// The designator that identifies the device most reliably. Unlike [`Self::identity`], it prefers a
-    /// globally unique NAA designator to a locally assigned one, which tgt derives from the target and LUN
-    /// numbers alone.
+    /// globally unique NAA designator to a locally assigned one, because the Linux `tgt` target derives the
+    /// latter from the target and LUN numbers alone.
     pub(crate) fn designator(&self) -> &str {
         &self.found.designator
     }
@@ -230,7 +230,7 @@ impl Probe {
         std::mem::take(&mut self.news)
     }
 
-    /// Handles the end of the current command.
+    /// Handles the result of the current command.
     pub fn handle(&mut self, ended: Ended, now: Instant) {
         let Some(&command) = self.commands.front() else { return };
         let Ended::Completed(completion) = ended else {

@@ -20,10 +20,11 @@ pub struct ReconnectLimits {
     pub pause_min: Duration,
     /// Maximum delay between attempts.
     pub pause_max: Duration,
-    /// A session that the target closes within this time of its login counts as evicted.
+    /// If the target closes a session within this time after login, the session is assumed to have been
+    /// evicted by another login with the same initiator name and ISID.
     pub short_session: Duration,
-    /// Give up if the target closes this many consecutive sessions within `short_session` of their login,
-    /// while staying reachable. 0 means never.
+    /// Stop reconnecting if the target stays reachable but closes this many consecutive sessions, each within
+    /// `short_session` of its login. 0 means no limit.
     pub short_sessions_max: u32,
 }
 
@@ -99,7 +100,7 @@ impl Reconnect {
         }
     }
 
-    /// Whether reconnecting has stopped after repeated evictions.
+    /// Whether reconnecting has stopped because the target kept closing sessions right after login.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.state == State::Stopped
@@ -107,7 +108,7 @@ impl Reconnect {
 
     /// Reports a session established at `portal`.
     pub fn handle_up(&mut self, portal: usize, now: Instant) {
-        // Try the working portal first next time.
+        // Start the next reconnect with this portal, because it has just worked.
         (self.turn, self.last) = (portal, portal);
         self.state = State::Up { since: now };
     }
@@ -131,8 +132,8 @@ impl Reconnect {
         self.turn = portal;
     }
 
-    /// Reports an unreachable portal. If the last session used this portal, the eviction count is reset,
-    /// because the session probably ended in an outage.
+    /// Reports an unreachable portal. If the last session used this portal, the count of short-lived sessions
+    /// is reset, because that session probably ended in an outage.
     pub const fn handle_absence(&mut self, portal: usize) {
         if portal == self.last {
             self.short_sessions = 0;

@@ -1,17 +1,19 @@
 //! Replay: keeps unflushed writes, and writes them again whenever the device may have lost its cache.
 //!
-//! This is safe only while no other initiator can write, so an exclusive claim turns it on when it is
-//! granted, and [`Delivery::fail`] turns it off. `tests/model/src/replay.rs` is the model.
+//! This is safe only while no other initiator can write, so an exclusive claim turns replay on when the claim
+//! is granted, and [`Delivery::fail`] turns it off. `tests/model/src/replay.rs` models the algorithm.
 //!
-//! * Every new session counts as a loss: the unit attention of a restart can be lost with a session, and the
-//!   cache identifier can miss a loss. So do a deferred error and a failed flush.
-//! * A command that was in flight at a loss is sent again, whatever its status.
+//! * A deferred error, a failed flush and every new session count as a possible cache loss. New sessions
+//!   count because a disconnect can drop the unit attention of a restart, and the cache identifier does not
+//!   reveal every loss.
+//! * A command that was in flight during a possible cache loss is sent again, whatever its status.
 //! * Callers' requests, reads included, wait until the buffer is written and flushed.
-//! * The first read of an exclusive claim waits for a flush. It could otherwise return a predecessor's
+//! * The first read of an exclusive claim waits for a flush. It could otherwise return the previous owner's
 //!   unflushed data, which no replay can restore.
 //! * COMPARE AND WRITE waits until its blocks are flushed. A replay therefore never writes older data
 //!   over its result, even if its response was lost.
-//! * Before a replay, and even with an empty buffer, the [`Witnesses`] must be intact.
+//! * Before a replay, even of an empty buffer, a sample of flushed blocks ([`Witnesses`]) is read back and
+//!   must be unchanged.
 //!
 //! The reads of the witness blocks, the replayed writes and the flushes that limit the buffer's size run as
 //! internal jobs, which are retried like ordinary jobs.
@@ -31,7 +33,7 @@ use super::{CommandId, Delivery, RequestId, keeps};
 use crate::block::io::{Cause, Event, Io};
 use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 
-/// How a claim protects unflushed data.
+/// The kind of claim on the LUN, which determines how unflushed data is protected.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimKind {
     /// An exclusive claim, which keeps up to `replay_buffer` bytes for replay. If `checks_content` is set,
@@ -50,8 +52,8 @@ pub(super) struct Replay {
     /// The size limit of the replay buffer, in bytes. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
-    /// Whether the claim is exclusive. Only exclusive claims record `witnesses`, and they do so even if
-    /// replay is off.
+    /// Whether the claim is exclusive. Only exclusive claims record checksums of flushed blocks in
+    /// `witnesses`, and they do so even if replay is off.
     is_exclusive: bool,
     pub(super) witnesses: Witnesses,
     /// A flushed block read back differently, so the LUN's content was replaced. Cleared by the next claim.
@@ -60,20 +62,22 @@ pub(super) struct Replay {
     pub(super) checks_content: bool,
     /// The device's cache may hold unflushed writes from the LUN's previous owner.
     inherited: bool,
-    /// A replay is in progress: callers' requests wait until the buffer is written and flushed.
+    /// A replay is in progress: callers' requests wait until the buffered writes are rewritten and flushed.
     active: bool,
     /// The number of times that `active` has changed.
     transitions: u64,
-    /// The cache position at the last possible cache loss. Entries up to this position still need replay.
+    /// The cache position (see `Cache`) at the last possible cache loss. Buffered writes up to this position
+    /// still need to be replayed.
     lost_at: u64,
     /// Commands up to this ID were sent before the most recent possible cache loss.
     suspect: u64,
-    /// Interrupted replays since the last successful flush. Each halves the replay's batch size, so that it
-    /// makes progress even on a flapping path.
+    /// The number of replays that were interrupted since the last successful flush. Each interruption halves
+    /// the batch size, so that the replay makes progress even on a flapping path.
     interruptions: u32,
     /// The total `cost` of the commands in flight.
     pub(super) in_flight: u64,
-    /// The unfinished requests that this module issued itself: witness reads, replayed writes and flushes.
+    /// The unfinished requests that this module issued itself: reads that verify `witnesses`, replayed writes
+    /// and flushes.
     pub(super) jobs: Vec<RequestId>,
     /// Callers' requests that wait for the replay or for a flush.
     pub(super) blocked: Vec<RequestId>,
@@ -86,8 +90,8 @@ impl Replay {
     }
 }
 
-/// The bytes that a command counts against the replay buffer's limit. Overwritten data keeps counting until
-/// the next flush, because a trimmed entry still holds its whole allocation.
+/// The number of bytes that `piece` counts against the replay buffer's limit. Overwritten data still counts
+/// until the next flush, because a partly overwritten entry keeps its whole allocation.
 pub(super) fn cost(piece: &Piece) -> u64 {
     match piece {
         _ if piece.has_force_unit_access() => 0,
@@ -118,8 +122,9 @@ impl Delivery {
         };
     }
 
-    /// Counts the starts and ends of replays, so it is odd during a replay. A command that bypasses this
-    /// queue may see stale data unless the count is even, and the same before and after the command.
+    /// A counter that is incremented when a replay starts and when it ends, and so is odd during a replay. A
+    /// command that bypasses this queue may see stale data unless the counter has the same even value before
+    /// and after the command.
     pub(crate) const fn replay_transitions(&self) -> u64 {
         self.replay.transitions
     }
@@ -191,7 +196,8 @@ impl Delivery {
     /// rate-limited LUN.
     pub(super) fn extend_deadlines(&mut self, now: Instant) {
         let deadline = now + self.limits.request;
-        // A batch can have thousands of jobs, so update their deadlines only once per 1/16 of the timeout.
+        // A replay batch can have thousands of jobs, so update their deadlines only once per 1/16 of the
+        // timeout.
         let is_due = self.deadlines.front().is_some_and(|(at, _)| *at + self.limits.request / 16 < deadline);
         if is_due && (self.replay.active || self.replay.witnesses.is_verifying()) {
             for (at, id) in &mut self.deadlines {
@@ -265,8 +271,8 @@ impl Delivery {
             // A read error does not show that the content was replaced, so stop checking this block.
             return self.replay.witnesses.forget(&(offset..offset + len));
         }
-        // Reads normally wait until the previous owner's writes are flushed. Stop waiting, because a device
-        // that cannot flush must remain readable.
+        // Let reads proceed although the previous owner's writes could not be flushed, because a device that
+        // cannot flush must remain readable.
         self.replay.inherited = false;
         if !self.replay.active {
             self.start_replay();
@@ -275,8 +281,8 @@ impl Delivery {
         self.fail_replay(&cause);
     }
 
-    /// If a flushed block read back with different data, fails all requests and emits `Event::WriteLost` to
-    /// end the claim.
+    /// Fails all requests if reading back a flushed block returned different data. Also emits
+    /// `Event::WriteLost` in that case, which ends the claim.
     pub(super) fn fail_if_replaced(&mut self, now: Instant) {
         if self.replay.is_replaced && !matches!(self.mode, Mode::Failing(_)) {
             warn!("flushed data is missing from the LUN; it may have been restored from a backup");

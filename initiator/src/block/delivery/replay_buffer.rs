@@ -73,7 +73,7 @@ impl ReplayBuffer {
         self.0.values().any(|entry| entry.position > position)
     }
 
-    /// Removes the entries with a position above `after`, up to and including `until`.
+    /// Removes the entries whose cache position is greater than `after` and at most `until`.
     pub(super) fn retire(&mut self, after: u64, until: u64) {
         self.0.retain(|_, entry| entry.position <= after || entry.position > until);
     }

@@ -110,7 +110,8 @@ impl Piece {
 /// Progress in splitting a request into pieces.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Splitter {
-    /// Bytes consumed so far. For UNMAP, this counts within the range at index `range`.
+    /// The number of bytes already split into commands. For UNMAP, this is relative to the start of the byte
+    /// range with index `range`.
     at: u64,
     range: usize,
     all: bool,

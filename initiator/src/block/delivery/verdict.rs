@@ -79,7 +79,8 @@ pub(super) enum Backoff {
 /// Transient NOT READY codes: becoming ready, format, asymmetric access state transition, and sanitize.
 const TRANSIENT: [(u8, u8); 4] = [(0x04, 0x01), (0x04, 0x04), (0x04, 0x0a), (0x04, 0x1b)];
 
-/// Classifies the end of a command for `piece`, which should return `read_len` bytes.
+/// Decides what to do after the command for `piece` has ended. `read_len` is the number of bytes that the
+/// command should have returned.
 pub(super) fn classify(piece: &Piece, read_len: usize, ended: Ended) -> Verdict {
     let completion = match ended {
         Ended::Completed(completion) => completion,

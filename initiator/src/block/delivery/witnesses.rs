@@ -1,8 +1,8 @@
-//! Detects a restored LUN with "witnesses": the checksums of a few blocks that an exclusive claim has most
-//! recently made durable.
+//! Detects that a LUN was restored from a backup. An exclusive claim keeps the checksums of a few blocks that
+//! it most recently made durable, called "witnesses".
 //!
-//! A crash cannot change these blocks, and no other initiator can write them. If one differs after an outage,
-//! the LUN was restored from a backup or has lost flushed data, and the claim must not continue.
+//! A crash cannot change these blocks, and no other initiator can write them. If a block differs after an
+//! outage, the LUN was restored from a backup or has lost flushed data, and the claim must not continue.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -29,8 +29,8 @@ struct Candidate {
     position: u64,
 }
 
-/// The sample blocks that are read back after an outage, and the unflushed candidates. Both lists are ordered
-/// oldest first, and no two entries overlap.
+/// The sample blocks that are read back after an outage, and the written blocks that will join the sample
+/// once they are flushed. Both lists are ordered oldest first, and no two entries overlap.
 #[derive(Debug, Default)]
 pub(crate) struct Witnesses {
     durable: VecDeque<Witness>,
@@ -42,7 +42,7 @@ impl Witnesses {
     /// Records the first `block` of an acknowledged write. `position` is the write's cache position, or
     /// `None` if the write is already durable.
     pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
-        // A block of zeroes would probably match a restored backup too, so it is useless as a witness.
+        // Skip a block of zeroes, because it would probably be identical in a restored backup.
         if lunkeep_common::compare::is_zero(&block) {
             return;
         }
@@ -62,7 +62,8 @@ impl Witnesses {
         self.durable.push_back(Witness { range, checksum: crc32c::crc32c(block), unverified: false });
     }
 
-    /// Handles a successful flush sent at cache position `covers`. The flushed candidates become witnesses.
+    /// Handles a successful flush of the writes up to cache position `covers`. Their blocks move from
+    /// `unflushed` to the sample that is verified after an outage.
     pub(crate) fn flushed(&mut self, covers: u64) {
         while self.unflushed.front().is_some_and(|candidate| candidate.position <= covers)
             && let Some(candidate) = self.unflushed.pop_front()
@@ -71,8 +72,8 @@ impl Witnesses {
         }
     }
 
-    /// Drops the entries in `range`. Call it before sending a write, which may change the medium even if it
-    /// fails.
+    /// Stops tracking the blocks that overlap `range`. Call this before sending a write, because even a
+    /// failed write may change the medium.
     pub(crate) fn forget(&mut self, range: &Range<u64>) {
         let is_outside = |start: u64, end: u64| end <= range.start || range.end <= start;
         self.durable.retain(|witness| is_outside(witness.range.start, witness.range.end));

@@ -37,14 +37,14 @@ pub enum Cause {
     #[error("another node holds a reservation (RESERVATION CONFLICT)")]
     ReservationConflict,
     /// The device restarted or failed a write-back, so acknowledged but unflushed writes may be lost.
-    /// Reported once, by the first later flush whose result is awaited. Rewrite the data, then flush again.
+    /// Reported once, by the next flush whose result is awaited. Rewrite the data, then flush again.
     #[error("the device restarted or failed to write; writes since the last flush may be lost")]
     CacheLost,
     /// The response to a compare and write was lost with the session, and its blocks now hold neither the
     /// expected data nor the new data.
     #[error("response lost; outcome unknown")]
     InDoubt,
-    /// The claim that covered the request was lost.
+    /// This node has lost its claim on the LUN.
     #[error("the claim is lost: {0}")]
     ClaimLost(String),
     /// The device returned another error.

@@ -168,31 +168,32 @@ pub enum Event {
     Geometry,
     /// A path was lost. Requests use another one, or wait.
     PathLost {
-        /// The portal, or another name of the path.
+        /// The path's name, such as its portal address.
         path: String,
         /// Why it was lost.
         reason: String,
     },
     /// A path came up.
     PathUp {
-        /// The portal, or another name of the path.
+        /// The path's name, such as its portal address.
         path: String,
     },
-    /// A different logical unit is behind the LUN. Requests wait for the original, as they do for a lost
-    /// path.
+    /// A different logical unit has appeared at this LUN. Requests wait for the original logical unit to
+    /// return, as they wait for a lost path.
     Replaced {
         /// A message that names the portal and the logical unit found there.
         reason: String,
     },
     /// All writes were flushed before a logout.
     Flushed,
-    /// A login found the LUN missing, and terminated its outstanding commands. Reported only for the paths of
-    /// a multipath device.
+    /// The LUN was missing after a new login, which also terminated the previous session's commands. Reported
+    /// only for the paths of a multipath device.
     Absent,
     /// The device failed to store an acknowledged write (a deferred error). The next flush fails if any
     /// writes were unflushed.
     ///
-    /// With the sense MEDIUM MAY HAVE CHANGED it reports that a Lunkeep target has replaced the LUN's content.
+    /// If `sense` is MEDIUM MAY HAVE CHANGED, the event means instead that the LUN's content was replaced. A
+    /// Lunkeep target reports this, and an exclusive claim also detects it by reading back flushed blocks.
     WriteLost {
         /// The device's sense data.
         sense: Sense,

@@ -14,10 +14,10 @@ use crate::iscsi::engine::{Config, Error};
 pub struct LunConfig {
     /// Initiator identity and login settings.
     pub engine: Config,
-    /// The path slot that reserves the ISID in `engine`. It stays locked while the LUN is open.
+    /// The lock (path slot) that reserves the ISID in `engine`. It is held while the LUN is open.
     pub slot: Option<Slot>,
-    /// Portals of the target, at least one. A claim uses all of them; a plain LUN only those of its first
-    /// session's portal group.
+    /// Portals of the target, at least one. A claimed LUN may use any of them. Other LUNs use only the
+    /// portals in the same portal group as their first session.
     pub portals: Vec<TargetAddress>,
     /// The target.
     pub target: IscsiName,
@@ -90,7 +90,7 @@ pub enum OpenError {
         portal: TargetAddress,
         /// The portal's target portal group.
         found: Option<PortalGroupTag>,
-        /// The first session's group.
+        /// The target portal group of the LUN's first session.
         wanted: Option<PortalGroupTag>,
     },
     /// A different logical unit is behind the LUN.
@@ -108,7 +108,7 @@ pub enum OpenError {
     /// The session was lost after login, before the probe finished.
     #[error("the session was lost right after its login: {0}")]
     Short(Error),
-    /// This process already has a session of this initiator port at the portal group.
+    /// This process already has a session with the same initiator name and ISID at this target portal group.
     #[error(
         "this process already uses the same initiator name and ISID at target portal group {group:?}; give each LUN its own path slot"
     )]
@@ -125,10 +125,10 @@ pub enum OpenError {
     /// A LUN with a `Policy` callback, such as a claimed LUN, cannot share its session.
     #[error("LUN {lun} is claimed and needs its own session; open the other LUN with another path slot")]
     Alone {
-        /// The LUN that has the policy.
+        /// The LUN that has the `Policy` callback.
         lun: LunNumber,
     },
-    /// The target ended sessions right after their logins.
+    /// The target closed several consecutive sessions right after login.
     #[error(
         "{target} closed {count} sessions in a row right after login: another machine probably uses the same initiator \
          name and ISID (was the state directory copied?); giving up"

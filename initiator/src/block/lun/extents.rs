@@ -36,7 +36,8 @@ fn all_data(range: &Range<u64>) -> Vec<Extent> {
     vec![Extent { len: range.end.saturating_sub(range.start), kind: ExtentKind::Data }]
 }
 
-/// Descriptors must be contiguous from the requested LBA (SBC-3 §5.4.2.1). Those after a gap are ignored.
+/// Converts LBA status descriptors to extents. Stops at the first gap, because the descriptors must be
+/// contiguous from the requested LBA (SBC-3 §5.4.2.1).
 fn extents(mut lba: u64, descriptors: &[LbaStatus], block_len: u64, range: &Range<u64>) -> Vec<Extent> {
     let mut found = Vec::new();
     for status in descriptors {
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptors_after_gap_are_ignored() {
+    fn lba_status_descriptors_after_a_gap_are_ignored() {
         let of = |lba, blocks, status| LbaStatus { lba, blocks, status };
         let (mapped, gone) = (ProvisioningStatus::Mapped, ProvisioningStatus::Deallocated);
         let range = 4096..8192;

@@ -1,7 +1,8 @@
 //! Tracks which initiator ports this process uses at which target portal groups.
 //!
-//! Two sessions of one initiator port at one portal group would keep evicting each other. The path slot's
-//! lock (`engine::state`) prevents that between processes, and this module prevents it within one.
+//! Two sessions of one initiator port at one portal group would keep evicting each other. A file lock on the
+//! ISID (the path slot in `engine::state`) prevents that between processes, and this module prevents it
+//! within a process.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};

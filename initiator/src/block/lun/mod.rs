@@ -134,7 +134,7 @@ impl std::fmt::Debug for Lun {
 }
 
 impl Lun {
-    /// How many of the device restarts reported as events may have lost unflushed writes.
+    /// The number of device restarts that were reported as events and may have lost unflushed writes.
     pub(super) fn unproven_restarts(&self) -> u64 {
         self.0.shared.unproven_restarts.load(Ordering::SeqCst)
     }
@@ -178,7 +178,7 @@ impl Lun {
         self.0.shared.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Runs an operation exactly once. The operation bypasses the request queue, even if the queue is
+    /// Runs a SCSI operation, without retries. The operation bypasses the request queue, even if the queue is
     /// suspended.
     ///
     /// # Errors
@@ -212,7 +212,8 @@ impl Lun {
         self.call(|reply| Message::Manage(function, reply)).await.unwrap_or(Err(closed()))
     }
 
-    /// Sets the policy to consult on new sessions, unit attentions and reservation conflicts.
+    /// Sets the callback that decides whether I/O continues after new sessions, unit attentions and
+    /// reservation conflicts.
     pub async fn set_policy(&self, policy: Option<Policy>) {
         self.change(Change::Policy(policy)).await;
     }
@@ -232,8 +233,8 @@ impl Lun {
         self.change(Change::GoOn(None)).await;
     }
 
-    /// Like [`Lun::go_on`], but calls `leave` before each command, and stops sending when it returns false.
-    /// Call this method again to resume.
+    /// Like [`Lun::go_on`], but runs the callback `leave` before each command, and stops sending when the
+    /// callback returns false. Call this method again to resume.
     pub async fn go_on_while(&self, leave: Leave) {
         self.change(Change::GoOn(Some(leave))).await;
     }
@@ -249,7 +250,8 @@ impl Lun {
         self.change(Change::Admit).await;
     }
 
-    /// Drops the session and logs in again, which terminates its tasks at the target. Requests are retried.
+    /// Drops the session and logs in again, which terminates the old session's tasks at the target. Requests
+    /// are retried.
     pub fn renew(&self) {
         self.send(Message::Renew);
     }
@@ -260,7 +262,8 @@ impl Lun {
         self.call(Message::Close).await;
     }
 
-    /// Starts tracking unflushed writes for a newly granted claim. Replay stays on until [`Lun::fail`].
+    /// Starts tracking unflushed writes for a newly granted claim. If the claim enables write replay, it
+    /// stays enabled until [`Lun::fail`] is called.
     pub(crate) async fn begin_claim(&self, kind: ClaimKind) {
         self.change(Change::BeginClaim(kind)).await;
     }
@@ -304,7 +307,7 @@ impl Lun {
         drop(self.0.mailbox.send(Envelope { unit: self.0.unit, message }));
     }
 
-    /// Allocates a request ID, and a future for the reply that abandons the request when dropped.
+    /// Returns a new request ID and a future for the reply. Dropping the future abandons the request.
     fn pending<T>(&self, answer: oneshot::Receiver<T>) -> (u64, Pending<T, impl FnOnce() + Unpin + use<T>>) {
         let Handle { unit, mailbox, next_id, .. } = &*self.0;
         let (unit, mailbox, id) = (*unit, mailbox.clone(), next_id.fetch_add(1, Ordering::Relaxed));

@@ -1,10 +1,11 @@
-//! A LUN whose session may move between target portal groups, for claims.
+//! A LUN whose session may move between target portal groups. Only claims use this.
 //!
-//! A login at another group is another I_T nexus, and does not end the commands of the previous session. The
-//! LUN's policy must therefore hold all requests until the previous nexus is fenced.
+//! A login at another group creates a different I_T nexus, and does not end the commands of the previous
+//! session. The LUN's `Policy` callback must therefore suspend all requests until the previous nexus is
+//! fenced.
 //!
-//! The session moves when it is lost, when its port reports the standby or unavailable state, and when a
-//! reachable port is active/optimized while its own is not (SPC-4 §5.15).
+//! The session moves when it is lost, when its target port reports the standby or unavailable state, and when
+//! another reachable target port is active/optimized while the current port is not (SPC-4 §5.15).
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::iscsi::commands::{
 use crate::iscsi::engine::{Config, Direct, Error, Initiator, LostCause};
 use crate::iscsi::session::{Event as SessionEvent, TaskFailure};
 
-/// Bounds of the pause between attempts to reach an optimized port.
+/// The minimum and maximum delay between attempts to reach an active/optimized target port.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// The longest pause between attempts at the first login.
@@ -55,7 +56,7 @@ impl ActivePort {
     }
 }
 
-/// A LUN that may change its target port. See the [module](self).
+/// A LUN whose session may move to another target port. See the [module](self).
 #[derive(Clone, Debug)]
 pub(crate) struct Roaming {
     lun: Lun,
@@ -98,7 +99,8 @@ impl Roaming {
         self.port.get()
     }
 
-    /// As [`Lun::execute`], but fails with [`Error::Lost`] if the session has left `port`.
+    /// As [`Lun::execute`], but fails with [`Error::Lost`] if the session no longer uses the relative target
+    /// port `port`.
     pub(crate) async fn execute(
         &self,
         port: Option<u16>,
@@ -144,7 +146,8 @@ impl Roaming {
         }
     }
 
-    /// Moves the session to an optimized port, if one responds. Returns true if no move is needed.
+    /// Moves the session to an active/optimized target port, if one responds. Returns true if no move is
+    /// needed.
     async fn improve(&self, scout: &Initiator) -> bool {
         let (engine, target, portals) = &*self.config;
         let groups = match self.lun.run(&ReportTargetPortGroups).await {
@@ -164,8 +167,8 @@ impl Roaming {
         let any = groups.iter().any(|group| group.state == AccessState::Optimized);
         let (true, Ok(own)) = (any, self.lun.run(&page).await) else { return false };
         for (index, portal) in portals.iter().enumerate() {
-            // Send only INQUIRY: any other command could consume a unit attention on targets that keep them
-            // per initiator name.
+            // Send only INQUIRY: any other command could consume a unit attention on targets that track unit
+            // attentions per initiator name.
             let asked = async {
                 let session = scout.login(portal, target).await?;
                 let found = session.lun(self.lun.0.shared.lun).run(&page).await;

@@ -44,16 +44,16 @@ pub(super) struct Task {
     group: Option<PortalGroupTag>,
     /// Marks the initiator port as in use for as long as any LUN is open.
     _port: PortInUse,
-    /// The LUN that cannot share the session with other LUNs, if any.
+    /// The session's LUN, if it was opened with a `Policy` callback and so cannot share the session.
     alone: Option<LunNumber>,
     /// Fail queued requests if a login finds their LUN missing, instead of waiting for it to return.
     pub(super) fails_if_absent: bool,
-    /// Set if sessions may use any portal group.
+    /// The current target port. `Some` only if the session may move between portal groups.
     pub(super) roaming: Option<ActivePort>,
     units: FxHashMap<UnitId, Unit>,
     pending_opens: FxHashMap<UnitId, PendingOpen>,
     next_unit: UnitId,
-    /// Probes in progress, which run beside the units' requests.
+    /// Device probes in progress. They run concurrently with the units' I/O requests.
     probes: FxHashMap<UnitId, UnitProbe>,
     /// Unit attentions and deferred errors received during logins.
     login_sense: (mpsc::UnboundedSender<UnitSense>, mpsc::UnboundedReceiver<UnitSense>),
@@ -61,7 +61,7 @@ pub(super) struct Task {
     touched: Vec<UnitId>,
     /// Units that may have a command to send, in round-robin order.
     turns: VecDeque<UnitId>,
-    /// The earliest timer of any unit. It may be earlier than needed.
+    /// The earliest time at which a timer of any unit may expire. The actual expiry can be later.
     due: Option<Instant>,
     reconnect: Reconnect,
     wire: Option<Wire>,
@@ -179,7 +179,7 @@ impl Task {
         tokio::select! {
             biased;
             turned = turn(&mut self.wire, &mut self.alarm, wake) => Wakeup::Turned(turned),
-            // The task holds a sender itself, so the channel never closes.
+            // `recv` never returns `None`, because the task itself keeps a sender for this channel.
             Some(envelope) = self.inbox.recv() => Wakeup::Received(envelope),
             (portal, result) = done(&mut self.login) => Wakeup::LoggedIn(portal, result),
             Some(joined) = self.dials.join_next(), if dialing => match joined {
@@ -261,7 +261,7 @@ impl Task {
         }
     }
 
-    /// Resubmits the commands that waited for a unit's identity to be confirmed.
+    /// Resubmits the commands that were delayed until a probe confirmed the logical unit's identity.
     fn take_waiting(&mut self, id: UnitId, now: Instant) {
         let Some(unit) = self.units.get_mut(&id).filter(|unit| !unit.up || !unit.core.is_unsure()) else {
             return;
@@ -361,7 +361,8 @@ impl Task {
         self.units.values_mut().for_each(|unit| unit.touch(&mut self.touched));
     }
 
-    /// Forwards sense data received during a login to the units, even if the login then fails.
+    /// Forwards to each unit the sense data that the login in progress has received for it, so that the data
+    /// is not lost if the login fails.
     fn forward_login_sense(&mut self) {
         if self.login.is_none() {
             return;
@@ -466,8 +467,8 @@ impl Task {
         }
     }
 
-    /// Logs out if the target has requested a logout or a better portal was found. First waits for the
-    /// commands in flight and flushes, so that a target restart loses no writes.
+    /// Logs out if the target has requested a logout or a better portal was found. Before that, waits for the
+    /// commands in flight to complete and then flushes the units, so that a target restart loses no writes.
     fn leave_if_wanted(&mut self) {
         let Some(wire) = self.wire.as_mut().filter(|wire| wire.is_leaving() && wire.owners.is_empty()) else {
             return;
@@ -543,7 +544,7 @@ impl Task {
         }
     }
 
-    /// Passes a command's result to the consumer that `owner` identifies.
+    /// Passes a command's result to the code that issued the command, as identified by `owner`.
     fn take_end(
         &mut self,
         id: UnitId,
@@ -567,8 +568,8 @@ impl Task {
                     }
                     return;
                 };
-                // Sense data is reported only once. Handle it before later responses, which may come from a
-                // device that lost its cache or was replaced.
+                // Pass the sense data to the retry queue now: the device reports it only once, and later
+                // responses may come from a device that lost its cache or was replaced.
                 if let Some(sense) = news(&result) {
                     unit.core.handle_news(sense, after, now);
                     unit.touch(&mut self.touched);
@@ -635,7 +636,8 @@ impl Task {
             debug!(?left, "logged out");
         }
         let closed = std::mem::take(&mut self.closed);
-        // Release the path slot before replying, so that callers can reuse it immediately.
+        // Drop the task before replying. That unlocks its ISID (the path slot), which callers may want to
+        // reuse immediately.
         drop(self);
         closed.into_iter().for_each(|reply| send(reply, ()));
     }

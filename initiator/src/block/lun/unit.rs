@@ -46,7 +46,7 @@ pub(super) struct Unit {
     /// Callers waiting for the unit to close.
     pub(super) closed: Vec<oneshot::Sender<()>>,
     room: Arc<Semaphore>,
-    /// The number of `room` permits that outstanding requests hold.
+    /// The number of permits that outstanding requests have taken from the `room` semaphore.
     taken: usize,
     /// Whether this unit is in the task's list of units with pending work.
     pub(super) touched: bool,
@@ -56,7 +56,8 @@ pub(super) struct Unit {
 }
 
 impl Unit {
-    /// Creates a unit from a probe of the current session, and the first handle to it.
+    /// Creates a unit from the result of a probe on the current session. Returns the unit and its first `Lun`
+    /// handle.
     pub(super) fn new(
         found: Found,
         (limits, policy): (Limits, Option<Policy>),
@@ -154,7 +155,7 @@ impl Unit {
         self.core.abandon(id, now);
     }
 
-    /// Schedules a probe, if the unit is up.
+    /// Schedules an immediate probe, if the logical unit has been found on the current session.
     pub(super) fn refresh(&mut self, reply: oneshot::Sender<()>, now: Instant) {
         if self.up {
             self.again = Some(now);
@@ -162,7 +163,7 @@ impl Unit {
         }
     }
 
-    /// Wakes the callers that wait for a probe, whether or not it succeeded.
+    /// Wakes the callers of `refresh` after a probe has finished, successfully or not.
     pub(super) fn refreshed(&mut self) {
         self.refreshing.clear();
     }
@@ -178,8 +179,7 @@ impl Unit {
         }
     }
 
-    /// Fails the commands that have timed out, after `limit`, waiting for a probe to confirm the device's
-    /// identity.
+    /// Fails the commands that have waited for `limit` without a probe confirming the device's identity.
     pub(super) fn end_waiting(&mut self, limit: Duration, now: Instant) {
         let portal = &self.shared.portal;
         for (_, message) in self.waiting.extract_if(.., |(until, _)| *until <= now) {
@@ -193,7 +193,7 @@ impl Unit {
         }
     }
 
-    /// Takes no more requests.
+    /// Stops accepting new requests.
     pub(super) fn close(&mut self) {
         self.closing = true;
         self.room.close();
@@ -218,8 +218,8 @@ impl Unit {
         self.mark_probed();
     }
 
-    /// Clears the retry queue's request for another probe. Sense data received during the finished probe may
-    /// have triggered that request, but the probe's result is already up to date.
+    /// Clears the retry queue's flag that asks for another probe. Sense data received during the probe that
+    /// has just finished may have set the flag, but that probe's result is already up to date.
     fn mark_probed(&mut self) {
         let shape = self.core.shape().clone();
         self.core.handle_shape(shape);
@@ -290,15 +290,15 @@ impl Unit {
         self.core.end(reason, now);
     }
 
-    /// Announces that all writes were flushed before a logout.
+    /// Emits `Event::Flushed`, which reports that all writes were flushed before a logout.
     pub(super) fn flushed(&self) {
         self.announce(Event::Flushed);
     }
 
     /// Delivers pending events and results. Returns whether any request completed.
     pub(super) fn deliver(&mut self) -> bool {
-        // Send events first, so that a caller with a result can see every earlier event, especially a
-        // restart.
+        // Publish events before results, so that a caller whose request has completed can already see every
+        // earlier event, especially a device restart.
         while let Some(event) = self.core.poll_event() {
             self.shared.unproven_restarts.store(self.core.unproven_restarts(), Ordering::SeqCst);
             self.announce(event);
@@ -321,8 +321,8 @@ impl Unit {
     }
 
     /// Reports lost writes if the LUN's content identifier has changed. That happens when the LUN is reverted
-    /// or its image is reset or replaced, which discards even flushed writes. Claims get no event, because
-    /// they compare the identifier themselves.
+    /// or its image is reset or replaced, which discards even flushed writes. No event is emitted for a
+    /// claimed LUN, because the claim code compares the identifier itself.
     pub(super) fn note_content(&mut self, content_id: Option<u64>) {
         let before = content_id.and_then(|id| self.content_id.replace(id));
         if before.is_some() && before != content_id && !self.has_policy {

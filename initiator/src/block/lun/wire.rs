@@ -22,11 +22,12 @@ use crate::iscsi::engine::{Dialed, Direct, Error, Initiator, LostCause, SessionI
 use crate::iscsi::session::{Event, SessionError, TaskFailure, Ticket};
 use crate::limits::{ACTIVE_PORT_POLL, ACTIVE_PORT_WAIT, RELOGIN_LIMIT_MIN};
 
-/// The consumer of a command's result.
+/// The issuer of an outstanding command, which receives the command's result.
 pub(super) enum Owner {
     Request(CommandId),
     Probe {
-        /// The same as `after` in [`Owner::Raw`]. `None` if the unit is not up yet.
+        /// The last command that the retry queue had issued when this probe command was sent. `None` if the
+        /// unit has not yet been found on this session.
         after: Option<CommandId>,
     },
     Raw {
@@ -45,7 +46,7 @@ pub(super) enum Owner {
     },
 }
 
-/// A session, and the consumer of each outstanding command's result.
+/// A logged-in session, with a record of who issued each outstanding command.
 pub(super) struct Wire {
     pub(super) direct: Direct,
     pub(super) info: SessionInfo,
@@ -103,17 +104,18 @@ pub(super) type UnitSense = (UnitId, Sense);
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
     pub(super) group: Option<PortalGroupTag>,
-    /// The relative target port of `group`. Set only if the session may move to other portal groups.
+    /// The relative target port identifier of the previous session, in portal group `group`. Set only if the
+    /// session may move to other portal groups.
     pub(super) roams_from: Option<u16>,
     pub(super) units: Vec<Wanted>,
-    /// Receives the units' sense data immediately. A device reports it only once, so it must survive a login
-    /// that fails later.
+    /// The channel that forwards the probes' sense data to the units as it arrives. A device reports the data
+    /// only once, so it must not be lost if the login fails later.
     pub(super) login_sense: UnboundedSender<UnitSense>,
 }
 
 impl Expected {
-    /// Whether the session may move to `port` in another portal group. Both target ports and all logical
-    /// units must be identifiable.
+    /// Whether the session may move to `port` in another portal group. This requires known and distinct
+    /// identifiers for the old and new target ports, and a designator for every logical unit.
     fn may_roam_to(&self, port: Option<u16>) -> bool {
         let named = |unit: &Wanted| unit.identity.as_ref().is_some_and(|identity| !identity.is_empty());
         self.roams_from.zip(port).is_some_and(|(from, to)| from != to) && self.units.iter().all(named)
@@ -210,11 +212,11 @@ impl UnitProbe {
     }
 }
 
-/// The ID of the LUN that a session is opened for.
+/// The `UnitId` of the first LUN opened on a session.
 const FIRST: UnitId = 0;
 
-/// Tries each portal once. With `roams` and several portals, it retries for a while if a port reports that it
-/// is not active, as during a takeover.
+/// Opens the first session, trying each portal once. If `roams` is set and there are several portals, retries
+/// for up to `ACTIVE_PORT_WAIT` while a target port reports an inactive ALUA state, as during a takeover.
 pub(super) async fn open(config: &LunConfig, roams: bool) -> Result<(Opened, PortInUse), OpenError> {
     let initiator = Initiator::new(config.engine.clone());
     let mut last = OpenError::NoPortal(config.target.clone());
@@ -263,8 +265,9 @@ pub(super) async fn log_in(
     let port = match expected {
         // This is a reconnection, so the initiator port is already marked as in use.
         Some(_) => None,
-        // Check before probing. If this process already uses the initiator port, this login has evicted the
-        // other session, which will reconnect and evict this one.
+        // Mark the initiator port as in use before probing. If another session of this process uses the port,
+        // this login has just terminated that session, whose reconnect will in turn terminate the new
+        // session.
         None => {
             let port = PortInUse::take(&config.engine.identity, &config.target, group);
             Some(port.ok_or(OpenError::PortInUse { group })?)
@@ -297,7 +300,8 @@ pub(super) async fn log_in(
     Ok((probe_units(wire, units, login_sense).await.map_err(short)?, port))
 }
 
-/// Probes all units concurrently, and returns as soon as one succeeds. The other probes continue in the task.
+/// Probes all units concurrently, and returns as soon as one probe succeeds. The session's task continues the
+/// unfinished probes.
 async fn probe_units(
     mut wire: Wire,
     units: Vec<Wanted>,
@@ -375,12 +379,12 @@ impl Wire {
         }
     }
 
-    /// Whether the target wants a logout, or a better portal was found.
+    /// Whether the session is about to log out, at the target's request or to move to a better portal.
     pub(super) fn is_leaving(&self) -> bool {
         self.direct.machine().is_logout_wanted() || self.successor.is_some()
     }
 
-    /// Describes the loss of this session for the reconnect schedule.
+    /// Classifies the `error` that ended this session, so that `Reconnect` can schedule the next login.
     pub(super) fn loss(&self, error: &Error) -> Loss {
         let agreed = Duration::from_secs(self.direct.machine().parameters().default_time2wait.into());
         let loss = loss(error, agreed);
@@ -395,7 +399,7 @@ pub(super) fn loss(error: &Error, agreed: Duration) -> Loss {
         LostCause::Session(SessionError::Dropped { time2wait, .. }) => {
             Loss { by_target: true, time2wait: Duration::from_secs((*time2wait).into()) }
         }
-        // A clean logout leaves no state to wait for.
+        // Skip Time2Wait after a clean logout, which leaves the target no session state to clean up.
         LostCause::Session(SessionError::LoggedOut) => Loss { by_target: true, time2wait: Duration::ZERO },
         LostCause::Session(SessionError::Closed) => Loss { by_target: true, time2wait: agreed },
         LostCause::Io(error) => {

@@ -1,9 +1,9 @@
 //! Decides whether a path may be used on a LUN that has persistent reservations.
 //!
 //! A registration belongs to one I_T nexus, so a new path has none. Registering it blindly could undo a
-//! fence, since another node may have just preempted this one. A path is therefore registered only while
-//! another path of this node is, and is unregistered again if PRGENERATION shows any concurrent change.
-//! multipath-tools takes a similar approach.
+//! fence, since another node may have just preempted this node. A path is therefore registered only while
+//! another path of this node is still registered, and is unregistered again if PRGENERATION shows any
+//! concurrent change. multipath-tools takes a similar approach.
 
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::persistent::{
@@ -30,7 +30,7 @@ pub(super) enum AdmissionError {
         "the reservation type allows only one port to write; use portals of one group, so that a single path fails over between them"
     )]
     SingleHolder,
-    /// The registrations changed concurrently.
+    /// Other registrations changed while this path was being registered.
     #[error("the registrations changed while this path was being registered; it was unregistered again")]
     Raced,
     /// A command failed.
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn new_path_registers_only_with_matching_key() {
+    fn new_path_is_registered_only_if_node_is_registered_with_same_key() {
         let (first, second, other) = (port("us", 0), port("us", 1), port("them", 0));
         let ours = [first.clone(), second.clone()];
         let status = |registrants: Vec<Registrant>| FullStatus { generation: 5, registrants };

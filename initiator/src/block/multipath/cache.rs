@@ -1,30 +1,31 @@
 //! Tracks which unflushed writes a device restart may have lost, across several paths.
 //!
-//! A restart ends all sessions, but each path notices and receives its unit attention at a different time.
-//! When one path reports a restart, writes made over another path are safe if that path's session is still
-//! alive, so the next flush is sent there to check. A path without a session reports the restart at its next
-//! login; if it does not, the restart preceded its writes. A flush waits a limited time for such a path,
-//! unless the path has failed permanently.
+//! A restart ends all sessions, but each path detects the disconnect and receives its unit attention at a
+//! different time. When one path reports a restart, writes made over another path are safe if that path's
+//! session is still alive, so the next flush is sent over that path to check. A disconnected path reports the
+//! restart at its next login, unless the restart happened before that path's writes. A flush waits a limited
+//! time for that login, unless the path has failed permanently.
 
 use super::core::PathId;
 
-/// Write state of one path. It survives reconnection, because the same initiator port receives a unit
-/// attention for any restart since its previous session.
+/// The state of one path's unflushed writes. It is kept across reconnects, because the same initiator port
+/// receives a unit attention for any restart since its previous session.
 #[derive(Clone, Copy, Debug, Default)]
 struct PathState {
     up: bool,
     /// Sequence number of the last completed write, or 0.
     last: u64,
-    /// Another path reported a restart, so this session may have ended unnoticed.
+    /// Another path reported a device restart, so this path's session may be dead although it appears to be
+    /// up.
     suspect: bool,
-    /// The number of restarts (see `Cache::restarts`) whose effect on this path is known. A later restart may
-    /// or may not have ended the path's last session.
+    /// The value of `Cache::restarts` up to which this path's writes are known to be either safe or lost. For
+    /// later restarts, it is unknown whether they ended the path's last session.
     resolved: u64,
     /// The path has failed permanently.
     dead: bool,
 }
 
-/// See the [module](self). Writes are numbered in completion order.
+/// Tracks the unflushed writes of all paths, numbered in completion order. See the [module](self).
 #[derive(Debug)]
 pub(super) struct Cache {
     /// The device has reported a volatile write cache (WCE) at least once.
@@ -44,13 +45,13 @@ pub(super) struct RestartCount {
     restarts: u64,
 }
 
-/// The state of the writes of all paths, after a flush has succeeded on one path.
+/// Whether the writes of all paths are durable, after a flush has succeeded on one path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flushed {
     All,
     /// Writes were lost.
     Lost,
-    /// The flush must be repeated on another path.
+    /// It is not yet known whether writes were lost, so the flush must be repeated on another path.
     InDoubt,
 }
 
@@ -120,7 +121,8 @@ impl Cache {
         self.fail_dead_paths();
     }
 
-    /// A dead path cannot confirm that its unflushed writes survived a restart, so they count as lost.
+    /// Counts the unflushed writes of permanently failed paths as lost after a device restart, because those
+    /// paths can no longer check whether the writes survived.
     fn fail_dead_paths(&mut self) {
         for path in self.paths.iter_mut().filter(|path| path.dead && path.resolved < self.restarts) {
             self.lost |= std::mem::take(&mut path.last) > self.flushed;
@@ -162,7 +164,8 @@ impl Cache {
         self.lost = true;
     }
 
-    /// A path whose session a restart may have ended unnoticed. The next flush must use it to find out.
+    /// Returns a path whose session has not been checked since a device restart. The next flush must use that
+    /// path, to find out whether the session is still alive.
     pub(super) fn suspect(&self) -> Option<PathId> {
         self.paths.iter().position(|path| path.suspect)
     }
@@ -174,7 +177,8 @@ impl Cache {
         !self.lost && self.paths.iter().any(open)
     }
 
-    /// Stops waiting for disconnected paths, and counts their unconfirmed writes as lost.
+    /// Stops waiting for disconnected paths. If a restart may have lost their unflushed writes, those writes
+    /// count as lost.
     pub(super) fn give_up(&mut self) {
         self.lost |= self.awaits();
     }

@@ -19,7 +19,7 @@ use crate::iscsi::engine::state::Slot;
 pub struct PathConfig {
     /// The initiator's identity and login settings. Each path needs its own ISID.
     pub engine: Config,
-    /// The path slot that reserves the ISID. It is held while the paths are open.
+    /// The lock (path slot) that reserves this path's ISID. It is held while the multipath device is open.
     pub slot: Option<Slot>,
     /// The portal.
     pub portal: TargetAddress,
@@ -37,7 +37,7 @@ pub struct MultipathSettings {
     /// This node's reservation key. If the node is registered on the LUN, every path must be registered too;
     /// see [Reservations](super#reservations).
     pub key: Option<Key>,
-    /// Timeouts for requests on one path, and for waiting for any path.
+    /// The timeouts for requests on each path, and for requests that wait while no path is usable.
     pub limits: Limits,
     /// How a path reconnects.
     pub reconnect: ReconnectLimits,
@@ -69,7 +69,7 @@ pub enum MultipathError {
     /// The configured paths lead to different logical units. Only identification commands have been sent.
     #[error("the paths lead to different logical units: {0}")]
     Identity(#[source] Arc<OpenError>),
-    /// The logical unit has no unique identifier, so paths cannot be matched.
+    /// The logical unit has no unique identifier, so it is impossible to verify that all paths lead to it.
     #[error("the LUN has no unique identifier (VPD page 83h), so its paths cannot be matched; use one path")]
     Unnamed,
     /// Two paths have the same initiator port and target.

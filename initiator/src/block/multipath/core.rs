@@ -33,7 +33,7 @@ pub(super) enum Safeguard {
     Stay,
     /// Overlapping writes are serialised.
     Order,
-    /// The blocks of a write that may still execute are pinned to its path.
+    /// If a failed write may still execute, later writes to its blocks must use the same path.
     Pin,
     /// When one path reports a device restart, flushes check whether the other paths' sessions survived.
     Verify,
@@ -66,9 +66,9 @@ pub enum Policy {
 pub enum Access {
     /// Active/optimized.
     Optimized,
-    /// Active/non-optimized, and transitioning.
+    /// Active/non-optimized or transitioning.
     NonOptimized,
-    /// Standby, unavailable, offline.
+    /// Standby, unavailable or offline.
     Unusable,
 }
 
@@ -108,7 +108,8 @@ struct Path {
     load: usize,
     /// Number of sessions established so far.
     sessions: u64,
-    /// Ranges of failed writes that may still execute.
+    /// The byte ranges of writes that failed on this path but may still execute. Later writes to these ranges
+    /// must use this path.
     pinned: Vec<Range<u64>>,
 }
 
@@ -131,7 +132,7 @@ struct Request {
     deadline: Option<Instant>,
     /// Number of times the request was rerouted.
     reroutes: u32,
-    /// Whether an earlier path may have executed part of the request.
+    /// Whether part of the request may have executed on a path that was tried earlier.
     begun: bool,
     /// For a flush: the sequence number of the last write completed before submission.
     covers: u64,
@@ -153,13 +154,13 @@ pub(super) struct Core {
     turn: usize,
     cache: Cache,
     last: HashMap<PathId, String>,
-    /// Since when there has been no usable path.
+    /// The time since which no path has been usable. `None` while a path is usable.
     down_since: Option<Instant>,
     #[cfg(test)]
     pub(super) without: Option<Safeguard>,
 }
 
-/// How often a request is rerouted before it fails.
+/// The maximum number of times that a request is rerouted before it fails.
 const REROUTES_MAX: u32 = 16;
 
 impl Core {
@@ -204,8 +205,8 @@ impl Core {
         self.enqueue(id, io, Some(now + self.limit));
     }
 
-    /// Submits an internal flush to find out whether a restart reported on one path has ended the sessions of
-    /// the others. No caller waits for the flush, so it waits for a path indefinitely.
+    /// Submits an internal flush to find out whether a restart reported on one path has ended the other
+    /// paths' sessions. No caller waits for the flush, so it waits for a path indefinitely.
     pub(super) fn verify_sessions(&mut self, id: RequestId) {
         self.enqueue(id, Io::Flush, None);
     }
@@ -248,8 +249,8 @@ impl Core {
         self.handle_login(path);
     }
 
-    /// A path has logged in again as the same initiator port. Its earlier commands have therefore ended,
-    /// whether or not it finds the LUN.
+    /// A path has logged in again as the same initiator port. Its earlier commands have therefore ended, even
+    /// if the LUN is missing on the new session.
     pub(super) fn handle_login(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(path) {
             path.pinned.clear();
@@ -315,8 +316,8 @@ impl Core {
         self.cache.handle_path_flushed(path);
     }
 
-    /// Handles an `error` whose caller has dropped the request. If the error reported lost writes, the next
-    /// flush reports them again.
+    /// Handles an `error` that could not be delivered because the caller had dropped the request. If the
+    /// error reported lost writes, the next flush reports them again.
     pub(super) const fn handle_undelivered(&mut self, error: &IoError) {
         if matches!(error.cause, Cause::CacheLost) {
             self.cache.handle_undelivered();
@@ -327,7 +328,7 @@ impl Core {
     pub(super) fn handle_time(&mut self, now: Instant) {
         let usable = self.paths.iter().any(Path::is_usable);
         self.down_since = if usable { None } else { self.down_since.or(Some(now)) };
-        // After a full timeout without any path, fail requests immediately.
+        // Fail requests immediately once no path has been usable for the whole path timeout.
         let expired = self.down_since.is_some_and(|down_since| down_since + self.limit <= now);
         let late = |id: &RequestId| {
             let deadline = self.requests.get(id).and_then(|request| request.deadline);
@@ -337,8 +338,8 @@ impl Core {
         self.waiting = waiting;
         for id in Vec::from(over) {
             if usable && self.requests.get(&id).is_some_and(|request| matches!(request.io, Io::Flush)) {
-                // The flush timed out waiting for a disconnected path to confirm its writes. Count those
-                // writes as lost, and route the flush again.
+                // The flush timed out waiting for a disconnected path to reconnect and show whether its
+                // unflushed writes survived a restart. Count those writes as lost, and route the flush again.
                 self.cache.give_up();
                 self.route(id);
                 continue;
@@ -420,7 +421,7 @@ impl Core {
         }
     }
 
-    /// Cancels a request whose caller has gone. A dispatched write is not cancelled, because only its
+    /// Cancels a request that its caller has dropped. A dispatched write is not cancelled, because only its
     /// completion shows when overlapping writes may use another path.
     pub(super) fn abandon(&mut self, id: RequestId) {
         let Some(request) = self.requests.get_mut(&id) else { return };
@@ -461,8 +462,9 @@ impl Core {
         }
     }
 
-    /// Chooses the path for a flush, which must detect lost writes. Prefers a path whose session a restart
-    /// may have ended unnoticed. Otherwise returns `None` while a disconnected path has unconfirmed writes.
+    /// Chooses the path for a flush so that lost writes are detected. Prefers a path whose session has not
+    /// been checked since a device restart. Otherwise returns `None` while a disconnected path has unflushed
+    /// writes that the restart may have lost.
     fn choose_for_flush(&mut self) -> Option<PathId> {
         while let Some(path) = self.cache.suspect() {
             if self.paths.get(path).is_some_and(Path::is_usable) {
@@ -476,10 +478,11 @@ impl Core {
     fn choose(&mut self, changes: &[Range<u64>]) -> Option<PathId> {
         let mut suspect = (0..).zip(&self.paths).filter(|(_, path)| overlap(&path.pinned, changes));
         match (suspect.next(), suspect.next()) {
-            // Use the pinned path even while it is down: it holds the request until it reconnects.
+            // An overlapping write may still execute on this path, so use the same path even if it is down.
+            // The path queues the request until it reconnects.
             (Some((path, _)), None) => return Some(path),
-            // The request is pinned to two paths. A new session on one path would not end the old write on
-            // the other.
+            // Wait, because overlapping writes may still execute on two paths. A new session on one path
+            // would not terminate the old write on the other.
             (Some(_), Some(_)) => return None,
             (None, _) => {}
         }
@@ -487,7 +490,7 @@ impl Core {
         let count = self.paths.len();
         let candidates =
             self.paths.iter().enumerate().filter(|(_, path)| path.is_usable() && path.access == best);
-        // Break ties by distance from the round-robin position.
+        // Among equally good paths, pick the next in round-robin order.
         let turn = self.turn;
         let distance = |index: usize| (index + count - turn) % count;
         let chosen = match self.policy {
@@ -501,7 +504,7 @@ impl Core {
         Some(chosen)
     }
 
-    /// Moves the requests on `path` that change no data to another path, if any is usable.
+    /// Moves reads and flushes from `path` to another path, if any is usable. Writes stay on `path`.
     fn fail_over(&mut self, path: PathId) {
         if !self.paths.iter().any(Path::is_usable) {
             return;
@@ -563,9 +566,9 @@ impl Core {
 fn movable(io: &Io, error: &IoError) -> bool {
     let harmless = !io.changes_data() || error.outcome == Outcome::NotDone;
     if is_unusable(error) {
-        // A request split into several commands may have partly executed. Repeating it is harmless, except
-        // for COMPARE AND WRITE, because it is no longer in flight and nothing newer was written to its
-        // blocks.
+        // A request split into several commands may have partly executed. Repeating it is harmless, because
+        // it is no longer in flight and nothing newer was written to its blocks. The exception is COMPARE AND
+        // WRITE, which is not idempotent.
         return harmless || !matches!(io, Io::CompareAndWrite { .. });
     }
     harmless && matches!(error.cause, Cause::Lost(_) | Cause::Closed)

@@ -21,7 +21,7 @@ use super::{PathInfo, Shared};
 use crate::block::io::is_restart;
 use crate::limits::REQUESTS_MAX;
 
-/// A message from a handle.
+/// A message from a `Multipath` handle to the task.
 pub(super) enum Message {
     Io(Io, oneshot::Sender<Result<Bytes, IoError>>),
     Close(oneshot::Sender<()>),
@@ -40,7 +40,7 @@ struct Path {
     group: Option<PortalGroupTag>,
     lun: Option<Lun>,
     events: Option<broadcast::Receiver<Event>>,
-    /// The value of [`Lun::unproven_restarts`] last reported to the core.
+    /// The value of [`Lun::unproven_restarts`] last reported to the routing state machine, `Core`.
     restarts: u64,
     up: bool,
     access: Access,
@@ -92,7 +92,7 @@ impl Driver {
         let (mut identity, mut geometry, mut last) = (None, None, None);
         let mut reasons = vec![None; paths.len()];
         let (ours, portals, several) = (ports(&paths), portals(&paths), paths.len() > 1);
-        // Open responsive portals first.
+        // Start with the paths whose portal group probe has finished, and leave unresponsive paths for last.
         let mut order: Vec<_> = paths.iter_mut().zip(&mut reasons).zip(&groups).collect();
         order.sort_by_key(|(_, probe)| **probe == Probe::Pending);
         for ((path, reason), probe) in order {
@@ -195,7 +195,8 @@ impl Driver {
                     None => self.accepting = false,
                 },
                 Some(joined) = self.done.join_next() => {
-                    // Process a path's earlier events before its completion.
+                    // Handle the paths' pending events first, because they may have happened before this
+                    // result.
                     self.take_events();
                     // Ignore a join error: `Action::Recall` aborts the request's task, which then has no
                     // result.
@@ -258,7 +259,7 @@ impl Driver {
         }
     }
 
-    /// Cancels requests whose callers have gone, except dispatched writes.
+    /// Cancels the requests that their callers have dropped, except for writes already sent on a path.
     fn abandon(&mut self) {
         let gone = self.replies.extract_if(|_, reply| reply.is_closed()).map(|(id, _)| id);
         let mut gone: Vec<_> = gone.collect();
@@ -325,8 +326,8 @@ impl Driver {
     /// Starts using a path that opened late, when other paths may already have carried writes.
     ///
     /// A device reports a restart to each initiator port only once, however long ago it happened, and opening
-    /// the path (or an earlier failed attempt) consumed that report. So assume a restart and verify the other
-    /// paths' sessions now. A disconnected path is verified when it reconnects.
+    /// the path (or an earlier failed attempt) consumed that report. So assume a restart and check now
+    /// whether the other paths' sessions are still alive. A disconnected path is checked when it reconnects.
     fn adopt_late(&mut self, path: PathId, lun: Lun) {
         self.adopt(path, lun);
         self.core.handle_restart(path);
@@ -385,7 +386,7 @@ impl Driver {
             while let Some(events) = self.paths.get_mut(path).and_then(|path| path.events.as_mut()) {
                 match events.try_recv() {
                     Ok(event) => self.handle_event(path, event),
-                    // A missed event may have been a restart, so assume that it was.
+                    // Events were missed. Assume that they included a device restart.
                     Err(broadcast::error::TryRecvError::Lagged(_)) => self.core.handle_restart(path),
                     Err(_) => break,
                 }
@@ -419,8 +420,8 @@ impl Driver {
             // Do not forward the event, because the other paths may still lead to the original logical unit.
             Event::Replaced { reason } => return self.set_reason(path, Some(reason.clone())),
             Event::UnitAttention { asc } if is_restart(*asc) => {
-                // Ignore the restart if `unproven_restarts` is unchanged. This path then found that the cache
-                // survived, so no path has lost writes.
+                // Ignore the restart if `unproven_restarts` is unchanged. That means that this path's probe
+                // found the write cache intact, so no path has lost writes.
                 let restarts = own.lun.as_ref().map_or(0, Lun::unproven_restarts);
                 if std::mem::replace(&mut own.restarts, restarts) != restarts {
                     self.core.handle_restart(path);
@@ -500,7 +501,8 @@ fn ports(paths: &[Path]) -> Vec<InitiatorPort> {
     paths.iter().map(Path::port).collect()
 }
 
-/// Rejects duplicate initiator ports at one target, whose sessions could reinstate each other.
+/// Fails if two paths use the same initiator port for the same target, because each login could then
+/// terminate the other path's session (session reinstatement).
 fn check_ports(configs: &[PathConfig]) -> Result<(), MultipathError> {
     for (index, config) in configs.iter().enumerate() {
         let same = |other: &PathConfig| {

@@ -154,7 +154,7 @@ impl BlockDevice for Multipath {
     fn submit(&self, io: Io) -> Answer {
         let (reply, answer) = oneshot::channel();
         let wakeup = self.shared.wakeup.clone();
-        // On drop, wake the task so that it finds the abandoned request.
+        // If the caller drops the future, wake the task so that it notices the abandoned request.
         let pending = Pending::new(answer, move || wakeup.notify_one());
         let request = io.name();
         submission::submit(&self.sender, request, Message::Io(io, reply), pending)

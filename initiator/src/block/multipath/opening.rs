@@ -36,7 +36,7 @@ pub(super) fn portals_at(
     found
 }
 
-/// Logs in to learn a portal's group.
+/// Logs in to a portal to read its target portal group tag, and logs out again.
 pub(super) async fn group_of(engine: Config, (target, portal): &TargetPortal) -> Option<PortalGroupTag> {
     let session = Initiator::new(engine).login(portal, target).await.ok()?;
     let group = session.info().portal_group;

@@ -47,7 +47,7 @@ struct Command {
 
 #[derive(Default)]
 struct Path {
-    /// The session as the initiator sees it; `target_session` is the target's view.
+    /// The number of the current session at the initiator. `target_session` is the same at the target.
     session: u64,
     target_session: u64,
     up: bool,
@@ -72,7 +72,7 @@ struct Submitted {
     /// For each block, the length of its history up to the last write that was acknowledged before this
     /// request was submitted.
     fresh: Vec<usize>,
-    /// Writes that were acknowledged but unflushed at submission.
+    /// Writes that were acknowledged but unflushed when this request was submitted.
     unflushed: BTreeSet<u64>,
 }
 
@@ -82,7 +82,7 @@ struct World {
     paths: Vec<Path>,
     blocks: Vec<Block>,
     open: BTreeMap<RequestId, Submitted>,
-    /// Per block, the history length up to its last acknowledged write.
+    /// For each block, the length of its history up to its last acknowledged write.
     answered: Vec<usize>,
     /// Value and blocks of each acknowledged, unflushed write.
     unflushed: BTreeMap<u64, Range<usize>>,
@@ -119,8 +119,8 @@ impl World {
         };
         for path in 0..PATHS {
             if faults != Faults::Nothing && path == 1 {
-                // Leave this path to open late, and have it report a restart. The driver assumes a restart
-                // for a late path, because opening it consumes the unit attention.
+                // Do not open this path yet, and make it report a restart when it opens. The real driver
+                // assumes a restart for a path that opens late, because opening consumes the unit attention.
                 world.paths[path].restarted = true;
             } else {
                 world.renew(path);
@@ -192,7 +192,8 @@ impl World {
         self.paths[path].replies.push((session, id, result));
     }
 
-    /// Rejects a command on an unusable path. A split write may already be partly done.
+    /// Rejects a command on an unusable path. A write may still be applied, to simulate a request that was
+    /// split into several commands and partly executed.
     fn refuse(&mut self, id: RequestId, io: &Io) -> IoError {
         let begun = io.changes_data() && self.random.index(2) == 0;
         if begun {
@@ -468,7 +469,7 @@ fn network_faults_do_not_cause_stale_writes_or_reads() {
 }
 
 #[test]
-fn opening_a_path_late_does_not_report_lost_writes() {
+fn path_that_opens_late_causes_no_false_report_of_lost_writes() {
     let (count, first) = broken(1500, None, Faults::Late);
     assert_eq!(count, 0, "{}", first.unwrap_or_default());
 }
@@ -522,7 +523,7 @@ fn each_path_selection_policy_picks_the_expected_paths() {
 }
 
 #[test]
-fn best_access_state_is_preferred() {
+fn reads_use_the_path_with_the_best_alua_state() {
     let mut core = world(Policy::RoundRobin).core;
     core.handle_access(0, Access::NonOptimized);
     core.handle_access(1, Access::Unusable);
@@ -538,7 +539,7 @@ fn best_access_state_is_preferred() {
 }
 
 #[test]
-fn request_without_path_times_out() {
+fn request_times_out_if_no_path_is_up() {
     let mut core = Core::new(Policy::Failover, 2, Duration::from_secs(60));
     core.handle_down(0, "10.0.0.1: refused".into());
     let now = Instant::now();
@@ -580,7 +581,8 @@ fn requests_fail_immediately_once_path_timeout_has_expired() {
     assert!(answer(&mut core, 4, begun + limit * 3).is_none());
 }
 
-/// Submits a request and returns whether it succeeds when every path completes it immediately.
+/// Submits a request, completes it immediately on each path that it is sent to, and returns whether it
+/// succeeded.
 fn done(core: &mut Core, id: RequestId, io: Io) -> bool {
     core.submit(id, io, Instant::now());
     succeeds(core)
@@ -617,7 +619,7 @@ fn refused(request: &'static str, outcome: Outcome, absent: bool) -> IoError {
 }
 
 #[test]
-fn write_outcome_stays_unknown_after_failover_from_missing_lun() {
+fn possibly_executed_write_keeps_unknown_outcome_if_failover_retry_fails() {
     for outcome in [Outcome::NotDone, Outcome::Unknown] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -657,7 +659,7 @@ fn lost() -> Cause {
 }
 
 #[test]
-fn only_writes_that_may_still_execute_pin_blocks_to_a_path() {
+fn overlapping_write_fails_over_unless_failed_write_may_still_execute() {
     for (cause, next) in [(lost(), 0), (Cause::Deadline, 1)] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -668,7 +670,7 @@ fn only_writes_that_may_still_execute_pin_blocks_to_a_path() {
 }
 
 #[test]
-fn abandoned_write_blocks_overlapping_writes_until_done() {
+fn write_dropped_by_caller_delays_overlapping_writes_until_it_completes() {
     let mut core = world(Policy::Failover).core;
     assert_eq!(writes_over(&mut core, 1, 1), Some(0));
     core.abandon(1);
@@ -698,6 +700,6 @@ fn write_waits_if_overlapping_writes_may_still_execute_on_two_paths() {
 }
 
 #[test]
-fn recognises_restart_unit_attention() {
+fn power_on_counts_as_restart_but_capacity_change_does_not() {
     assert!(is_restart(Asc::POWER_ON_RESET) && !is_restart(Asc::CAPACITY_DATA_CHANGED));
 }

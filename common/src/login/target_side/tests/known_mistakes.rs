@@ -16,7 +16,7 @@ fn responses() -> (Vec<LoginResponse>, LoginOutcome) {
 }
 
 #[test]
-fn responses_echo_isid_and_tag() {
+fn responses_echo_isid_and_initiator_task_tag() {
     for response in responses().0 {
         assert_eq!((response.isid, response.itt), (ISID, InitiatorTaskTag(0x11)));
     }
@@ -25,7 +25,7 @@ fn responses_echo_isid_and_tag() {
 }
 
 #[test]
-fn tsih_only_in_final_response() {
+fn tsih_is_set_only_in_final_response() {
     let tsihs: Vec<_> = responses().0.iter().map(|response| response.tsih).collect();
     assert_eq!(tsihs, [Tsih(0), Tsih(0), Tsih(0), TSIH]);
 }
@@ -61,7 +61,7 @@ fn response_sets_transit_bit_only_if_request_did() {
 }
 
 #[test]
-fn unknown_keys_answered_in_both_stages() {
+fn unknown_keys_get_not_understood_in_both_login_stages() {
     let (mut login, policy) = (login(), Policy::open());
     let pairs = format!("{} X-com.example.a=1", names());
     let answer = send(&mut login, &policy, &request(Sec, Some(Op), &pairs));

@@ -73,7 +73,7 @@ fn restart(core: &mut Delivery, now: Instant) {
 }
 
 #[test]
-fn compare_and_write_survives_restarts() {
+fn compare_and_write_completes_durably_despite_device_restarts() {
     let (old, new) = (Bytes::from(vec![1; 8]), Bytes::from(vec![2; 8]));
     for (left, restarts) in [(&old, 1), (&new, 1), (&old, 2), (&new, 2)] {
         let (mut core, now) = over(false);
@@ -96,7 +96,7 @@ fn compare_and_write_survives_restarts() {
 }
 
 #[test]
-fn durable_write_same_is_flushed_despite_later_fallback_to_write() {
+fn durable_write_same_is_flushed_even_if_another_write_same_is_rejected() {
     let (mut core, now) = over(true);
     let zeroes =
         |offset, force_unit_access| Io::WriteZeroes { offset, len: 8, may_unmap: false, force_unit_access };
@@ -117,7 +117,7 @@ fn durable_write_same_is_flushed_despite_later_fallback_to_write() {
 }
 
 #[test]
-fn emulated_fua_still_flushes_if_device_gains_fua_mid_write() {
+fn durable_write_sent_without_fua_is_flushed_even_if_device_gains_fua() {
     let (mut core, now) = over(false);
     let write = Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: true };
     core.submit(RequestId(1), write, now);

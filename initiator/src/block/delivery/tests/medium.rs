@@ -19,11 +19,11 @@ pub(super) struct Entry {
     pub(super) value: u64,
     pub(super) version: u64,
     pub(super) at: Instant,
-    /// A cache loss restored this older value.
+    /// This entry is an older value that the block reverted to when the cache was lost.
     pub(super) reverted: bool,
 }
 
-/// A command at the device.
+/// A command that the device has received and not yet completed.
 #[derive(Clone, Debug)]
 pub(super) struct Task {
     pub(super) cdb: Cdb,
@@ -165,8 +165,8 @@ impl Device {
         self.durable = self.now;
     }
 
-    /// Simulates a failed write-back. Does nothing while a task is running, since that task would fail
-    /// instead.
+    /// Simulates a failed write-back. Does nothing while a task is running, since a real device would fail
+    /// that task instead.
     pub(super) fn lose_writes(&mut self, at: Instant, keeps: impl FnMut() -> bool) {
         if self.tasks.values().all(|task| !task.begun) {
             self.lost_write = true;

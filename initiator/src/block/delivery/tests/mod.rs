@@ -30,21 +30,21 @@ pub(super) enum Safeguard {
     Survivors,
     /// After a reset, the commands sent before it are aborted and retried.
     Recheck,
-    /// Requests end at their deadline.
+    /// Requests time out at their deadline.
     Deadline,
     /// A COMPARE AND WRITE that may have executed is read back before a retry.
     ReadBack,
-    /// Every new session starts a replay.
+    /// Unflushed writes are replayed on every new session.
     Sessions,
-    /// A FUA write removes the older entry from the replay buffer.
+    /// A FUA write removes older data for the same blocks from the replay buffer.
     Supersede,
     /// A flush removes a write from the replay buffer only if the write completed before the flush was sent.
     Covers,
     /// Commands that were in flight when the cache may have been lost are sent again.
     Resend,
-    /// Requests wait for the replay.
+    /// Callers' requests wait until a write replay has finished.
     Hold,
-    /// Flushed blocks are read back after an outage.
+    /// Flushed blocks are read back after an outage, to detect a restore from backup.
     Witnesses,
 }
 
@@ -145,18 +145,18 @@ fn assert_violation(faults: Faults, without: Without, what: &str) {
 }
 
 #[test]
-fn negative_control_unordered_writes_restore_old_data() {
+fn negative_control_overlapping_writes_in_flight_bring_back_old_data() {
     assert_violation(FAULTS, Without::Safeguard(Safeguard::Order), "came back");
 }
 
 #[test]
-fn negative_control_unaborted_tasks_overwrite_new_data() {
+fn negative_control_tasks_of_old_session_overwrite_newer_data() {
     let faults = Faults { cut: 15, stall: 8, ..FAULTS };
     assert_violation(faults, Without::Termination, "overtook");
 }
 
 #[test]
-fn negative_control_without_read_back_outcome_is_misreported() {
+fn negative_control_compare_and_write_is_misreported_without_read_back() {
     assert_violation(
         Faults { cut: 20, ..FAULTS },
         Without::Safeguard(Safeguard::ReadBack),
@@ -180,7 +180,7 @@ fn negative_control_without_deadlines_requests_hang() {
 }
 
 #[test]
-fn commands_lost_to_reset_are_retried_before_deadline() {
+fn commands_aborted_by_lun_reset_are_retried_before_they_time_out() {
     let faults = Faults { reset: 10, ..QUIET };
     let slowest = |without| (1..60).map(|seed| run(seed, faults, without).oracle.longest).max().unwrap();
     let with = slowest(Without::Nothing);
@@ -189,7 +189,7 @@ fn commands_lost_to_reset_are_retried_before_deadline() {
     assert!(control >= world::LIMITS.request, "nobody noticed: {control:?}");
 }
 
-/// A reason for a session loss.
+/// A connection reset error, to pass as the reason for a disconnect.
 fn broken() -> Reason {
     Arc::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset))
 }
@@ -313,7 +313,7 @@ fn requests_fail_if_the_device_was_replaced() {
 }
 
 #[test]
-fn io_to_missing_lun_waits_for_the_next_probe() {
+fn io_is_suspended_until_next_probe_after_lun_disappears() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.submit(RequestId(1), Io::Flush, now);
     let (command, ..) = core.poll_command(now).unwrap();

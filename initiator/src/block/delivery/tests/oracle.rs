@@ -55,7 +55,7 @@ impl Oracle {
         self.records.insert(id, Record { io: io.clone(), submitted: at, answered: None, covers });
     }
 
-    /// Records a dropped request, whose outcome is unknown.
+    /// Records that the caller dropped request `id`, so that its outcome is unknown.
     pub(super) fn abandoned(&mut self, id: RequestId, at: Instant) {
         if let Some(record) = self.records.get_mut(&id) {
             record.answered = Some((at, Fate::Unknown));
@@ -145,7 +145,8 @@ impl Oracle {
             }
         }
         for (block, log) in device.log.iter().enumerate() {
-            // A cache loss reverts blocks without a command, so check the history between losses separately.
+            // Split the block's history at each cache loss and check the parts separately, because a cache
+            // loss legitimately brings back older data.
             for epoch in log.split(|entry| entry.reverted) {
                 let mut values: Vec<u64> = epoch.iter().map(|entry| entry.value).collect();
                 values.dedup();

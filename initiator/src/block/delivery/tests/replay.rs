@@ -116,7 +116,7 @@ struct Claim {
     core: Delivery,
     now: Instant,
     last: u64,
-    /// The device's blocks, for reads.
+    /// The simulated device's contents, from which reads are served.
     blocks: HashMap<u64, Bytes>,
 }
 
@@ -209,7 +209,8 @@ fn compare_and_write_waits_for_flush_and_is_not_replayed() {
     assert!(claim.serve(|_| None).is_empty());
 }
 
-/// Flushes blocks 0 and 1, overwrites block 1, and restores the device to its blank state during an outage.
+/// Writes and flushes blocks 0 and 1, overwrites block 1, and restores the device to its blank state during
+/// an outage.
 fn restored(limit: u64, without: Option<Safeguard>) -> Claim {
     let mut claim = Claim::new(limit);
     claim.core.without = without;
@@ -318,7 +319,7 @@ fn new_claim_does_not_replay_writes_of_previous_claim() {
 }
 
 #[test]
-fn medium_change_reports_cache_loss() {
+fn flush_reports_cache_loss_after_medium_change() {
     let mut claim = Claim::dirty();
     claim.core.handle_news(Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED), None, claim.now);
     claim.core.handle_same();
@@ -335,7 +336,7 @@ fn failed_flush_is_retried_after_replay() {
 }
 
 #[test]
-fn failed_replay_reports_cache_loss() {
+fn flush_reports_cache_loss_if_write_replay_fails() {
     for failing in ["write", "flush"] {
         let mut claim = Claim::dirty();
         claim.reconnect();

@@ -52,7 +52,7 @@ fn flush_is_retried_after_restart_with_unchanged_cache_id() {
 }
 
 #[test]
-fn restart_that_may_lose_cache_fails_flush() {
+fn flush_fails_after_restart_with_changed_or_missing_cache_id() {
     for ids in [&[8][..], &[0], &[7, 8], &[8, 8], &[8, 7], &[0, 7], &[0, 0]] {
         let (mut core, now) = flushing();
         ids.iter().for_each(|id| reconnect(&mut core, Some(Asc::POWER_ON), *id, now));

@@ -20,7 +20,7 @@ use crate::random::Random;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Fault rates. Each fault occurs once in N times, or never for 0.
+/// Fault rates. A value of N injects the fault with probability 1/N, and 0 disables it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Faults {
     /// A command or response breaks the connection, as a digest error does at recovery level 0.
@@ -41,7 +41,7 @@ pub(super) struct Faults {
     pub(super) attention: u64,
     /// A command stalls for seconds.
     pub(super) stall: u64,
-    /// A user drops its request.
+    /// A caller drops its request before it completes.
     pub(super) abandon: u64,
 }
 
@@ -105,8 +105,8 @@ pub(super) struct World {
     sessions: u64,
     at_target: u64,
     network: bool,
-    /// The latest scheduled arrival at the target (`down_until`: at the initiator). No new message arrives
-    /// earlier, which keeps messages in order.
+    /// The arrival time of the last message sent to the target. New messages never arrive earlier, which
+    /// keeps them in order. `down_until` is the same for messages to the initiator.
     up_until: Instant,
     down_until: Instant,
     tag: u64,

@@ -39,8 +39,8 @@ impl Task {
     pub(super) fn dialed(&mut self, portal: usize, dialed: Result<Dialed, Error>) {
         match dialed {
             Ok(dialed) if self.wire.is_none() && self.login.is_none() => {
-                // Cancel the other connection attempts, because a second login would evict this login's
-                // session.
+                // Cancel the other connection attempts, because a second login with the same ISID would
+                // terminate the session that is about to be established.
                 self.stop_dialing();
                 let (initiator, config, limit) =
                     (self.initiator.clone(), self.config.clone(), self.login_limit);
@@ -143,7 +143,8 @@ impl Task {
         let (path, now) = (wire.info.portal.to_string(), now());
         info!(%error, "session lost");
         let loss = wire.loss(&error);
-        // A deliberate session renewal is not a path failure, so stay on the same portal.
+        // If a session that may change portal groups was dropped on purpose, reconnect to the same portal,
+        // because the path has not failed.
         let renewed =
             self.roaming.is_some() && matches!(error, Error::Lost { cause: LostCause::Renewed, .. });
         let next = wire.successor.or(renewed.then_some(wire.portal));

@@ -23,7 +23,7 @@ fn report_restart(core: &mut Core, paths: std::ops::Range<usize>) {
 }
 
 #[test]
-fn write_lost_in_restart_fails_only_the_next_flush() {
+fn only_the_first_flush_fails_after_restart_loses_a_write() {
     // Each case writes on path 0. Columns: FUA, flushed before logout, the paths that report a restart, and
     // whether the flush must report a loss.
     let cases = [
@@ -82,7 +82,7 @@ fn flush_waits_for_disconnected_path_with_unflushed_writes() {
 }
 
 #[test]
-fn unflushed_writes_of_dead_path_are_reported_lost_after_restart() {
+fn flush_fails_after_device_restart_if_dead_path_had_unflushed_writes() {
     let mut core = world(Policy::Failover).core;
     assert!(done(&mut core, 1, write()));
     core.handle_dead(0, "thrown out".into());
@@ -105,7 +105,7 @@ fn flush_succeeds_on_path_that_becomes_usable_after_device_restart() {
 }
 
 #[test]
-fn deferred_error_fails_next_flush() {
+fn next_flush_fails_after_deferred_error_if_writes_were_unflushed() {
     for flushed in [false, true] {
         let mut core = Core::new(Policy::Failover, 2, Duration::from_secs(60));
         core.handle_up(0, Access::Optimized);
