@@ -10,13 +10,14 @@ pub const TASKS_MAX: usize = 256;
 /// Bytes per command. This bounds our memory; targets state their own limit in the Block Limits VPD page.
 pub const TRANSFER_LEN_MAX: u32 = 16 * 1024 * 1024;
 
-/// Bytes of returned read buffers that a session tracks for reuse, equal to the largest transfer.
+/// Maximum total size of the read buffers that a session tracks for reuse. Equal to the largest transfer.
 pub const REUSED_LEN_MAX: usize = TRANSFER_LEN_MAX as usize;
 
-/// Text responses per exchange. A full target list in the smallest data segments needs 128.
+/// Maximum Text Response PDUs for one text request. The longest SendTargets list needs 128 at the smallest
+/// data segment length.
 pub const TEXT_ROUNDS_MAX: u32 = 1024;
 
-/// Connections that may be dropped because the same request timed out on them. One more timeout ends the
+/// How many connections may be dropped because the same request timed out on them. One more timeout ends the
 /// session: a target that answers pings on three connections, but never the request, has lost the request.
 pub const CONNECTIONS_GIVEN_UP_MAX: u32 = 2;
 
@@ -87,7 +88,8 @@ pub(crate) const REPLAY_ENTRY_LEN: u64 = 128;
 /// the current batch is repeated.
 pub(crate) const REPLAY_BATCH_MAX: u64 = 8 << 20;
 
-/// Flushed blocks that an exclusive claim reads back after an outage, to detect a restored LUN.
+/// Maximum number of flushed blocks that an exclusive claim reads back after an outage, to detect that the
+/// LUN was restored to an earlier state.
 pub(crate) const WITNESSES_MAX: usize = 32;
 
 /// Blocks that one flush adds to the sample that is read back after an outage (see `WITNESSES_MAX`). The rest
@@ -119,19 +121,19 @@ pub(crate) const ACTIVE_PORT_POLL: Duration = Duration::from_millis(200);
 /// Consecutive unit attentions that a claim's command may receive before it fails.
 pub const CLAIM_ATTENTIONS_MAX: u32 = 32;
 
-/// Sessions that one claim attempt may lose. Each loss repeats a command; waiting for an unreachable target
-/// is left to the caller.
+/// How many session losses one claim attempt tolerates. A command is repeated after each loss. The caller
+/// decides how long to wait for an unreachable target.
 pub const CLAIM_SESSIONS_MAX: u32 = 16;
 
-/// Restarts of a claim attempt because other nodes changed the state that it had read.
+/// How many times a claim attempt may start over because other nodes changed the state that it had read.
 pub const CLAIM_ROUNDS_MAX: u32 = 8;
 
-/// Stale registrations of departed nodes that a node removes when it joins a shared claim. Each costs a state
-/// update at the target, and the next joiner removes the rest.
+/// Maximum number of parked keys of departed nodes that a node removes when it joins a shared claim. Each
+/// removal makes the target update its reservation state. The next node to join removes the rest.
 pub const CLAIM_TIDIED_MAX: usize = 64;
 
-/// Attempts to get a consistent READ KEYS and READ RESERVATION pair, which replaces READ FULL STATUS when
-/// there are too many registrations.
+/// Maximum number of attempts to get consistent results from READ KEYS and READ RESERVATION. These commands
+/// replace READ FULL STATUS when there are too many registrations.
 pub const REGISTRATION_LOOKS_MAX: u32 = 16;
 
 /// Bytes per NBD request, as advertised to clients. This is the protocol's recommendation and clients'
@@ -214,11 +216,11 @@ pub const LUNS_OF_GROUP_MAX: usize = 16;
 /// Resources per group.
 pub const RESOURCES_MAX: usize = 64;
 
-/// Minimum time without a lease before resources are killed. A shorter time would be too close to the stalls
-/// of a heavily loaded machine.
+/// Minimum of the `self_fence` setting, the time without a lease renewal after which resources are killed. A
+/// shorter time would be too close to the stalls of a heavily loaded machine.
 pub const SELF_FENCE_MIN: Duration = Duration::from_millis(500);
 
-/// Time allowed for killed processes to exit before another node assumes that they have.
+/// How long other nodes allow for a node's killed processes to exit, before assuming that they are gone.
 pub const FENCE_SLACK: Duration = Duration::from_millis(500);
 
 /// Delay between attempts to claim a group's LUNs.
@@ -232,14 +234,15 @@ pub const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Maximum backoff for restarting a failed resource.
 pub const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum time for which a node avoids a group that failed on it, unless `retry_after` is longer.
+/// Maximum delay before a node retries a resource group that has failed there, unless `retry_after` is
+/// longer.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 /// Bytes per line of resource output. Longer lines are split.
 pub const OUTPUT_LINE_MAX: usize = 4096;
 
-/// Output lines and replies that a group's watchdog process queues for the node daemon. Further lines are
-/// dropped, and a daemon that reads no replies is considered dead.
+/// Maximum number of output lines, and of replies, that a group's watchdog process queues for the node
+/// daemon. Further lines are dropped, and a daemon that reads no replies is considered dead.
 pub const GUARD_LINES_MAX: usize = 1024;
 
 /// Minimum `monitor` timeout of an OCF agent or systemd unit, the value that most agents' metadata suggests.
@@ -298,8 +301,8 @@ pub const CLAIM_LIMIT: Duration = Duration::from_secs(30);
 /// this node to confirm that it no longer uses the claim.
 pub const PARK_LIMIT: Duration = Duration::from_secs(10);
 
-/// Timeout for a proxy node to accept a connection, identify itself or answer a read. Longer than healthy
-/// storage stalls.
+/// Timeout for a proxy node to accept a connection, identify itself or answer a read. It exceeds any stall
+/// that is expected of healthy storage.
 pub const HELP_SILENCE: Duration = Duration::from_secs(5);
 
 /// Polling interval for the proxy node's health and for the return of the direct path.
@@ -308,23 +311,24 @@ pub const HELP_PAUSE: Duration = Duration::from_millis(500);
 /// Consecutive successful probes of the direct path before a node returns to it.
 pub const PATH_LOOKS: u32 = 2;
 
-/// Attempts to take over another node's claim for redirected I/O. The holder may be releasing the claim
-/// concurrently.
+/// Maximum number of attempts to take over another node's claim for redirected I/O. The holder may be
+/// releasing the claim concurrently.
 pub const CONTINUE_TRIES: u32 = 3;
 
 /// Concurrent connections that a proxy node accepts from LUN owners that redirect I/O through it.
 pub const HELPED_MAX: usize = 64;
 
-/// Bytes of the proxy request that precedes the NBD handshake.
+/// Maximum length in bytes of the request to a proxy node, which precedes the NBD handshake.
 pub const PLEA_LEN_MAX: u16 = 4096;
 
 /// Bytes of data per authenticated frame between nodes.
 pub const RELAY_FRAME_LEN: usize = 256 * 1024;
 
-/// How long a node searches for a proxy to its LUNs before the group moves to another node.
+/// How long a node that has lost its path to the target searches for a proxy node to forward its I/O. After
+/// this time, the resource group moves to another node.
 pub const REDIRECT_LIMIT: Duration = Duration::from_secs(15);
 
-/// How long the remaining portals may take to respond at startup, once one portal of the LUN has.
+/// How long to wait at startup for a LUN's remaining portals, after the first portal has responded.
 pub const PATH_GRACE: Duration = Duration::from_secs(1);
 
 /// Interval of a node's timer checks and lease renewals.
@@ -365,11 +369,12 @@ pub const LOCK_COMMAND_LIMIT: Duration = Duration::from_secs(5);
 /// Bytes of node state per datagram, so that it fits in an Ethernet frame.
 pub const STATE_PART_LEN: usize = 1200;
 
-/// Agreement rounds reserved on disk in advance, so that no view change waits for a write. A round takes
-/// milliseconds, and 2^52 are available.
+/// How many membership agreement round numbers are reserved in the state file in advance, so that a view
+/// change rarely waits for a write. A round takes milliseconds, and 2^52 numbers are available.
 pub const EPOCHS_AHEAD: u64 = 64;
 
-/// Attempts on one coordinator LUN while other nodes write to it.
+/// Maximum retries of COMPARE AND WRITE on one coordinator LUN, after miscompares caused by other nodes'
+/// writes.
 pub const COORDINATOR_ROUNDS_MAX: u32 = 8;
 
 /// Membership events buffered for a slow receiver.
@@ -388,8 +393,8 @@ pub const FOREIGN_NOTE_PAUSE: Duration = Duration::from_secs(60);
 /// Delay between attempts to write the membership state file.
 pub const MEMORY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a claim's command may go unanswered before the device is probed for a reset, and the interval of
-/// further probes. Longer than such commands take, and far shorter than their timeout.
+/// How long a claim's command may go unanswered before TEST UNIT READY checks for a LUN reset, and the
+/// interval of further checks. It is above the normal latency of claim commands, and far below their timeout.
 pub const CLAIM_SILENCE: Duration = Duration::from_millis(300);
 
 /// Retries of a shared claim after losing a race with other starting nodes.

@@ -30,7 +30,8 @@ pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
     #[arg(value_parser = RedactingParser(url::parse))]
     url: url::Url,
-    /// Unix socket for the NBD server, created with mode 0600. Required unless COMMAND is given, which gets a temporary socket.
+    /// Unix socket for the NBD server, created with mode 0600. Required without COMMAND; with COMMAND, the
+    /// default is a temporary socket.
     #[arg(long, value_name = "PATH", required_unless_present_any = ["command", "ublk"])]
     socket: Option<PathBuf>,
     /// Also export this LUN of the target, over the same session. The export name is the LUN number. May be repeated.
@@ -39,7 +40,7 @@ pub(super) struct Arguments {
     /// Reject all writes.
     #[arg(long)]
     read_only: bool,
-    /// Export name; also the default export.
+    /// NBD export name. The LUN is also served as the default export (the empty name).
     #[arg(long, value_name = "NAME", default_value = "")]
     export: String,
     /// Create a kernel block device (ublk) instead of a socket. Not supported yet.
@@ -204,8 +205,8 @@ async fn serve(
     let (end, writes_lost) = (server.end(), server.writes_lost());
     let mut serving = tokio::spawn(server.run());
     let variables = place.variables(&arguments.export);
-    // Without a claim no other node waits to take over, so COMMAND needs no lease, and may be suspended with
-    // Ctrl-Z.
+    // Run COMMAND in the foreground and without a supervisor lease, so that Ctrl-Z can suspend it. This is
+    // safe because `attach` holds no claim that another node could take over.
     let flags = JobArguments { grace: arguments.grace, foreground: true };
     let mut job = Job::start(&arguments.command, variables, flags, Limits::default()).await?;
     if !job.has_command() || arguments.connection.json {

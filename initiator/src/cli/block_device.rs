@@ -1,4 +1,5 @@
-//! `device`: the helper behind `claim --device`, the `device` key of a group's LUN, and the OCF agent.
+//! `device`: the helper process that provides a block device. It is used by `claim --device`, by the `device`
+//! setting of a resource group's LUN, and by the OCF agent.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ pub(super) struct Arguments {
     /// The environment variable with the path of the NBD socket.
     #[arg(long, value_name = "NAME", default_value = "NBD_SOCKET")]
     socket_variable: String,
-    /// With `run`: fail the device if the server does not respond for this long.
+    /// With `run`: fail the device's I/O if the NBD server does not respond for this long.
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
     /// With `stop`: fail, after detaching the device, if it could not be flushed.
@@ -32,7 +33,7 @@ enum Action {
     Run,
     /// Exit with 0 if the device is ready.
     Status,
-    /// Fail the requests that a killed process has left in flight.
+    /// Fail the I/O requests that were in flight when the `run` process was killed.
     Abort,
     /// Flush and detach the device, or clean up after a process that was killed.
     Stop,
@@ -44,7 +45,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let result = match arguments.action {
         Action::Run => {
             let server = server.ok_or_else(|| Failure::usage(format!("{socket_variable} is not set")))?;
-            // Started as /proc/self/exe, the process would otherwise be listed as `exe`.
+            // Set the process name, which would otherwise be `exe` because it was started as /proc/self/exe.
             let _ = rustix::thread::set_name(c"lunkeep-device");
             let mut signals = Signals::listen()?;
             local::run(link, &server, arguments.timeout, signals.next()).await

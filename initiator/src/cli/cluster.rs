@@ -21,8 +21,8 @@ use crate::node_daemon::status::{BLOCKED, GroupStatus, Status, UNKNOWN};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Control socket of any node daemon that has quorum [default: that of the only local daemon in the default state
-    /// directory].
+    /// Control socket of any node daemon that has quorum [default: the socket under the default state
+    /// directory, if there is exactly one].
     #[arg(long, value_name = "PATH", env = "LUNKEEP_NODE_SOCKET", global = true)]
     socket: Option<PathBuf>,
     /// Print JSON.
@@ -55,7 +55,7 @@ enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Stop a group on all nodes until `start`.
+    /// Stop a resource group on all nodes, and keep it stopped until `cluster start`.
     Stop {
         /// Group name.
         group: String,
@@ -89,7 +89,7 @@ enum Command {
     Unblock {
         /// Group name.
         group: String,
-        /// The node that blocks it.
+        /// The node on which the resource could not be stopped.
         node: String,
     },
 }
@@ -135,7 +135,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.json { status(&path, true, false).await } else { Ok(()) }
 }
 
-/// Waits until a command is in effect.
+/// Waits up to `seconds` for the admin command `order` to take effect.
 async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), Failure> {
     let mut last = Failure { exit: Exit::Lost, message: "the node daemon stopped responding".into() };
     let (failure, when) = match timeout(Duration::from_secs(seconds), reach(path, order, &mut last)).await {
@@ -392,7 +392,7 @@ fn silent(path: &Path) -> Failure {
     }
 }
 
-/// The socket of the only daemon that runs here: `FOLDER/CLUSTER/NODE/control.sock`.
+/// Finds the local node daemon's socket, `DIR/CLUSTER/NODE/control.sock`. Fails unless there is exactly one.
 fn find_socket() -> Result<PathBuf, Failure> {
     let below = |folder: &Path| -> Vec<PathBuf> {
         let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();

@@ -21,15 +21,15 @@ pub(super) struct ConnectionArguments {
     /// Print JSON.
     #[arg(long)]
     pub(super) json: bool,
-    /// Override the initiator name in the state directory.
+    /// Use this initiator name instead of the name stored in the state directory.
     #[arg(long, value_name = "IQN", value_parser = IscsiName::foreign)]
     initiator_name: Option<IscsiName>,
     /// Directory for this node's initiator name and ISIDs; created if missing
     /// [default: $XDG_STATE_HOME/lunkeep/initiator or ~/.local/state/lunkeep/initiator].
     #[arg(long, value_name = "DIR", env = login::STATE_VARIABLE)]
     state: Option<PathBuf>,
-    /// Path slot, which determines the ISID [default: the first free one; `claim` and `lock` get an ISID that
-    /// nothing else uses].
+    /// Path slot: a number that selects one of this node's ISIDs [default: the first free slot; `claim` and
+    /// `lock` get a dedicated ISID].
     #[arg(long, value_name = "N")]
     slot: Option<u16>,
     /// CHAP user, unless the URL has one.
@@ -66,9 +66,9 @@ pub(super) struct ConnectionArguments {
 enum Digest {
     /// No digest.
     None,
-    /// Always; fail if the target does not support them.
+    /// Require digests; fail if the target does not support them.
     Crc32c,
-    /// If the target supports them.
+    /// Use digests if the target supports them.
     Prefer,
 }
 
@@ -140,7 +140,7 @@ impl ConnectionArguments {
         Ok((node, session.lun(url.lun)))
     }
 
-    /// The initiator name of this command.
+    /// The initiator name from `--initiator-name`, or else from the state directory.
     pub(super) fn name(&self) -> Result<IscsiName, Failure> {
         match &self.initiator_name {
             Some(name) => Ok(name.clone()),

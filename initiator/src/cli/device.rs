@@ -25,16 +25,16 @@ use crate::cluster::claim::driver::registered_by_claims;
 /// Arguments of commands that use a LUN over several paths.
 #[derive(Debug, Args)]
 pub(super) struct PathArguments {
-    /// Another path to the same LUN; repeatable. Each path uses a path slot.
+    /// Another path to the same LUN; may be repeated. Each path uses its own path slot (see --slot).
     #[arg(long = "path", value_name = "URL", value_parser = RedactingParser(url::parse))]
     pub(super) paths: Vec<Url>,
     /// How requests are distributed over the paths.
     #[arg(long, value_name = "POLICY", default_value = "least-queue")]
     policy: Sharing,
-    /// This node's reservation key. If one path is registered with it, the others are registered too.
+    /// This node's reservation key. If the key is registered on one path, register it on the other paths too.
     #[arg(long, value_name = "HEX", value_parser = values::key)]
     reservation_key: Option<Key>,
-    /// How long requests wait for a lost path.
+    /// How long I/O requests wait for a lost path to come back.
     #[arg(long, value_name = "SECONDS", default_value_t = login::PATH_TIMEOUT, value_parser = clap::value_parser!(u64).range(1..=86400))]
     path_timeout: u64,
 }

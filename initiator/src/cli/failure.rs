@@ -83,7 +83,8 @@ impl Failure {
         Self { exit: Exit::Usage, message: message.into() }
     }
 
-    /// A RESERVATION CONFLICT. Its usual cause is a LUN that is still reserved after its last claim.
+    /// Builds the error for a RESERVATION CONFLICT, with a hint for the usual cause: a LUN stays reserved
+    /// after its last claim has ended.
     pub(super) fn conflict(error: impl fmt::Display) -> Self {
         let hint = "`claim URL --status` shows who reserved the LUN; if it is parked, `claim URL --release` frees it";
         Self { exit: Exit::Conflict, message: format!("{error}. {hint}") }

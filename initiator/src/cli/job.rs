@@ -20,9 +20,10 @@ use crate::supervisor::{Lease, Request, Status, now};
 
 /// The longest interval between lease renewals. The supervisor process stops COMMAND if the lease expires.
 const RENEWAL: Duration = Duration::from_millis(250);
-/// timeout(1) signals its child and then its process group. Signals this close together count as one.
+/// Signals that arrive within this interval count as one, because timeout(1) signals both its child and its
+/// process group.
 const SAME_SIGNAL: Duration = Duration::from_millis(100);
-/// How long to wait for killed processes to exit. After that, another signal ends the wait.
+/// The minimum wait for killed processes to exit. After this time, another signal aborts the wait.
 const KILL_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -108,7 +109,7 @@ pub(super) enum Outcome {
     Finished,
     /// The lease has expired for the given reason, and the supervisor is stopping COMMAND.
     Expired(String),
-    /// Killed processes have not exited, and the user sent a further signal.
+    /// The user aborted the wait for killed processes to exit, by sending another signal.
     Abandoned,
 }
 
@@ -175,8 +176,8 @@ impl Job {
         matches!(self.stage, Stage::Abandoned)
     }
 
-    /// Renews the lease and handles signals. The first signal starts COMMAND's grace period, and the second
-    /// ends it. Cancel-safe.
+    /// Renews the supervisor's lease and handles signals. The first signal starts COMMAND's grace period, and
+    /// the second cuts the period short. Cancel-safe.
     pub(super) async fn wait(&mut self, signals: &mut Signals) -> Outcome {
         loop {
             let command = match (self.stage, &mut self.command) {

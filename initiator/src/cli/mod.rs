@@ -89,7 +89,7 @@ enum Command {
     Copy(copy::Arguments),
     /// Serve a LUN as a local block device, over the Network Block Device protocol.
     Attach(attach::Arguments),
-    /// Run a command while this node holds a claim on a LUN.
+    /// Reserve (claim) a LUN for this node, and run a command while the claim is held.
     Claim(claim::Arguments),
     /// Run a command while holding a named lock on a shared LUN.
     Lock(lock::Arguments),
@@ -100,7 +100,7 @@ enum Command {
     DemoNode(demo::node::Arguments),
     /// Benchmark a LUN.
     Bench(bench::Arguments),
-    /// Run a cluster node: host groups of LUNs and resources, and take them over from failed nodes.
+    /// Run a cluster node, which hosts groups of LUNs and resources and takes them over from failed nodes.
     Node(node::Arguments),
     /// Show and manage a cluster.
     Cluster(cluster::Arguments),
@@ -110,7 +110,7 @@ enum Command {
         #[command(subcommand)]
         what: generate::Artifact,
     },
-    /// Watchdog that `node` starts to kill its resources if it hangs or dies.
+    /// Watchdog process that kills the node daemon's resources if the daemon hangs or dies.
     #[command(hide = true)]
     Guard {
         /// The cgroup that the watchdog runs in.

@@ -25,8 +25,8 @@ pub(super) struct Arguments {
     /// Name of this node in the configuration [default: the host name].
     #[arg(long, value_name = "NODE")]
     name: Option<String>,
-    /// Directory for this node's identity, event log and control socket [default: CLUSTER/NODE under `state` of the
-    /// configuration, or under $XDG_STATE_HOME/lunkeep/node].
+    /// Directory for this node's identity, event log and control socket [default: CLUSTER/NODE under the
+    /// configured `state` directory, or under $XDG_STATE_HOME/lunkeep/node].
     #[arg(long, value_name = "DIR")]
     state: Option<PathBuf>,
     /// Check the configuration for this node, print a summary and exit. Use `--name` to check it for another node.

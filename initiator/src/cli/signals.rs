@@ -30,8 +30,8 @@ impl Signals {
         self.heard = true;
     }
 
-    /// Waits for the second signal, counting one that was already received. The first signal only requests
-    /// the orderly exit that is already in progress.
+    /// Waits until a second signal arrives. The first signal, which may have arrived before this call, only
+    /// requests the orderly exit that is already in progress.
     pub(super) async fn second(&mut self) {
         if !self.heard {
             self.next().await;

@@ -22,7 +22,7 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Creates a directory in `parent`, after removing those of dead processes.
+    /// Creates a directory in `parent`, after removing the directories left there by dead processes.
     pub(super) fn make(parent: &Path) -> io::Result<Self> {
         remove_stale(parent);
         let made = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent)?;

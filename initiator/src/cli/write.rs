@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn fill_handles_short_reads() {
+    fn input_buffer_is_filled_despite_short_reads() {
         struct OneByte<'a>(&'a [u8]);
         impl Read for OneByte<'_> {
             fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

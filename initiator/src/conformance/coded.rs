@@ -156,7 +156,7 @@ pub(super) async fn run(lab: &mut Lab, coded: Coded) -> Result<(), Stop> {
         Coded::Capabilities => {
             let data = lab.read(wire::REPORT_CAPABILITIES).await?;
             let capabilities = wire::capabilities(&data).map_err(Stop::Failed)?;
-            // 101b is reserved in SPC-4 but defined in SPC-5.
+            // Accept 101b too, which is reserved in SPC-4 but defined in SPC-5.
             check(capabilities.allow_commands <= 5, || {
                 format!("ALLOW COMMANDS {} is reserved", capabilities.allow_commands)
             })

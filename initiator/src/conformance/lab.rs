@@ -29,7 +29,7 @@ const CASE_LIMITS: u32 = 6;
 const RESTART_LIMIT: Duration = Duration::from_secs(60);
 /// The key that the control port registers in order to send CLEAR.
 const CONTROL_KEY: u64 = 0x6a61_6e69_746f_7221;
-/// ISIDs reserved for each case, more than any case uses.
+/// The number of ISIDs set aside for each test case. No case needs this many.
 const PORTS_MAX: u16 = 64;
 /// Number of cases whose ISIDs fit in the 16-bit qualifier. Later cases change the ISID's random field.
 const CASES_PER_SEED: u16 = 1000;
@@ -79,7 +79,8 @@ pub struct Facts {
     pub capabilities: Option<Capabilities>,
 }
 
-/// The target under test, with a control port that inspects it and cleans up between cases.
+/// The target under test. A separate initiator port, the control port, inspects the target and cleans up
+/// between test cases.
 pub(super) struct Lab {
     pub(super) settings: Settings,
     pub(super) facts: Facts,
@@ -275,7 +276,7 @@ impl Lab {
     pub(super) async fn clear(&mut self) -> Result<(), Stop> {
         let read = Command::new(wire::reserve_in(wire::READ_KEYS, 32768), Transfer::In(32768));
         if self.send(&read).await == Answer::Conflict {
-            // An SPC-2 reservation blocks all PERSISTENT RESERVE commands. A reset releases it.
+            // Reset the LUN to release an SPC-2 reservation, which blocks all PERSISTENT RESERVE commands.
             drop(self.control.manage(TaskManagementFunction::LogicalUnitReset).await);
         }
         // If READ KEYS is unsupported, this call ends every case with the verdict "not supported".

@@ -44,8 +44,7 @@ struct Waiting {
 type Table = Arc<Mutex<Option<HashMap<u64, Waiting>>>>;
 
 impl Remote {
-    /// Connects to the default export. `geometry` describes the device, which may have grown since but not
-    /// shrunk.
+    /// Connects to the default export. The export may be larger than `geometry` says, but not smaller.
     ///
     /// # Errors
     /// Fails if the connection breaks, the server violates the protocol, or the export is smaller than

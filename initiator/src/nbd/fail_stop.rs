@@ -5,8 +5,9 @@
 //! If every later request fails too, the disk is left as after a power failure, from which file systems
 //! recover.
 //!
-//! A read must not return stale data before that flush. A device sends the event that precedes a loss before
-//! any later completion, so after such an event every completion is held until a flush has succeeded.
+//! A read must not return stale data before a flush has reported the loss. A device sends a warning event,
+//! such as a reconnect, before it completes any later request. After a warning, all completions are therefore
+//! delayed until a flush has succeeded.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -23,7 +24,7 @@ use crate::block::{
     Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Outcome, Refreshed,
 };
 
-/// The device as all clients of an export see it.
+/// A device wrapper, shared by all clients of an export, that fails every request once writes are lost.
 #[derive(Clone)]
 pub(super) struct FailStop {
     state: Arc<State>,
@@ -45,8 +46,8 @@ struct State {
     flushed: AtomicU64,
 }
 
-/// Whether the event may precede a loss of writes. A new session counts, because the unit attention that
-/// reports a restart can itself be lost.
+/// Whether the event warns that writes may have been lost. A new session counts, because the unit attention
+/// that reports a restart can itself be lost.
 fn is_warning(event: &Event) -> bool {
     match event {
         Event::PathUp { .. } | Event::WriteLost { .. } => true,
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn flush_fails_if_the_content_is_replaced_meanwhile() {
+    async fn pending_flush_fails_if_the_luns_content_is_replaced() {
         let (device, export) = dirty().await;
         device.hold();
         let mut flush = export.submit(Io::Flush);
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn restart_without_lost_writes_only_triggers_a_flush() {
+    async fn export_flushes_and_continues_if_target_restart_lost_no_writes() {
         let (device, export) = dirty().await;
         for _ in 0..2 {
             device.announce(RESTART);

@@ -43,7 +43,7 @@ pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
     #[arg(value_parser = RedactingParser(url::parse))]
     url: Url,
-    /// I/O pattern. In sequential patterns each session uses its own part of the span.
+    /// I/O pattern. In sequential patterns each session uses its own part of the tested range (--span).
     #[arg(long, value_enum, default_value = "randread")]
     pattern: Pattern,
     /// Percentage of reads in the `mixed` pattern [default: 70].
@@ -70,10 +70,10 @@ pub(super) struct Arguments {
     /// Use only this many bytes from the start of the LUN [default: all].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     span: Option<u64>,
-    /// Allow patterns that write. This DESTROYS the data in the span.
+    /// Allow patterns that write. This DESTROYS the data in the tested range (--span).
     #[arg(long)]
     destructive: bool,
-    /// Also measure the CPU time of this process, such as a local target.
+    /// Also measure the CPU time of the process PID, for example a local target.
     #[arg(long, value_name = "PID")]
     pid: Option<u32>,
     /// Random seed, to repeat the same addresses [default: random].

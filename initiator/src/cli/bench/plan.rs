@@ -177,7 +177,7 @@ pub(super) enum Direction {
 }
 
 impl Workload {
-    /// The direction and slot of the next command.
+    /// Returns the next command's direction, and its offset in units of the command size.
     pub(super) fn next(&mut self) -> (Direction, u64) {
         let slot = match &mut self.sequential {
             Some(sequence) => {

@@ -87,7 +87,7 @@ fn sequential_sessions_cover_the_span_without_overlap() {
 }
 
 #[test]
-fn random_workload_covers_the_span() {
+fn random_workload_reaches_every_offset_in_the_tested_range() {
     let plan = plan("--pattern mixed --destructive --read-share 30 --sessions 2 --span 64K").unwrap();
     let draw = |session| {
         let mut share = plan.share(session);

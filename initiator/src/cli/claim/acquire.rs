@@ -15,9 +15,9 @@ use crate::cluster::claim::{self, ClaimKey, Departure, Evidence, Holder, KeyKind
 
 /// The pause between two attempts on a LUN in use.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Replaces `PAUSE` with `--early`, because COMMAND is already running and its I/O is waiting for the claim.
+/// The pause between claim attempts under `--early`. It is short because COMMAND's I/O is already waiting.
 const SHORT_PAUSE: Duration = Duration::from_millis(10);
-/// The minimum time for one attempt, however short `--wait` is.
+/// The minimum time allowed for one claim attempt, however short `--wait` is.
 const ATTEMPT: Duration = Duration::from_secs(1);
 /// The maximum number of successive owners that `--force` fences.
 const FORCED_MAX: u32 = 8;

@@ -43,10 +43,10 @@ pub(in super::super) struct Arguments {
     /// Who else may access the LUN.
     #[arg(long, value_name = "MODE", default_value = "exclusive")]
     mode: ModeArgument,
-    /// How much of the LUN COMMAND sees.
+    /// Disk layout: whether COMMAND gets the whole LUN, or the last MiB is set aside for claim metadata.
     #[arg(long, value_name = "LAYOUT", default_value = "auto")]
     layout: LayoutArgument,
-    /// Wait until the owner leaves the LUN, for at most SECONDS if given.
+    /// Wait until the current owner gives up the LUN, for at most SECONDS if given.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "4294967295")]
     pub(super) wait: Option<u32>,
     /// Wait for the LUN, and take it over if its owner dies or hangs. Only an owner that also uses --standby is replaced.
@@ -55,40 +55,45 @@ pub(in super::super) struct Arguments {
     /// With --standby: seconds without a heartbeat before the takeover, 0.25 or more [default: 2].
     #[arg(long, value_name = "SECONDS", requires = "standby", value_parser = standby_timeout)]
     standby_timeout: Option<Duration>,
-    /// Wait for a target that is down at the start, for at most SECONDS if given.
+    /// If the target is down at startup, wait for it, for at most SECONDS if given.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "4294967295", conflicts_with = "task")]
     wait_for_target: Option<u32>,
-    /// Fence the owner, or all registered nodes, and take the LUN. They lose any data that they have not written yet.
+    /// Fence the owner, or all registered nodes, and take the LUN. Fenced nodes lose any data that they have
+    /// not written yet.
     #[arg(long)]
     pub(super) force: bool,
-    /// Start COMMAND before the claim is granted; its requests wait. Use it for the destination of a live migration.
+    /// Start COMMAND before the claim is granted, and queue its I/O until then. Use this option on the
+    /// destination of a live migration.
     #[arg(long, requires = "waiting")]
     pub(super) early: bool,
-    /// Show the owner, the layout and the registered keys.
+    /// Show the LUN's owner, disk layout and registered reservation keys.
     #[arg(long, conflicts_with_all = ["wait", "force"])]
     pub(super) status: bool,
-    /// Remove the reservation of a parked LUN, so that any initiator can use it. A LUN in use needs --force.
+    /// Remove the reservation that the last owner left on a parked (idle) LUN, so that any initiator can use
+    /// the LUN. If the LUN is in use, add --force.
     #[arg(long, conflicts_with = "mode")]
     pub(super) release: bool,
-    /// Convert a parked LUN to the whole-disk layout. Release 0.1.0 cannot claim it afterwards.
+    /// Convert an idle LUN to the whole-disk layout, which keeps no claim metadata in the last MiB. Lunkeep
+    /// 0.1.0 cannot claim the LUN afterwards.
     #[arg(long, conflicts_with_all = ["mode", "force"])]
     pub(super) migrate: bool,
     /// Number of this node, 0 to 4095, unique in the cluster [default: derived from the initiator name].
     #[arg(long, value_name = "N", value_parser = node)]
     node: Option<NodeId>,
-    /// Cluster tag, 1 to ffff. Only nodes with the same tag share a LUN or succeed each other.
+    /// Tag that identifies the cluster in reservation keys, 1 to ffff. Nodes need the same tag to share a LUN
+    /// or to take it over from each other.
     #[arg(long, value_name = "HEX", default_value = CLUSTER, value_parser = cluster)]
     cluster: NonZeroU16,
-    /// Another portal of the target, of any portal group; may be repeated. The claim moves there when its path fails or ALUA
-    /// prefers it.
+    /// Additional portal of the target, in any portal group; may be repeated. The claim moves to this portal
+    /// if the current path fails or ALUA prefers this portal.
     #[arg(long = "portal", value_name = "HOST[:PORT]", value_parser = url::portal)]
     portals: Vec<TargetAddress>,
     /// Seconds that requests wait for an unreachable target. COMMAND is then stopped, because another node may own the LUN
     /// [default: 60, or 10 with --standby].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86400))]
     patience: Option<u64>,
-    /// Memory for unflushed writes, which an exclusive claim writes again after a crash of the target. With 0, such a
-    /// crash ends the claim.
+    /// Size of the buffer of unflushed writes, which an exclusive claim resends after a target crash. With 0,
+    /// such a crash ends the claim.
     #[arg(long, value_name = "SIZE", default_value = "64M", value_parser = size::parse)]
     replay_buffer: u64,
     #[command(flatten)]
@@ -120,11 +125,11 @@ enum ModeArgument {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum LayoutArgument {
-    /// Keep the LUN's layout. On a Lunkeep target, a LUN without one is claimed whole.
+    /// Keep the LUN's existing layout. On a Lunkeep target, use whole-disk if the LUN has no layout yet.
     Auto,
     /// Expose every byte, and write no metadata to the disk.
     WholeDisk,
-    /// Keep the metadata in the last MiB, as release 0.1.0 does.
+    /// Store claim metadata in the LUN's last MiB, as Lunkeep 0.1.0 does.
     LastMib,
 }
 

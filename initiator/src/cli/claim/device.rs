@@ -97,7 +97,8 @@ impl Device {
     }
 }
 
-/// A `device` process. It has no supervisor, because it must outlive this process to release the device.
+/// A child process that runs the `device` subcommand. It has no supervisor, because it must outlive this
+/// process to release the device.
 struct Helper {
     group: Pid,
     /// Resolves to whether the process exited successfully.

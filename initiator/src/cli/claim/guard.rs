@@ -103,7 +103,7 @@ pub(super) async fn run(
         // now, because they may have been detected only by the device's final flush.
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
-        // Park, so that any node can claim the LUN and recover it.
+        // Park the claim, so that any node can claim the LUN and run crash recovery on its data.
         drop(timeout(ENDING, lun.park()).await);
         return Err(failure);
     }
@@ -126,14 +126,14 @@ fn export(arguments: &Arguments, lun: &Claimed) -> Result<(Place, Server), Failu
     Ok((place, server))
 }
 
-/// The failure for a claim that could not be parked.
+/// Builds the error for a claim that could not be parked.
 fn stays(why: &str) -> Failure {
     let message =
         format!("{why}; unflushed writes may be lost, and the LUN stays reserved for this node's next claim");
     Failure { exit: Exit::Lost, message }
 }
 
-/// The failure for a claim that was lost between the command's exit and the flush.
+/// Reports that the claim was lost between COMMAND's exit and the final flush, and returns the error.
 fn unflushed(reporter: &Reporter) -> Failure {
     let message = "the claim was lost before the final flush; the last writes may be missing";
     reporter.lost(message);
@@ -246,8 +246,8 @@ impl Disk<'_> {
             self.device.iter_mut().for_each(|device| device.abort());
         }
         job.stop(signals).await;
-        // If this process was suspended, the block device times out and the supervisor's lease expires too.
-        // Report the expired lease instead of the device failure.
+        // Prefer the expired supervisor lease to the device failure as the reported error. If this process
+        // was suspended, both occur, because the block device times out too.
         if let Some(reason) = job.expiry().filter(|_| device_failed) {
             (failure, parks) = (Some(lost(reason)), true);
         }
@@ -255,7 +255,7 @@ impl Disk<'_> {
         if let (Ok(code), true) = (&code, job.has_command()) {
             self.reporter.ended(*code);
         }
-        // Park the claim, or the LUN stays reserved for this node until a standby takes it over.
+        // Park the claim. Otherwise the LUN stays reserved for this node until a standby takes it over.
         if parks && code.is_ok() {
             drop(timeout(ENDING, self.lun.park()).await);
         }

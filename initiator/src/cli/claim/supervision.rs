@@ -12,8 +12,9 @@ use crate::cluster::claim::driver::Claimed;
 pub(super) struct SupervisionArguments {
     #[command(flatten)]
     pub(super) job: JobArguments,
-    /// With --standby: kill COMMAND before a standby may take over, even if the outage then proves short. SECONDS is the shortest
-    /// --standby-timeout of the other nodes [default: that of this node].
+    /// With --standby: if the target stops confirming heartbeats, even temporarily, kill COMMAND before
+    /// another node can take over. SECONDS is the shortest --standby-timeout of the other nodes [default:
+    /// this node's --standby-timeout].
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, value_parser = standby_timeout)]
     #[arg(requires_all = ["standby", "command"], conflicts_with_all = ["early", "wait", "force"])]
     pub(super) self_fence: Option<Option<Duration>>,

@@ -75,7 +75,7 @@ async fn stop_succeeds_only_if_quorate_node_reports_group_down() {
 }
 
 #[tokio::test]
-async fn unanswered_command_has_unknown_outcome() {
+async fn unanswered_admin_command_reports_an_unknown_outcome() {
     for ends in [true, false] {
         let command = Command::Stop { group: "data".into(), wait: Wait { seconds: 0 } };
         let failure = ask_node(command, vec![String::new()], ends).await.unwrap_err();
@@ -84,7 +84,7 @@ async fn unanswered_command_has_unknown_outcome() {
 }
 
 #[tokio::test]
-async fn frozen_daemon_times_out() {
+async fn query_times_out_if_the_node_daemon_hangs() {
     let status = ask_node(Command::Status { watch: true }, vec![String::new()], false);
     let events = ask_node(Command::Events { watch: false }, vec![String::new()], false);
     let (status, events) = tokio::join!(status, events);

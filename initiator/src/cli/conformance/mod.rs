@@ -31,7 +31,7 @@ enum Action {
     Reservations(Box<Reservations>),
     /// Print reports saved with --json as a Markdown table, one column per report.
     Table {
-        /// Heading and file, for example tgt=tgt.json.
+        /// Column heading and JSON report file, for example tgt=tgt.json.
         #[arg(required = true, value_name = "HEADING=FILE", value_parser = heading)]
         reports: Vec<(String, PathBuf)>,
     },
@@ -50,7 +50,7 @@ struct Reservations {
     /// The same LUN through another target port.
     #[arg(long, value_name = "URL", value_parser = RedactingParser(url::parse))]
     second_portal: Option<Url>,
-    /// Run only the cases with this name or under this name followed by a slash; may be repeated.
+    /// Run only the test case NAME, or the cases whose names start with NAME/; may be repeated.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
     /// List the cases with their requirements and clauses, without running them.

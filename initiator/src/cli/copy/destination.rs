@@ -14,7 +14,7 @@ use crate::block::{BlockDevice, FileDevice};
 pub(super) enum Content {
     /// The contents are discarded.
     Replace,
-    /// The contents are kept outside the copied range.
+    /// Data outside the copied range is preserved.
     Keep,
     /// The contents are from an interrupted run of the same copy.
     Resumed,
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn abandoned_destination_is_removed_only_if_new_and_empty() {
+    fn aborted_copy_removes_destination_file_only_if_new_and_empty() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.raw");
         let open = || DestinationFile::open(&path, 512, Content::Replace).unwrap();

@@ -57,11 +57,11 @@ pub(super) struct Arguments {
     /// Bytes to copy [default: up to the end of the source].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     length: Option<u64>,
-    /// Offset in the destination [default: same as --offset; 0 for a file]. If given, the rest of a
-    /// destination file is preserved.
+    /// Offset in the destination [default: same as --offset; 0 for a file]. If given, a destination file
+    /// keeps its data outside the copied range.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     to_offset: Option<u64>,
-    /// Offload the copy to the target (EXTENDED COPY), which is possible between LUNs of one target.
+    /// Let the target copy the data itself (EXTENDED COPY). Both LUNs must be on the same target.
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     offload: When,
     /// Record progress in this file, and resume from it if it exists. It is deleted when the copy is
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failed_verify_deletes_checkpoint() {
+    async fn verification_mismatch_deletes_the_checkpoint_file() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");
         let ends = ends((512, 64), (512, 64));

@@ -27,7 +27,7 @@ pub(super) struct Offload {
 
 /// Why an offloaded copy failed.
 pub(super) enum OffloadError {
-    /// The target does not support this copy, so a host copy may succeed.
+    /// The target cannot offload this copy. Copying through this host may still succeed.
     Unsupported(Failure),
     /// Any other error.
     Failed(Failure),
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segments_align_to_both_block_sizes() {
+    fn segments_align_to_source_and_destination_block_sizes() {
         let mut plan = Part { from: 4096, to: 8192, len: (100 << 20) - 4096 };
         let (mut at, mut total) = ((8, 2), 0);
         while let Some((segment, len)) = next_segment(&mut plan, 512, 4096) {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn cscd_uses_best_fitting_designator() {
+    fn cscd_descriptor_prefers_naa_and_skips_unusable_designators() {
         let of = |designator| Designation { association: Association::LogicalUnit, designator };
         let naa = of(Designator::Naa(vec![0x60; 16]));
         let long = of(Designator::T10VendorId { vendor: "A".into(), identifier: vec![b'x'; 20] });

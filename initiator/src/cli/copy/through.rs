@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn skips_zeroes_on_empty_destination() {
+    async fn zeroes_are_not_written_to_an_already_zeroed_destination() {
         let (source, destination) =
             (MemoryDevice::new(512, 8192).without_extents(), MemoryDevice::new(512, 8192));
         write(&source, 1 << 20, vec![5; 512]).await;

@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Number of takeovers. The owner is killed, frozen and asked to hand over, in turn.
+    /// Number of takeovers. Their causes rotate: the disk's owner is killed, frozen, or asked to hand over.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     takeovers: u32,
     /// Path of `lunkeep-target` [default: next to this program, else in PATH].

@@ -44,7 +44,7 @@ impl Process {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
         if std::env::var_os("LUNKEEP_LOG").is_none() {
-            // Session and reservation logs would clutter the timeline.
+            // Log only errors, because session and reservation messages would clutter the demo's output.
             command.env("LUNKEEP_LOG", "error");
         }
         let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;

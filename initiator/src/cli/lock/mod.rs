@@ -64,7 +64,7 @@ pub(super) struct Arguments {
     /// Fence a holder that has not responded for this many seconds, and take its locks; 0: never.
     #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 10)]
     holder_timeout: u64,
-    /// Stop COMMAND when the target has been unreachable, or this process stopped, for this many seconds.
+    /// Stop COMMAND if the target is unreachable, or this process is suspended, for this many seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = login::PATH_TIMEOUT, value_parser = clap::value_parser!(u64).range(1..=86400))]
     path_timeout: u64,
     #[command(flatten)]
@@ -72,10 +72,11 @@ pub(super) struct Arguments {
     /// List lock holders and waiters.
     #[arg(long, conflicts_with_all = ["name", "shared", "wait", "no_wait", "range", "command"])]
     pub(super) list: bool,
-    /// Cluster tag, 1 to ffff.
+    /// Tag that identifies the cluster in reservation keys, 1 to ffff.
     #[arg(long, value_name = "HEX", env = "LUNKEEP_CLUSTER_TAG", default_value = claim::CLUSTER, value_parser = claim::cluster)]
     cluster: NonZeroU16,
-    /// Node number in the cluster; the node's locks are released when it fails [default: derived from the initiator name].
+    /// This node's number in the cluster. If the node fails, its locks are released [default: derived from
+    /// the initiator name].
     #[arg(long, value_name = "N", env = "LUNKEEP_NODE_ID", value_parser = claim::node)]
     node: Option<NodeId>,
     /// Another portal of the target; may be repeated.
@@ -167,8 +168,8 @@ impl Arguments {
     ) -> Result<Claimed, Failure> {
         let claimant = login::Claimant { cluster: self.cluster, node: self.node };
         let (mut lun, node) = self.connection.login().claim_session(url, slot, claimant).await?;
-        // Send a NOP-Out ping after one second without traffic, because a lock holder polls the target
-        // several times a second.
+        // Send a NOP-Out ping after one second without traffic, which is unusually long: a lock holder polls
+        // the target several times a second.
         lun.engine.timing.silence = Duration::from_secs(1);
         if !self.portals.is_empty() {
             // Use short timeouts, so that path failover completes before other nodes' --holder-timeout

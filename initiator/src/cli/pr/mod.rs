@@ -69,7 +69,7 @@ struct Register {
     /// The key that this initiator is registered with.
     #[arg(long, value_name = "HEX", value_parser = values::key, default_value = "0", conflicts_with = "ignore")]
     old_key: Key,
-    /// Replace any existing key (REGISTER AND IGNORE EXISTING KEY).
+    /// Replace this initiator's current key, whatever it is (REGISTER AND IGNORE EXISTING KEY).
     #[arg(long)]
     ignore: bool,
     /// Keep registrations and the reservation across a power loss. Applies to the whole LUN; the most recent

@@ -9,7 +9,7 @@ use lunkeep_common::scsi::persistent::Key;
 /// The grounds for a [`Departure`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Evidence {
-    /// A majority has agreed on a view without the node.
+    /// A majority has agreed on a membership view that excludes the node.
     View {
         /// The view's epoch.
         epoch: u64,
@@ -21,8 +21,8 @@ pub enum Evidence {
         /// The total number of coordinators.
         of: u16,
     },
-    /// The key is considered unused. For example, its node has said so, or the claiming node already holds
-    /// the first LUN of the same resource group.
+    /// The reservation key is considered unused. For example, the node that registered it has reported it
+    /// unused, or the claiming node already holds the first LUN of the same resource group.
     Cluster {
         /// The reason, for the log.
         reason: String,
@@ -77,6 +77,7 @@ impl Departure {
 
 /// A source of [`Departure`] proofs.
 pub trait Membership {
-    /// Returns the proof that the key's owner has left, or `None` if it has not or that is unknown.
+    /// Returns the proof that the key's owner has left the cluster, or `None` if it is not known to have
+    /// left.
     fn departure(&self, victim: Key) -> Option<Departure>;
 }

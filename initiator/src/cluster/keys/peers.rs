@@ -23,7 +23,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// The origin of the node that owns `port`.
+    /// The fingerprint of the node that owns `port`.
     #[must_use]
     pub fn of(port: &InitiatorPort) -> Self {
         let [a, b, c, d, ..] = port.isid.0;
@@ -42,8 +42,8 @@ fn checksum(name: &IscsiName) -> u32 {
     crc32c::crc32c(name.as_str().as_bytes())
 }
 
-/// Whether an operator parked the LUN with `lunkeep-initiator claim`. That command derives its node ID from
-/// its initiator name.
+/// Whether an operator parked the LUN with `lunkeep-initiator claim`. The key is recognised by its node ID,
+/// which that command derives from the initiator name.
 pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
     let AnyTransportId::Iscsi(port) = port else { return false };
     let (TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) = port;

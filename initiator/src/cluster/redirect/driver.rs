@@ -38,7 +38,7 @@ struct Shared {
 
 struct State {
     owner: Owner,
-    /// The size in this geometry tracks that of the current route's device, but never shrinks.
+    /// The geometry reported to callers. Its size follows the current route's device, but never shrinks.
     geometry: Geometry,
     /// The device behind the current route.
     device: Option<Arc<dyn BlockDevice>>,
@@ -154,7 +154,8 @@ impl Shared {
         self.act(&mut state);
     }
 
-    /// Reports the result of an attempt to open a new route to the state machine.
+    /// Completes a route change: switches to the new device on success, and passes the result to the state
+    /// machine.
     fn change(
         self: &Arc<Self>,
         result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>,

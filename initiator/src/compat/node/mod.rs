@@ -20,7 +20,7 @@ pub mod crew {
     pub use crate::node_daemon::crew::{Crew, News, Teller};
 }
 
-/// The watchdog process of a group.
+/// The watchdog process of a resource group.
 pub mod guard {
     pub use crate::node_daemon::guard::{Cgroups, Exit, Guard, Guards, Listener, Program, Run, main, warden};
 }
@@ -127,8 +127,8 @@ pub mod daemon {
         pub folder: PathBuf,
     }
 
-    /// Runs a node. The first message on `ends` moves its groups away and stops it; the second stops it at
-    /// once.
+    /// Runs a node. After the first message on `ends`, the node moves its resource groups to other nodes and
+    /// stops. A second message stops the node at once.
     ///
     /// # Errors
     /// Fails if the node cannot start, or does not stop cleanly.

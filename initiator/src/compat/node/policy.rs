@@ -191,7 +191,7 @@ impl Group {
         self.machine.poll_cleanup().map(|request| request.abandon)
     }
 
-    /// Finishes a clean-up in which these resources could not be stopped.
+    /// Reports the end of a clean-up. `failed` names the resources that could not be stopped.
     pub fn cleaned(&mut self, now: Moment, failed: &BTreeSet<String>) {
         let failure = |name: &String| Cleaned {
             resource: Some(name.clone()),

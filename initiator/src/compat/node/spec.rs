@@ -29,9 +29,9 @@ pub struct ClusterSpec {
     pub heartbeat: Duration,
     /// Heartbeats that may be missed.
     pub misses: u32,
-    /// Time without a lease after which resources are killed.
+    /// The watchdog process kills the node's resources if its lease is not renewed for this long.
     pub self_fence: Duration,
-    /// How long a newly started node waits for preferred nodes.
+    /// How long a newly started node waits for a resource group's preferred nodes to become eligible.
     pub join_wait: Duration,
     /// File that holds the shared secret of the nodes.
     pub secret_file: Option<PathBuf>,
@@ -95,7 +95,7 @@ pub struct GroupSpec {
     pub failback: Failback,
     /// What a node without quorum does with the group.
     pub isolated: Isolated,
-    /// Failures within [`GroupSpec::restart_window`] that are retried on the same node.
+    /// How many failures within [`GroupSpec::restart_window`] are handled by a restart on the same node.
     pub restarts: u32,
     /// See [`GroupSpec::restarts`].
     pub restart_window: Duration,

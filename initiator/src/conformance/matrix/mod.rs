@@ -63,7 +63,8 @@ impl Cell {
             Rule::Conflict => Expected::Conflicts,
             Rule::IfRegistered if self.role == Role::Registrant => Expected::Passes,
             Rule::IfRegistered => Expected::Conflicts,
-            // SPC-4 table 208. 000b, or no REPORT CAPABILITIES, leaves the behaviour open.
+            // SPC-4 table 208. Either outcome is valid if ALLOW COMMANDS is 000b or REPORT CAPABILITIES is
+            // unsupported.
             Rule::AsDeclared => match allow_commands {
                 Some(2) => Expected::Conflicts,
                 Some(3..=5) => Expected::Passes,
@@ -149,7 +150,7 @@ pub(super) async fn run(lab: &mut Lab, cell: Cell) -> Result<(), Stop> {
     };
     let result = check_cell((cell, expected), &command, &mut holder, sender).await;
     if cell.row.stops {
-        // The command may have stopped the unit. The holder is always allowed to start it.
+        // Restart the unit in case the command stopped it. The reservation holder is always allowed to do so.
         drop(holder.send(&start()).await);
     }
     drop(holder.log_out().await);

@@ -63,7 +63,8 @@ pub(super) struct Row {
     /// Whether the command stops the unit, which must then be started again.
     pub(super) stops: bool,
     pub(super) need: Option<Need>,
-    /// Send the command only where it must conflict, because executing it is too slow or destructive.
+    /// Send the command only in cases that expect RESERVATION CONFLICT, because executing it is too slow or
+    /// destructive.
     pub(super) refused_only: bool,
 }
 

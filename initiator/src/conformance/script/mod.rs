@@ -131,7 +131,7 @@ impl Case {
     }
 }
 
-/// Returns a reservation type other than `kind`. Either both are all registrants types, or neither is.
+/// Returns a reservation type other than `kind`. It is an All Registrants type if and only if `kind` is.
 const fn other_type(kind: u8) -> u8 {
     match kind {
         1 => 5,

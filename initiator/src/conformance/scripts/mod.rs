@@ -20,11 +20,11 @@ const ALL: &[u8] = &[1, 3, 5, 6, 7, 8];
 const SINGLE: &[u8] = &[1, 3, 5, 6];
 /// Types in which registration grants no access.
 const EXCLUSIVE: &[u8] = &[1, 3];
-/// The registrants only types.
+/// The Registrants Only reservation types.
 const REGISTRANTS_ONLY: &[u8] = &[5, 6];
 /// Types that give all registrants access.
 const REGISTRANT_ACCESS: &[u8] = &[5, 6, 7, 8];
-/// The all registrants types.
+/// The All Registrants reservation types.
 const ALL_REGISTRANTS: &[u8] = &[7, 8];
 
 /// Every table, in the order in which the cases run.

@@ -245,7 +245,7 @@ impl Direct {
         self.joiner.succeeded();
     }
 
-    /// Handles an error on a connection. Fails if it ends the session.
+    /// Handles an error on a connection. Fails if the error ends the session.
     fn lose(&mut self, at: usize, cause: LostCause) -> Result<(), LostCause> {
         let Some(link) = self.links.get(at).filter(|_| cause.is_of_a_connection()) else { return Err(cause) };
         if self.machine.lose_connection(link.cid, now()).is_err() {

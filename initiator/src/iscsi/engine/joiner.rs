@@ -191,7 +191,8 @@ impl Joiner {
     pub(super) async fn joined(&mut self) -> (Cid, Box<Result<LoggedIn, Error>>) {
         let Some(joined) = self.login.join_next().await else { return std::future::pending().await };
         let (cid, result) = joined.unwrap_or_else(|error: JoinError| {
-            // The login task neither panics nor is aborted here, so the runtime is shutting down.
+            // A `JoinError` means that the runtime is shutting down, because the login task does not panic
+            // and is not aborted.
             let cause = LostCause::Gone;
             tracing::debug!(%error, "a login task has exited");
             (Cid(0), Err(Error::Lost { portal: self.portal.clone(), cause }))

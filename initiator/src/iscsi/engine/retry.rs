@@ -1,7 +1,7 @@
 //! Repeats a command that the device did not process because of a unit attention, a deferred error or a busy
 //! state.
 //!
-//! Sessions return all of these to their callers, since a claim must see them.
+//! A session does not retry these conditions itself, because the claim code must see them.
 
 use std::future::Future;
 use std::time::Duration;

@@ -23,8 +23,8 @@ pub fn chap(path: &Path) -> Result<ChapSecret, String> {
     }
 }
 
-/// Reads a whole file, less one trailing line ending. It is not decoded, because nodes of every version must
-/// derive the same key from their copies.
+/// Reads a whole file and strips one trailing line ending. The text encoding is not converted, because nodes
+/// of every version must derive the same key from the same file content.
 ///
 /// # Errors
 /// Fails if the file is unreadable or too large. The message names the file.
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_line_ending_is_stripped() {
+    fn reading_a_secret_file_strips_only_one_line_ending() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("secret");
         for (content, all, first) in [

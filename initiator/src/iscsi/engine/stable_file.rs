@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_survives_failed_rename() {
+    fn old_content_is_readable_after_a_failed_rename_deletes_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("state");
         replace(&path, b"old").unwrap();

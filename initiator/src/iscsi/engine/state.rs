@@ -87,7 +87,7 @@ pub struct StateFolder {
     seed: [u8; 3],
 }
 
-/// A path slot that this process holds until it is dropped.
+/// A path slot: one of the node's initiator ports, locked for this process until this value is dropped.
 #[derive(Debug)]
 pub struct Slot {
     number: u16,
@@ -96,7 +96,7 @@ pub struct Slot {
     locks: Arc<Locks>,
 }
 
-/// The file locks of a port. `idle` is declared first so that it is released first.
+/// The file locks of an initiator port. `idle` is declared first so that it is released first.
 #[derive(Debug)]
 struct Locks {
     idle: OnceLock<File>,
@@ -121,7 +121,7 @@ struct IdentityFile {
 }
 
 const VERSION: u32 = 1;
-/// Attempts to take the `.idle` lock, which another process may be holding briefly to test it.
+/// How many times to try locking the `.idle` file. Another process may hold the lock briefly to test it.
 const IDLE_LOCK_TRIES: u32 = 100;
 const PREFIX: &str = "iqn.2026-11.org.lunkeep:node-";
 
@@ -208,7 +208,7 @@ impl StateFolder {
         synced.map(|()| port).map_err(|source| io_error(&self.path, source))
     }
 
-    /// Whether `isid` belongs to this directory, and no running claim can be using it.
+    /// Whether `isid` was allocated from this state directory, and no running claim can be using it.
     pub(crate) fn is_abandoned(&self, isid: Isid) -> bool {
         matches!(is_locked(&self.file(isid, "lock")), Ok(false)) || self.is_idle(isid)
     }
@@ -249,8 +249,8 @@ impl StateFolder {
 }
 
 impl Locks {
-    /// Takes the `.idle` lock. A failure is harmless: the port then appears to be in use by a claim until it
-    /// is released.
+    /// Locks the `.idle` file. A failure is harmless: the initiator port then appears to be in use by a claim
+    /// until this process releases the port.
     fn mark_idle(&self) {
         for _ in 0..IDLE_LOCK_TRIES {
             match try_lock(&self.idle_path) {
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_is_exclusive_until_dropped() {
+    fn isid_slot_cannot_be_taken_again_until_it_is_dropped() {
         let folder = tempfile::tempdir().unwrap();
         let state = StateFolder::open(folder.path()).unwrap();
         let zero = state.take_slot(None).unwrap();
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn port_counts_as_abandoned_only_if_local_and_not_used_by_a_claim() {
+    fn isid_is_abandoned_only_if_this_node_owns_it_and_no_claim_uses_it() {
         let directory = tempfile::tempdir().unwrap();
         let state = fixed(directory.path());
         assert!(!state.is_abandoned(Isid([0x80, 9, 9, 9, 0, 0])), "another node's");
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn taking_a_slot_beyond_the_limit_fails() {
+    fn taking_an_isid_slot_beyond_the_limit_fails() {
         let folder = tempfile::tempdir().unwrap();
         let state = StateFolder::open(folder.path()).unwrap();
         let held: Vec<_> = (0..SLOTS_MAX).map(|_| state.take_slot(None).unwrap()).collect();
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_identity_is_never_replaced() {
+    fn damaged_identity_file_is_reported_and_not_overwritten() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("identity.json");
         for content in [

@@ -1,5 +1,5 @@
-//! URLs without arguments, as in a node's configuration. [`lunkeep_common::text::url`] has the parser and the
-//! full form.
+//! iSCSI URLs without query arguments, as used in a node's configuration. See [`lunkeep_common::text::url`]
+//! for the parser and the full syntax.
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;

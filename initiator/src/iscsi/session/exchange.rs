@@ -238,8 +238,8 @@ impl FullFeature {
                 let Some(task) = self.tasks.get_mut(&tag) else { return Ok(()) };
                 let cause = task.abort.take().unwrap_or(AbortCause::Caller);
                 match (result, cause) {
-                    // With PDU recovery, the task's status may still arrive or be retransmitted, so wait for
-                    // it.
+                    // Above error recovery level 0, the task's status may still arrive or be retransmitted,
+                    // so wait for it.
                     (R::TaskDoesNotExist, _) if recovers && !task.reported_missing => {
                         task.reported_missing = true;
                         task.deadline = task.deadline.max(now + answer);
@@ -339,7 +339,8 @@ impl FullFeature {
         }
     }
 
-    /// Starts an exchange on the connection of the task that it concerns, or else on the main connection.
+    /// Starts a non-SCSI request. ABORT TASK uses its task's connection if that is still open; all other
+    /// requests use the main connection.
     pub(super) fn begin(&mut self, kind: Kind, now: Instant) -> InitiatorTaskTag {
         let of_task = match &kind {
             Kind::Abort { task } => self.tasks.get(task).map(|task| task.cid),

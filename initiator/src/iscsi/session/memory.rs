@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::limits::REUSED_LEN_MAX;
 
-/// Shorter buffers are not pooled, because the allocator reuses them anyway.
+/// The minimum length of a pooled buffer. The allocator reuses shorter buffers anyway.
 const LONG: usize = 64 * 1024;
 
 /// The buffers that were handed out, oldest first.

@@ -237,9 +237,9 @@ impl FullFeature {
         }
     }
 
-    /// Disables the automatic logout when the target requests a logout on all connections. The caller can
-    /// then send final commands before it logs out; see [`FullFeature::is_logout_wanted`]. By default the
-    /// session immediately stops accepting commands and logs out.
+    /// Makes the caller responsible for logging out if the target requests a logout on all connections. The
+    /// caller can then send final commands before it logs out; see [`FullFeature::is_logout_wanted`]. By
+    /// default the session immediately stops accepting commands and logs out.
     pub const fn leave_last_word(&mut self) {
         self.last_word = true;
     }

@@ -22,11 +22,11 @@ const BLOCK_LEN_MIN: u64 = 512;
 const DELAY_MAX: Duration = Duration::from_millis(100);
 /// The pause between a probe's response and the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
-/// Bytes added to a full window for each NOP-Out probe that is answered promptly, so that a stalled command
-/// does not block other commands. At one probe per [`PROBE_INTERVAL`], this allows 20 Mbit/s.
+/// Bytes added to a full pacing window for each NOP-Out probe that is answered promptly, so that a stalled
+/// command does not block other commands. At one probe per [`PROBE_INTERVAL`], this allows 20 Mbit/s.
 const PROBE_GROWTH: u64 = 64 << 10;
-/// After this time without load the link may have changed, and the window returns to its initial size (RFC
-/// 5681 §4.1).
+/// The idle time after which the pacing window returns to its initial size, because network conditions may
+/// have changed (RFC 5681 §4.1).
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -97,7 +97,7 @@ impl Pacer {
         }
     }
 
-    /// How long the outstanding probe has been queued.
+    /// The queueing delay of the outstanding NOP-Out probe: its age minus the shortest round-trip time.
     fn delay(&self, now: Instant) -> Option<Duration> {
         Some(now.saturating_duration_since(self.probe?).saturating_sub(self.base.unwrap_or_default()))
     }
@@ -109,8 +109,8 @@ impl Pacer {
         let delay = self.delay(now).unwrap_or_default();
         (self.probe, self.next_probe) = (None, now + PROBE_INTERVAL);
         if delay > DELAY_MAX {
-            // Shrink the window only by the fraction of the command latency that is queueing delay above
-            // `DELAY_MAX`. The rest of the window is needed to keep the storage busy.
+            // Shrink the window only by the ratio of the excess queueing delay (above `DELAY_MAX`) to the
+            // command latency. The rest of the window is needed to keep the storage busy.
             let latency = self.latency.max(delay);
             let kept = latency.saturating_sub(delay.saturating_sub(DELAY_MAX));
             let fitting = u128::from(self.window.min(self.in_flight)) * kept.as_nanos() / latency.as_nanos();
@@ -136,7 +136,8 @@ pub(super) fn data_len(request: &Request) -> u64 {
 }
 
 impl FullFeature {
-    /// Enables [`FullFeature::has_data_room`]. Call it before the first command: it measures the idle link.
+    /// Enables [`FullFeature::has_data_room`]. Call it before the first command, because it measures the
+    /// round-trip time of the idle link.
     pub(crate) fn start_pacing(&mut self, now: Instant) {
         self.pacer = Some(Pacer::new(now));
         self.ping(self.main_cid(), now);
@@ -157,8 +158,8 @@ impl FullFeature {
     pub(super) fn probe_if_due(&mut self, now: Instant) {
         if self.probe_time().is_some_and(|at| at <= now) {
             let tag = self.ping(self.main_cid(), now);
-            // A keepalive ping is sent only after `timing.silence` of idle time, but this probe is not.
-            // Extend its deadline by that time, so that pacing does not make the target time out sooner.
+            // Extend the probe's deadline by `timing.silence`, the idle time that precedes a keepalive ping.
+            // Otherwise pacing would make the session give up on a silent target sooner.
             if let Some(exchange) = self.exchanges.get_mut(&tag) {
                 exchange.deadline += self.timing.silence;
             }
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_link_keeps_a_short_queue() {
+    fn pacing_keeps_queueing_delay_low_on_a_slow_link() {
         for (len, latency) in [(16 << 10, 1), (128 << 10, 1), (256 << 10, 20), (MIB, 1), (MIB, 50)] {
             let (queue, used) = Link::new(2500, latency).load(len, true);
             assert!(queue < 600 && used > 80, "{len} bytes, {latency} ms: queue {queue} ms, {used} %");
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_storage_does_not_limit_a_fast_link() {
+    fn pacing_does_not_throttle_a_fast_link_if_storage_is_slow() {
         for latency in [1, 100, 500] {
             let [(_, paced), (_, unpaced)] =
                 [true, false].map(|on| Link::new(125_000, latency).load(MIB, on));
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn window_is_reset_after_an_idle_period() {
+    fn pacing_window_is_reset_after_an_idle_period() {
         let mut link = Link::new(125_000, 100);
         link.load(MIB, true);
         assert!(link.pacer.window > 4 * MIB);

@@ -60,8 +60,8 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Given a received header, returns the final buffer for its data if it is a command's next Data-In. Pass
-    /// the filled buffer to [`FullFeature::handle_data_in`], or drop it if the connection is lost.
+    /// If `bhs` is the header of a command's next Data-In PDU, returns the destination buffer for its data.
+    /// Pass the filled buffer to [`FullFeature::handle_data_in`], or drop it if the connection is lost.
     pub fn place(&mut self, bhs: &Bhs) -> Option<BytesMut> {
         let Ok(TargetHeader::DataIn(header)) = TargetHeader::decode(bhs) else { return None };
         self.tasks.get_mut(&header.itt)?.data_in.place(&header, &mut self.memory)
@@ -339,8 +339,8 @@ impl FullFeature {
                     }
                 }
             }
-            // Parameter1 names the dropped connection. If that is another connection, treat it as lost now.
-            // The current connection is lost when it closes.
+            // Parameter1 is the CID of the dropped connection. Treat that connection as lost now, unless it
+            // carried this message, in which case wait for it to close.
             AsyncEvent::ConnectionDropped if self.keeps_tasks() => {
                 let dropped = Cid(message.parameter1);
                 if dropped != cid && self.link(dropped).is_some() {

@@ -278,8 +278,8 @@ impl FullFeature {
         use TaskManagementResult as R;
         match result {
             R::FunctionComplete => {}
-            // The request was a duplicate, or the old connection is not removed yet. The task continues or is
-            // retried.
+            // Keep the task and start the recovery timer. Either the TASK REASSIGN was a duplicate, or the
+            // target has not removed the old connection yet.
             R::TaskStillAllegiant => self.arm(now),
             _ => {
                 self.end_task(itt, Err(TaskFailure::NotReassigned { result }));
@@ -332,8 +332,8 @@ impl FullFeature {
         }
     }
 
-    /// Holds back a response that arrived before all of its data, so that it is not acknowledged yet (RFC
-    /// 7143 §7.9). Returns whether it did.
+    /// If a SCSI Response arrives while Data-In PDUs are missing, requests them and defers the response, so
+    /// that it is not acknowledged yet (RFC 7143 §7.9). Returns whether the response was deferred.
     pub(super) fn waits_for_data(&mut self, cid: Cid, header: &ScsiResponse, segment: &bytes::Bytes) -> bool {
         let Some(task) = self.tasks.get_mut(&header.itt) else { return false };
         let reads = matches!(task.request.transfer, Transfer::In(_));
@@ -363,7 +363,8 @@ impl FullFeature {
         true
     }
 
-    /// Ends this connection's tasks on a logical unit after FastAbort, since they get no status.
+    /// Completes the tasks on connection `cid` and `lun` as aborted. After FastAbort, the target sends no
+    /// status for them.
     pub(super) fn tasks_terminated(&mut self, cid: Cid, lun: Lun) {
         let over = |task: &Task| task.sent.is_some() && task.cid == cid && task.lun == lun;
         let mut over: Vec<_> =

@@ -80,8 +80,8 @@ pub(super) async fn attach(link: &Link, server: &Path, geometry: Geometry) -> io
             return Err(io::Error::other("nbdfuse did not mount its file in time"));
         }
     }
-    // Without direct I/O the file would have a page cache of its own, which O_DIRECT on the device does not
-    // bypass.
+    // Enable direct I/O. Otherwise the backing file would have its own page cache, which O_DIRECT on the loop
+    // device does not bypass.
     let mut losetup = program("losetup");
     losetup.args(["--find", "--show", "--direct-io=on", "--sector-size", &geometry.block_len.to_string()]);
     if geometry.flags & crate::nbd::wire::transmission::READ_ONLY != 0 {

@@ -35,7 +35,7 @@ use link::Link;
 pub(crate) use link::check;
 use session::Session;
 
-/// The limit for setting a device up, and for its process to answer or exit.
+/// Timeout for setting up a device, and for the device's helper process to respond or exit.
 const SETUP_LIMIT: Duration = Duration::from_secs(15);
 /// How long a process that was just started may take to create its control socket.
 const START_LIMIT: Duration = Duration::from_millis(300);
@@ -61,7 +61,8 @@ pub(crate) async fn run(
         result = provide(&link, server, silence, &listener) => result,
         () = interrupted => Ok(()),
     };
-    // The relay or nbdfuse was dropped with `provide`, so `release` cannot block on the server.
+    // `release` cannot block on the NBD server, because dropping the `provide` future has stopped the relay
+    // or nbdfuse.
     result.and(release(&link))
 }
 
@@ -91,8 +92,8 @@ async fn provide(link: &Link, server: &Path, silence: Option<u64>, control: &Uni
     }
 }
 
-/// Sends each client the server's path, which means that the device is ready. Returns when a client sends a
-/// byte.
+/// Serves the control socket. Sends each client the NBD server's socket path, to signal that the device is
+/// ready. Returns when a client sends a byte, which is the request to exit.
 async fn answer(control: &UnixListener, server: &Path) -> io::Result<()> {
     let mut clients = JoinSet::new();
     loop {
@@ -188,9 +189,9 @@ fn flush(path: &Path) -> io::Result<()> {
     device.sync_all().and(synced.map_err(io::Error::from))
 }
 
-/// Fails the requests that were in flight when the device's process was killed, and keeps the link. Only
-/// kernel NBD needs this: without a timeout it waits for their replies until it is disconnected (`recv_work`
-/// and `nbd_xmit_timeout` in `nbd.c`).
+/// Fails the requests that were in flight when the device's process was killed, and keeps the symbolic link.
+/// Only kernel NBD needs this: without a timeout it waits for their replies until it is disconnected
+/// (`recv_work` and `nbd_xmit_timeout` in `nbd.c`).
 pub(crate) async fn abort(path: &Path) -> io::Result<()> {
     let Some(link) = Link::open(path)? else { return Ok(()) };
     let indices: Vec<u32> = devices(&link)?.iter().filter_map(|name| nbd_index(name)).collect();
@@ -246,7 +247,7 @@ fn nbd_index(name: &str) -> Option<u32> {
     name.strip_prefix("nbd")?.parse().ok()
 }
 
-/// A command that also finds the programs in `sbin`.
+/// Builds a `Command` for the program `name`, with the `sbin` directories added to `PATH`.
 fn program(name: &str) -> std::process::Command {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");

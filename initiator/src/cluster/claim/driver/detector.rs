@@ -17,7 +17,8 @@ const RECONNECTION: Duration = Duration::from_secs(2);
 /// a target that stalled may still be processing old heartbeats.
 const CHANGES_WHEN_CONNECTED: u8 = 3;
 
-/// Watches one owner over one session. A new detector assumes that the target has just restarted.
+/// Monitors the heartbeats of one LUN owner, for the lifetime of one session. A new detector assumes that the
+/// target has just restarted.
 #[derive(Debug)]
 pub(super) struct FailureDetector {
     timeout: Duration,
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn timeout_stays_extended_until_third_heartbeat_after_outage() {
+    fn target_outage_extends_timeout_until_three_heartbeats_are_seen() {
         for (beats, verdict) in [(1, 3000), (2, 3000), (3, 1000)] {
             let mut run = Run::connected();
             assert!(!run.after(5000));
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_polls_count_only_partly_towards_the_timeout() {
+    fn long_gaps_between_polls_delay_declaring_the_owner_dead() {
         assert_eq!(Run::connected().verdict(400), Some(4000));
         assert_eq!(Run::connected().verdict(500), None);
     }

@@ -75,7 +75,7 @@ mod tests {
     use crate::cluster::claim::PermitGate;
 
     #[test]
-    fn io_is_blocked_without_a_permit_or_after_a_suspension() {
+    fn io_is_blocked_without_a_permit_or_once_the_claim_is_suspended() {
         let (suspensions, mut received) = Suspensions::new();
         let mut policy = suspensions.policy();
         let gate = PermitGate::default();

@@ -63,8 +63,8 @@ impl Run {
     async fn send(&self, command: &Command) -> Result<Option<Answer>, Error> {
         Ok(Some(match command {
             Command::ReadFullStatus => {
-                // Check for replaced LUN content after reading the registrations. If the content is replaced
-                // later still, the target raises a new unit attention.
+                // Read the registrations first, then check whether the LUN's content was replaced. A
+                // replacement after the check raises a new unit attention.
                 let status = registrations::read(&self.lun).await?;
                 if self.verifying && self.metadata.content_replaced().await? {
                     return Ok(None);
@@ -90,7 +90,8 @@ impl Run {
 /// a status (TAS = 0 on most devices). This happens when nodes start sharing a LUN simultaneously, because
 /// the first node resets the LUN.
 async fn reset(lun: &Lun) {
-    // Watch the events too: a unit attention is reported only once, and a heartbeat may consume it.
+    // Watch the LUN's events in addition to polling: a unit attention is reported only once, and a heartbeat
+    // may consume it.
     let mut events = lun.events();
     let is_reset = |asc: Asc| matches!(asc.code, 0x29 | 0x2f);
     loop {

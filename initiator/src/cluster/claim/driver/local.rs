@@ -19,7 +19,7 @@ use crate::cluster::claim::{
 use crate::iscsi::engine::retry::until_processed;
 use crate::iscsi::engine::state::{ClaimGuard, Slot};
 
-/// The node on whose behalf a claim runs.
+/// The local node's identity and state directory, used to recognise its abandoned claims.
 #[derive(Debug)]
 pub(super) struct LocalNode {
     guard: ClaimGuard,

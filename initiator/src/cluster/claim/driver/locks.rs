@@ -6,8 +6,8 @@ use tokio::sync::watch;
 use super::space::Space;
 use crate::block::{BlockDevice, Cause, Io, IoError, Lun, Outcome};
 
-/// A LUN's lock blocks, numbered from 0. Like all other I/O, their requests are sent only while the claim is
-/// valid.
+/// A LUN's lock blocks, numbered from 0. Like all other I/O, requests for these blocks are sent only while
+/// the claim is valid.
 #[derive(Clone, Debug)]
 pub struct LockArea {
     lun: Lun,

@@ -109,7 +109,7 @@ impl Claimed {
     }
 
     /// Ends an exclusive claim and removes the reservation and all keys, so that any initiator can use the
-    /// LUN. Fenced nodes are no longer kept out. A Lunkeep target keeps the epoch.
+    /// LUN. This includes previously fenced nodes. A Lunkeep target still remembers the claim's epoch.
     ///
     /// # Errors
     /// As for [`Claimed::park`]. [`Failure::LostRace`] if another node claimed the LUN in the meantime.

@@ -26,7 +26,7 @@ const MOVED: &str = "other nodes share the LUN, but its last MiB has no claim me
 /// Where a claim's metadata is.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Location {
-    /// The last MiB, unless the claim is for the whole disk.
+    /// The position of the metadata in the LUN's last MiB. `None` for a whole-disk claim.
     pub(super) last_mib: Option<Layout>,
     /// The target's metadata area.
     pub(super) area: Option<Layout>,
@@ -81,7 +81,7 @@ impl Metadata {
         }
     }
 
-    /// Whether the LUN's content was replaced since the record was read.
+    /// Whether the LUN's content was replaced since the claim record was read.
     pub(super) async fn content_replaced(&self) -> Result<bool, Error> {
         let Some(before) = self.content_id() else { return Ok(false) };
         Ok(self.support().await?.is_some_and(|now| now.content_id != before))
@@ -134,7 +134,7 @@ impl Metadata {
             }
             (RecordSite::Outside { .. }, _) => {}
         }
-        // A damaged copy ranks highest, so that it is reported.
+        // Rank a damaged copy of the claim record highest, so that the caller sees and reports the damage.
         let epoch = |block: &&Bytes| match ClaimRecord::decode(block) {
             Ok(record) => record.map(|record| u64::from(record.epoch)),
             Err(_) => Some(u64::MAX),
@@ -175,8 +175,8 @@ impl Metadata {
                 Answer::Good => {}
                 other => return Ok(other),
             }
-            // If writing a later copy gets a unit attention, all copies are written again. COMPARE AND WRITE
-            // must then expect the new data in this copy.
+            // Update the cached copy. A unit attention on a later write causes all copies to be written
+            // again, and COMPARE AND WRITE must then expect the new data here.
             if let Some((_, copy)) = self.found().copies.get_mut(index) {
                 *copy = Bytes::copy_from_slice(new);
             }

@@ -122,7 +122,8 @@ impl Claimed {
         }
         let geometry = lun.geometry();
         let block_len = geometry.block_len;
-        // The size is zero if another node's reservation blocked READ CAPACITY.
+        // Skip this size check if another node's reservation blocked READ CAPACITY, which leaves the size
+        // zero.
         if options.layout == DiskLayout::LastMib && geometry.size > 0 {
             Layout::new(geometry.size / u64::from(block_len.max(1)), block_len)?;
         }
@@ -190,7 +191,7 @@ impl Claimed {
         self.call(|reply| Message::Leave(Some(successor), reply)).await
     }
 
-    /// Fences a node of a shared claim. Once this succeeds, none of its writes can reach the LUN.
+    /// Fences another node that shares the LUN. Once this succeeds, none of its writes can reach the LUN.
     ///
     /// # Errors
     /// [`ClaimError::Lost`] if this node's claim is lost first, and [`ClaimError::Phase`] if it holds no

@@ -134,7 +134,8 @@ impl Head {
             if active & 0x7f != 0 {
                 return None;
             }
-            // Type 0xee is a GPT's protective entry, and the GPT itself is more precise.
+            // Skip unused entries and the GPT protective entry (0xee). The GPT header gives a more precise
+            // end.
             if ![0, 0xee].contains(&kind) {
                 last = last.max(Some(self.little(at + 8, 4)? + self.little(at + 12, 4)?));
             }

@@ -1,8 +1,9 @@
-//! Waits for a LUN, and takes it over when its owner's heartbeats stop. A waiting standby sends no
-//! reservation changes.
+//! Waits for a LUN, and takes it over when its owner's heartbeats stop. A waiting standby does not change the
+//! reservation or the registrations.
 //!
-//! Standbys do not know of each other, so each adds a random delay before it acts. The first one to register
-//! changes PRGENERATION. The others then keep waiting, which saves the target from persisting their attempts.
+//! Standbys do not communicate, so each waits for a random delay before it acts. The first standby to
+//! register changes PRGENERATION. The other standbys see the change and keep waiting, so the target does not
+//! have to persist their registrations.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of consecutive claim attempts that may fail with a command error.
 const FAILURES_MAX: u32 = 5;
-/// The random delay is at most a quarter of the timeout, and at most this long.
+/// Upper bound of the random delay before a claim attempt. A quarter of the standby timeout also bounds it.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// How many times in a row a standby backs off for other nodes' claim attempts while the LUN has no owner.
 const BACKOFF_ROUNDS: u32 = 4;
@@ -154,8 +155,8 @@ impl Claimed {
         let mut last = None;
         for _ in 0..BACKOFF_ROUNDS {
             let Some(read) = self.poll().await else { return };
-            // Back off under an all-registrants reservation too. It always reports key zero, so the LUN may
-            // be parked.
+            // Back off under an all-registrants reservation too. READ RESERVATION always reports key zero for
+            // it, and so does not show whether the LUN is parked or in use.
             let in_use =
                 read.held.is_some_and(|held| !held.kind.is_all_registrants() && !is_parked(held.key));
             if in_use || last.replace(read.generation) == Some(read.generation) {

@@ -67,7 +67,7 @@ pub(super) struct Task {
     /// The drain of earlier requests, which must finish before claiming or parking.
     draining: Slot<()>,
     claiming: Option<(Attempt, Reply<u32>)>,
-    /// Whether there was an earlier attempt, in which case a shared claim needs a new incarnation.
+    /// Whether there was an earlier claim attempt, in which case a shared claim needs a new incarnation.
     claimed_before: bool,
     /// I/O requests are being queued until the first claim is granted (`ClaimedConfig::early`). None has been
     /// sent yet.
@@ -312,7 +312,7 @@ impl Task {
                     self.machine.drained();
                 }
             }
-            // The claim is suspended. It is parked once it has been revalidated.
+            // Do not park a suspended claim now. Parking continues once it has been revalidated.
             _ => {}
         }
     }

@@ -50,11 +50,12 @@ impl Machine {
                 }
                 Err(error) => self.withdraw(error.into()),
             },
-            // The holder's reservation blocks reads, so the record is read after the takeover.
+            // The holder's reservation blocks reads. Register now, and read the claim record after the
+            // takeover.
             (Step::ReadEpoch, Answer::Conflict) if self.attempt.taken.is_some_and(|key| key != Key(0)) => {
                 self.register(0);
             }
-            // Another node has reserved the LUN since it was inspected.
+            // Start over, because another node has reserved the LUN since we read its reservation.
             (Step::ReadEpoch, Answer::Conflict) => self.another_round(),
 
             (Step::Register, Answer::Good) if !self.fit => self.probe(),
@@ -230,7 +231,8 @@ impl Machine {
             .any(|claim| Some(claim.epoch) > held)
     }
 
-    /// The unparked registrations of other clusters and other software, which do not coordinate with us.
+    /// The registered keys of other clusters and other software, which do not coordinate with this cluster.
+    /// Parked keys are normally skipped.
     fn strangers(&self, view: &View) -> impl Iterator<Item = Key> {
         // Include parked keys if the claim is forced, because a foreign key may look parked by coincidence.
         let left =
@@ -250,8 +252,8 @@ impl Machine {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
 
-    /// Whether all nodes that shared the LUN have parked it. Ignores nodes that have only registered to
-    /// attempt an exclusive claim.
+    /// Whether every node that shared the LUN has left and parked its key. Ignores nodes that have only
+    /// registered to attempt an exclusive claim.
     fn all_left(&self, view: &View) -> bool {
         let left = |key| self.config.known(key).is_some_and(|key| key.kind != KeyKind::Shared);
         matches!(view.holder, Holder::AllRegistrants { .. }) && view.keys.iter().copied().all(left)
@@ -278,8 +280,8 @@ impl Machine {
         }
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
-            // Read the claim record: a foreign key has no epoch, and its owner may have put other data on the
-            // LUN.
+            // Read the claim record to learn the last epoch, which a foreign key does not contain, and to
+            // check that the key's owner has not stored other data in the record's place.
             None => self.send(Step::ReadEpoch, Command::ReadRecord),
         }
     }
@@ -319,7 +321,8 @@ impl Machine {
         !directly || last.is_some_and(|last| parked == ClaimKey { kind: KeyKind::Parked, ..last })
     }
 
-    /// Registers for the epoch after `last`.
+    /// Registers this node's key. An exclusive claim's key gets the epoch after `last`, and a shared claim's
+    /// key gets the node's incarnation.
     fn register(&mut self, last: u32) {
         let (kind, epoch) = match self.config.mode {
             Mode::Shared { incarnation } => (KeyKind::Shared, Some(incarnation)),
@@ -341,9 +344,9 @@ impl Machine {
     }
 
     fn probe(&mut self) {
-        // A Lunkeep target recognises initiators of release 0.1.0 by the key that they preempt here (epoch
-        // `u32::MAX`), and keeps them off whole-disk LUNs. If `layout` is set, this machine checks the layout
-        // itself, so it uses a different key.
+        // Choose the dummy key that the probe preempts. A Lunkeep target recognises 0.1.0 initiators by the
+        // epoch `u32::MAX` in this key, and denies them whole-disk LUNs. If `layout` is set, this state
+        // machine checks the layout itself, so it uses a different epoch.
         let victim = self.key_of(KeyKind::Probe, u32::MAX - u32::from(self.layout.is_some()));
         self.preempt(Step::Probe, victim);
     }
@@ -415,9 +418,9 @@ impl Machine {
         }
     }
 
-    /// Removes foreign and parked registrations from a shared LUN. Nodes park instead of unregistering,
-    /// because the reservation would end if all left at once. Our own registration now keeps the reservation
-    /// alive.
+    /// Removes foreign and parked registrations from a shared LUN. Departing nodes park their keys instead of
+    /// unregistering, because the reservation would be released if all nodes unregistered at once. Their keys
+    /// can be removed now, since our own registration preserves the reservation.
     fn clean_shared_keys(&mut self, view: &View) {
         if let Some(stranger) = self.blocking_foreign_key(view) {
             return self.withdraw(Failure::Busy { holder: Some(stranger) });
@@ -555,7 +558,7 @@ impl Machine {
             // there is no former owner to keep fenced, and a parked key would lock out the LUN's other users.
             Holder::One { .. } if exclusive && self.attempt.was_unreserved => Key(0),
             Holder::One { .. } | Holder::AllRegistrants { .. } => {
-                // The parked key keeps the layout of the key that it replaces.
+                // Copy the disk layout flag from our current key to the parked key.
                 self.flags.whole_disk = KeyFlags::of(own).whole_disk;
                 self.key_of(KeyKind::Parked, self.epoch)
             }

@@ -120,7 +120,7 @@ pub enum Answer {
     Status(Registrations),
     /// The block that was read.
     Block(Vec<u8>),
-    /// The space for the claim record is in other use.
+    /// The LUN's last MiB, where the claim record belongs, is or may be used for other data.
     Occupied {
         /// What occupies the space, phrased for an error message.
         by: String,
@@ -135,7 +135,7 @@ pub enum Answer {
     NotSupported,
     /// DATA PROTECT, PERSISTENT RESERVATION INFORMATION LOST.
     InformationLost,
-    /// Another failure, which changed nothing.
+    /// Any other failure. The command had no effect.
     Failed(String),
     /// The session ended before the response. The outcome is unknown, but the command is no longer running
     /// once [`super::Machine::connected`] is called.

@@ -26,7 +26,8 @@ pub enum Event {
     StillOurs,
     /// The claim is lost, and permits are already revoked.
     Lost(Loss),
-    /// Permits were revoked for parking. Call [`super::Machine::drained`] once no write is in flight.
+    /// Parking has begun, and write permits are revoked. Call [`super::Machine::drained`] once no write is in
+    /// flight.
     Drain,
     /// The claim was parked. The LUN stays reserved for the next owner.
     Parked {
@@ -38,7 +39,7 @@ pub enum Event {
         /// Why it failed.
         reason: String,
     },
-    /// A node of the shared claim was fenced.
+    /// Another node that shared the LUN was fenced.
     Fenced {
         /// The fenced key.
         victim: Key,
@@ -73,7 +74,8 @@ pub enum Failure {
     /// The claim record cannot be used.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The space for the claim record holds other data, or belongs to a format that may use it.
+    /// The LUN's last MiB cannot hold the claim record, because it contains other data or may belong to an
+    /// on-disk format such as a file system.
     #[error(
         "the LUN's last MiB cannot hold the claim's metadata: {by}. `claim URL --migrate` switches to a whole-disk claim"
     )]

@@ -78,8 +78,8 @@ impl Machine {
         self.send(Step::FailoverLook, Command::ReadFullStatus);
     }
 
-    /// Handles the result of a failover command. Passes any other result through, and returns a failure if
-    /// the failover cannot continue.
+    /// Consumes the result of a path failover command. Returns any other result unchanged, or
+    /// `Answer::Failed` if the failover cannot continue.
     pub(super) fn failing_over(&mut self, step: Step, answer: Answer) -> Option<Answer> {
         let failed = |reason: &str| Some(Answer::Failed(format!("path failover failed: {reason}")));
         match (step, answer) {
@@ -99,7 +99,7 @@ impl Machine {
                     self.resume_on_session();
                 }
             },
-            // Read the registrations again, also after a conflict, to decide on the next step.
+            // Read the registrations again, even after a conflict, to decide on the next step.
             (Step::Failover, Answer::Good | Answer::Conflict) => {
                 self.send(Step::FailoverLook, Command::ReadFullStatus);
             }

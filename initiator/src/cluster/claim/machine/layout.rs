@@ -15,11 +15,11 @@ use crate::cluster::keys::{KeyFlags, KeyKind};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiskLayout {
-    /// Keep the layout that the LUN has. A LUN without one is claimed whole, except on a target without a
-    /// metadata area, where a last MiB that is known to be free is used.
+    /// Keep the LUN's existing layout. If it has none, use the whole-disk layout, unless the target has no
+    /// metadata area and the last MiB is known to be free.
     #[default]
     Auto,
-    /// Expose every byte. Converts a last-MiB LUN, unless other nodes are sharing it.
+    /// Expose the whole LUN. Converts a LUN that has the last-MiB layout, unless other nodes are sharing it.
     WholeDisk,
     /// Keep the metadata in the last MiB, as release 0.1.0 does. Fails if that space is in use.
     LastMib,
@@ -50,7 +50,7 @@ pub enum Basis {
     Sharers,
     /// The holder's key appears to belong to another cluster, and indicates the last-MiB layout.
     OtherKeys,
-    /// No evidence: anything may have been written since the last claim.
+    /// No evidence: anything may have been written to the last MiB since the last claim.
     None,
 }
 
@@ -96,7 +96,7 @@ impl LastMib {
     }
 }
 
-/// The keys of claims that hold a LUN.
+/// A summary of the reservation holders' claim keys.
 struct Holders {
     /// Whether the keys belong to nodes that currently share the LUN.
     sharing: bool,

@@ -29,7 +29,7 @@ pub enum Mode {
     },
     /// Any number of nodes, each with its own key (type 7).
     Shared {
-        /// Must differ between runs of the node.
+        /// Identifies this run of the node, and must change with each restart.
         incarnation: u32,
     },
 }
@@ -77,7 +77,7 @@ impl Config {
 pub enum Phase {
     /// There is no claim.
     Idle,
-    /// An attempt is in progress.
+    /// An attempt to claim the LUN is in progress.
     Claiming,
     /// The claim is held, and permits are available.
     Owned,
@@ -132,14 +132,15 @@ pub(super) enum Step {
 pub(super) struct Attempt {
     /// The key that the caller allows this attempt to preempt, from its `Departure`.
     pub(super) proof: Option<Key>,
-    /// Take the LUN only from the claim in `proof`, and not from a later claim even if that is parked.
+    /// Take the LUN only from the claim whose key is `proof`, and not from a later claim even if that is
+    /// parked.
     pub(super) directly: bool,
     /// See [`Machine::defer_to_contenders`].
     pub(super) defers: bool,
     /// The holder to preempt: its key, zero for all registrants, or `None` if there is none.
     pub(super) taken: Option<Key>,
-    /// The key of an existing reservation that this nexus may hold just by registering: the key left by an
-    /// earlier run of this node, or zero for an all-registrants reservation.
+    /// Set if registering may be enough to make this nexus a holder of the existing reservation. The value is
+    /// the key left by an earlier run of this node, or zero for an all-registrants reservation.
     pub(super) inherited: Option<Key>,
     /// The LUN had no reservation when it was last inspected.
     pub(super) was_unreserved: bool,
@@ -193,7 +194,7 @@ pub struct Machine {
     pub(super) fit: bool,
     pub(super) drained: bool,
     pub(super) successor: Option<Successor>,
-    /// The key to fence from a shared claim.
+    /// In a shared claim, the key of the node to fence.
     pub(super) victim: Option<Key>,
     /// The victim's key as registered on the LUN. Its flag bits may differ from those of `victim`.
     victim_registered: Option<Key>,
@@ -343,8 +344,9 @@ impl Machine {
         self.begin(Some(departure.victim()), departure.is_direct())
     }
 
-    /// Makes the attempt that has just begun fail with [`Failure::LostRace`](super::Failure::LostRace),
-    /// without changing anything, if another node has already registered for the next epoch.
+    /// Gives competing nodes priority over the claim attempt that has just begun. If another node has already
+    /// registered for the next epoch, the attempt changes nothing and fails with
+    /// [`Failure::LostRace`](super::Failure::LostRace).
     pub(crate) const fn defer_to_contenders(&mut self) {
         self.attempt.defers = true;
     }
@@ -370,7 +372,7 @@ impl Machine {
         }
     }
 
-    /// Fences a node of a shared claim. [`Event::Fenced`] or [`Event::Lost`] follows.
+    /// Fences another node that shares the LUN. [`Event::Fenced`] or [`Event::Lost`] follows.
     ///
     /// # Errors
     /// Returns the current phase if no shared claim is held.
@@ -437,7 +439,7 @@ impl Machine {
         }
     }
 
-    /// Moves the claim to this session's nexus if necessary, then checks its state.
+    /// Moves the claim to this session's nexus if necessary, then checks the claim's state.
     pub(super) fn resume_on_session(&mut self) {
         match self.phase {
             Phase::Idle | Phase::Owned | Phase::Lost => {}
@@ -459,7 +461,7 @@ impl Machine {
         }
     }
 
-    /// Reports a unit attention on one of the user's commands.
+    /// Reports a unit attention on a command that the application, not this state machine, has sent.
     pub fn attention(&mut self, asc: Asc) {
         match (self.phase, self.trigger(asc)) {
             (Phase::Owned | Phase::Verifying | Phase::Draining, Trigger::Lose) => {
@@ -474,7 +476,7 @@ impl Machine {
         }
     }
 
-    /// Reports RESERVATION CONFLICT on one of the user's commands.
+    /// Reports RESERVATION CONFLICT on a command that the application, not this state machine, has sent.
     pub fn conflict(&mut self) {
         if matches!(self.phase, Phase::Owned | Phase::Verifying | Phase::Draining) {
             self.lose(Loss::Preempted { by: None });

@@ -206,7 +206,7 @@ impl Bench {
         std::iter::from_fn(|| machine.poll_event()).collect()
     }
 
-    /// Runs the machine up to the command that matches `last`, executes that, and loses its response.
+    /// Runs the machine until a command matches `last`. Executes that command, but drops its response.
     fn lose_answer(&mut self, machine: &mut Machine, last: impl Fn(&Command) -> bool) {
         let node = machine.config.node.number();
         while let Some((id, command)) = machine.poll_command() {
@@ -242,7 +242,7 @@ fn departed(victim: Key) -> Departure {
 }
 
 #[test]
-fn acquire_steps_run_in_order() {
+fn acquire_registers_reserves_resets_then_writes_the_claim_record() {
     let mut bench = Bench::new();
     let owner = bench.owner(1);
     let own = key(1, KeyKind::Exclusive, 1);
@@ -278,7 +278,7 @@ fn takeover_must_name_the_owners_exact_key() {
 }
 
 #[test]
-fn epoch_not_reused_after_clear() {
+fn claim_epoch_is_not_reused_after_the_reservation_is_cleared() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     (bench.unit.registered, bench.unit.held) = (BTreeMap::new(), None);
@@ -287,7 +287,7 @@ fn epoch_not_reused_after_clear() {
 }
 
 #[test]
-fn takeover_from_other_software_continues_recorded_epoch() {
+fn takeover_from_other_software_increments_the_epoch_stored_on_disk() {
     let mut bench = Bench::new();
     bench.owner(1);
     bench.unit.registered = BTreeMap::from([(9, Key(0xabc))]);
@@ -299,7 +299,7 @@ fn takeover_from_other_software_continues_recorded_epoch() {
 }
 
 #[test]
-fn acquire_survives_lost_response() {
+fn claim_is_acquired_despite_a_lost_scsi_response() {
     let lost: [fn(&Command) -> bool; 4] = [
         |c| matches!(c, Command::Reserve { .. }),
         |c| matches!(c, Command::LogicalUnitReset),
@@ -329,7 +329,7 @@ fn restarted_owner_gets_new_epoch() {
 }
 
 #[test]
-fn claim_loss_or_suspension_revokes_permits() {
+fn write_permits_are_revoked_when_claim_is_lost_or_suspended() {
     type Trigger = fn(&mut Machine);
     let triggers: [(&str, Trigger, Phase); 6] = [
         ("conflict", Machine::conflict, Phase::Lost),
@@ -427,7 +427,7 @@ fn failed_flush_prevents_parking() {
 }
 
 #[test]
-fn parking_survives_lost_response() {
+fn claim_is_parked_despite_a_lost_scsi_response() {
     for last in
         [(|c| matches!(c, Command::ChangeKey { .. })) as fn(&Command) -> bool, |c| *c == Command::Flush]
     {
@@ -525,7 +525,7 @@ fn endless_unit_attentions_fail_the_claim_attempt() {
 }
 
 #[test]
-fn shared_claim_fences_dead_node() {
+fn node_can_fence_another_node_that_shares_the_lun() {
     let mut bench = Bench::new();
     let mut first = of_mode(1, Mode::Shared { incarnation: 10 });
     let mut second = of_mode(2, Mode::Shared { incarnation: 20 });
@@ -586,7 +586,7 @@ fn joining_shared_lun_removes_only_parked_keys() {
 }
 
 #[test]
-fn node_fenced_while_removing_parked_keys_fails_to_join() {
+fn shared_claim_fails_if_node_is_fenced_while_removing_old_keys() {
     let mut bench = Bench::new();
     let mut first = of_mode(1, Mode::Shared { incarnation: 10 });
     let mut left = of_mode(2, Mode::Shared { incarnation: 20 });
@@ -624,7 +624,7 @@ fn exclusive_takeover_of_shared_lun_removes_all_other_keys() {
 }
 
 #[test]
-fn direct_takeover_fails_if_a_later_owner_parked_the_lun() {
+fn takeover_as_direct_successor_fails_after_an_intervening_owner() {
     let mut bench = Bench::new();
     let mut first = bench.owner(1);
     let over = first.key().unwrap();
@@ -660,7 +660,7 @@ fn operations_invalid_for_the_claims_state_are_rejected() {
 }
 
 #[test]
-fn stale_response_is_ignored() {
+fn response_from_before_a_reconnect_is_ignored() {
     let mut machine = machine(1);
     machine.acquire().unwrap();
     let (old, _) = machine.poll_command().unwrap();
@@ -699,7 +699,7 @@ fn restarted_exclusive_owner_can_claim_in_shared_mode() {
 }
 
 #[test]
-fn exclusive_owner_blocks_sharing() {
+fn shared_claim_fails_while_lun_has_an_exclusive_owner() {
     let mut bench = Bench::new();
     let holder = bench.owner(1).key();
     let mut shared = of_mode(2, Mode::Shared { incarnation: 5 });

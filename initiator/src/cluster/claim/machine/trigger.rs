@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn preemption_ends_claim_and_reset_rechecks_it() {
+    fn claim_is_lost_on_preemption_and_revalidated_on_reset() {
         assert_eq!(Trigger::of(Asc::RESERVATIONS_PREEMPTED), Trigger::Lose);
         assert_eq!(Trigger::of(Asc::REGISTRATIONS_PREEMPTED), Trigger::Lose);
         for asc in [Asc::POWER_ON, Asc::BUS_DEVICE_RESET, Asc::NEXUS_LOSS, Asc::RESERVATIONS_RELEASED] {

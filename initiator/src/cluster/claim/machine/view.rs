@@ -18,8 +18,8 @@ pub(crate) const DEFAULT_CLUSTER: NonZeroU16 = NonZeroU16::new(0x1ee7).unwrap();
 pub enum Registrations {
     /// The response to READ FULL STATUS.
     Each(FullStatus),
-    /// There are too many registrations for READ FULL STATUS. All of them hold the reservation, so their
-    /// ports do not matter.
+    /// Only the keys, because there are too many registrations for READ FULL STATUS. The reservation has an
+    /// all-registrants type, so the registrants' ports do not matter.
     All {
         /// Type of the reservation.
         kind: ReservationType,
@@ -85,7 +85,7 @@ struct OwnNexuses {
     holds_elsewhere: bool,
 }
 
-/// A holder that has this cluster's tag but is not one of its nodes: another cluster uses the same tag.
+/// A cluster tag collision: the reservation holder has this cluster's tag, but belongs to another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namesake {
     /// The holder's key.
@@ -139,8 +139,8 @@ impl View {
         Self { holder, keys, ours, namesake: None, offered: false, own: None }
     }
 
-    /// Separates the registration of `port` at `target_port` from its registrations at other target ports,
-    /// which no longer count as ours. Does nothing if the target omits ISIDs.
+    /// Splits the registrations of the initiator port `port` by target port. Afterwards, only its
+    /// registration at `target_port` counts as ours. Does nothing if the target omits ISIDs.
     pub(super) fn locate(&mut self, status: &Registrations, port: &InitiatorPort, target_port: u16) {
         let Registrations::Each(status) = status else { return };
         let mut own = OwnNexuses::default();
@@ -148,7 +148,8 @@ impl View {
             match &one.transport_id {
                 AnyTransportId::Iscsi(TransportId::Device(name)) if *name == port.name => return,
                 AnyTransportId::Iscsi(TransportId::Port(other)) if other == port => {
-                    // Relative target port 0 is reserved, so a target that returns it does not report ports.
+                    // Treat relative target port 0 as a match. The value is reserved, so a target that
+                    // returns it does not report target ports.
                     if one.all_target_ports || [0, target_port].contains(&one.relative_target_port) {
                         own.here = Some(one.key);
                     } else {
@@ -178,7 +179,7 @@ impl View {
         self.own.as_ref().is_some_and(|own| own.holds_elsewhere)
     }
 
-    /// Detects a [`Namesake`]: a holder that has the tag `cluster` but is not one of `peers`.
+    /// Detects a cluster tag collision ([`Namesake`]): a holder has the tag `cluster`, but is not in `peers`.
     ///
     /// Other programs may join a shared LUN from their own initiator ports, so an unknown port is accepted if
     /// one of `peers` is registered too.

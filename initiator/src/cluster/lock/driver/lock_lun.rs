@@ -1,4 +1,5 @@
-//! Locks on a small LUN of their own, for a whole-disk claim on a target without a metadata area.
+//! Stores locks on a separate small LUN. This is needed if the data LUN has the whole-disk layout and its
+//! target has no metadata area.
 
 use std::future::Future;
 use std::pin::Pin;

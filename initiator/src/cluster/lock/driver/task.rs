@@ -137,7 +137,7 @@ impl Task {
                 let id = self.machine.acquire(&resource, span, mode, patient);
                 self.waiting.insert(id, (mode, reply));
             }
-            // Dropping the reply channel wakes the caller.
+            // The locks are already lost, so just drop the reply channel, which wakes the caller.
             Message::Convert(..) | Message::Release(..) if self.ended => {}
             Message::Convert(id, mode, reply) => {
                 if let Some(user) = self.users.get_mut(&id) {

@@ -132,7 +132,7 @@ async fn holder_can_downgrade_for_a_waiter_and_upgrade_afterwards() {
 }
 
 #[tokio::test]
-async fn exclusive_lock_serialises_users() {
+async fn exclusive_lock_serialises_tasks_on_several_nodes() {
     let lun = Arc::new(FakeLun::default());
     let count = Arc::new(Mutex::new(0));
     let nodes: Vec<Locks> =
@@ -196,7 +196,7 @@ async fn recovery_callback_runs_before_fenced_nodes_lock_is_granted() {
 }
 
 #[tokio::test]
-async fn detector_evicts_silent_owner() {
+async fn failure_detector_lets_waiter_fence_an_unresponsive_lock_holder() {
     let lun = Arc::new(FakeLun::default());
     let one = node(&lun, 1, LocksConfig::default());
     get(&one, "a", Mode::Exclusive).await.release().await;

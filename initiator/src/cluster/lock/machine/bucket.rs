@@ -66,7 +66,8 @@ pub enum Standing {
         /// The requested mode.
         mode: Mode,
     },
-    /// The owner is dead and has been recovered, so its locks can be freed. Used only on the recovery lock.
+    /// A marker that the recovery callback has completed for this dead owner, so its locks can be freed. Used
+    /// only in entries of the recovery lock.
     Recovered,
 }
 
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_grouped_in_arrival_order() {
+    fn entries_are_grouped_by_lock_name_and_keep_arrival_order() {
         let mut bucket = Bucket::default();
         let waits = Standing::Waits { mode: Mode::Exclusive };
         for (name, owner) in [("a", 1), ("b", 2), ("a", 3), ("b", 4), ("a", 5)] {

@@ -24,7 +24,7 @@ pub(super) struct Context {
     pub(super) block_len: u32,
     /// Cache unused locks until another node wants them.
     pub(super) keep: bool,
-    /// Keys that are no longer registered. A key is never registered again.
+    /// Reservation keys that are no longer registered. A removed key is never registered again.
     pub(super) gone: BTreeSet<Key>,
     /// Keys that were registered at the last READ KEYS.
     pub(super) alive: BTreeSet<Key>,
@@ -37,7 +37,7 @@ impl Context {
     }
 }
 
-/// Why a lease cannot reach its desired mode.
+/// Why a `Lease` cannot get its lock in the desired mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Obstacle {
     /// These owners hold the lock or are queued ahead of us.
@@ -59,10 +59,10 @@ pub(super) struct BucketState {
     /// For each holder that has not acknowledged a liveness probe: its entry, and how long that entry has
     /// been seen unchanged.
     asked: BTreeMap<Key, (Entry, Duration)>,
-    /// When the probes were last checked.
+    /// When `check_blockers` last looked for unacknowledged liveness probes.
     last_check: Duration,
-    /// The block's version and when it was first seen, if only earlier waiters block us. Used to detect
-    /// waiters that fail to take a free lock.
+    /// Set while the lock is free but earlier waiters are ahead of us: the lock block's version, and when
+    /// that version was first seen. Used to detect waiters that fail to take the lock.
     stalled: Option<(u64, Duration)>,
     /// The block must be read again, even if it is cached.
     needs_read: bool,
@@ -167,8 +167,9 @@ impl BucketState {
         }
     }
 
-    /// Rejects blocked upgrades, non-blocking requests and requests that find the block full. Returns true if
-    /// any was rejected, since the next in the queue may then succeed.
+    /// Rejects the requests that cannot wait: upgrades and try-locks that meet a conflict, and requests that
+    /// find the lock block full. Returns true if any was rejected, since the next queued request may then
+    /// succeed.
     fn reject_blocked(
         &mut self,
         obstacles: &[Option<Obstacle>],
@@ -192,7 +193,8 @@ impl BucketState {
                 {
                     continue;
                 }
-                // Fail even a blocking request: holders are never asked to free space in a full block.
+                // Fail the request even if it is willing to wait, because holders are never asked to free
+                // space in a full lock block.
                 Some(Obstacle::Full(_)) => (Some(0), None),
                 Some(Obstacle::Others(by)) => (impatient, Some(by.clone())),
                 // Nothing on the LUN blocks the request, so report a conflict with a user on this node.
@@ -294,8 +296,8 @@ impl BucketState {
         true
     }
 
-    /// Changes the mode of a user's lock. Returns false if there is no such user. Sets `outcome` if the
-    /// result is known without a command.
+    /// Changes the mode of the granted request `id`. Returns false if there is no such request. Sets
+    /// `outcome` if the result is known without a SCSI command.
     pub(super) fn convert(&mut self, id: RequestId, mode: Mode, outcome: &mut Option<Event>) -> bool {
         for lease in &mut self.leases {
             let alone = lease.users.len() == 1;
@@ -344,12 +346,14 @@ impl Plan<'_> {
     fn edit(&self, bucket: &Bucket, leases: &[Lease], obstacles: &mut Vec<Option<Obstacle>>) -> Edit {
         let Context { own, keep, gone, .. } = self.context;
         let mut new = bucket.clone();
-        // Drop a dead node's recovery lock directly: recovering it would need that same lock.
+        // If a dead node holds the recovery lock, remove its entry without running recovery, which would need
+        // that same lock.
         new.entries.retain(|entry| {
             let done = entry.standing == Standing::Recovered;
             done || !entry.resource.is_recovery() || !gone.contains(&entry.owner)
         });
-        // Apply releases and downgrades first, so that other local leases can use them in the same write.
+        // Apply releases and downgrades first, so that this node's other requests can take the freed locks in
+        // the same write.
         for lease in leases {
             let want = lease.want(*keep);
             new.entries.retain(|entry| !lease.owns(entry, *own) || want.is_some());

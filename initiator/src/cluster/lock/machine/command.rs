@@ -35,7 +35,7 @@ pub enum Command {
     },
     /// READ KEYS. The result must be read after this command was issued, not taken from a cache.
     ReadKeys,
-    /// PREEMPT AND ABORT of a key whose eviction has been proven.
+    /// PREEMPT AND ABORT of the key of a node that is proven to have been evicted.
     Fence {
         /// The key to preempt.
         victim: Key,
@@ -111,7 +111,8 @@ pub enum Event {
         /// The request.
         id: RequestId,
     },
-    /// The release was written to the LUN, or the lock stays with this node for the next local user.
+    /// The request has released its lock. Either the LUN was updated, or this node keeps the lock for the
+    /// next local request.
     Released {
         /// The request.
         id: RequestId,

@@ -20,7 +20,7 @@ pub(super) struct Request {
     pub(super) patient: bool,
 }
 
-/// A node's state for one span of a resource.
+/// This node's lock on one range of a resource, with the local requests that use it or wait for it.
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) resource: Resource,
@@ -33,7 +33,7 @@ pub(super) struct Lease {
     pub(super) queue: VecDeque<Request>,
     /// The shared holder that is upgrading to exclusive mode.
     pub(super) upgrade: Option<RequestId>,
-    /// The strongest conflicting mode that another lease or node is waiting for.
+    /// The strongest conflicting mode that another node, or another `Lease` of this node, is waiting for.
     pub(super) wanted: Option<Mode>,
     /// The lock was just acquired on the LUN, so grant it to queued local requests once before yielding to
     /// waiting nodes.
@@ -87,7 +87,8 @@ impl Lease {
         }
     }
 
-    /// Updates the lease from the block. Returns false if a lock that is in local use has been taken away.
+    /// Updates this state from the lock block. Returns false if the block no longer grants a lock that a
+    /// local request is using.
     pub(super) fn observe(&mut self, bucket: &Bucket, own: Key, events: &mut VecDeque<Event>) -> bool {
         let entry = bucket.entries.iter().find(|entry| self.owns(entry, own) && entry.held().is_some());
         let held = entry.and_then(Entry::held);
@@ -111,7 +112,8 @@ impl Lease {
     /// accurate.
     pub(super) fn grant(&mut self, keep: bool, events: &mut VecDeque<Event>) {
         if let Some(id) = self.upgrade.take_if(|_| self.held == Some(Mode::Exclusive)) {
-            // The upgrader is the only user, since later requests stay queued.
+            // `users` contains only the upgrading request, because later requests stay queued during an
+            // upgrade.
             self.users.iter_mut().for_each(|user| user.1 = Mode::Exclusive);
             events.push_back(Event::Converted { id, mode: Mode::Exclusive });
         }

@@ -58,7 +58,7 @@ impl Resource {
         }
     }
 
-    /// The lock that serialises recovery. Its name is empty, so no user name collides with it.
+    /// The lock that serialises recovery. Its name is empty, so it cannot collide with an application's lock.
     pub(super) const fn recovery() -> Self {
         Self(Id::Plain(String::new()))
     }

@@ -21,7 +21,7 @@ pub struct Pace {
     pub look_min: Duration,
     /// A waiter's maximum polling interval.
     pub look_max: Duration,
-    /// How often a holder polls its doorbell for waiters.
+    /// How often a lock holder polls its doorbell, the block that waiters write to in order to notify it.
     pub bell: Duration,
     /// How often a waiter probes the holder and checks its registration.
     pub ask: Duration,
@@ -83,10 +83,11 @@ pub struct Machine {
     events: VecDeque<Event>,
     last_request: u64,
     last_command: u64,
-    /// Time of the next poll of our doorbell; `bell_version` is the version last seen.
+    /// When to poll this node's doorbell (notification) block next. `bell_version` is its last seen version.
     bell: Option<Duration>,
     bell_version: Option<u64>,
-    /// Lock owners to notify by writing to their doorbell blocks. `ringing` is the update in progress.
+    /// Lock owners to notify by writing to their doorbell blocks. `ringing` is the doorbell write in
+    /// progress.
     rings: BTreeSet<Key>,
     ringing: Option<Editor>,
     /// Lock owners whose registrations need checking. They move to `checking` while READ KEYS is in flight.
@@ -189,7 +190,8 @@ impl Machine {
         }
     }
 
-    /// Polls all buckets in use now, for example after another node reported a wait or a release.
+    /// Immediately polls all lock blocks in use, for example after another node has reported that it is
+    /// waiting for a lock or has released one.
     pub fn look(&mut self) {
         self.buckets.values_mut().for_each(BucketState::look);
         self.step_all();
@@ -253,8 +255,8 @@ impl Machine {
             self.requests.remove(&id);
         }
         if matches!(event, Event::Failed { error: LockError::Full, .. }) {
-            // Discard the cached READ KEYS result, so that the next request checks the full block for dead
-            // owners.
+            // Discard the cached READ KEYS result, so that the next request checks whether entries of dead
+            // owners are filling the lock block.
             self.context.alive.clear();
         }
         Some(event)
@@ -277,9 +279,9 @@ impl Machine {
             }
             Purpose::Bell => self.on_bell(&answer),
             Purpose::Ring => {
-                // Ringing a doorbell reads the block and writes it back with a new version. Ignore the
-                // write's result: a miscompare means that another node changed the version, which has the
-                // same effect, and a lost write is repeated with the next liveness probe.
+                // To notify a lock owner, its doorbell block is read and written back with a new version.
+                // Ignore the write's result: a miscompare means that another node changed the version, which
+                // has the same effect, and a lost write is repeated with the next liveness probe.
                 let read = matches!(answer, Answer::Data(_));
                 let Some(mut editor) = self.ringing.take() else { return };
                 if read && editor.answer(&answer).is_ok() {
@@ -336,7 +338,8 @@ impl Machine {
         }
     }
 
-    /// Runs the work that spans buckets: registration checks, doorbells and recovery.
+    /// Runs the work that is not tied to one lock block: registration checks, doorbell notifications and
+    /// recovery.
     fn step_shared(&mut self) {
         self.take_recovery_events();
         self.check_suspects();
@@ -442,7 +445,8 @@ impl Machine {
         match progress {
             Some(Progress::Send(command)) => return self.send(Purpose::Recovery, command),
             Some(Progress::ShutOut) => return self.lose(),
-            // The locks of all owners that were dead when recovery scanned the lock area are now freed.
+            // Forget the dead owners: recovery has freed the locks of every owner that was dead when it
+            // scanned the lock area.
             Some(Progress::Done) => self.context.gone.clear(),
             Some(Progress::Failed(reason)) => self.events.push_back(Event::NotRecovered { reason }),
             None => {}

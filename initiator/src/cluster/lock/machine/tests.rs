@@ -151,7 +151,7 @@ use Mode::{Exclusive, Shared};
 const ALL: Duration = Duration::from_secs(3);
 
 #[test]
-fn waiter_is_granted_after_release() {
+fn waiter_gets_the_lock_when_the_holder_releases_it() {
     let mut cluster = Cluster::new(2, false);
     let first = cluster.acquire(0, "a", Exclusive, true);
     let second = cluster.acquire(1, "a", Exclusive, true);
@@ -210,7 +210,7 @@ fn disjoint_spans_do_not_conflict() {
 }
 
 #[test]
-fn refused_request_leaves_no_entry() {
+fn failed_try_lock_leaves_no_entry_on_the_lun() {
     let mut cluster = Cluster::new(2, false);
     let first = cluster.acquire(0, "a", Exclusive, false);
     let held = |cluster: &Cluster| {
@@ -230,7 +230,7 @@ fn refused_request_leaves_no_entry() {
 }
 
 #[test]
-fn cached_lock_needs_no_commands() {
+fn reacquiring_a_cached_lock_sends_no_scsi_commands() {
     let mut cluster = Cluster::new(2, true);
     let first = cluster.acquire(0, "a", Exclusive, true);
     cluster.release(0, first);
@@ -257,7 +257,7 @@ fn cached_lock_needs_no_commands() {
 }
 
 #[test]
-fn local_and_remote_waiters_alternate() {
+fn lock_alternates_between_local_and_remote_waiters() {
     let mut cluster = Cluster::new(2, true);
     let here: Vec<RequestId> = (0..3).map(|_| cluster.acquire(0, "a", Exclusive, true)).collect();
     assert!(cluster.granted(0, here[0]) && !cluster.granted(0, here[1]));
@@ -273,7 +273,7 @@ fn local_and_remote_waiters_alternate() {
 }
 
 #[test]
-fn cancel_discards_pending_grant() {
+fn cancelling_a_request_discards_its_undelivered_granted_event() {
     let mut cluster = Cluster::new(1, false);
     let [first, second] = [(); 2].map(|()| cluster.acquire(0, "a", Exclusive, true));
     cluster.events[0].clear();
@@ -325,7 +325,7 @@ fn unresponsive_holder_is_reported_and_fencing_frees_its_locks() {
 }
 
 #[test]
-fn live_owner_is_never_reported_silent() {
+fn live_lock_holder_is_never_reported_as_unresponsive() {
     let mut cluster = Cluster::new(2, false);
     cluster.acquire(0, "a", Exclusive, true);
     cluster.acquire(1, "a", Exclusive, true);
@@ -344,14 +344,14 @@ fn try_lock_succeeds_if_holder_is_no_longer_registered() {
 }
 
 #[test]
-fn recovery_callback_is_not_rerun_once_a_lock_was_freed() {
+fn dead_node_is_not_recovered_again_once_one_of_its_locks_is_freed() {
     for steps in 0..40 {
         let mut cluster = Cluster::new(3, false);
         for lock in ["a", "b", "c", "d", "e"] {
             cluster.acquire(0, lock, Exclusive, true);
         }
         cluster.keys.retain(|registered| *registered != key(0));
-        // The first recovering node dies after `steps` commands.
+        // Node 1 starts recovering node 0's locks, and dies after `steps` commands.
         cluster.nodes[1].acquire(&name("a"), Span::ALL, Exclusive, true);
         for _ in 0..steps {
             let Some((id, command)) = cluster.nodes[1].poll_command() else { break };
@@ -474,7 +474,7 @@ fn locks_stay_consistent_if_a_write_response_is_lost() {
 }
 
 #[test]
-fn many_waiters_never_report_live_owner_silent() {
+fn live_holder_with_many_waiters_is_not_reported_as_unresponsive() {
     for run in 0..4 {
         let mut cluster = Cluster::new(11, false);
         let all: Vec<usize> = (0..11).collect();
@@ -490,7 +490,7 @@ fn many_waiters_never_report_live_owner_silent() {
 }
 
 #[test]
-fn paused_waiter_does_not_report_owner_silent() {
+fn waiter_does_not_report_holder_as_unresponsive_after_own_pause() {
     for (offset, waiters) in (0..20).flat_map(|offset| [(offset, 1), (offset, 3)]) {
         for owner_runs in [true, false] {
             let mut cluster = Cluster::new(waiters + 1, false);
@@ -582,7 +582,7 @@ fn entries_of_dead_holders_are_freed_from_a_full_block() {
 }
 
 #[test]
-fn try_lock_refuses_local_conflict() {
+fn try_lock_fails_on_conflict_with_a_request_on_the_same_node() {
     for keep in [false, true] {
         let mut cluster = Cluster::new(2, keep);
         let refused = |cluster: &Cluster, id, by| cluster.has(0, &Event::Refused { id, by: vec![key(by)] });
@@ -590,7 +590,7 @@ fn try_lock_refuses_local_conflict() {
         let alone = cluster.acquire(0, "a", Exclusive, false);
         let shared = cluster.acquire(0, "a", Shared, false);
         assert!(refused(&cluster, alone, 0) && cluster.granted(0, shared), "{:?}", cluster.events);
-        // A try-lock does not queue behind a local waiter either, whichever node blocks that waiter.
+        // A try-lock also fails if a local request is already waiting, whichever node holds the lock.
         let there = cluster.acquire(1, "b", Exclusive, true);
         for (name, by) in [("a", 0), ("b", 1)] {
             let patient = cluster.acquire(0, name, Exclusive, true);

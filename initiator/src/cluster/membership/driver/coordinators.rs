@@ -133,8 +133,8 @@ impl Coordinator {
         }
     }
 
-    /// Emulates FUA: flushes until the block is the same before and after the flush. A disk that restarts in
-    /// between loses its cache without failing the flush.
+    /// Emulates FUA: flushes until the block is the same before and after the flush. One flush is not enough,
+    /// because a disk that restarts before the flush loses its cache without reporting an error.
     async fn flush_until_stable(&self, link: &Link, mut seen: Vec<u8>) -> Result<Answer, Error> {
         loop {
             let flushed = self.run_one(link, &Command::Flush).await?;
@@ -173,7 +173,7 @@ impl Coordinator {
         let block_len = unit.read_capacity().await?.block_len;
         let force_unit_access = match unit.run(&ModeSenseCaching).await {
             Ok(header) => header.dpo_fua,
-            // The caching mode page is not supported.
+            // Assume no FUA support if the caching mode page cannot be read.
             Err(Error::Command { .. }) => false,
             Err(error) => return Err(error),
         };

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn renumbered_node_error_names_the_old_id() {
+    fn opening_state_file_with_another_node_id_reports_the_stored_id() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("membership.json");
         let durable = Durable { incarnation: 7, rounds: 448 };

@@ -108,7 +108,7 @@ pub struct Snapshot {
     pub states: BTreeMap<NodeId, PeerState>,
     /// The link status of each peer. Updates to it do not wake watchers.
     pub peers: BTreeMap<NodeId, PeerStatus>,
-    /// The node has left, and no peer relies on it any more.
+    /// This node is leaving the cluster, and all connected peers have accepted a proposed view without it.
     pub left: bool,
 }
 
@@ -205,13 +205,13 @@ impl Member {
     pub fn vouch(&self, until: Duration) {
         self.requests.send_if_modified(|requests| {
             let before = requests.keepalive_until.replace(until);
-            // The thread reads the deadline before each heartbeat, so it needs waking only if it has stopped
-            // sending.
+            // Wake the membership thread only if the old deadline has passed, which stopped its heartbeats.
+            // Otherwise it reads the new deadline before the next heartbeat.
             before.is_some_and(|before| before <= now())
         });
     }
 
-    /// Leaves the cluster. Returns when the peers have dropped this node, or would have timed it out.
+    /// Leaves the cluster. Returns when the peers have removed this node, or after twice the failure timeout.
     pub async fn leave(&self) {
         self.requests.send_modify(|requests| (requests.leaving, requests.keepalive_until) = (true, None));
         let mut snapshots = self.snapshots.clone();

@@ -40,8 +40,8 @@ impl Machine {
         self.record_view();
     }
 
-    /// When the view's lease expires. Each peer's support counts from the send time of the last heartbeat
-    /// that it acknowledged.
+    /// When this node's lease on its membership view expires. Each peer's vote is valid for one lease period,
+    /// starting when this node sent the last heartbeat that the peer acknowledged.
     pub(super) fn lease(&self) -> Option<Duration> {
         let BallotStatus::Agreed(grounds) = self.ballot.status else { return None };
         let timing = self.config.timing;
@@ -80,7 +80,8 @@ impl Machine {
         2 * votes > self.total_votes || (half && matches!(grounds, Grounds::Coordinators { .. }))
     }
 
-    /// Whether this many votes can have quorum, with the coordinators if necessary.
+    /// Whether `votes` is a majority, or exactly half in a cluster that has coordinator LUNs to break the
+    /// tie.
     fn may_have_quorum(&self, votes: u32) -> bool {
         2 * votes > self.total_votes || (2 * votes == self.total_votes && self.config.coordinators > 0)
     }
@@ -167,9 +168,9 @@ impl Machine {
         }
         let view = self.latest_members();
         let desired = self.desired_members(&view);
-        // Accept a ballot only if the current members in it have at least as many votes as those in our own
-        // proposal, so that a joining node never displaces a member. If our proposal retains no votes of
-        // current members, compare the total votes instead.
+        // Accept a peer's proposal only if it retains at least as many votes of current members as our own
+        // proposal does, so that a joining node never displaces a member. If our proposal retains no such
+        // votes, compare the total votes instead.
         let kept = self.common_votes(&desired, &view);
         let least = if kept > 0 { 0 } else { self.votes(&desired) };
         named.retain(|ballot| {
@@ -188,9 +189,9 @@ impl Machine {
         self.try_install();
     }
 
-    /// Whether this node may switch to a ballot of `members`. Returns false while an excluded node still has
-    /// a lease from this incarnation or the previous one. In that case this function stops renewing the lease
-    /// and schedules a retry.
+    /// Whether this node may move its vote to a proposed view of `members`. Returns false while a node
+    /// outside `members` still has a lease from this node's current or previous incarnation. In that case,
+    /// stops renewing the lease and schedules a retry.
     fn may_leave_ballot(&mut self, members: &Members) -> bool {
         // If an excluded peer has no link to us, wait until any lease granted by our previous incarnation
         // expires. Peers with a link already know that this node has restarted.
@@ -234,7 +235,8 @@ impl Machine {
         }
         let others = self.ballot.members.keys().filter(|&&node| node != self.config.node);
         let same = others.filter_map(|node| self.peers.get(node)).filter(|peer| self.is_supported_by(peer));
-        // A peer that has installed the ballot as its view has seen all members accept it.
+        // Install the proposed view if any peer has done so, because that peer has seen all members accept
+        // it.
         let mut installed = same.clone().filter_map(|peer| match peer.report.as_ref()?.ballot.status {
             BallotStatus::Agreed(grounds) => Some(grounds),
             BallotStatus::Accepted | BallotStatus::Withdrawn => None,
@@ -299,8 +301,8 @@ impl Machine {
         }
         let of = u16::from(self.config.coordinators);
         if matches!(self.ballot.status, BallotStatus::Agreed(_)) {
-            // The view was already agreed, and this race only stored it on the coordinators. Retry later if a
-            // coordinator missed it.
+            // The view was already agreed, and was only being written to the coordinator LUNs. Retry later
+            // unless all of them now store it.
             self.record_at = (verdict.won < of).then(|| self.now + self.config.timing.limit() * 5);
         } else if self.ballot.status == BallotStatus::Accepted && 2 * verdict.won > of {
             self.install(Grounds::Coordinators { won: verdict.won, of });
@@ -309,7 +311,7 @@ impl Machine {
         }
     }
 
-    /// Records the view on the coordinators when that is due.
+    /// Writes the agreed membership view to the coordinator LUNs once `record_at` has passed.
     fn record_view(&mut self) {
         let agreed = matches!(self.ballot.status, BallotStatus::Agreed(_));
         if self.record_at.take_if(|at| *at <= self.now).is_some() && agreed {
@@ -358,8 +360,9 @@ impl Machine {
         again.max(self.lost_race.map_or(Duration::ZERO, |at| at + limit))
     }
 
-    /// The delay before this node proposes. It is staggered, members first and then by number, so that
-    /// normally only one node does. A proposal that adds nodes waits longer, in case more are joining.
+    /// The delay before this node proposes a view. Delays are staggered, current members first and then by
+    /// node number, so that normally only one node proposes. A proposal that adds nodes waits longer, in case
+    /// more are joining.
     fn proposal_delay(&self, desired: &Members, view: &Members) -> Duration {
         let timing = self.config.timing;
         let mut order: Vec<(bool, NodeId)> =

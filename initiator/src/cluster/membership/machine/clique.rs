@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_choose_the_same_clique() {
+    fn nodes_propose_the_same_members_when_some_links_are_down() {
         assert_eq!(wish(1, 3, &[], &[]), [1, 2, 3]);
         // The link between nodes 1 and 3 is down. Node 2 reaches both, and must choose the same set as node
         // 1.
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomer_does_not_displace_a_member() {
+    fn partly_connected_new_node_does_not_displace_a_member() {
         assert_eq!(wish(2, 3, &[(1, 3)], &[1]), [2, 3]);
         assert_eq!(wish(2, 5, &[(1, 3), (4, 3)], &[1, 4, 5]), [2, 3, 5], "not even two for one");
     }

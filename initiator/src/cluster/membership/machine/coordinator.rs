@@ -28,7 +28,7 @@ const MAGIC: &[u8; 8] = b"LKCOORD1";
 /// The encoded length of a record. It fits the smallest block, of 512 bytes.
 const LEN: usize = 24 + 2 * NODES_MAX;
 
-/// The nodes that last won a coordinator.
+/// The content of a coordinator LUN's first block: the set of nodes whose proposal was last written there.
 ///
 /// | Bytes | Field (big-endian) |
 /// |---|---|
@@ -106,7 +106,7 @@ pub struct ForeignBlock;
 pub struct Verdict {
     /// The proposal's epoch.
     pub epoch: u64,
-    /// The number of coordinators that hold the proposal.
+    /// The number of coordinator LUNs that store the proposal.
     pub won: u16,
     /// The highest epoch found in a record, or zero.
     pub newest: u64,
@@ -130,7 +130,7 @@ pub enum Ask {
         new: Vec<u8>,
     },
     /// The other half of the split cluster won this coordinator first. Wait for one failure timeout, so that
-    /// it can win the remaining coordinators too.
+    /// the other half can win the remaining coordinators too.
     Yield,
     /// The race has ended.
     Done(Verdict),
@@ -166,7 +166,8 @@ pub struct Race {
 }
 
 impl Race {
-    /// Starts a race. An agreed view is written to all coordinators; other proposals stop at a majority.
+    /// Starts submitting `proposal`. An agreed view is written to all coordinator LUNs; a tie-break stops
+    /// once it has won a majority of them.
     #[must_use]
     pub const fn new(cluster: NonZeroU16, proposal: Proposal, coordinators: u8) -> Self {
         let verdict = Verdict { epoch: proposal.epoch, won: 0, newest: 0 };
@@ -237,8 +238,8 @@ impl Race {
                 last_view.as_ref().filter(|(view, of)| *view > record.epoch && !record.nodes.is_disjoint(of));
             let holders = later.map_or(&record.nodes, |(_, nodes)| nodes);
             if record.epoch >= *epoch || holders.is_disjoint(nodes) {
-                // This coordinator is lost. Pause once per race, because the other half of the split cluster
-                // may be about to take the next coordinator.
+                // Our proposal may not replace this coordinator's record. Pause once per race, because the
+                // other half of the split cluster may be about to take the next coordinator.
                 self.yielding = !std::mem::replace(&mut self.yielded, true);
                 if !self.yielding {
                     self.next(false);
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_accepts_only_overlapping_views() {
+    fn proposal_wins_tie_break_only_if_it_shares_a_node_with_last_winner() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2], false)).0.won, 2);
         let (lost, waits) = run(&mut blocks, proposal(6, &[3, 4], false));
@@ -330,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_overlapping_view_overrides_a_stale_coordinator_record() {
+    fn newer_membership_overrides_coordinator_record_if_they_share_a_node() {
         let after = |view: u64, of: &[u16], epoch: u64, numbers: &[u16]| Proposal {
             last_view: Some((view, nodes(of))),
             ..proposal(epoch, numbers, false)
@@ -349,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn agreed_view_updates_all_coordinators() {
+    fn agreed_membership_is_written_to_all_coordinator_luns() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2, 3], true)).0.won, 3);
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2, 3], true)).0.won, 3, "it is there already");
@@ -358,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_is_not_won_if_unreachable_or_holding_foreign_data() {
+    fn tie_break_does_not_count_unreachable_luns_or_luns_with_foreign_data() {
         let foreign = Record { cluster: NonZeroU16::MAX, epoch: 1, nodes: nodes(&[1]) }.encode(512);
         let mut blocks = vec![vec![7; 512], Vec::new(), foreign.clone()];
         assert_eq!(run(&mut blocks, proposal(5, &[1], false)).0.won, 0);

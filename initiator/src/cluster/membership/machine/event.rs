@@ -23,9 +23,10 @@ pub struct PeerState {
 pub enum Event {
     /// A new view replaces the previous one.
     View(View),
-    /// The view is lost, so this node must not take over any LUN. It may keep the claims that it has.
+    /// This node no longer has a membership view, so it must not take over any LUN. It may keep its existing
+    /// claims.
     NoView(Why),
-    /// The link to a peer has failed in either direction. A view without it may follow.
+    /// The link to a peer has failed in at least one direction. A view without that peer may follow.
     Suspected(NodeId),
     /// The link to a peer has come up in both directions.
     Heard {
@@ -36,9 +37,9 @@ pub enum Event {
     },
     /// A peer has published a new state, or restarted.
     State(PeerState),
-    /// Another machine is running as this node. The local machine stops participating in the cluster.
+    /// Another host is running with this node's ID. The local node stops participating in the cluster.
     Usurped {
-        /// The other machine's incarnation.
+        /// The other host's incarnation.
         known: Incarnation,
     },
 }

@@ -68,7 +68,8 @@ impl Check {
 }
 
 impl Config {
-    /// Whether this node's votes can be part of an even split of the cluster, which the coordinators decide.
+    /// Whether this node could be a voter in a partition with exactly half of the votes, in which case the
+    /// coordinator LUNs break the tie.
     pub(super) fn can_tie(&self) -> bool {
         let own = self.nodes.get(&self.node).copied().map_or(0, u32::from);
         self.coordinators > 0 && self.votes().is_multiple_of(2) && (1..=self.votes() / 2).contains(&own)
@@ -89,9 +90,9 @@ impl Machine {
             return false;
         }
         let watch = check.watch(now, timing);
-        // If the check had passed and the peer now reports a higher incarnation, another process has just
-        // taken over this node's ID. Watch the peer's record even if the peer has no link to that process
-        // yet.
+        // If the identity check had passed and the peer now reports a higher incarnation, another process has
+        // just taken over this node's ID. Monitor what the peer reports about this ID, even if the peer has
+        // no link to that process yet.
         if let Some(heard) = record.filter(|heard| heard.linked || watch.is_some() || check.has_passed()) {
             let record = (heard.incarnation, heard.echo);
             let started = watch.map_or(now, |watch| watch.started);
@@ -141,8 +142,8 @@ impl Machine {
         self.survey_at.is_some()
     }
 
-    /// Returns whether the node has learned the cluster's highest epoch, and so may vote. If not, it checks
-    /// periodically whether the coordinators are unused.
+    /// Returns whether the node has learned the cluster's highest epoch, and so may vote. If not,
+    /// periodically checks whether the coordinator LUNs are still blank, which also allows voting.
     pub(super) fn recover_epochs(&mut self) -> bool {
         let Some(survey_at) = self.survey_at else { return true };
         let linked = self.peers.iter().filter(|(_, peer)| peer.linked);
@@ -158,8 +159,8 @@ impl Machine {
         false
     }
 
-    /// Handles the result of the query for unused coordinators, which `verdict.won` counts. If a majority is
-    /// unused, this node may vote. Otherwise the query is repeated later.
+    /// Handles the result of the query for blank coordinator LUNs; `verdict.won` is their number. If a
+    /// majority is blank, this node may vote. Otherwise the query is repeated later.
     pub(super) fn surveyed(&mut self, verdict: Verdict) {
         if 2 * verdict.won > u16::from(self.config.coordinators) {
             self.finish_recovery();

@@ -9,7 +9,7 @@ use super::view::Incarnation;
 use super::wire::{BallotStatus, Fragment, Heard, Heartbeat};
 use crate::cluster::keys::NodeId;
 
-/// The record of a peer's latest incarnation.
+/// This node's information about the latest incarnation of a peer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     pub(super) incarnation: Incarnation,
@@ -69,8 +69,8 @@ impl Peer {
                 && before.ballot == report.ballot
                 && links(before) == links(&report)
         });
-        // Forget the peer's published state if it lists fewer nodes than before: a reinstalled peer running
-        // release 0.1.1 may reuse its incarnation and its state sequence numbers.
+        // Forget the peer's published state if its heartbeat lists fewer nodes than before: a reinstalled
+        // peer running release 0.1.1 may reuse its incarnation and its state sequence numbers.
         if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
             (self.state, self.fragments) = (0, Fragments::default());
         }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_is_reset_only_by_a_newer_incarnation() {
+    fn peer_state_is_reset_only_by_a_datagram_with_a_newer_incarnation() {
         let mut peer = Peer::default();
         assert!(peer.heard(Incarnation(5), 0, Duration::ZERO));
         peer.linked = true;

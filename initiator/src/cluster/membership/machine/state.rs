@@ -37,11 +37,11 @@ pub struct Transmit {
     pub datagram: Bytes,
 }
 
-/// A set of nodes to submit to the coordinators.
+/// A proposed membership view, to be written to the coordinator (tie-breaker) LUNs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The view's epoch. Zero makes the proposal a read-only query, in which each unused coordinator counts
-    /// as won.
+    /// The view's epoch. Zero makes the proposal a read-only query, which counts the unused coordinator LUNs
+    /// in `Verdict::won`.
     pub epoch: u64,
     /// The voting members.
     pub nodes: BTreeSet<NodeId>,
@@ -86,7 +86,7 @@ pub struct Machine {
     /// When to check whether the coordinators are unused. Set while the node must still learn the cluster's
     /// highest epoch before it may vote.
     pub(super) survey_at: Option<Duration>,
-    /// The last datagram was a probe that should be answered.
+    /// The last datagram received was an identity probe that needs a reply.
     reply_due: bool,
     pub(super) now: Duration,
     pub(super) stamp: u64,
@@ -97,8 +97,8 @@ pub struct Machine {
     pub(super) stored: Option<Durable>,
     /// The desired content of the state file.
     to_store: Durable,
-    /// Whether a write is in progress. Writes must not overlap, or an older record could overwrite a newer
-    /// one.
+    /// Whether a write of the state file is in progress. Writes must not overlap, or an older record could
+    /// overwrite a newer one.
     storing: bool,
     /// When view agreement became blocked on a write of the state file.
     store_needed_since: Option<Duration>,
@@ -110,7 +110,7 @@ pub struct Machine {
     /// When the previous incarnation's lease expires. Until then, peers that have not heard from this
     /// incarnation may still count the previous one's vote.
     pub(super) predecessor_lease: Duration,
-    /// The timestamp of the last datagram sent before this node withdrew its support for the ballot.
+    /// The timestamp of the last datagram sent before this node withdrew its support for the proposed view.
     pub(super) withdrawn: Option<Duration>,
     /// The last view, kept after its lease has expired.
     pub(super) last_view: Option<View>,
@@ -209,8 +209,8 @@ impl Machine {
         }
     }
 
-    /// Restarts the machine in place, with an incarnation above `known`, which a peer has on record for this
-    /// node. The stored incarnation was out of date, so the stored rounds must be stale too.
+    /// Restarts the state machine with an incarnation above `known`, the incarnation that a peer remembers
+    /// for this node. The state file's incarnation was out of date, so its round number must be stale too.
     pub(super) fn reincarnate(&mut self, known: Incarnation) {
         let rounds = if self.config.can_tie() { 0 } else { self.to_store.rounds };
         let before = Durable { incarnation: known.0, rounds };
@@ -248,7 +248,8 @@ impl Machine {
         if self.leaving || self.usurped { None } else { self.lease_until }
     }
 
-    /// Returns the proof that the key's owner has left, or `None` if it has not or there is no view.
+    /// Returns the proof that the key's owner has left the cluster. Returns `None` if the owner has not left,
+    /// or if this node has no membership view.
     #[must_use]
     pub fn departure(&self, now: Duration, victim: Key) -> Option<Departure> {
         self.view(now)?.departure(self.config.cluster, victim)
@@ -300,7 +301,8 @@ impl Machine {
         self.leaving && !self.peers.values().any(|peer| peer.linked && counts(peer))
     }
 
-    /// The next record to store durably. No further one is returned until [`Machine::stored`] is called.
+    /// The next content to write durably to the state file. Returns `None` from then until
+    /// [`Machine::stored`] is called.
     pub fn poll_store(&mut self) -> Option<Durable> {
         if self.storing || self.stored == Some(self.to_store) {
             return None;
@@ -321,15 +323,16 @@ impl Machine {
         self.evaluate();
     }
 
-    /// Reserves rounds well beyond `round` in the state file, so that a view change rarely waits for the
-    /// disk.
+    /// Raises the state file's limit on agreement round numbers well above `round`, so that a view change
+    /// rarely waits for a disk write.
     pub(super) const fn reserve_rounds(&mut self, round: u64) {
         if self.to_store.rounds < round + EPOCHS_AHEAD / 2 {
             self.to_store.rounds = round + EPOCHS_AHEAD;
         }
     }
 
-    /// Whether `round` is already reserved in the state file. If not, this schedules a write to reserve it.
+    /// Whether `round` is within the limit stored in the state file. If not, schedules a write that raises
+    /// the limit.
     pub(super) fn may_use(&mut self, round: u64) -> bool {
         self.reserve_rounds(round);
         let may = self.stored.is_some_and(|stored| round <= stored.rounds);
@@ -633,7 +636,7 @@ pub(super) const fn epoch(round: u64, proposer: u16) -> u64 {
     round << 12 | proposer as u64
 }
 
-/// The round of an epoch, which rises from view to view.
+/// Extracts the agreement round number from an epoch. It increases with each membership view.
 #[must_use]
 pub const fn round(epoch: u64) -> u64 {
     epoch >> 12

@@ -125,7 +125,7 @@ fn slow_nodes_agree_on_a_view_only_if_datagrams_are_batched() {
 }
 
 #[test]
-fn state_writes_do_not_overlap() {
+fn state_file_writes_run_one_at_a_time() {
     let mut machine = machine(ids().next().unwrap());
     let first = machine.poll_store().unwrap();
     assert!(!machine.may_use(first.rounds + 1));
@@ -158,7 +158,7 @@ fn heartbeats_stop_when_the_application_keepalive_expires() {
 }
 
 #[test]
-fn stalled_state_write_stops_heartbeats() {
+fn heartbeats_stop_while_a_state_file_write_is_stalled() {
     let mut machine = machine(ids().next().unwrap());
     let first = machine.poll_store().unwrap();
     machine.stored(MS, first);

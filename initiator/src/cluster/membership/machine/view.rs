@@ -1,4 +1,4 @@
-//! Views, and the evidence that they give for a takeover.
+//! Membership views, and the proof they provide that a node has left and its LUNs may be taken over.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -46,7 +46,7 @@ pub(super) type Members = BTreeMap<NodeId, Incarnation>;
 pub(super) enum BallotStatus {
     /// Accepted, but not yet known to be accepted by all members.
     Accepted,
-    /// The ballot has become a view.
+    /// The proposal has been agreed and installed as the membership view.
     Agreed(Grounds),
     /// The sender has withdrawn its vote for this ballot, and is about to accept another ballot.
     Withdrawn,
@@ -93,7 +93,8 @@ pub(super) struct Fragment {
 pub(super) enum Body {
     Heartbeat(Heartbeat),
     Fragment(Fragment),
-    /// A heartbeat that must not change the receiver's record of the sender; see [`super::identity`].
+    /// An identity probe: a heartbeat that must not change the receiver's information about the sender. See
+    /// [`super::identity`].
     Probe(Heartbeat),
 }
 
@@ -139,7 +140,8 @@ impl Datagram {
         Self::fields(&mut body).ok().flatten().filter(|_| body.is_empty())
     }
 
-    /// Whether the datagram has the magic number but fails authentication, as with another secret.
+    /// Whether the datagram has the magic number but fails authentication, for example because the sender
+    /// uses a different secret.
     pub(super) fn is_foreign(datagram: &[u8], secret: &Secret) -> bool {
         datagram.starts_with(MAGIC) && secret.open(datagram).is_none()
     }

@@ -10,8 +10,8 @@ use super::queue::{Dispatch, Moment, Queue, RequestId, WayId};
 use crate::block::io::{Cause, Io, IoError};
 use crate::cluster::keys::{ClaimKey, NodeId};
 
-/// Number of retries for an unreachable helper whose response was lost, when another node appears to hold the
-/// LUN. Retries are at least a second apart, so that they outlast a short outage.
+/// How many times to retry an unreachable helper node whose earlier response was lost, before concluding that
+/// another node has taken the LUN. Retries are at least a second apart, so that they outlast a short outage.
 const HELPER_RETRIES: u32 = 3;
 
 /// An action that the caller must perform.
@@ -51,7 +51,7 @@ pub enum Refusal {
     Taken(String),
     /// A transient failure. A later attempt, or another helper, may succeed.
     Unreachable(String),
-    /// The helper's response was lost, so it may hold the LUN or be about to.
+    /// The response was lost, so the helper node may have claimed the LUN or may still do so.
     Unheard(String),
 }
 
@@ -276,8 +276,8 @@ impl Owner {
         self.action = Some(Action::Ask { helper, over: self.claim });
     }
 
-    /// Handles a LUN that another node holds. The holder may be a helper whose response was lost, so such
-    /// helpers are retried first.
+    /// Handles the discovery that another node holds the LUN. Before giving the LUN up, retries each helper
+    /// node whose response was lost, because that helper may be the holder.
     fn taken(&mut self, reason: &str) {
         let next = self.unheard.iter_mut().find(|(_, left)| **left > 0);
         match next {

@@ -55,7 +55,7 @@ pub(super) struct Queue {
     ready: BTreeSet<RequestId>,
     last: u64,
     way: WayId,
-    /// The highest request ID that may be sent. `None` holds all requests.
+    /// The highest request ID that may be sent. If `None`, no request may be sent.
     admitted: Option<RequestId>,
     answers: VecDeque<(RequestId, Result<Bytes, IoError>)>,
     /// Completion times of the first and the last unflushed write.
@@ -172,7 +172,7 @@ impl Queue {
         self.admitted = ALL;
     }
 
-    /// Dispatches the requests submitted so far, and holds later ones.
+    /// Allows the requests submitted so far to be sent, and keeps later requests queued.
     pub(super) const fn drain(&mut self) {
         self.admitted = Some(RequestId(self.last));
     }
@@ -203,7 +203,7 @@ impl Queue {
     }
 }
 
-/// Whether an error reports the end of the route, not a failure of the request itself.
+/// Whether an error means that the route has failed, rather than the request itself.
 const fn is_route_error(error: &IoError) -> bool {
     matches!(error.cause, Cause::ClaimLost(_) | Cause::ReservationConflict | Cause::Closed | Cause::Lost(_))
 }

@@ -49,7 +49,8 @@ fn redirected(owner: &mut Owner, helper: u16, epoch: u32, quiet: Duration, now: 
 
 #[test]
 fn next_flush_fails_if_the_target_restarted_during_a_route_change() {
-    // Seconds since the device restarted, whether the write was flushed, and whether the next flush fails.
+    // Each case lists the seconds since the device restarted, whether the write was flushed, and whether the
+    // next flush fails.
     for (quiet, flushes, lost) in [(3, false, true), (30, false, false), (3, true, false)] {
         let mut owner = Owner::new(node(1), key(1, 1));
         owner.submit(write(0), at(10));
@@ -70,7 +71,7 @@ fn next_flush_fails_if_the_target_restarted_during_a_route_change() {
 }
 
 #[test]
-fn undelivered_cache_loss_error_fails_the_next_flush() {
+fn cache_loss_is_reported_again_if_caller_dropped_the_failed_flush() {
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.submit(write(0), at(10));
     done(&mut owner, at(10));
@@ -110,7 +111,7 @@ fn unfinished_writes_are_resent_in_order_after_redirection() {
 }
 
 #[test]
-fn owner_resumes_direct_io_after_refusal_unless_preempted() {
+fn owner_resumes_direct_io_after_a_refused_redirect_unless_preempted() {
     let refused = || Refusal::Unreachable("busy".into());
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.redirect(node(2));
@@ -133,11 +134,11 @@ fn owner_resumes_direct_io_after_refusal_unless_preempted() {
 }
 
 #[test]
-fn helper_is_asked_again_after_its_response_was_lost() {
+fn redirect_request_is_resent_if_the_helper_nodes_response_is_lost() {
     let taken = || Refusal::Taken("held by node 2".into());
     let ask = |number| Some(Action::Ask { helper: node(number), over: key(1, 5) });
-    // The owner learns that another node holds the LUN in three ways: from the target, from another helper,
-    // or when it tries to reclaim the LUN.
+    // Test the three ways in which the owner can learn that another node holds the LUN: from the target, from
+    // another helper, or by trying to reclaim the LUN.
     for found in [
         |owner: &mut Owner, _: Refusal| owner.preempted("taken"),
         |owner: &mut Owner, taken: Refusal| {
@@ -202,7 +203,7 @@ fn helper_is_asked_again_after_its_response_was_lost() {
 }
 
 #[test]
-fn redirect_fails_unless_helper_claims_with_the_next_epoch() {
+fn redirect_fails_unless_helper_node_claims_lun_with_the_next_epoch() {
     for (next, follows) in [(key(2, 6), true), (key(2, 7), false), (key(2, 5), false), (key(3, 6), false)] {
         let mut owner = Owner::new(node(1), key(1, 5));
         owner.redirect(node(2));

@@ -1,4 +1,5 @@
-//! The tables of release 0.1.0, which reject every later key, and the key list of release 0.1.1.
+//! The configuration file's TOML tables as of version 0.1.0, which reject keys added later, and the list of
+//! keys that version 0.1.1 accepts.
 
 use std::collections::BTreeMap;
 
@@ -80,7 +81,7 @@ pub const WORDS: Dictionary = Dictionary { keys: &KEYS, ..current::DICTIONARY };
 pub struct File {
     /// Name of the cluster.
     pub cluster: At<String>,
-    /// Tag of its reservation keys.
+    /// The tag that identifies the cluster in reservation keys.
     pub tag: Option<At<u16>>,
     /// Parent of the nodes' state directories.
     pub state: Option<At<String>>,
@@ -88,9 +89,9 @@ pub struct File {
     pub heartbeat: Option<At<String>>,
     /// Heartbeats that may be missed.
     pub misses: Option<At<u32>>,
-    /// Time without a lease after which resources are killed.
+    /// The watchdog process kills the node's resources if its lease is not renewed for this long.
     pub self_fence: Option<At<String>>,
-    /// How long a newly started node waits for preferred nodes.
+    /// How long a newly started node waits for a resource group's preferred nodes to become eligible.
     pub join_wait: Option<At<String>>,
     /// The file with the cluster's shared secret.
     pub secret_file: Option<At<String>>,
@@ -135,7 +136,7 @@ pub struct Group {
     pub failback: Option<At<String>>,
     /// What a node without quorum does with the group.
     pub isolated: Option<At<String>>,
-    /// Restarts on the same node before the group moves to another.
+    /// The number of restarts on the same node before the group moves to another node.
     pub restarts: Option<At<u32>>,
     /// The period in which restarts are counted.
     pub restart_window: Option<At<String>>,
@@ -157,7 +158,7 @@ pub struct Group {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lun {
-    /// Its name in the environment of resources.
+    /// The LUN's name in the environment variables passed to resources.
     pub name: Option<At<String>>,
     /// `iscsi://host[:port]/target/lun`
     pub url: At<String>,

@@ -56,7 +56,7 @@ fn in_place_receive_returns_correct_data_even_after_a_lost_pdu() {
 }
 
 #[test]
-fn response_after_data_carries_residual() {
+fn short_read_reports_the_residual_from_the_scsi_response() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::In(255));
     let itt = peer.command().header.itt;
@@ -174,7 +174,7 @@ fn unsolicited_burst_precedes_r2t_data() {
 }
 
 #[test]
-fn negotiation_limits_unsolicited_data() {
+fn unsolicited_data_obeys_initial_r2t_and_immediate_data_settings() {
     for (initial_r2t, immediate_data, immediate, unsolicited) in
         [(true, true, 512, 0), (true, false, 0, 0), (false, false, 0, 1024), (false, true, 512, 512)]
     {

@@ -139,7 +139,7 @@ fn logout_waits_for_outstanding_commands_and_rejects_new_ones() {
 }
 
 #[test]
-fn connection_logout_keeps_session() {
+fn session_continues_after_one_of_two_connections_logs_out() {
     let mut peer = Peer::with(SessionParameters { max_connections: 2, ..parameters() });
     let login = two_connections(&peer);
     peer.session.add_connection(&login, Cid(1), peer.now);
@@ -256,7 +256,7 @@ fn out_of_order_stat_sn_ends_session() {
 }
 
 #[test]
-fn requests_acknowledge_stat_sn() {
+fn next_command_acknowledges_a_response_in_exp_stat_sn() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     let command = peer.command().header;
@@ -327,7 +327,7 @@ fn logout_on(peer: &mut Peer, cid: Cid) -> LogoutRequest {
 }
 
 #[test]
-fn logout_succeeds_if_another_connection_closes() {
+fn session_logout_succeeds_even_if_second_connection_is_lost() {
     for level in [0, 2] {
         let mut peer = with_two_connections(level);
         peer.session.logout(peer.now);
@@ -380,7 +380,7 @@ fn unanswered_ping_drops_only_its_connection() {
 }
 
 #[test]
-fn request_on_a_lost_connection_is_resent_on_the_next_one() {
+fn recovery_logout_is_resent_if_its_connection_is_lost_too() {
     let mut peer = with_two_connections(2);
     peer.submit(Transfer::In(512));
     peer.command();

@@ -25,7 +25,7 @@ fn commands_wait_for_window_in_order() {
 }
 
 #[test]
-fn shrinking_window_is_ignored() {
+fn decreasing_max_cmd_sn_is_ignored() {
     let mut peer = Peer::new();
     (peer.exp_cmd_sn, peer.window) = (CmdSn(90), 5);
     peer.send(nop_in(InitiatorTaskTag::RESERVED, TargetTransferTag::RESERVED), Bytes::new()).unwrap();
@@ -34,7 +34,7 @@ fn shrinking_window_is_ignored() {
 }
 
 #[test]
-fn inconsistent_window_is_ignored() {
+fn max_cmd_sn_is_ignored_if_inconsistent_with_exp_cmd_sn() {
     let mut peer = Peer::new();
     for _ in 0..32 {
         peer.submit(Transfer::None);
@@ -51,7 +51,7 @@ fn inconsistent_window_is_ignored() {
 }
 
 #[test]
-fn submit_enforces_limits() {
+fn submit_fails_if_the_queue_is_full_or_the_transfer_too_long() {
     let mut peer = Peer::new();
     for _ in 0..TASKS_MAX {
         peer.submit(Transfer::None);
@@ -204,7 +204,7 @@ fn too_many_text_continuations_end_the_session() {
 }
 
 #[test]
-fn malformed_text_fails_only_its_request() {
+fn malformed_text_response_fails_the_request_but_not_the_session() {
     let mut peer = Peer::new();
     let (ticket, itt) = send_targets(&mut peer);
     peer.send(text_response(itt, TargetTransferTag::RESERVED, false), &b"no pair"[..]).unwrap();
@@ -235,7 +235,7 @@ fn rejected_command_ends_session_only_if_it_leaves_a_cmd_sn_gap() {
 }
 
 #[test]
-fn rejected_text_fails_only_its_request() {
+fn rejected_text_request_fails_without_ending_the_session() {
     let mut peer = Peer::new();
     let mut pairs = Pairs::new();
     pairs.push(Key::SendTargets, "All");

@@ -29,7 +29,7 @@ impl Bench {
         assert!(matches!(self.run(machine)[..], [Event::Drain, Event::Parked { .. }]));
     }
 
-    /// Steps concurrent attempts in turn until all have registered.
+    /// Starts a claim attempt on each machine, and interleaves their commands until all have registered.
     fn register<const N: usize>(&mut self, mut machines: [&mut Machine; N]) {
         machines.iter_mut().for_each(|machine| machine.acquire().unwrap());
         while machines.iter().any(|machine| machine.step != Step::Probe) {
@@ -60,7 +60,7 @@ fn epoch_is_not_reused_after_other_software_held_the_lun() {
 }
 
 #[test]
-fn exclusive_attempt_does_not_fence_new_shared_holder() {
+fn exclusive_claim_fails_if_a_node_starts_sharing_the_lun_meanwhile() {
     let mut bench = Bench::new();
     let mut left = shared(1);
     bench.acquire(&mut left);
@@ -137,7 +137,7 @@ fn failed_claim_does_not_change_whether_lun_is_reserved() {
 }
 
 #[test]
-fn stale_key_with_other_layout_blocks_join_unless_it_is_our_own() {
+fn key_with_other_disk_layout_blocks_shared_claim_unless_left_by_this_node() {
     let mut whole_disk = KeyFlags::default();
     whole_disk.whole_disk = true;
     let sharer = ClaimKey::of(key(2, KeyKind::Shared, 3)).unwrap().key_with(whole_disk);
@@ -154,7 +154,7 @@ fn stale_key_with_other_layout_blocks_join_unless_it_is_our_own() {
 }
 
 #[test]
-fn shared_takeover_fences_all_foreign_keys() {
+fn takeover_in_shared_mode_preempts_all_keys_of_other_software() {
     let registered = [(7, Key(0xa1)), (8, Key(0xa2)), (9, Key(0xa3))];
     let mut bench = Bench::used(&registered, Some((Some(7), REGISTRANTS_ONLY)));
     let mut machine = shared(1);
@@ -183,7 +183,7 @@ fn foreign_type_8_reservation_blocks_acquire_but_not_takeover() {
 }
 
 #[test]
-fn shared_takeover_from_exclusive_owner_removes_foreign_keys() {
+fn shared_mode_takeover_from_exclusive_owner_removes_foreign_keys() {
     let mut bench = Bench::new();
     let dead = bench.owner(1).key().unwrap();
     bench.unit.registered.insert(9, Key(0xabc));
@@ -209,7 +209,7 @@ fn foreign_registration_prevents_claiming_unreserved_lun() {
 }
 
 #[test]
-fn foreign_key_that_looks_parked_prevents_claiming_unreserved_lun() {
+fn foreign_key_on_unreserved_lun_blocks_claim_even_if_it_looks_parked() {
     let looks =
         ClaimKey { cluster: NonZeroU16::new(8).unwrap(), node: id(9), kind: KeyKind::Parked, epoch: 1 };
     for mut machine in [machine(1), shared(1)] {
@@ -227,7 +227,7 @@ fn foreign_key_that_looks_parked_prevents_claiming_unreserved_lun() {
 }
 
 #[test]
-fn direct_takeover_fails_after_an_intervening_shared_claim() {
+fn takeover_as_direct_successor_fails_after_an_intervening_shared_claim() {
     let mut bench = Bench::new();
     let over = bench.owner(1).key().unwrap();
     let mut since = shared(2);
@@ -255,7 +255,7 @@ fn windows_reservation_key_is_not_mistaken_for_a_claim_key() {
 }
 
 #[test]
-fn occupied_last_mib_is_preserved() {
+fn claim_fails_instead_of_overwriting_data_in_the_luns_last_mib() {
     let occupied = [Event::Failed(Failure::Occupied { by: OCCUPANT.into() })];
     for mut machine in [machine(1), shared(1)] {
         let theirs = [(9, Key(0xabc))];
@@ -275,7 +275,7 @@ fn occupied_last_mib_is_preserved() {
 }
 
 #[test]
-fn lun_with_lost_reservations_needs_forced_claim() {
+fn only_a_forced_claim_succeeds_after_target_lost_its_reservations() {
     for shares in [false, true] {
         let mut bench = Bench::new();
         let mut owner = bench.owner(1);
@@ -318,7 +318,7 @@ fn cloned_cluster_cannot_claim_the_original_clusters_lun() {
         (KeyKind::Shared, None, SHARED),
         (KeyKind::Parked, None, SHARED),
     ];
-    // The original cluster, a copy of it, and a node of the copy that knows no peers yet.
+    // Claim as a node of the original cluster, of a cloned cluster, and of a clone that knows no peers yet.
     for (peers, is_copy) in [(peers(0), false), (peers(1), true), (Peers::default(), true)] {
         for (kind, holder, reservation) in units {
             for machine in [machine(2), shared(2)] {
@@ -345,7 +345,7 @@ fn cluster_node_can_claim_lun_parked_from_the_cli() {
 }
 
 #[test]
-fn foreign_lun_is_claimable_only_if_parked_with_default_tag_and_node() {
+fn lun_with_other_cluster_tag_is_claimable_only_if_parked_with_cli_defaults() {
     use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
