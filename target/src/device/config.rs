@@ -40,15 +40,15 @@ pub struct MediumShape {
 /// Per-command limits, in bytes unless stated otherwise. Reported in the Block Limits page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandLimits {
-    /// READ, WRITE and VERIFY.
+    /// Maximum length of a READ, WRITE or VERIFY.
     pub transfer: u32,
-    /// WRITE SAME.
+    /// Maximum length of a WRITE SAME.
     pub write_same: u32,
-    /// COMPARE AND WRITE, in logical blocks.
+    /// Maximum length of a COMPARE AND WRITE, in logical blocks.
     pub compare_and_write: u8,
-    /// UNMAP, all descriptors together, in logical blocks.
+    /// Maximum total length of the ranges in one UNMAP, in logical blocks.
     pub unmap_blocks: u32,
-    /// Descriptors in one UNMAP.
+    /// Maximum number of descriptors in one UNMAP.
     pub unmap_descriptors: u32,
 }
 
@@ -143,7 +143,7 @@ impl MediumShape {
         Capacity {
             last_lba: self.blocks() - 1,
             block_len: self.logical_block,
-            // At most 22: both are powers of two from 512 to 2^31.
+            // The exponent is at most 22, because both block sizes are powers of two from 512 to 2^31.
             physical_exponent: u8::try_from(self.blocks_per_physical().ilog2()).unwrap_or(0),
             lowest_aligned_lba: 0,
             thin: self.thin,

@@ -68,7 +68,8 @@ pub struct OverwritePattern {
     pub invert: bool,
 }
 
-/// An erasure for the caller to run: wait for `drain`, save `before`, erase, save `after`.
+/// A FORMAT UNIT or SANITIZE operation. The caller must wait for the tasks in `drain`, persist `before`,
+/// erase the medium and then persist `after`.
 #[derive(Clone, Debug)]
 pub struct Erase {
     /// Tasks whose I/O must finish first. No new writes are admitted until the erasure ends.
@@ -95,7 +96,7 @@ pub(super) enum EraseState {
         progress: Progress,
         /// The nexus that started the erasure.
         by: (NexusId, Arc<Nexus>),
-        /// The waiting task, and whether it has IMMED set.
+        /// The FORMAT UNIT or SANITIZE task that awaits its response, and whether it has IMMED set.
         waiting: Option<(TaskId, bool)>,
     },
     Failed(EraseKind),

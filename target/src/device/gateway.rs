@@ -20,7 +20,7 @@ use super::unit::LogicalUnit;
 #[derive(Debug, Default)]
 pub(super) struct PortGroups {
     pub(super) own: u16,
-    /// Sorted by identifier, so that every gateway reports the same bytes.
+    /// The groups, sorted by identifier so that all gateways return identical REPORT TARGET PORT GROUPS data.
     pub(super) all: Vec<PortGroup>,
     /// The ports of all gateways, in the order of their groups.
     ports: Vec<ExportPort>,
@@ -114,8 +114,8 @@ impl LogicalUnit {
         }
     }
 
-    /// Ends the commands and tokens left from this gateway's previous ownership. Another owner may have
-    /// written since, so they are stale.
+    /// Ends the commands and revokes the ROD tokens that remain from the last time this gateway owned the
+    /// LUN. They are stale, because another gateway may have written to the LUN since then.
     pub(crate) fn end_previous_ownership(&mut self) -> Result<Interrupted, ChangeRefusal> {
         self.may_leave()?;
         self.invalidate_copies();
@@ -125,7 +125,8 @@ impl LogicalUnit {
         Ok(Interrupted { refused, finishing })
     }
 
-    /// Adopts the parameters that the previous owner saved. Unsaved values are reset, as in a restart.
+    /// Loads the parameters saved by the gateway that previously owned the LUN. Unsaved values are reset, as
+    /// in a restart.
     pub(crate) fn adopt_parameters(&mut self, saved: Option<SavedParameters>) {
         let saved = saved.or_else(|| self.config.saved.clone());
         let saved = saved.unwrap_or_else(|| SavedParameters::new(self.state.default_mode));

@@ -87,7 +87,7 @@ pub(crate) struct ChosenIdentity {
     pub(crate) vendor: Option<Ascii<8>>,
     pub(crate) product: Option<Ascii<16>>,
     pub(crate) revision: Option<Ascii<4>>,
-    /// The serial number is right-aligned in this many bytes.
+    /// Width in bytes to which the serial number is padded on the left.
     pub(crate) serial_width: Option<u32>,
 }
 
@@ -110,7 +110,8 @@ impl ChosenIdentity {
             let (vendor, rest) = text.split_at_checked(8).unwrap_or((text, ""));
             return Designator::T10VendorId { vendor: vendor.trim_end().into(), identifier: rest.into() };
         }
-        // The product name makes the serial number unique across a vendor's products (SPC-4 §7.8.6.4).
+        // Prefix the serial number with the product name, so that the identifier is unique across a vendor's
+        // products (SPC-4 §7.8.6.4).
         let identifier = [&ascii_field::<16>(product), serial.as_bytes()].concat();
         Designator::T10VendorId { vendor: vendor.into(), identifier }
     }
@@ -135,8 +136,8 @@ impl ChosenIdentity {
         self.naa.iter().chain(&self.second_naa)
     }
 
-    /// Describes the identifiers that no other LUN may have, apart from the stored NAA designator. `serial` is
-    /// `None` while it is unknown.
+    /// Returns a description of each identifier that must be unique among LUNs. The stored NAA designator is
+    /// not included. `serial` is `None` if the serial number is not known yet.
     pub(crate) fn unique(&self, serial: Option<&str>) -> Vec<String> {
         let mut all: Vec<_> = self.naas().map(|naa| format!("NAA designator {naa}")).collect();
         // Allow a duplicate serial number if the operator chose both the NAA and the T10 designator, since

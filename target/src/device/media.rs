@@ -26,7 +26,8 @@ pub enum MediaOp {
         offset: u64,
         /// Count of bytes, a multiple of `granule`.
         len: u64,
-        /// The result's length is a multiple of this power of two, which is at most the chunk size.
+        /// The length of the returned data or hole is a multiple of this many bytes. It is a power of two, no
+        /// larger than the chunk size.
         granule: u32,
     },
     /// Write the buffers of `data` consecutively at `offset`.
@@ -127,7 +128,7 @@ impl MediaOp {
                 | Self::WriteAndVerify { .. }
                 | Self::CompareAndWrite { .. }
                 | Self::OrWrite { .. }
-                // This does not modify the medium, but an abort must still wait for it.
+                // Saving parameters does not modify the medium, but an abort must still wait for it.
                 | Self::Save(_)
         )
     }
@@ -162,7 +163,8 @@ impl MediaOp {
 pub enum MediaReply {
     /// Success without data.
     Done,
-    /// The bytes of a [`MediaOp::Read`], or those at the beginning of a [`MediaOp::ReadForCopy`].
+    /// The data that a [`MediaOp::Read`] or [`MediaOp::ReadForCopy`] read. `ReadForCopy` may return only the
+    /// first part of its range.
     Data(Bytes),
     /// The data of a [`MediaOp::Read`] was already sent to the initiator, together with the status.
     Sent,
@@ -180,7 +182,7 @@ pub enum MediaReply {
     GivenUp,
 }
 
-/// The cause of a failed [`MediaOp`], in as much detail as the initiator gets.
+/// The cause of a failed [`MediaOp`], which determines the sense data that the initiator gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MediaFailure {
     /// The host could not read.

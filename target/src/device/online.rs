@@ -72,7 +72,7 @@ pub struct Interrupted {
 pub(super) enum Exchange {
     #[default]
     None,
-    /// The content stays the same, and commands continue.
+    /// The change preserves the medium's content, so commands keep running.
     Same,
     /// The content is being replaced. Commands that need the medium fail with this code.
     Other(Asc),
@@ -105,8 +105,8 @@ impl LogicalUnit {
         Ok(self.interrupted_by(interrupted))
     }
 
-    /// Continues a withdrawal after the `finishing` tasks have ended. Detaches the nexuses once they have no
-    /// writes in flight.
+    /// Continues hiding the LUN from these nexuses (see `begin_withdrawal`) after the `finishing` tasks have
+    /// ended. Detaches the nexuses once they have no writes in flight.
     pub fn continue_withdrawal(&mut self, ids: &[NexusId]) -> Interrupted {
         let interrupted = self.tasks.withdraw(ids);
         let Interrupted { refused, finishing } = self.interrupted_by(interrupted);
@@ -269,8 +269,9 @@ impl LogicalUnit {
         self.state.exchange = Exchange::None;
         let Some(shape) = shape else { return Ok(()) };
         let old = self.config.medium;
-        // Unless a new medium was loaded, adopt only the size. A parent or child image may differ in
-        // allocation unit and UNMAP support, but these are hints and not worth a unit attention.
+        // Unless a new medium was loaded, take only the size from `shape`. A parent or child of the old image
+        // may differ in allocation unit and UNMAP support, but these properties are hints and not worth a
+        // unit attention.
         let shape = match change {
             MediumChange::Loaded => shape,
             MediumChange::Same | MediumChange::Replaced { .. } => MediumShape { size: shape.size, ..old },
@@ -320,8 +321,8 @@ impl LogicalUnit {
         if self.state.exchange == Exchange::None { Ok(()) } else { Err(ChangeRefusal::Changing) }
     }
 
-    /// Checks that the LUN can be removed. A medium change does not prevent that, because the storage may be
-    /// hung.
+    /// Checks that the LUN can be removed. Removal is allowed during a medium change, because that change may
+    /// be stuck on hung storage.
     ///
     /// # Errors
     /// Returns [`ChangeRefusal::Erasing`] while an erasure is running.

@@ -36,7 +36,7 @@ pub struct SavedParameters {
     pub identifying: Vec<u8>,
     /// Text identifying information: up to 256 bytes of UTF-8, including the terminating NUL.
     pub text: Vec<u8>,
-    /// Set if an erasure started but did not complete. The medium must then not be readable (SBC-3 §4.11.4).
+    /// Set if a FORMAT UNIT or SANITIZE started but did not complete. Reads must then fail (SBC-3 §4.11.4).
     pub erasing: Option<EraseKind>,
 }
 

@@ -59,8 +59,8 @@ impl LogicalUnit {
         }
     }
 
-    /// Records that the medium was reopened read-only or writable. A read-only LUN ignores flushes, so the
-    /// medium must have been flushed and must refuse writes already.
+    /// Records that the medium was reopened read-only or writable. Before passing `true`, the caller must
+    /// flush the medium and make it refuse writes, because a read-only LUN ignores flushes.
     pub(crate) fn set_read_only(&mut self, read_only: bool) {
         if std::mem::replace(&mut self.config.medium.read_only, read_only) != read_only {
             // Report a mode parameter change, because the WP bit is in the mode parameter header.

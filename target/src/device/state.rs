@@ -63,7 +63,8 @@ pub(super) struct State {
     pub(super) mode: ModeParameters,
     pub(super) default_mode: ModeParameters,
     pub(super) saved: SavedParameters,
-    /// The saved parameters are being written. A second save must not overtake this one.
+    /// Whether the saved parameters are being written. If so, another command that would save them gets BUSY,
+    /// so that the writes cannot be reordered.
     pub(super) saving: bool,
     pub(super) clock: Clock,
     pub(super) erase: EraseState,

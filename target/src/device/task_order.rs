@@ -231,7 +231,7 @@ impl TaskOrder {
             }
         }
         if head {
-            // A running HEAD OF QUEUE task blocks all others.
+            // No task can be enabled while a HEAD OF QUEUE task is running.
             return Vec::new();
         }
         let (mut before, mut found) = (Predecessors::default(), Vec::new());
@@ -249,7 +249,8 @@ impl TaskOrder {
                 TaskState::Enabled => false,
             };
             before.add(member, stalled);
-            // Only HEAD OF QUEUE tasks can pass an ORDERED task, and they were enabled on arrival.
+            // Stop at an ORDERED task that blocks every nexus. Only HEAD OF QUEUE tasks may run ahead of it,
+            // and they were enabled on arrival.
             if before.ordered {
                 break;
             }

@@ -78,7 +78,7 @@ pub(super) enum Phase {
     DataOut(PendingDataOut),
     /// Waits for earlier reservation commands.
     Queued,
-    /// Waits for the I/O of the nexuses that its reservation change excludes.
+    /// A reservation command that waits for the I/O of the nexuses losing access to complete.
     Fence,
     /// Waits for other tasks ([`task_order`](super::task_order)).
     Dormant(DormantCommand),
@@ -89,7 +89,7 @@ pub(super) enum Phase {
     /// Waits for its I/O, or for the write of its reservation record.
     Medium {
         changes_medium: bool,
-        /// The bytes that may change.
+        /// The byte range of the medium that the I/O may modify.
         touches: Range<u64>,
         then: Continuation,
         aborted: bool,
@@ -170,8 +170,8 @@ impl TaskSet {
         Self { limits, tasks: FxHashMap::default(), per_nexus: FxHashMap::default() }
     }
 
-    /// Whether this nexus has reached its task limit. The nexus then always has tasks outstanding, so the
-    /// status is TASK SET FULL and never BUSY (SAM-5 §5.3.1).
+    /// Whether this nexus has reached its task limit. A nexus at its limit always has tasks outstanding, so
+    /// the correct status is TASK SET FULL rather than BUSY (SAM-5 §5.3.1).
     pub(super) fn is_full_for(&self, nexus: NexusId) -> bool {
         let own = self.per_nexus.get(&nexus).copied().unwrap_or(0);
         own >= self.limits.per_nexus || own >= TASKS_PER_NEXUS_SURE && self.tasks.len() >= self.limits.total
@@ -364,8 +364,8 @@ impl TaskSet {
                 }
                 Phase::Medium { changes_medium, aborted: already, .. } => {
                     if std::mem::replace(already, true) {
-                        // The task is being aborted a second time, and either abort may end it. Send a status
-                        // only if both aborts call for one.
+                        // The task was already aborted once, and either abort may end it. Send TASK ABORTED
+                        // only if both aborts require that status.
                         entry.status = entry.status.and(task.status);
                     } else {
                         task.status = entry.status;
@@ -378,7 +378,8 @@ impl TaskSet {
         aborted
     }
 
-    /// Ends the tasks of these nexuses, except those with writes in flight. Returns both groups.
+    /// Ends the tasks of these nexuses, except those with writes in flight. Returns the ended tasks and the
+    /// tasks that are still writing.
     pub(super) fn withdraw(&mut self, nexuses: &[NexusId]) -> (Vec<AbortedTask>, Vec<TaskId>) {
         self.interrupt(|task| nexuses.contains(&task.nexus))
     }
@@ -389,8 +390,8 @@ impl TaskSet {
         self.interrupt(|task| match &task.phase {
             Phase::DataOut(of) => of.is_for_medium(),
             Phase::Medium { .. } => true,
-            // Keep tasks in these phases. A dormant task is checked against the new medium state when it is
-            // enabled.
+            // Do not interrupt tasks in the following phases. A dormant task is checked against the new
+            // medium state when it is enabled.
             Phase::Stepping
             | Phase::Queued
             | Phase::Dormant(_)
@@ -420,7 +421,8 @@ impl TaskSet {
             match &mut task.phase {
                 Phase::Medium { changes_medium: true, .. } => finishing.push(id),
                 Phase::Medium { aborted, .. } => {
-                    // The result of the read is discarded. A task that was already aborted gets no response.
+                    // Mark the task as aborted, so that the result of its I/O is discarded. Have the caller
+                    // fail it only if it was not already aborted, since an aborted task gets no response.
                     if !std::mem::replace(aborted, true) {
                         refused.push(entry);
                     }

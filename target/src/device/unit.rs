@@ -170,8 +170,9 @@ impl LogicalUnit {
             return self.with_sense_format(Step::Done(Self::not_here()));
         }
         let opcode = command.cdb.first().copied().unwrap_or(0);
-        // Reservation commands are exempt from TASK SET FULL, because Windows gives a disk's owner only about
-        // three seconds to defend it. The session's command window bounds them.
+        // Never return TASK SET FULL for a reservation command, because Windows gives a disk's owner only
+        // about three seconds to defend its reservation. The session's command window still limits the number
+        // of these commands.
         if !RESERVATION_COMMANDS.contains(opcode) && self.tasks.is_full_for(command.nexus) {
             return Step::Done(Completion::without_data(Status::TaskSetFull));
         }
@@ -184,7 +185,7 @@ impl LogicalUnit {
             let cdb = command.cdb.to_vec();
             let knows = knows_unit.then(|| self.attentions.reports(attached.slot));
             let held = DormantCommand { cdb, attribute, expected_in, expected_out, knows, now_ms };
-            // The rule is a placeholder: reservations are checked when the task is enabled.
+            // `ReservationRule::Write` is a placeholder: reservations are checked when the task is enabled.
             self.tasks.insert(task, nexus, ReservationRule::Write, Phase::Dormant(held));
             return Step::Waiting;
         }
@@ -232,7 +233,7 @@ impl LogicalUnit {
             expected_out,
             knows_unit: knows == Some(self.attentions.reports(attached.slot)),
             now_ms,
-            // Only REPORT LUNS needs the inventory, and it is never dormant.
+            // Pass an empty LUN list. Only REPORT LUNS uses it, and that command is never dormant.
             luns: &[],
         };
         Some(Resumed { nexus, task, step: begin(self, &attached, command) })
@@ -457,8 +458,9 @@ impl LogicalUnit {
             Cdb::StartStopUnit { start: true, .. } | Cdb::PreventAllowMediumRemoval { prevent: false } => {
                 ReservationRule::Allowed
             }
-            // SPC-4 §5.13.1 calls for RESERVATION CONFLICT here, but Linux would then assume that there is no
-            // write cache, and send no flush after it has taken the disk over.
+            // Allow reading the caching page under any reservation, although SPC-4 §5.13.1 calls for
+            // RESERVATION CONFLICT. After a conflict, Linux would assume that there is no write cache, and
+            // would send no flushes once it has taken over the disk.
             Cdb::ModeSense(sense) if sense.page == CACHING_PAGE => ReservationRule::Always,
             _ => info.reservation,
         };
@@ -551,7 +553,8 @@ impl LogicalUnit {
             (Continuation::Apply(change) | Continuation::Saved(change), MediaReply::Done) => {
                 Ok(Next::Change(change))
             }
-            // The reply does not match the operation, so the state of the medium is unknown.
+            // Fail the command if the reply has the wrong type for the operation, because the state of the
+            // medium is then unknown.
             _ => Err(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE)),
         }
     }

@@ -38,8 +38,8 @@ pub(crate) struct LunConfig {
     pub(crate) rules: RulesVersion,
     pub(crate) target: IscsiName,
     pub(crate) number: u16,
-    /// The disks that initiators may have seen under this LUN's numbers. The LUN is refused if any of them is
-    /// a different disk.
+    /// The disks that initiators may have seen under the LUN numbers that this LUN uses. The gateway refuses
+    /// to serve the LUN if any of them is a different disk.
     pub(crate) predecessors: Vec<Binding>,
     /// This server's portals, as `host:port`.
     pub(crate) portals: Vec<String>,
@@ -57,14 +57,14 @@ impl LunConfig {
         self.gateway.as_deref().unwrap_or("-")
     }
 
-    /// Returns a copy whose `settings` hold only the group's name, because a group's login settings may
-    /// change at any time.
+    /// Returns a copy in which `settings` contains only the gateway group's name. The login settings are left
+    /// out because the group may change them at any time.
     pub(crate) fn in_group(&self) -> Self {
         let settings = self.group.iter().map(|name| (GROUP.into(), name.clone())).collect();
         Self { settings, ..self.clone() }
     }
 
-    /// Whether `state` admits only this gateway's group.
+    /// Whether `state` restricts the LUN to the gateway group that this server belongs to.
     pub(super) fn is_named_by(&self, state: &Lun) -> bool {
         self.group.is_some() && state.group == self.group
     }
@@ -75,8 +75,9 @@ impl LunConfig {
         state.group = self.settings.get(GROUP).cloned();
     }
 
-    /// The settings to compare with `state`. Until a group first changes its configuration, its gateways
-    /// compare all settings, so they can share a LUN with gateways outside the group.
+    /// Returns the configuration to compare with `state`: `in_group` if the LUN is restricted to this
+    /// server's gateway group, and otherwise a full copy. The restriction starts with the group's first
+    /// configuration change; until then the LUN can be shared with gateways outside the group.
     pub(super) fn adapted_to(&self, state: &Lun) -> Self {
         if self.is_named_by(state) { self.in_group() } else { self.clone() }
     }

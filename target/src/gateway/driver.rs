@@ -22,7 +22,7 @@ pub(super) async fn watchdog(shared: &Arc<Shared>) {
         tokio::time::sleep(PERIOD).await;
         if let Some(link) = protocol::watchdog_tick(shared) {
             let shared = shared.clone();
-            // If the thread cannot be started, the monitors count as unreachable.
+            // Ignore a failure to start the thread, which has the same effect as unreachable Ceph monitors.
             drop(spawn("gateway-monitor", move || run_blocking(protocol::ask_monitors(&shared, &link))));
         }
     }
@@ -69,8 +69,8 @@ impl Host for Arc<Shared> {
         numbers::check(&object.client, &self.config, Some(&object))?;
         group::check_followed(&object.client, &self.config)?;
         let (link, state) = join(object, &self.config, &self.portals(), Some(previous), self.data_pool)?;
-        // Check again, since the group's configuration may have changed during the join. The check above only
-        // avoids a needless join.
+        // Check again that this gateway has applied the group's latest configuration, which may have changed
+        // during the join. The first check only avoids a needless join.
         group::check_followed(&link.object.client, &self.config)?;
         self.report(format!("gateway {} has joined again", link.name));
         Ok((link, state))

@@ -76,7 +76,8 @@ pub(super) struct OpenImage {
 pub(super) struct Gate {
     pub(super) access: Arc<Access>,
     open: RwLock<Option<OpenImage>>,
-    /// If set, requests that find the image closed fail only once this token is cancelled.
+    /// If set, a request that arrives while the image is closed waits until this token is cancelled before it
+    /// fails.
     hold: Mutex<Option<CancellationToken>>,
     /// The last known geometry, reported while the image is closed here.
     geometry: Mutex<Geometry>,
@@ -107,7 +108,8 @@ impl Gate {
         open.as_ref().filter(|open| !open.link.lost.is_cancelled()).map(use_it)
     }
 
-    /// The image, if it is open here. [`Gate::close`] waits until the token is dropped.
+    /// Returns the image, if this gateway has it open, and a token. [`Gate::close`] waits until that token is
+    /// dropped.
     pub(super) fn enter(&self) -> Option<(OpenImage, TaskTrackerToken)> {
         self.with(|open| (open.clone(), open.requests.token()))
     }
@@ -126,12 +128,13 @@ impl Gate {
         Some(open.image)
     }
 
-    /// Makes requests that find the image closed wait, until [`Gate::release`] or the loss of `link`.
+    /// Starts delaying the requests that arrive while the image is closed. They wait until [`Gate::release`]
+    /// is called or `link` is lost.
     pub(super) fn hold(&self, link: &Link) {
         *lock(&self.hold) = Some(link.lost.child_token());
     }
 
-    /// Fails the requests that were held. The access state must not be active any more.
+    /// Fails the requests that `hold` has delayed. The ports must already have left the active ALUA state.
     pub(super) fn release(&self) {
         lock(&self.hold).take().iter().for_each(CancellationToken::cancel);
     }
@@ -190,8 +193,8 @@ impl Gate {
                 }
             };
             completer.complete(result);
-            // Drop our references to the RADOS client before the token. Shutting the client down blocks, so
-            // the coordinator, not this task, must drop the last reference.
+            // Drop our references to the RADOS client before `token`, so that the coordinator drops the last
+            // reference. That drop shuts the client down, which would block this task.
             drop((probe, link));
             drop(token);
         });
@@ -259,7 +262,8 @@ impl Backend for Gate {
         data: Vec<Bytes>,
         fua: bool,
     ) -> Request<Option<u64>> {
-        // A match needs no probe, because it means that the OSDs have accepted the write.
+        // Skip the blocklist probe if the comparison succeeded, because the OSDs have then accepted the
+        // write.
         self.submit(
             false,
             |image| image.compare_and_write(offset, expected, data, fua),

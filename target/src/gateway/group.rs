@@ -31,7 +31,7 @@ const ID: &str = "id";
 const REPORT_PREFIX: &str = "gateway.";
 const LUNS_PREFIX: &str = "luns.";
 
-/// A LUN by its target, number and image.
+/// Identifies a LUN: target name, LUN number and image name.
 pub(crate) type LunPlace = (String, u16, String);
 
 /// The LUNs of one configuration version, stored in the marker object's attribute `luns.VERSION.RANDOM`.
@@ -51,7 +51,8 @@ pub(crate) struct Revision {
     /// See [`Head::id`].
     id: Option<u64>,
     pub(crate) text: String,
-    /// LUN numbers may be reused although initiators have seen other disks under them.
+    /// Whether this version may assign a LUN number to a disk even if initiators have seen a different disk
+    /// under that number.
     pub(crate) force: bool,
     secrets_key: Option<String>,
     #[serde(skip)]
@@ -62,8 +63,8 @@ pub(crate) struct Revision {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) version: u64,
-    /// Random, because version numbers repeat once all of a group's objects were lost. Equal to `version` if
-    /// the object has no ID.
+    /// A random ID for this version, needed because version numbering restarts if all of a group's RADOS
+    /// objects are lost. Equal to `version` if the configuration object stores no ID.
     pub(crate) id: u64,
 }
 
@@ -132,8 +133,8 @@ impl GroupStore {
         format!("lunkeep.founded.{}", self.name.image)
     }
 
-    /// The version in the marker object `lunkeep.founded.NAME`, which lags the configuration by at most one.
-    /// 0 for a new group.
+    /// The version number recorded in the marker object `lunkeep.founded.NAME`, or 0 for a new group. It is
+    /// never more than one version behind the configuration.
     fn marked_version(&self) -> Result<u64> {
         match self.client.xattrs(&self.marker()) {
             Err(error) if error.is_not_found() => Ok(0),
@@ -194,7 +195,7 @@ impl GroupStore {
                 )));
             }
             match self.secrets("get", key, "") {
-                // A newer version has replaced these secrets, so read again.
+                // The secrets are gone if a newer version has replaced them, so reread the configuration.
                 Err(GatewayError::Ceph { cause: CephCause::NotFound, .. }) => continue,
                 secrets => revision.secrets = Some(secrets?),
             }
@@ -230,8 +231,8 @@ impl GroupStore {
         if current.version == 0 {
             self.client.remove(&self.object())?;
         }
-        // Choose a version above all earlier ones, because running gateways ignore a version that they have
-        // applied.
+        // Choose a version number above all earlier ones, because a running gateway ignores a version that it
+        // has already applied.
         let version = current.version.max(self.marked_version()? + 1) + 1;
         self.list_luns(version, LunList { luns, restored: true })?;
         self.store(&current, version, (text, secrets), false)
@@ -296,8 +297,8 @@ impl GroupStore {
         let report = |(name, json): (&String, &Vec<u8>)| {
             let (name, report) =
                 (name.strip_prefix(REPORT_PREFIX)?, serde_json::from_slice::<Report>(json).ok()?);
-            // Disregard a reported version that is high enough but has the wrong ID. It may come from a
-            // gateway that was paused before version numbering restarted.
+            // If a gateway reports the current or a later version number with the wrong ID, treat it as
+            // having applied nothing. It may have been paused since before version numbering restarted.
             let is_obsolete = report.applied >= version && report.id != head.id;
             Some((name.to_owned(), if is_obsolete { Report { applied: 0, ..report } } else { report }))
         };
@@ -306,7 +307,7 @@ impl GroupStore {
 
     fn list_luns(&self, version: u64, mut list: LunList) -> Result<()> {
         // If the marker object is missing, earlier LUN lists may have been lost with it, so add every LUN
-        // that these targets have had.
+        // that gateways have recorded for these targets.
         if self.marked_version()? == 0 {
             let targets = list.luns.iter().map(|(target, ..)| target.clone()).collect();
             list.luns.extend(numbers::luns_of(&self.client, targets)?);
@@ -342,8 +343,9 @@ impl GroupStore {
 
 /// Fails unless this gateway has applied the latest version of its group's configuration.
 ///
-/// A change stores its version and then waits for the members of each LUN. A gateway becomes a member and then
-/// calls this before it serves the LUN. So either the change waits for the gateway, or the gateway is refused.
+/// A configuration change first stores the new version, and then waits for each LUN's member gateways. A
+/// gateway first becomes a member, and then calls this function before serving the LUN. So either the change
+/// waits for the gateway, or this check fails.
 pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> {
     let Some(name) = config.group.as_ref().and_then(|name| name.parse().ok()) else { return Ok(()) };
     let stored = GroupStore { client: client.at(&name)?, name }.read_without_secrets()?.head();
@@ -368,9 +370,9 @@ impl GatewayLun {
         self.shared.config.is_named_by(&self.shared.state())
     }
 
-    /// Replaces the login settings in the LUN's state with the group's name. A gateway outside the group,
-    /// which would miss its changes, is refused from then on. Fails while a gateway that is not in `members`
-    /// is running.
+    /// Restricts the LUN to this server's gateway group, by replacing the login settings in the LUN's state
+    /// with the group's name. Other gateways can then no longer join, because they would miss the group's
+    /// configuration changes. Fails if a running gateway is not in `members`.
     pub(crate) fn restrict_to_group(&self, members: &BTreeSet<String>) -> Result<()> {
         let (config, link) = (&self.shared.config, self.shared.link()?);
         let state = link.read()?;

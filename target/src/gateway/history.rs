@@ -23,21 +23,21 @@ const BINDINGS_MAX: usize = 100_000;
 const LEN_MAX: usize = 80 << 20;
 const ATTEMPTS_MAX: u32 = 50;
 const TIMEOUT: Duration = Duration::from_secs(28);
-/// Timeout for searching the pools again after one did not respond. Long enough for a pool that is being
-/// created.
+/// Timeout for the second search, made if a pool did not respond to the first. It leaves enough time for a
+/// new pool to become available.
 const SECOND_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A disk that an initiator may have seen under a LUN number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Binding {
-    /// `None` stands for all initiators that the target's access rules do not name.
+    /// The initiator's name, or `None` for all initiators that are not listed in the target's access rules.
     pub(crate) initiator: Option<String>,
     pub(crate) number: u16,
     pub(crate) image: PathBuf,
     pub(crate) naa: Naa,
     pub(crate) block_len: u32,
-    /// Whether a restart may give the LUN number to another disk, as in release 0.1.1. Set if the binding was
-    /// recorded by a gateway that never redirects logins.
+    /// Whether the LUN number may be assigned to another disk after a restart, as in Lunkeep 0.1.1. True if
+    /// the gateway that recorded the binding never redirects logins.
     pub(crate) until_restart: bool,
 }
 
@@ -89,7 +89,8 @@ impl record::Record for Stored {
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) client: ClientConfig,
-    /// New bindings are stored in the pools and namespaces of these images. The first must be readable.
+    /// New bindings are stored in the pools and namespaces of these images. The first image's namespace must
+    /// be readable.
     pub(crate) homes: Vec<ImageName>,
     pub(crate) target: IscsiName,
 }
@@ -151,8 +152,8 @@ impl History {
         })
     }
 
-    /// Applies `change` to the bindings of each object. Its second argument is true for the objects at `homes`.
-    /// Returns whether anything has changed.
+    /// Calls `change` with the bindings of each history object, and with whether that object is in the
+    /// namespace of an image in `homes`. Returns whether any binding changed.
     pub(crate) fn update(self, change: impl Fn(&mut Vec<Binding>, bool) + Send + 'static) -> Result<bool> {
         bounded(TIMEOUT, move || {
             let mut has_changed = false;

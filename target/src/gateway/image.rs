@@ -1,4 +1,5 @@
-//! Opens and closes the image on the LUN's owner, and tests whether a standby could. All calls block.
+//! Opens and closes the RBD image on the gateway that owns the LUN, and tests whether a standby gateway could
+//! open it. All calls block.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -70,8 +70,8 @@ _ if self.is_named_by(lun) => Ok(()),
                 "it belongs to the gateway group {group}; set `group` to that, or run `lunkeep-target image state ungroup {}`",
                 self.image
             ))),
-            // Refuse a rejoining server with outdated settings. Otherwise it would restore them once the
-            // other servers stop.
+            // Refuse to rejoin if the LUN's settings have changed. Otherwise this server would bring back its
+            // outdated settings once the other servers stop.
             None if is_rejoin && self.difference(lun).is_some() => Err(GatewayError::Refused(
                 "the LUN's settings have changed since this server was evicted; check its configuration and restart it".into(),
             )),

@@ -22,12 +22,13 @@ use crate::store::record::{self, Fault};
 
 const LEN_MAX: usize = 80 << 20;
 
-/// The disks of each initiator, by its name.
+/// The disks that each initiator last used, keyed by initiator name.
 pub(crate) type InitiatorDisks = BTreeMap<String, Disks>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Use {
-    /// Time of use in microseconds since 1970. Always greater than that of the replaced entry.
+    /// When the disk was used, in microseconds since 1970. Always later than the time in the entry that this
+    /// one replaces.
     at: u64,
     gateway: String,
     /// Identifies the disk, in the same way as in [`Disks`].
@@ -84,7 +85,8 @@ pub(crate) struct KnownRecord {
     copies: BTreeMap<ImageName, (Option<u64>, Stored)>,
 }
 
-/// A RADOS client for each namespace that holds one of a set of LUNs. The clients belong to those LUNs.
+/// One RADOS client for each namespace that contains an image of the given LUNs. These are the LUNs' existing
+/// clients, not new connections.
 pub(crate) struct Places(BTreeMap<ImageName, Client>);
 
 impl Places {

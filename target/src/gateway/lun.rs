@@ -71,8 +71,8 @@ impl GatewayLun {
         let object = StateObject::of(client, &image_id);
         join::create_state(&object, &image_id, image.geometry().size, block_len)?;
         let stored = object.read()?.ok_or_else(|| object.missing())?;
-        // The LUN is restricted to the group, so the group once had a stored configuration. If it has none
-        // now, fail rather than let this server's local rules become the group's.
+        // Fail if the LUN is restricted to this gateway group but the group has no stored configuration. The
+        // configuration must then have been lost, and this server's local rules must not replace it.
         if config.is_named_by(&stored) && config.rules.get() == 0 {
             return Err(group::lost());
         }
@@ -102,8 +102,8 @@ impl GatewayLun {
             .inspect_err(|_| shared.local.left.store(true, Ordering::SeqCst))?;
         let lun = Self { shared, created };
         numbers::claim(&object, &lun.shared.config, &lun.shared.image_id)?;
-        // Check the group's configuration version again. Any later change waits for this gateway, which is
-        // now a member.
+        // Check the group's configuration version again, now that this gateway is a member. Any later
+        // configuration change will wait for this gateway.
         group::check_followed(&object.client, &lun.shared.config)?;
         Ok(lun)
     }
@@ -160,14 +160,15 @@ impl GatewayLun {
         !self.shared.state().to_blocklist.is_empty()
     }
 
-    /// Whether a write may still reach the image after this gateway abandoned it, because its instance was
-    /// lost or is leaving.
+    /// Whether a write that this gateway abandoned may still reach the image. Writes are abandoned when the
+    /// gateway loses its membership or leaves the LUN's group.
     pub(crate) fn has_abandoned_writes(&self) -> bool {
         let is_leaving = self.shared.local.leaving.load(Ordering::SeqCst);
         let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
             link.may_write.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
         });
-        // Check only the former clients that the shared state still lists. The rest are already blocklisted.
+        // Check only those earlier RADOS clients of this gateway that the shared state still lists. The rest
+        // are already blocklisted.
         let (state, former) = (self.shared.state(), lock(&self.shared.former_clients));
         let listed = state.instances().map(|(_, instance)| &instance.address).chain(&state.to_blocklist);
         is_ending || listed.filter_map(|address| former.get(address)).any(FormerClient::may_write)
@@ -242,7 +243,7 @@ impl GatewayLun {
         finished.ok_or_else(|| "the LUN has not moved yet; see the logs of the gateways".into())
     }
 
-    /// Moves the LUN to `gateway`, which keeps it for as long as initiators reach it.
+    /// Makes `gateway` the LUN's owner. It stays the owner for as long as initiators can reach it.
     pub(crate) fn move_to(&self, gateway: &str) -> std::result::Result<(), String> {
         let name = gateway.to_owned();
         let change = move |state: &mut State| state.request_move(&name);
@@ -258,7 +259,8 @@ impl GatewayLun {
         }
     }
 
-    /// Moves the LUN off `gateway` and keeps it off, or allows it there again.
+    /// If `drained` is true, moves the LUN off `gateway` and keeps it off. Otherwise allows `gateway` to own
+    /// the LUN again.
     pub(crate) fn drain(&self, gateway: &str, drained: bool) -> std::result::Result<(), String> {
         let name = gateway.to_owned();
         let change = move |state: &mut State| state.set_drained(&name, drained);

@@ -14,7 +14,8 @@ use crate::ceph::{CephError, Client, Image};
 use crate::device::AccessState;
 
 impl GatewayLun {
-    /// Runs `work`, which must do no I/O, on the image. Blocks.
+    /// Runs the management operation `work` on the image. `work` must not read or write disk data. This call
+    /// blocks.
     ///
     /// A standby opens the image as the `rbd` tool would, with a client of its own, and librbd passes the
     /// operation to the holder of the exclusive lock.
@@ -53,12 +54,13 @@ impl GatewayLun {
         })
     }
 
-    /// The address of this gateway's client, which changes with each eviction.
+    /// The address of this gateway's RADOS client. It changes each time the gateway rejoins after an
+    /// eviction.
     pub(crate) fn instance(&self) -> Option<String> {
         self.shared.link().ok().map(|link| link.object.client.address())
     }
 
-    /// Returns whether the snapshot existed. Blocks.
+    /// Deletes the snapshot `name`, and returns whether it existed. This call blocks.
     pub(crate) fn remove_snapshot(&self, name: &str) -> Result<bool, String> {
         let link = self.shared.link().map_err(|error| error.to_string())?;
         let (client, image_id) = (&link.object.client, &self.shared.image_id);
@@ -156,7 +158,7 @@ impl GatewayLun {
         released
     }
 
-    /// The snapshot of a revert that has not ended.
+    /// If a revert is unfinished, the name of the snapshot that the image is being reverted to.
     pub(crate) fn reverting(&self) -> Option<String> {
         self.shared.state().reverting.clone()
     }

@@ -25,7 +25,8 @@ impl Metadata {
         self.0.link().and_then(|link| work(&link)).map_err(|error| store_error(&self.0, &error))
     }
 
-    /// Applies `change` to the shared state. Only the owner may do so, and a handover waits until it is done.
+    /// Applies `change` to the shared state. Fails unless this gateway owns the LUN. A handover to another
+    /// gateway waits for this call to finish.
     fn change(&self, change: impl Fn(&mut State)) -> std::result::Result<(), StoreError> {
         self.with(|_| {
             let refused = || GatewayError::Refused("another gateway owns the LUN".into());

@@ -46,7 +46,8 @@ pub(super) fn entries(client: &Client, target: &IscsiName, number: u16) -> Resul
     Ok(values.filter_map(entry).collect())
 }
 
-/// The target, number and image of each LUN that gateways have listed for `targets`, in any pool.
+/// Searches all pools for the LUNs that gateways have recorded for `targets`. Returns the target name, LUN
+/// number and image name of each.
 pub(super) fn luns_of(client: &Client, targets: BTreeSet<String>) -> Result<Vec<(String, u16, String)>> {
     let read = move |place: &Client| {
         let mut luns = Vec::new();

@@ -37,7 +37,7 @@ struct Export {
     /// `rbd:POOL/[NAMESPACE/]IMAGE-ID`.
     image: String,
     state: State,
-    /// The metadata area, in base64.
+    /// The content of the claim metadata area, in base64.
     claims: String,
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn refuse_reverting(client: &Client, image_id: &str) -> Result<()> {
     }
 }
 
-/// The objects of one image, which need not exist any more.
+/// The RADOS objects that store the LUN state of one image. The image itself may have been deleted.
 struct Objects {
     /// The image's pool and namespace, with its identifier in place of its name.
     location: ImageName,
@@ -151,11 +151,12 @@ fn evict_all(state: &mut State) {
     members.into_iter().for_each(|id| state.evict(id));
 }
 
-/// Evicts and blocklists the LUN's gateways that are not in `current`, or all of them if none in `current` is
-/// running. Works without joining the LUN's group, which may have no member left to do the evicting. `place`
-/// gives only the pool and namespace, since the image may have been renamed. Returns false if a gateway that
-/// is not in `current` still sends heartbeats.
-/// With a `group`, also restricts the image to that group's gateways.
+/// Evicts and blocklists the LUN's gateways that are not in `current`. If no gateway in `current` is running,
+/// evicts all of the LUN's gateways. If `group` is given, also restricts the image to that gateway group.
+/// Returns false if a gateway outside `current` still sends heartbeats.
+///
+/// This function does not join the LUN's group, and works even if no member is left to do the evicting. Only
+/// the pool and namespace of `place` are used, since the image may have been renamed.
 pub(crate) fn shut_out(
     config: &ClientConfig,
     place: &ImageName,
@@ -191,7 +192,7 @@ pub(crate) fn shut_out(
                 Ok(())
             })?;
         }
-        // Another gateway may have joined since the first read.
+        // Check the members again, because another gateway may have joined since the state was first read.
         if state.instances().any(|(name, _)| !current.contains(name)) {
             return Ok(false);
         }
@@ -232,7 +233,8 @@ pub(crate) fn release(config: &ClientConfig, name: &ImageName, target: &IscsiNam
     }
 }
 
-/// Lets servers outside its gateway group serve the image. Its identity and reservations stay.
+/// Removes the image's restriction to one gateway group, so that any server may serve it. The LUN keeps its
+/// identity and reservations.
 pub(crate) fn ungroup(config: &ClientConfig, name: &ImageName) -> Result<()> {
     let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
     if objects.state.read()?.is_none_or(|state| state.group.is_none()) {
@@ -249,7 +251,8 @@ pub(crate) fn ungroup(config: &ClientConfig, name: &ImageName) -> Result<()> {
     released.map(drop)
 }
 
-/// The content of a file for [`restore`]. Gateways may be serving the LUN.
+/// Serializes the LUN's state in the file format that [`restore`] reads. Works while gateways are serving the
+/// LUN.
 pub(crate) fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>> {
     let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
     let state = objects.state.read()?.ok_or_else(|| refused("it has never been served, and has no state"))?;
@@ -284,8 +287,8 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
         state.to_blocklist.extend(current.to_blocklist.iter().cloned());
         state.lock_holders.extend(current.lock_holders.iter().cloned());
     }
-    // Choose a version above any that a waiting gateway may remember from the previous state. The time in
-    // microseconds suffices, since versions rise by at most one per microsecond.
+    // Choose a version number above any that a waiting gateway may have read from the previous state. The
+    // current time in microseconds is high enough, since versions rise by at most one per microsecond.
     let now =
         std::time::UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0));
     state.version = now.max(state.version.max(version.unwrap_or(0)).saturating_add(1));
@@ -391,8 +394,8 @@ pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Re
         unlisted
             .extend(Some(objects.presence()?).filter(|it| *it != Presence::Listed).map(|it| (objects, it)));
     }
-    // Look for migration targets after checking the sources: a migration creates its target before it removes
-    // its source.
+    // Look for migration destinations only after finding the missing images, so that none is overlooked: `rbd
+    // migration` creates the destination image before it removes the source.
     let heirs = if unlisted.is_empty() { BTreeMap::new() } else { heirs(&client)? };
     let decide = |(objects, presence): (Objects, Presence)| {
         let kept = match (presence, heirs.get(&objects.location)) {

@@ -42,7 +42,7 @@ pub(super) enum Mark<'a> {
     Deleting(u64),
     /// The snapshot with this identifier was protected by a revert, and not by an administrator.
     Protected(u64),
-    /// The client with this address is unprotecting the snapshots that reverts have protected.
+    /// The RADOS client with this address is removing the snapshot protection that earlier reverts have set.
     Unprotecting(&'a str),
 }
 

@@ -37,12 +37,12 @@ pub(super) struct Lun {
     /// The value of `aborts` just after the last reset.
     #[serde(default)]
     pub(super) last_reset: u64,
-    /// The target snapshot of an unfinished rollback. Release 0.1.1 refuses a state with this field, so it
-    /// cannot serve the partly reverted image either.
+    /// The snapshot that an unfinished rollback is restoring. Lunkeep 0.1.1 refuses a state with this field,
+    /// so it cannot serve the partly reverted image either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reverting: Option<String>,
-    /// If set, only members of this gateway group may join, since other gateways would not receive the
-    /// group's access revocations. Release 0.1.1 refuses a state with this field.
+    /// If set, only members of this gateway group may join, since other gateways would not learn when the
+    /// group revokes an initiator's access. Lunkeep 0.1.1 refuses a state with this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) group: Option<String>,
     #[serde(flatten)]

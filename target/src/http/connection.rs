@@ -43,7 +43,7 @@ const OPERATIONS: [&str; 6] =
 pub(super) enum Gate {
     /// Any client that can open the socket.
     Open,
-    /// As `Open`, but clients may not change what `tgtadm` configures.
+    /// Like `Open`, but clients may not change the settings that `tgtadm` manages.
     BesideTgtadm,
     /// Clients that present the bearer token.
     Token,
@@ -55,8 +55,8 @@ enum Rights {
     /// Only the public paths.
     Public,
     Read,
-    /// Everything except changes to what `tgtadm` configures. `tgtadm` keeps its own record of those
-    /// settings, and would undo such changes.
+    /// Everything except changing the settings that `tgtadm` manages. `tgtadm` keeps its own record of those
+    /// settings, and would undo the changes.
     Operate,
     All,
 }

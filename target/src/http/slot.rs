@@ -51,7 +51,7 @@ impl ConnectionSlot {
     /// Moves the connection to the most recently used end of the authenticated pool.
     pub(super) fn admit(&self) {
         let mut place = self.place();
-        // Release the old slot first, or the connection could evict itself.
+        // Release the old slot first. Otherwise taking a new slot in a full pool could evict this connection.
         *place = None;
         *place = Some(self.pools.authenticated.enter_as(self.evicted.clone()));
     }

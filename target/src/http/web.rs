@@ -12,7 +12,7 @@ use super::accept::accept;
 use super::connection::Gate;
 use crate::manager::state::Manager;
 
-/// A bound listener. Clients need the token of the active configuration.
+/// The control interface's TCP listener. Clients need the bearer token from the active configuration.
 #[derive(Debug)]
 pub struct WebListener {
     listener: TcpListener,

@@ -96,7 +96,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Returns `parent` if it has an identity that the child accepts.
+    /// Returns `parent` if its identity matches one of the parent IDs recorded in the child.
     fn check_identity(&self, parent: ParentFile) -> Result<ParentFile, String> {
         match self.format.identity(&parent.file) {
             Ok(id) if self.ids.contains(&id) => Ok(parent),
@@ -176,7 +176,7 @@ impl Lineage {
         Backing::new(child, parent, disk)
     }
 
-    /// Checks that `depth` more files fit into the chain.
+    /// Checks that the chain stays within `MAX_CHAIN_DEPTH` if `depth` more files are added.
     fn check_depth(&self, format: Format, depth: usize) -> Result<(), OpenError> {
         if self.descendants.len().max(1) + depth <= MAX_CHAIN_DEPTH { Ok(()) } else { Err(too_deep(format)) }
     }
@@ -414,8 +414,8 @@ pub fn check(
             report.found(Severity::Error, format!("{}: {}", member.label, finding.message));
         }
     }
-    // For VHD, open the child rather than just its parent, because only that checks the parent's content
-    // against the fingerprint in the child.
+    // For VHD, open the child rather than just its parent. Only opening the child compares the parent's
+    // content with the fingerprint stored in the child.
     let is_sound = report.errors == 0;
     let opened = || match format {
         Format::Vhd if is_sound => format.open_in(Arc::clone(file), Access::ReadOnly, env, lineage).err(),

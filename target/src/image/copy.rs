@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn cancelled_copy_reports_stopped() {
+    fn cancelled_copy_returns_stopped_error() {
         let ((_, from), (_, to)) = (raw(1 << 20), raw(1 << 20));
         assert!(matches!(copy(&*from, &*to, &mut |_| ControlFlow::Break(())), Err(CopyError::Stopped)));
     }

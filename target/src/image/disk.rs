@@ -115,8 +115,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Enables or disables direct I/O, which bypasses the host's page cache. Parents stay cached. No other
-    /// operation may be in progress.
+    /// Enables or disables direct I/O, which bypasses the host's page cache. Parent images keep using the
+    /// page cache. No other operation may be in progress.
     ///
     /// # Errors
     /// `Unsupported` with the reason, or the I/O error from changing the mode.

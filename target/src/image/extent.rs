@@ -17,7 +17,7 @@ pub struct Extent {
     device: u64,
     offset: u64,
     alignment: usize,
-    /// One pin for the image block, and one for the whole disk.
+    /// Up to two pins: the image format pins the block, and `SwappableDisk` pins the whole disk.
     pins: [Option<PinGuard>; 2],
     unsynced: Option<Arc<AtomicBool>>,
 }

@@ -87,7 +87,7 @@ pub fn merge(
     disk.close().map_err(MergeError::Close)
 }
 
-/// The lineage of a child whose `parent` is already open as `disk`.
+/// Returns a `Lineage` that supplies the already open `disk` as the child's parent.
 pub(crate) fn through(parent: ParentFile, disk: Arc<dyn Disk>) -> Lineage {
     Lineage::new(Arc::new(OpenParent { parent, disk }))
 }

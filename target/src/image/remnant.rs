@@ -40,7 +40,7 @@ const PARTS: u64 = 2;
 /// Identifies the state of the image that a sidecar belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The session in which the image is being modified.
+    /// The ID of the image's write session, which lasts from the first change until the image is closed.
     pub session: Uuid,
     /// The host's boot ID. If it is nil, no sidecar is written, because a stale one could not be detected
     /// after a power cut.
@@ -235,8 +235,8 @@ impl Remnant {
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(sidecar) = &mut *open else { return };
-        // On failure, the sidecar stays as if the process had been killed here. Its header is no longer
-        // updated, so the next flush invalidates it.
+        // If a write fails, stop updating the sidecar, which leaves it as a process kill would. The next
+        // flush then makes it stale, because its header keeps the old flush number.
         let stamped = self.stamp(sidecar.mark.session, sidecar.newest.number + PARTS);
         if let Err(error) =
             stamped.and_then(|()| sidecar.keep(page, words, (first, old), self.offset_of(page)))

@@ -143,8 +143,8 @@ pub fn compact(disk: &dyn Disk, progress: Progress<'_>) -> Result<(), CopyError>
         let end = at + len;
         while at < end {
             if status == BlockStatus::Deallocated {
-                // Zero deallocated ranges too. They may still occupy space, if the host preallocated them or
-                // they lie in an allocated block with no sector in use.
+                // Also zero the ranges that are reported as deallocated. They may still occupy space, if the
+                // host preallocated them or they lie in an allocated block with no sector in use.
                 join(&mut zero, at, end - at);
                 at = end;
             } else {

@@ -84,7 +84,7 @@ pub(super) fn set(parameter_list_length: u32) -> Outcome {
     match usize::try_from(parameter_list_length).unwrap_or(usize::MAX) {
         0 => Ok(Next::Done(Completion::good())),
         len if len < SET_UNIT => Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR)),
-        // There is only one group, so further descriptors would be duplicates.
+        // Reject a list with more than one descriptor, because there is only one target port group.
         len if len > SET_UNIT * 2 => Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR)),
         len => Ok(Next::DataOut { len: len as u64, of: PendingDataOut::PortGroups { len } }),
     }

@@ -48,7 +48,8 @@ pub(in super::super) enum PendingCopy {
 pub(super) fn extended_copy(parameter_list_length: u32) -> Outcome {
     match parameter_list_length {
         0 => Ok(Next::Done(Completion::good())),
-        // A longer list exceeds the descriptor limit, whatever its header says.
+        // Reject an oversized parameter list before transferring it. It exceeds the descriptor limit
+        // regardless of the lengths in its header.
         len if u64::from(len) > HEADER_LEN as u64 + u64::from(COPY_DESCRIPTORS_LEN_MAX) => {
             Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR))
         }
@@ -60,7 +61,7 @@ pub(super) fn token_command(pending: PendingCopy, parameter_list_length: u32) ->
     match u16::try_from(parameter_list_length) {
         Ok(0) => Ok(Next::Done(Completion::good())),
         Ok(len) => Ok(Next::DataOut { len: len.into(), of: PendingDataOut::Copy(pending) }),
-        // Reject a longer parameter list, because the length field in its header has only 16 bits.
+        // Reject a parameter list of 64 KiB or more, because the length field in its header has only 16 bits.
         Err(_) => Err(Sense::invalid_field_in_cdb(10, None)),
     }
 }

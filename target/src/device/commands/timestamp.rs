@@ -7,7 +7,7 @@ use super::super::state::{Change, Clock};
 use super::super::step::Completion;
 use super::{Next, Outcome, PendingDataOut, data_in};
 
-/// Timestamps wrap here.
+/// Mask that truncates a timestamp to 48 bits.
 const MASK: u64 = (1 << 48) - 1;
 /// Bytes of the parameter list.
 const LIST_LEN: u32 = 12;
@@ -19,7 +19,7 @@ pub(in super::super) struct PendingTimestamp {
 }
 
 pub(super) fn report(clock: Clock, now_ms: u64, allocation_length: u32) -> Next {
-    // TIMESTAMP ORIGIN: 010b SET TIMESTAMP, 011b by other means.
+    // TIMESTAMP ORIGIN is 010b if SET TIMESTAMP has set the clock, and otherwise 011b (set by other means).
     let (origin, time) = match clock {
         Clock::Host => (0b011, now_ms),
         Clock::Set(offset) => (0b010, now_ms.wrapping_add(offset)),

@@ -32,7 +32,7 @@ pub(super) fn received(config: &LogicalUnitConfig, len: usize, data: &[Bytes]) -
         decode(&list).map_err(|_short| Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR))?;
     let limits = &config.commands;
     if descriptors.len() as u64 > limits.unmap_descriptors.into() {
-        // Points at UNMAP BLOCK DESCRIPTOR DATA LENGTH.
+        // Report UNMAP BLOCK DESCRIPTOR DATA LENGTH as the invalid field.
         return Err(Sense::invalid_field_in_parameter_list(2, None));
     }
     let mut ranges = Vec::with_capacity(descriptors.len());
@@ -41,7 +41,7 @@ pub(super) fn received(config: &LogicalUnitConfig, len: usize, data: &[Bytes]) -
         let extent = extent(&config.medium, lba, count)?;
         blocks += u64::from(count);
         if blocks > limits.unmap_blocks.into() {
-            // Points at the NUMBER OF LOGICAL BLOCKS that exceeded the limit.
+            // Report this descriptor's NUMBER OF LOGICAL BLOCKS as the invalid field.
             let byte = u16::try_from(HEADER_LEN + at * DESCRIPTOR_LEN + 8).unwrap_or(u16::MAX);
             return Err(Sense::invalid_field_in_parameter_list(byte, None));
         }

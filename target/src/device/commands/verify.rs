@@ -43,7 +43,8 @@ pub(super) fn verify(config: &LogicalUnitConfig, cdb: Verify) -> Outcome {
 }
 
 impl PendingVerify {
-    /// Rejects short data, because GOOD would vouch for blocks that were not compared.
+    /// Starts the comparison. Fails if the initiator sent too little data, because GOOD status would imply
+    /// that every block was compared.
     pub(super) fn received(self, medium: &MediumShape, data: Vec<Bytes>) -> Outcome {
         if total_len(&data) != self.len {
             return Err(invalid_data_length());

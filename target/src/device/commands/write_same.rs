@@ -10,7 +10,7 @@ use super::super::step::Command;
 use super::super::task_set::{Continuation, total_len};
 use super::{Extent, Next, Outcome, PendingDataOut, extent, invalid_block_count, invalid_data_length};
 
-/// A WRITE SAME that waits for its block.
+/// A WRITE SAME that is waiting for the initiator to send the block to repeat.
 #[derive(Debug)]
 pub(in super::super) struct PendingWriteSame {
     extent: Extent,
@@ -24,7 +24,8 @@ pub(super) fn write_same(config: &LogicalUnitConfig, command: &Command<'_>, cdb:
         return Err(Sense::invalid_field_in_cdb(1, Some(3)));
     }
     let extent = extent(medium, cdb.lba, cdb.blocks)?;
-    // WSNZ forbids a count of zero, and MAXIMUM WRITE SAME LENGTH applies (SBC-3 §6.5.3).
+    // Reject a block count above MAXIMUM WRITE SAME LENGTH. Reject zero too, because the target reports WSNZ
+    // (SBC-3 §6.5.3).
     if extent.len == 0 || extent.len > config.commands.write_same.into() {
         return Err(invalid_block_count(cdb.form));
     }

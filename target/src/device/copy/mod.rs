@@ -43,7 +43,7 @@ pub enum Copy {
     Segments(ExtendedCopyList),
     /// POPULATE TOKEN: pass 40 unpredictable bytes to `LogicalUnit::make_token`.
     MakeToken(PopulateTokenList),
-    /// WRITE USING TOKEN: the destination is the logical unit itself.
+    /// WRITE USING TOKEN: the destination is the logical unit that received the command.
     UseToken(Box<WriteUsingTokenList>),
 }
 
@@ -51,7 +51,7 @@ pub enum Copy {
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) copy: Copy,
-    /// The list identifier under which its status is kept.
+    /// The list identifier that the RECEIVE COPY commands use to query this copy's status.
     pub(super) list: Option<ListId>,
 }
 
@@ -81,7 +81,7 @@ pub enum Leg {
         offset: u64,
         /// Count of bytes, at least one.
         len: u64,
-        /// The result's length is a multiple of this.
+        /// The length of the returned data or hole is a multiple of this many bytes.
         granule: u32,
     },
     /// Write.
@@ -221,8 +221,8 @@ impl LogicalUnit {
         self.copy_goes_on(task)
     }
 
-    /// Returns whether the copy may do its next write. If so, an abort must wait until the next call or
-    /// [`LogicalUnit::copy_done`].
+    /// Returns whether the copy may do its next write. If so, an abort of `task` must wait until the caller
+    /// calls this method again, `copy_reads` or [`LogicalUnit::copy_done`].
     pub fn copy_writes(&mut self, task: TaskId) -> bool {
         let goes_on = self.copy_goes_on(task);
         self.tasks.set_changing(task, goes_on);
@@ -239,13 +239,15 @@ impl LogicalUnit {
     /// Reports the end of a copy and returns the last step of its command.
     pub fn copy_done(&mut self, task: TaskId, totals: CopyTotals, result: Result<(), Completion>) -> Step {
         self.copies.progress(task, totals);
-        // After a loss of ownership, report the access state, so that the initiator retries on the new owner.
+        // If the copy failed and this gateway no longer owns the LUN, report the ALUA state instead of the
+        // error, so that the initiator retries on the new owner.
         let result =
             result.map_err(|failed| self.access_refusal().map_or(failed, Completion::check_condition));
         self.end_copy(task, result, None)
     }
 
-    /// Completes POPULATE TOKEN, given 40 unpredictable bytes and the host's clock.
+    /// Completes POPULATE TOKEN, building the token from `random`, which must be unpredictable. `now_ms` is
+    /// the host's current time.
     pub fn make_token(
         &mut self,
         task: TaskId,
@@ -256,7 +258,8 @@ impl LogicalUnit {
         let Some((nexus, _)) = self.tasks.on_medium(task) else {
             return self.end_copy(task, Err(Completion::good()), None);
         };
-        // With an overlapping write in flight, the token could represent either the old or the new data.
+        // Return BUSY if a write to these ranges is in flight, because the token could then represent either
+        // the old or the new data.
         let medium = &self.config.medium;
         let ranges = tokens::byte_ranges(medium, &list.ranges);
         let overlaps = |touched| ranges.iter().any(|range| tokens::overlap(range, &touched));

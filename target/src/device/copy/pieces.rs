@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn token_ranges_fill_destination_in_order() {
+    fn rod_token_ranges_map_onto_destination_ranges_in_order() {
         let rod = [(100, 10), (300, 20), (50, 5)];
         let pieces = |skip, to: &[(u64, u64)]| {
             let all = of_rod(&rod, skip, to);

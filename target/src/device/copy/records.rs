@@ -162,7 +162,7 @@ mod tests {
     const ONE: NexusId = NexusId(1);
 
     #[test]
-    fn list_identifier_is_exclusive_per_nexus() {
+    fn running_copies_of_one_nexus_cannot_share_list_identifier() {
         let mut records = CopyRecords::default();
         assert!(records.begin(ONE, ListId::One(7), TaskId(1), 0));
         assert!(!records.begin(ONE, ListId::One(7), TaskId(2), 0));

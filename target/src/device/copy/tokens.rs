@@ -28,7 +28,7 @@ enum Validity {
 #[derive(Debug)]
 struct Token {
     token: Box<RodToken>,
-    /// The creator, for the per-nexus quota. Any nexus may use the token.
+    /// The nexus that created the token, and whose quota it counts against. Any nexus may use the token.
     nexus: NexusId,
     ranges: Vec<Range<u64>>,
     timeout_ms: u64,
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_token_reports_token_deleted() {
+    fn using_deleted_token_fails_with_token_deleted_sense() {
         let mut tokens = Tokens::default();
         tokens.add(ONE, token(1), one(0..1), 1, 0).unwrap();
         tokens.delete(&token(1));

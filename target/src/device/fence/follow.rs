@@ -59,8 +59,8 @@ impl LogicalUnit {
         self.run_queue(vec![Resumed { nexus, task, step }])
     }
 
-    /// Whether a command can be retried after another gateway wrote the record first: that gateway's change
-    /// has arrived, and the command has retries left.
+    /// Whether to retry a command that lost the race to store the reservation record. True if the other
+    /// gateway's change has been received and the command has retries left.
     pub(super) fn may_retry(&self, command: &Waiting) -> bool {
         self.reservations.is_behind() && command.origin.retries < RETRIES_MAX
     }

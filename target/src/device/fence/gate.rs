@@ -91,7 +91,8 @@ pub(in super::super) struct Reservations {
 /// Caches each nexus's relation to the record. Every command needs it, and a lookup compares port names.
 #[derive(Default)]
 struct RelationCache {
-    /// The record that the cache is valid for. Holding the `Arc` keeps it immutable and its address unique.
+    /// The reservation record that the cached relations were computed from. Holding the `Arc` prevents the
+    /// record from being modified and its address from being reused.
     of: Arc<Record>,
     relations: FxHashMap<NexusId, (Arc<Nexus>, Relation)>,
 }
@@ -280,7 +281,7 @@ impl Reservations {
         self.force_persist || record.activate_persist
     }
 
-    /// Releases the SPC-2 reservation of a session that ended (SPC-2 §5.5.1).
+    /// Handles the end of a session, releasing the SPC-2 reservation if the session held it (SPC-2 §5.5.1).
     pub(in super::super) fn nexus_lost(&mut self, id: NexusId) {
         self.known.relations.remove(&id);
         if self.gate.reserved == Some(id) {
@@ -324,8 +325,9 @@ impl Reservations {
             return false;
         }
         self.gate.record = Arc::new(Record { generation, ..record });
-        // A record that is being written takes effect after this heartbeat, so increment its PRGENERATION
-        // too. A change that is still draining needs no adjustment, since it will be re-evaluated.
+        // If a new reservation record is being saved, increment its PRGENERATION too, because it will replace
+        // the current record. A command that is still waiting for I/O to drain needs no adjustment, since it
+        // will be re-evaluated.
         if let Some(recording) = &mut self.recording {
             let next = Arc::make_mut(&mut recording.next.record);
             next.generation = next.generation.wrapping_add(1);
@@ -358,16 +360,16 @@ impl Reservations {
         })
     }
 
-    /// Whether a change that excludes no I/O may run ahead of the draining fence. This is allowed for service
-    /// actions that affect neither the fence's sender nor the nexuses being fenced, and for CLEAR, which
-    /// blocks no access. The fence is then re-evaluated. To guarantee progress, a fence can no longer be
-    /// overtaken once it has started `FENCE_ROUNDS_OVERTAKEN_MAX` drains.
+    /// Whether a reservation change that needs no drain of its own may run ahead of the pending fence. This
+    /// is allowed for service actions that affect neither the fence's sender nor the nexuses being fenced,
+    /// and for CLEAR, which revokes no access. The fence is then re-evaluated. To guarantee progress, a fence
+    /// can no longer be overtaken once it has started `FENCE_ROUNDS_OVERTAKEN_MAX` drains.
     pub(super) fn overtakes(&self, request: &Request, decided: &Decided) -> bool {
         let Some(fencing) = &self.fencing else { return true };
         let out = match request {
             Request::Out(out) => out,
-            // A remote change is already in effect on another gateway, so let it overtake unless it aborts
-            // commands.
+            // Let another gateway's change run ahead of the fence, because it is already in effect on that
+            // gateway. A change that aborts commands must still wait.
             Request::Follow(_) => return decided.abort.is_empty(),
             Request::Reserve | Request::Release => return false,
         };
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_registrant_status_follows_record_and_nexus_changes() {
+    fn cached_registration_status_is_refreshed_if_record_or_nexus_changes() {
         let mut known = RelationCache::default();
         let (first, other) = (nexus(2), nexus(3));
         let registered = Arc::new(record());
@@ -434,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn nexus_loss_clears_relation_cache() {
+    fn nexus_loss_drops_its_cached_registration_status() {
         let mut reservations =
             Reservations::new(ReservationSetup { record: record(), ..ReservationSetup::default() });
         for id in 0..100 {

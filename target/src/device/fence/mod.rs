@@ -92,7 +92,8 @@ pub struct Followed {
 pub enum FenceFailure {
     /// The drain timed out.
     DrainTimeout,
-    /// During the drain, the command was aborted or was invalidated by a command that overtook it.
+    /// While waiting for I/O to drain, the command was aborted, or was invalidated by a later reservation
+    /// command that ran ahead of it.
     GivenUp,
     /// The record could not be made durable. The store may hold the old or the new version.
     Persist,
@@ -113,7 +114,7 @@ pub struct ReservationEvent {
     pub key: Key,
     /// SERVICE ACTION RESERVATION KEY.
     pub service_action_key: Key,
-    /// The registrations that it removed, other than the sender's, with their keys.
+    /// The registrations that the command removed, other than the sender's, with their keys.
     pub removed: Vec<(Nexus, Key)>,
     /// Number of commands aborted, including the sender's own.
     pub aborted: usize,
@@ -151,8 +152,8 @@ impl LogicalUnit {
         self
     }
 
-    /// Lets claim heartbeats skip persisting the record if no other gateway serves the unit. To be called
-    /// after [`Self::with_reservations`].
+    /// Sets whether this is the only gateway that serves the unit. If so, a claim heartbeat (a REGISTER that
+    /// changes only PRGENERATION) is not persisted. Call this after [`Self::with_reservations`].
     pub(crate) const fn with_sole_gateway(mut self, sole: bool) -> Self {
         self.reservations.sole_gateway = sole;
         self
@@ -220,9 +221,9 @@ impl LogicalUnit {
         let alive = self.tasks.end_medium(task).is_some_and(|aborted| !aborted);
         let (nexus, cleared) = (recording.command.origin.id, std::mem::take(&mut recording.cleared));
         match outcome {
-            // Discard an SPC-2 RESERVE whose command or session is gone, since the reservation would have no
-            // holder. Apply a PERSISTENT RESERVE OUT regardless: its record may be durable already, and its
-            // nexus outlives the session.
+            // Discard an SPC-2 RESERVE if it was aborted or its session has ended, since the reservation
+            // would have no holder. Apply a PERSISTENT RESERVE OUT even then: its record may be durable
+            // already, and its I_T nexus outlives the session.
             Ok(()) if alive || recording.next.reserved.is_none() => self.activate(recording),
             Err(FenceFailure::Persist) => self.reservations.suspect = true,
             Err(FenceFailure::Replaced) if alive && self.may_retry(&recording.command) => {
@@ -264,7 +265,8 @@ impl LogicalUnit {
         self.recorded(task, Err(FenceFailure::Persist))
     }
 
-    /// Reports that the record write that timed out has ended and was undone, so changes can be stored again.
+    /// Allows reservation changes to be stored again. Call it once the timed-out write of the reservation
+    /// record has finished and been undone.
     pub(crate) const fn overdue_record_ended(&mut self) {
         self.reservations.overdue = false;
     }
@@ -433,7 +435,8 @@ impl LogicalUnit {
         let for_gateways = attentions.clone();
         self.reservations.recording =
             Some(Recording { command, next, attentions, cleared, persists: persist.is_some() });
-        // Treat the command as a write in flight. It may still change access, so an abort must wait for it.
+        // Treat the command as a write in flight, so that an abort waits for it: its reservation change may
+        // still take effect.
         let phase = Phase::Medium {
             changes_medium: true,
             touches: 0..0,
@@ -444,7 +447,8 @@ impl LogicalUnit {
         Step::Record(Box::new(Recorded { persist, aborted, event, attentions: for_gateways, abort }))
     }
 
-    /// Re-evaluates the draining fence after the record changed, and updates the pending rules.
+    /// Re-evaluates the command that is waiting for I/O to drain, after another command has changed the
+    /// reservations. Updates its pending reservation state, or completes it if it now fails or has no effect.
     fn reevaluate_fence(&mut self) -> Option<Resumed> {
         let fencing = self.reservations.fencing.as_ref()?;
         match self.decide(&fencing.origin, &fencing.request) {
@@ -561,7 +565,8 @@ impl LogicalUnit {
         }
     }
 
-    /// The tasks with writes in flight that `next` would reject, and those of unknown nexuses.
+    /// The tasks that must be drained: those with writes in flight that the reservation state `next` would
+    /// reject, or whose nexus is no longer known.
     fn excluded_tasks(&self, next: &Gate) -> Vec<TaskId> {
         let stays = |id: NexusId, rule: ReservationRule| {
             let ended = || self.orphans.sessions().find(|(ended, _)| **ended == id).map(|(_, nexus)| nexus);
@@ -572,7 +577,7 @@ impl LogicalUnit {
         changing.filter(|&(_, id, rule)| !stays(id, rule)).map(|(task, ..)| task).collect()
     }
 
-    /// Aborts every command of these nexuses but `except`.
+    /// Aborts every task of `nexuses`, other than the task `except`, on behalf of the nexus `by`.
     fn abort_of(&mut self, except: TaskId, by: NexusId, nexuses: &[Nexus]) -> Aborted {
         if nexuses.is_empty() {
             return Aborted::default();

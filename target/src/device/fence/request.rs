@@ -72,7 +72,7 @@ impl Decided {
         }
     }
 
-    /// A change from another gateway, which has already persisted it.
+    /// The effects of another gateway's reservation change. That gateway has already persisted the record.
     pub(super) fn follow(followed: &Followed) -> Self {
         let Followed { event, attentions, abort } = followed.clone();
         Self {

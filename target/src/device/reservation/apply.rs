@@ -96,7 +96,7 @@ pub fn apply(record: &Record, world: World<'_>, nexus: &Nexus, out: &PrOut) -> R
                 Clear => Ok(clear(record, nexus)),
                 Preempt => preempt(record, nexus, out, false),
                 PreemptAndAbort => preempt(record, nexus, out, true),
-                // The parameter list does not match the service action. The decoder never produces this.
+                // Unreachable for decoded commands, whose parameter list always matches the service action.
                 _ => Err(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE).into()),
             }
         }
@@ -140,14 +140,15 @@ fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) 
     }
     for id in list.initiator_ports.iter().flatten() {
         for other in named(world, id, nexus, list.all_target_ports)? {
-            // Existing registrations keep their keys; only their owners may change them.
+            // Skip a nexus that is already registered: only that nexus may change its key.
             change.record.registrations.entry(other).or_insert(registration);
         }
     }
     Ok(change)
 }
 
-/// The nexuses of `initiator` through the target port of `nexus`, or through `all` target ports.
+/// The nexus between `initiator` and the target port of `nexus`. If `all` is set, also the nexuses between
+/// `initiator` and every other target port.
 fn on_ports(world: World<'_>, initiator: &InitiatorPort, nexus: &Nexus, all: bool) -> Vec<Nexus> {
     let mut found = vec![Nexus { initiator: initiator.clone(), ..nexus.clone() }];
     if all {

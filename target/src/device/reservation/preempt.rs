@@ -55,13 +55,13 @@ fn plan(record: &Record, victim: Key) -> Result<Plan, Refusal> {
     let holder = record.reservation.as_ref().map(|reservation| &reservation.holder);
     match holder {
         Some(Holder::AllRegistrants) if victim.is_zero() => return Ok(Plan::TakeOverFromAll),
-        // SPC-4 §5.13.11.2.4: key zero is otherwise invalid.
+        // Key zero is valid only against an all-registrants reservation (SPC-4 §5.13.11.2.4).
         _ if victim.is_zero() => return Err(BAD_SERVICE_ACTION_KEY.into()),
         Some(Holder::One(holder)) if record.key_of(holder) == Some(victim) => return Ok(Plan::TakeOver),
         _ => {}
     }
-    // No registration has the key: the victim has unregistered or changed its key, or another node won the
-    // race.
+    // Return a conflict if no registration has the key. The victim may have unregistered, changed its key or
+    // been preempted by another node.
     if record.registrations.values().all(|registration| registration.key != victim) {
         return Err(Refusal::Conflict);
     }

@@ -12,7 +12,7 @@ use super::record::{Holder, Record};
 /// (SPC-4 table 218).
 const ALLOW_COMMANDS: u8 = 0b001;
 
-/// Reported state that is not part of the record.
+/// State that PERSISTENT RESERVE IN reports but that is not stored in `Record`.
 #[derive(Clone, Copy, Debug)]
 pub struct Reported {
     /// Whether the record currently survives a power failure.

@@ -11,9 +11,9 @@ use super::access::Relation;
 /// A registration. [`Record`] indexes them by nexus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registration {
-    /// Its key, not zero.
+    /// The reservation key; never zero.
     pub key: Key,
-    /// ALL_TG_PT of the command that made it.
+    /// The ALL_TG_PT bit of the command that created the registration.
     pub all_target_ports: bool,
 }
 
@@ -91,7 +91,7 @@ impl Record {
         }
     }
 
-    /// Every registered nexus but this one.
+    /// Every registered nexus except `nexus`.
     pub(super) fn others<'a>(&'a self, nexus: &'a Nexus) -> impl Iterator<Item = &'a Nexus> {
         self.registrations.keys().filter(move |other| *other != nexus)
     }

@@ -156,7 +156,7 @@ fn negative_control_detects_omitted_rule() {
 }
 
 #[test]
-fn queries_and_reservations_bypass_ordering() {
+fn basic_queries_and_reservation_commands_bypass_task_ordering() {
     for (opcode, part) in [
         (0x28, true),
         (0x2a, true),

@@ -21,7 +21,7 @@ fn passed(access: AccessState, asc: Asc) -> Vec<&'static str> {
 }
 
 #[test]
-fn standby_allows_reservations_and_queries() {
+fn standby_port_accepts_persistent_reserve_and_query_commands() {
     let found = passed(AccessState::Standby, Asc::TARGET_PORT_IN_STANDBY_STATE);
     let other: Vec<_> =
         found.iter().filter(|name| !name.starts_with("PERSISTENT RESERVE")).copied().collect();
@@ -66,7 +66,7 @@ fn write_awaiting_data_fails_after_ownership_loss() {
 }
 
 #[test]
-fn io_failed_by_ownership_loss_reports_alua_state() {
+fn io_rejected_by_non_owner_gateway_reports_alua_state() {
     let mut bench = Bench::new();
     for (access, asc) in [
         (AccessState::Standby, Asc::TARGET_PORT_IN_STANDBY_STATE),

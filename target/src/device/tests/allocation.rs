@@ -61,7 +61,7 @@ fn allocation_length_truncates_data_without_altering_it() {
 #[test]
 fn every_opcode_with_allocation_length_has_a_test_case() {
     use lunkeep_common::scsi::opcode_table::TABLE;
-    // Commands that return something other than medium data and have a length field.
+    // Select the commands that have an ALLOCATION LENGTH, which return data other than medium content.
     let expected: Vec<u8> = TABLE
         .iter()
         .filter(|info| !["TEST UNIT READY", "START STOP UNIT", "READ CAPACITY(10)"].contains(&info.name))

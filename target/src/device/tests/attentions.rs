@@ -69,7 +69,7 @@ fn nexus_that_made_a_change_gets_no_unit_attention() {
 }
 
 #[test]
-fn attentions_survive_relogin() {
+fn pending_unit_attentions_survive_relogin() {
     let mut bench = Bench::new();
     bench.attach(2);
     bench.unit.detach(NexusId(2));
@@ -79,7 +79,7 @@ fn attentions_survive_relogin() {
 }
 
 #[test]
-fn resets_notify_all_nexuses() {
+fn every_reset_type_raises_unit_attention_for_all_nexuses() {
     for (kind, asc) in [
         (Reset::LogicalUnit, Asc::BUS_DEVICE_RESET),
         (Reset::TargetWarm, Asc::SCSI_BUS_RESET),

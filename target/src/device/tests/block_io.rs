@@ -23,7 +23,7 @@ fn all_cdb_sizes_round_trip() {
 }
 
 #[test]
-fn offset_and_fua_reach_medium() {
+fn write_passes_byte_offset_and_fua_to_backend() {
     let mut bench = Bench::with(|config| config.medium.logical_block = 4096);
     let cdb = with_flags(write_cdb(Form::Ten, 3, 1), 0x08);
     good(bench.run_out(&cdb, &[7; 4096]));
@@ -36,7 +36,7 @@ fn offset_and_fua_reach_medium() {
 }
 
 #[test]
-fn fua_read_flushes_first() {
+fn fua_read_flushes_cache_before_reading() {
     let read = MediaOp::Read { offset: 512, len: 512 };
     let cdb = with_flags(read_cdb(Form::Twelve, 1, 1), 0x08);
     let mut bench = Bench::new();
@@ -106,7 +106,7 @@ fn maximum_transfer_length_is_enforced() {
 }
 
 #[test]
-fn short_write_stores_received_blocks() {
+fn write_with_too_little_data_stores_the_blocks_received() {
     let mut bench = Bench::new();
     let data = pattern(1024);
     good(bench.run_out(&write_cdb(Form::Ten, 8, 3), &data));
@@ -139,7 +139,7 @@ fn write_with_excess_data_is_rejected() {
 }
 
 #[test]
-fn read_only_rejects_writes_before_transfer() {
+fn read_only_disk_rejects_writes_before_requesting_data() {
     let mut bench = Bench::with(|config| config.medium.read_only = true);
     let protected = Sense::new(SenseKey::DataProtect, Asc::WRITE_PROTECTED);
     let mut cdbs: Vec<Vec<u8>> = FORMS.map(|form| write_cdb(form, 0, 1).to_vec()).to_vec();

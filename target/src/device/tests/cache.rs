@@ -94,7 +94,7 @@ fn stopped_disk_is_not_ready() {
 }
 
 #[test]
-fn failed_flush_prevents_stop() {
+fn stop_unit_fails_and_disk_stays_ready_if_flush_fails() {
     let mut bench = Bench::with(|config| config.removable = true);
     let (task, _) = bench.begin(&STOP, 0);
     let Step::Done(completion) = bench.unit.media_done(task, Err(MediaFailure::Write)) else {
@@ -113,7 +113,7 @@ fn stop_unit_with_no_flush_bit_does_not_flush() {
 }
 
 #[test]
-fn eject_and_power_conditions_are_rejected() {
+fn start_stop_unit_rejects_loej_and_power_condition_on_fixed_disk() {
     let mut bench = Bench::new();
     for (byte, value, bit) in [(4, 0x02, 1), (4, 0x03, 1), (4, 0x10, 7), (4, 0xb0, 7), (3, 0x01, 3)] {
         let mut cdb = [0x1b, 0, 0, 0, 0, 0];

@@ -1,4 +1,4 @@
-//! The metadata area and its VPD page.
+//! The claim metadata area, and the VPD page that reports support for claims.
 
 use std::num::NonZeroU16;
 
@@ -24,7 +24,7 @@ fn page(bench: &mut Bench, code: u8) -> Completion {
 }
 
 #[test]
-fn vpd_page_and_metadata_area_require_claim_support() {
+fn claim_vpd_page_and_metadata_area_are_absent_unless_enabled() {
     let mut bench = Bench::new();
     assert!(!good(page(&mut bench, 0))[4..].contains(&ClaimSupport::PAGE));
     assert_eq!(sense(page(&mut bench, ClaimSupport::PAGE)), Sense::invalid_field_in_cdb(2, None));
@@ -93,7 +93,7 @@ fn write_status(bench: &mut Bench) -> Status {
 }
 
 #[test]
-fn replacing_disk_content_blocks_only_claim_holders_from_writing() {
+fn only_claim_holders_lose_write_access_when_content_is_replaced() {
     for (key, content_id, expected) in [
         (claim_key(KeyKind::Exclusive), 8, Status::ReservationConflict),
         (claim_key(KeyKind::Shared), 8, Status::ReservationConflict),

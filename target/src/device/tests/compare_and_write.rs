@@ -18,7 +18,7 @@ fn long(opcode: u8, lba: u32, blocks: u32) -> [u8; 16] {
 }
 
 #[test]
-fn writes_only_on_match() {
+fn data_is_written_only_if_comparison_succeeds() {
     let mut bench = Bench::new();
     let (old, new) = (pattern(16 * 512), vec![0x5a; 16 * 512]);
     bench.medium[8 * 512..24 * 512].copy_from_slice(&old);
@@ -74,7 +74,7 @@ fn write_and_verify_honours_bytchk() {
 }
 
 #[test]
-fn disabled_cache_makes_writes_durable() {
+fn writes_use_fua_or_flush_when_write_cache_is_disabled() {
     let mut bench = Bench::new();
     let off = [0, 0, 0, 0, 0x08, 0x12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     good(bench.run_out(&[0x15, 0x10, 0, 0, 24, 0], &off));

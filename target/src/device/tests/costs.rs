@@ -58,11 +58,12 @@ fn costs(count: u16) -> Vec<(&'static str, u64)> {
 
 #[test]
 fn command_cost_is_subquadratic_in_registrants() {
-    // 16 registrants are the fewest with which all commands work. 1024 are far more than any cluster has.
+    // Compare 16 registrants, the minimum that the measured commands need, with 1024, far more than any
+    // cluster has.
     let (few, many) = (costs(16), costs(1024));
     for ((name, few), (_, many)) in few.into_iter().zip(many) {
         if matches!(name, "READ" | "WRITE") {
-            // One B-tree search per reservation check, with up to 11 keys per tree node.
+            // Allow one B-tree search per reservation check, with up to 11 keys per tree node.
             assert!(many <= few + 3 * 3 * 11, "{name}: {few} with 16, {many} with 1024");
         } else {
             // Allow one B-tree search per registration. A quadratic algorithm would cost 64 times as much.

@@ -78,7 +78,7 @@ fn register_fails_if_sanitize_starts_before_its_data_arrives() {
 }
 
 #[test]
-fn immed_completes_once_erasing_marker_is_durable() {
+fn sanitize_with_immed_completes_once_its_start_is_persisted() {
     let mut bench = Bench::new();
     let mut cdb = BLOCK_ERASE;
     cdb[1] |= 0x80;
@@ -157,7 +157,7 @@ fn interrupted_erase_is_reported_failed_after_restart() {
 }
 
 #[test]
-fn write_protection_rejects_erase() {
+fn read_only_disk_rejects_sanitize_and_format_unit() {
     let mut bench = Bench::with(|config| config.medium.read_only = true);
     for cdb in [&BLOCK_ERASE[..], &[0x04, 0, 0, 0, 0, 0]] {
         assert_eq!(sense(bench.run(cdb)).asc, Asc::WRITE_PROTECTED);

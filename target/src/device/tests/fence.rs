@@ -10,7 +10,7 @@ use lunkeep_common::scsi::persistent::{BasicList, Key, OutAction, RegisterAndMov
 use super::*;
 use crate::device::reservation::{Parameters, PrOut};
 
-/// The correct driver, or one that omits a safeguard.
+/// How the test carries out a fence: correctly, or with one safeguard omitted as a negative control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variant {
     Right,
@@ -287,28 +287,28 @@ fn faults(scenario: &Scenario, variant: Variant) -> Vec<(u64, u32)> {
 }
 
 #[test]
-fn no_write_lands_after_fence() {
+fn no_fenced_write_reaches_medium_after_fence_completes() {
     for scenario in SCENARIOS {
         assert_eq!(faults(scenario, Variant::Right), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn negative_control_fenced_write_lands_if_drain_is_skipped() {
+fn negative_control_fenced_write_is_late_if_drain_is_skipped() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::NoDrain), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn negative_control_fenced_write_lands_if_check_is_not_atomic() {
+fn negative_control_write_is_late_if_reservation_check_is_not_atomic() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::CheckBeforeEntering), [], "{}", scenario.name);
     }
 }
 
 #[test]
-fn negative_control_write_lands_if_only_holders_are_aborted() {
+fn negative_control_write_is_late_if_preempt_aborts_only_holders() {
     let scenario =
         SCENARIOS.iter().find(|scenario| scenario.name == "PREEMPT AND ABORT of a registrant").unwrap();
     assert_ne!(faults(scenario, Variant::OnlyHolders), []);
@@ -361,7 +361,7 @@ fn status_of(unit: &mut Stalling, nexus: u64, cdb: &[u8]) -> Status {
 const WRITE: [u8; 10] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 
 #[test]
-fn pending_fence_enforces_old_and_new_reservations() {
+fn write_during_preempt_is_checked_against_old_and_new_reservation() {
     let (mut unit, task) = half_fenced();
     for nexus in 1..=3 {
         assert_eq!(status_of(&mut unit, nexus, &WRITE), Status::ReservationConflict, "{nexus}");
@@ -408,7 +408,7 @@ fn failed_fence_leaves_old_reservation_in_force() {
 }
 
 #[test]
-fn redundant_reserve_is_persisted_if_previous_save_failed() {
+fn no_op_reserve_saves_reservations_if_previous_save_failed() {
     let (mut unit, task) = half_fenced();
     unit.land(|_| true);
     recorded(&mut unit, task, Err(FenceFailure::Persist));
@@ -459,7 +459,7 @@ fn racing_preempts_are_serialized() {
 }
 
 #[test]
-fn full_task_set_admits_reservation_commands() {
+fn reservation_commands_are_accepted_when_task_set_is_full() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     unit.out(1, OutAction::Reserve, 5, 1, 0);
@@ -469,7 +469,7 @@ fn full_task_set_admits_reservation_commands() {
 }
 
 #[test]
-fn reset_cancels_pending_reserve() {
+fn lun_reset_aborts_spc2_reserve_that_is_waiting_for_writes() {
     let mut unit = Stalling::new(Variant::Right);
     unit.write(2);
     let (task, step) = unit.bench.begin_as(1, &[0x16, 0, 0, 0, 0, 0], 0);
@@ -485,7 +485,7 @@ fn reset_cancels_pending_reserve() {
 }
 
 #[test]
-fn preempted_nexus_gets_task_aborted_or_unit_attention_per_tas() {
+fn tas_selects_task_aborted_or_unit_attention_for_preempted_nexus() {
     for tas in [false, true] {
         let mut unit = Stalling::new(Variant::Right);
         unit.bench.unit.state.mode.task_aborted_status = tas;

@@ -206,7 +206,8 @@ impl Simulation {
                     let failure = if b < 16 { FenceFailure::Persist } else { FenceFailure::Replaced };
                     let outcome = if b < 24 { Err(failure) } else { Ok(()) };
                     if outcome == Err(FenceFailure::Replaced) {
-                        // Skip this failure: it ends the command with BUSY, which the model does not have.
+                        // Do not inject `Replaced`: it ends the command with BUSY, which the model cannot
+                        // represent.
                         return;
                     }
                     self.record(task, outcome);
@@ -318,7 +319,7 @@ fn schedules() -> impl Iterator<Item = Vec<u32>> {
 }
 
 #[test]
-fn test_schedules_include_overtaken_failed_and_aborted_fences() {
+fn generated_schedules_cover_overtaken_failed_and_aborted_fences() {
     let (mut fences, mut passed, mut failed, mut given_up) = (0, 0, 0, 0);
     for schedule in schedules() {
         let sim = run(&schedule);
@@ -339,7 +340,7 @@ fn test_schedules_include_overtaken_failed_and_aborted_fences() {
 }
 
 #[test]
-fn negative_control_detects_fence_not_reevaluated_after_drain() {
+fn linearizability_check_detects_stale_state_applied_after_drain() {
     let mut found = 0;
     for schedule in schedules() {
         let sim = run(&schedule);

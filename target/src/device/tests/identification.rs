@@ -51,7 +51,7 @@ fn invalid_identifying_information_is_rejected() {
 }
 
 #[test]
-fn hard_reset_restores_host_timestamp() {
+fn hard_reset_reverts_timestamp_to_host_clock() {
     let mut bench = Bench::new();
     bench.attach(2);
     let host = good(bench.run(&REPORT_TIMESTAMP));

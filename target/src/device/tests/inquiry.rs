@@ -58,7 +58,7 @@ fn thin_disks_report_unmap_granularity() {
 }
 
 #[test]
-fn supported_pages_list_is_exact() {
+fn supported_vpd_pages_list_matches_readable_pages() {
     let mut bench = Bench::new();
     let listed = good(bench.run(&[0x12, 1, 0, 0xff, 0xff, 0]))[4..].to_vec();
     for code in 0..=0xff {

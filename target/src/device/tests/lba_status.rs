@@ -48,7 +48,7 @@ fn partly_mapped_granule_counts_as_mapped() {
 }
 
 #[test]
-fn oversized_extent_is_truncated_to_unmap_granularity() {
+fn extent_too_long_for_descriptor_is_cut_at_unmap_granule_boundary() {
     let mut bench = Bench::with(|config| config.medium.size = 4 << 40);
     let parts = [(1 << 32, false), (1 << 32, true)];
     assert_eq!(descriptors(&mut bench, 0, &parts), [((1 << 32) - 2048, false)]);

@@ -43,7 +43,7 @@ fn mode_change_takes_effect_and_notifies_other_nexuses() {
 }
 
 #[test]
-fn sense_data_follows_d_sense() {
+fn d_sense_bit_selects_descriptor_sense_format() {
     let mut bench = Bench::new();
     assert_eq!(bench.run(&[0x28; 16]).sense_format, SenseFormat::Fixed);
     let changed = control(&mut bench, D_SENSE);

@@ -20,7 +20,7 @@ fn current_default_and_saved_values_are_initially_equal() {
     insta::assert_snapshot!("changeable", hex(&values(&mut bench, 1)));
 }
 
-/// Page and subpage codes that MODE SENSE(6) without block descriptor returns.
+/// Sends MODE SENSE(6) with DBD set, and returns the page and subpage code of each page in the response.
 fn codes(bench: &mut Bench, page: u8, subpage: u8) -> Result<Vec<(u8, u8)>, Sense> {
     let completion = bench.run(&[0x1a, 8, page, subpage, 0xff, 0]);
     match completion.sense {

@@ -9,17 +9,19 @@ const WRITE: [u8; 10] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 const WRITE_EXCLUSIVE: u8 = 1;
 const REGISTRANTS_ONLY: u8 = 5;
 
-/// Five nodes. Nodes 1 to 3 are registered with their numbers as keys, and node 1 holds the reservation.
+/// A LUN with five nodes and a pending PREEMPT. Nodes 1 to 3 are registered, each with its node number as its
+/// key, and node 1 holds the reservation.
 struct Waiting {
     bench: Bench,
     /// Stalled writes.
     held: Vec<TaskId>,
-    /// Node 2's PREEMPT of node 3, whose write is stalled.
+    /// The task of node 2's PREEMPT, which waits for the preempted node's stalled write.
     fence: TaskId,
 }
 
 impl Waiting {
-    /// Starts a PREEMPT that waits for node 3's writes.
+    /// Starts a PREEMPT that waits for the preempted node's write. It preempts node 3 if `kind` is
+    /// `REGISTRANTS_ONLY`, and otherwise node 1.
     fn new(kind: u8, abort: bool) -> Self {
         let mut bench = Bench::with(|config| config.tasks = TaskLimits::default());
         for number in 1..=5 {
@@ -121,13 +123,13 @@ impl Waiting {
         answers
     }
 
-    /// Keys in the order of their nodes.
+    /// The registered keys, ordered by node.
     fn keys(&self) -> Vec<u64> {
         let record = self.bench.unit.reservation_record();
         record.registrations.values().map(|registration| registration.key.0).collect()
     }
 
-    /// Type and key of the holder.
+    /// The reservation type and the holder's key.
     fn held(&self) -> Option<(u8, u64)> {
         use crate::device::reservation::Holder;
         let record = self.bench.unit.reservation_record();
@@ -138,7 +140,7 @@ impl Waiting {
 }
 
 #[test]
-fn register_completes_while_fence_is_draining() {
+fn register_completes_while_preempt_waits_for_writes() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     assert!(unit.is_refused(4));
     unit.good(4, OutAction::Register, 0, 0, 4);
@@ -151,7 +153,7 @@ fn register_completes_while_fence_is_draining() {
 }
 
 #[test]
-fn preempt_cancels_queued_io_but_only_abort_stops_running_io() {
+fn preempt_cancels_queued_io_and_stops_running_io_only_with_abort() {
     for abort in [false, true] {
         let mut unit = Waiting::new(REGISTRANTS_ONLY, abort);
         unit.write(1);
@@ -170,7 +172,7 @@ fn preempt_cancels_queued_io_but_only_abort_stops_running_io() {
 }
 
 #[test]
-fn holder_can_change_its_reservation_during_fence() {
+fn holder_can_change_key_and_release_while_another_node_is_preempted() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 0x11);
     unit.good(1, OutAction::Reserve, 5, 0x11, 0);
@@ -186,7 +188,7 @@ fn holder_can_change_its_reservation_during_fence() {
 }
 
 #[test]
-fn late_registrant_with_preempted_key_is_fenced() {
+fn nexus_that_registers_the_key_being_preempted_is_also_preempted() {
     for abort in [false, true] {
         let mut unit = Waiting::new(REGISTRANTS_ONLY, abort);
         unit.land();
@@ -220,7 +222,7 @@ fn preempt_also_drains_nexus_that_switches_to_preempted_key() {
 
 /// In each round, a new node starts a write and switches to the key being preempted, forcing another drain.
 #[test]
-fn fence_cannot_be_overtaken_indefinitely() {
+fn repeated_registers_cannot_delay_preempt_indefinitely() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     for round in 1..FENCE_ROUNDS_OVERTAKEN_MAX {
         let node = u64::from(round) + 5;
@@ -239,9 +241,9 @@ fn fence_cannot_be_overtaken_indefinitely() {
 }
 
 #[test]
-fn preempted_nexuses_cannot_overtake_fence() {
+fn reservation_commands_of_preempted_nexus_wait_for_the_preempt() {
     let mut unit = Waiting::new(WRITE_EXCLUSIVE, false);
-    // The holder tries to escape by changing its key, releasing the reservation and clearing.
+    // The holder tries to avoid preemption by changing its key, then by sending RELEASE and CLEAR.
     unit.waits(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 9);
     unit.waits(1, OutAction::Release, 1, 1, 0);
     unit.waits(1, OutAction::Clear, 0, 1, 0);
@@ -259,7 +261,7 @@ fn preempted_nexuses_cannot_overtake_fence() {
 }
 
 #[test]
-fn reservation_commands_wait_for_preempt_from_same_nexus() {
+fn register_and_release_queue_behind_preempt_from_same_nexus() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.waits(2, OutAction::Register, 0, 2, 0);
     unit.waits(2, OutAction::Release, 5, 2, 0);
@@ -275,7 +277,7 @@ fn reservation_commands_wait_for_preempt_from_same_nexus() {
 }
 
 #[test]
-fn clear_during_drain_makes_pending_preempt_conflict() {
+fn pending_preempt_gets_reservation_conflict_after_clear() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     let (task, step) = unit.out(1, OutAction::Clear, 0, 1, 0);
     assert!(matches!(step, Step::Record(_)), "{step:?}");
@@ -293,7 +295,7 @@ fn clear_during_drain_makes_pending_preempt_conflict() {
 }
 
 #[test]
-fn preempts_stay_in_order_when_registers_overtake_them() {
+fn preempts_run_in_arrival_order_even_if_registers_run_ahead() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.waits(4, OutAction::Preempt, 5, 4, 2);
@@ -311,7 +313,7 @@ fn preempts_stay_in_order_when_registers_overtake_them() {
 }
 
 #[test]
-fn registration_made_during_fence_survives_fence_timeout() {
+fn register_during_preempt_stays_in_effect_if_preempt_times_out() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     let resumed = unit.bench.unit.fence_drained(unit.fence, Err(FenceFailure::DrainTimeout)).remove(0);
@@ -321,7 +323,7 @@ fn registration_made_during_fence_survives_fence_timeout() {
 }
 
 #[test]
-fn aborted_fence_unblocks_queued_preempt() {
+fn aborting_pending_preempt_lets_next_preempt_run() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     let second = unit.waits(1, OutAction::Preempt, 5, 1, 2);
     let aborted = unit.bench.unit.abort_task(NexusId(2), unit.fence);
@@ -357,7 +359,7 @@ fn reservation_commands_wait_while_a_change_is_being_saved() {
 }
 
 #[test]
-fn register_completes_while_spc2_reserve_is_draining() {
+fn register_completes_while_spc2_reserve_waits_for_writes() {
     let mut bench = Bench::with(|config| config.tasks = TaskLimits::default());
     (1..=5).for_each(|number| bench.attach(number));
     let mut unit = Waiting { bench, held: Vec::new(), fence: TaskId(0) };

@@ -18,7 +18,7 @@ use super::*;
 
 /// Size of the test medium in blocks.
 const SMALL: u64 = 64;
-/// Block limits for transfers, WRITE SAME, COMPARE AND WRITE and UNMAP, then the UNMAP descriptor limit.
+/// The test LUN's command limits. `DESCRIPTORS_MAX` counts UNMAP descriptors; the others count blocks.
 const TRANSFER_MAX: u32 = 16;
 const WRITE_SAME_MAX: u32 = 32;
 const COMPARE_MAX: u8 = 4;
@@ -45,7 +45,7 @@ struct Row {
     data: Vec<u8>,
     /// Fields that accept any value: offset, length and bit mask.
     free: Vec<(usize, usize, u8)>,
-    /// Further valid variants.
+    /// Other valid forms of the command: description, CDB and data-out.
     accepted: Vec<(String, Vec<u8>, Vec<u8>)>,
     cases: Vec<Case>,
 }
@@ -192,7 +192,7 @@ fn valid_variants_of_every_command_are_accepted() {
 }
 
 #[test]
-fn every_evaluated_cdb_bit_has_a_test_case() {
+fn every_bit_in_cdb_usage_map_is_covered_by_a_test_case() {
     for info in TABLE {
         let row = rows::row(info.operation);
         for byte in 1..info.usage.len() {
@@ -258,7 +258,8 @@ fn truncated_cdbs_fail_without_side_effects() {
     }
 }
 
-/// Runs `happens` while a command waits for its data, and returns the completion; `None` if it takes no data.
+/// Runs `happens` while a command waits for its data-out, and returns the command's completion. Returns
+/// `None` if the command has no data-out.
 fn overtaken(operation: Operation, happens: impl FnOnce(&mut Bench)) -> Option<Completion> {
     let (row, mut bench) = (rows::row(operation), bench(operation, false));
     let (task, Step::DataOut(_)) = bench.begin(&row.cdb, row.data.len()) else { return None };
@@ -298,10 +299,10 @@ fn sanitize_or_eject_during_data_out_fails_command() {
     assert!(with_data > 20, "{with_data}");
 }
 
-/// Control: the comparison detects changes to both the medium and the LUN state.
+/// Checks that comparing the results of `everything` detects a modified medium.
 #[test]
 #[should_panic(expected = "changed something")]
-fn negative_control_detects_side_effects() {
+fn side_effect_check_detects_modified_medium() {
     let mut bench = bench(Operation::Write10, false);
     let before = everything(&bench);
     bench.medium[512] ^= 1;

@@ -35,7 +35,7 @@ fn eject_and_load_notify_other_nexuses() {
 }
 
 #[test]
-fn any_nexus_can_prevent_medium_removal() {
+fn eject_is_rejected_while_any_nexus_prevents_medium_removal() {
     let mut bench = removable();
     good(bench.run(&PREVENT));
     bench.nexus = NexusId(2);
@@ -48,7 +48,7 @@ fn any_nexus_can_prevent_medium_removal() {
 }
 
 #[test]
-fn removal_prevention_also_blocks_load() {
+fn load_is_rejected_while_medium_removal_is_prevented() {
     let mut bench = removable();
     good(bench.run(&EJECT));
     bench.nexus = NexusId(2);
@@ -99,7 +99,7 @@ fn registration(key: u8) -> Vec<u8> {
 }
 
 #[test]
-fn fixed_medium_rejects_eject_and_prevent() {
+fn fixed_disk_rejects_eject_and_prevent_medium_removal_commands() {
     let mut bench = Bench::new();
     assert_eq!(sense(bench.run(&EJECT)), Sense::invalid_field_in_cdb(4, Some(1)));
     assert_eq!(sense(bench.run(&PREVENT)), illegal(Asc::INVALID_OPERATION_CODE));

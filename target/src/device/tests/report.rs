@@ -90,7 +90,7 @@ fn erase_commands_report_timeouts() {
 }
 
 #[test]
-fn thick_disk_reports_no_unmap() {
+fn fully_provisioned_disk_reports_unmap_as_unsupported() {
     let mut bench = Bench::with(|config| config.medium.thin = false);
     let all = decode_all(&good(bench.run(&codes(0, 0, 0)))).unwrap();
     assert!(all.iter().all(|command| command.opcode != 0x42));

@@ -29,7 +29,7 @@ files! {
     preempt_without_reservation_ignores_type: "preempt.txt";
 }
 
-/// Every file is in the list above.
+/// Checks that the list above names every case file in `testdata/reservations`.
 #[test]
 fn every_case_file_is_run() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/reservations");

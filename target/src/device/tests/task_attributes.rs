@@ -165,7 +165,7 @@ fn aborted_ordered_write_blocks_other_nexuses_until_drained() {
 }
 
 #[test]
-fn hung_aborted_read_does_not_block_other_tasks() {
+fn aborted_ordered_read_stops_blocking_tasks_before_its_io_ends() {
     let mut bench = bench();
     reading(&mut bench, 1, TaskAttribute::Ordered);
     let other = dormant(&mut bench, 2, TaskAttribute::Simple);
@@ -263,7 +263,7 @@ fn inquiry_and_mode_sense_report_task_attribute_support() {
 }
 
 #[test]
-fn removing_lun_from_nexus_fails_its_dormant_tasks() {
+fn hiding_lun_from_nexus_fails_dormant_tasks_of_that_nexus() {
     let mut bench = bench();
     let first = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 2, TaskAttribute::Ordered);
@@ -277,7 +277,7 @@ fn removing_lun_from_nexus_fails_its_dormant_tasks() {
 }
 
 #[test]
-fn new_unit_attention_is_reported_by_every_dormant_command() {
+fn all_queued_commands_report_unit_attention_raised_while_waiting() {
     let mut bench = bench();
     let older = reading(&mut bench, 2, TaskAttribute::Ordered);
     for _ in 0..3 {

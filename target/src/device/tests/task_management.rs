@@ -60,7 +60,7 @@ fn abort_task_set_aborts_waiting_writing_and_reading_tasks() {
 }
 
 #[test]
-fn lun_reset_aborts_all_nexuses() {
+fn lun_reset_aborts_tasks_of_all_nexuses() {
     for owner in [1, 2] {
         let (mut bench, tasks) = busy(owner);
         let aborted = bench.unit.reset(Reset::LogicalUnit, NexusId(1));
@@ -77,7 +77,7 @@ fn nexus_loss_aborts_all_tasks() {
 }
 
 #[test]
-fn clear_task_set_notifies_affected_nexuses() {
+fn clear_task_set_raises_unit_attention_for_other_nexuses_with_tasks() {
     let (mut bench, tasks) = busy(2);
     bench.attach(3);
     let own = waiting(&mut bench, 1);
@@ -103,7 +103,7 @@ fn clear_task_set_with_tas_sends_task_aborted_to_other_nexuses() {
 }
 
 #[test]
-fn reset_with_tas_returns_task_aborted() {
+fn lun_or_warm_reset_with_tas_sends_task_aborted_to_other_nexuses() {
     for (kind, told) in [(Reset::LogicalUnit, true), (Reset::TargetWarm, true), (Reset::TargetCold, false)] {
         let mut bench = Bench::with(|config| config.task_aborted_status = true);
         bench.attach(2);
@@ -116,7 +116,7 @@ fn reset_with_tas_returns_task_aborted() {
 }
 
 #[test]
-fn abort_task_ignores_other_nexuses() {
+fn abort_task_cannot_abort_task_of_another_nexus() {
     let (mut bench, [waiting, writing, reading]) = busy(1);
     assert!(bench.unit.abort_task(NexusId(2), waiting).is_empty(), "not its own");
     assert!(bench.unit.abort_task(NexusId(1), TaskId(999)).is_empty(), "no such task");
@@ -138,7 +138,7 @@ fn write_aborted_twice_is_drained_and_gets_no_status() {
 }
 
 #[test]
-fn fua_read_aborted_during_flush_does_not_read() {
+fn aborting_fua_read_during_its_flush_skips_the_read() {
     let mut bench = Bench::new();
     let mut cdb = read_cdb(Form::Ten, 0, 1);
     cdb[1] |= 8;
@@ -195,7 +195,7 @@ fn full_task_set_still_admits_a_few_tasks_per_nexus() {
 }
 
 #[test]
-fn task_set_full_leaves_unit_attention_pending() {
+fn task_set_full_status_leaves_unit_attention_pending() {
     let mut bench = Bench::new();
     let tasks: Vec<_> = (0..3).map(|_| waiting(&mut bench, 1)).collect();
     bench.unit.establish_unit_attention(Asc::CAPACITY_DATA_CHANGED, None);

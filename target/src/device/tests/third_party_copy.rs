@@ -150,7 +150,7 @@ fn details_of_failed_copy_can_be_read_repeatedly() {
 }
 
 #[test]
-fn running_copy_reserves_list_identifier() {
+fn nexus_cannot_reuse_list_identifier_of_its_running_copy() {
     let mut bench = Bench::new();
     let list = copy_list(3).encode();
     let (task, _) = bench.begin(&cdb(0x83, 0, 0, list.len()), list.len());
@@ -221,7 +221,7 @@ fn write_using_token_checks_type_and_ranges() {
 }
 
 #[test]
-fn only_overlapping_changes_revoke_token() {
+fn rod_token_is_revoked_only_by_commands_that_modify_its_blocks() {
     let mut bench = Bench::new();
     let beside: [(Vec<u8>, Vec<u8>); 3] = [
         (write_cdb(Form::Ten, 7, 1).to_vec(), vec![1; 512]),
@@ -270,7 +270,7 @@ fn only_overlapping_changes_revoke_token() {
 }
 
 #[test]
-fn write_in_flight_prevents_token_creation() {
+fn populate_token_returns_busy_during_overlapping_write() {
     let mut bench = Bench::new();
     let (task, _) = bench.begin(&write_cdb(Form::Ten, 8, 2), 1024);
     let Step::Media(op) = bench.unit.data_out(task, vec![vec![1; 1024].into()]) else { panic!() };
@@ -321,7 +321,7 @@ fn end_fence(bench: &mut Bench, task: TaskId) {
 }
 
 #[test]
-fn copy_io_stays_in_task_set_until_done() {
+fn each_read_and_write_of_a_copy_counts_as_a_task() {
     let mut bench = Bench::new();
     let (task, pass) = running_copy(&mut bench);
     for leg in
@@ -375,7 +375,7 @@ fn every_kind_of_abort_stops_copy() {
 }
 
 #[test]
-fn fence_drains_and_rejects_copy_io() {
+fn reserve_waits_for_running_copy_write_and_rejects_new_ones() {
     let mut bench = Bench::new();
     bench.attach(2);
     let pass = bench.unit.join_copy(NexusId(1)).unwrap();
@@ -438,7 +438,7 @@ fn copy_stops_when_another_nexus_reserves_the_copy_manager_lun() {
 type Change = fn(&mut LogicalUnit);
 
 #[test]
-fn removal_or_medium_change_stops_copy() {
+fn lun_removal_or_medium_change_stops_running_copy() {
     let all: [(&str, Change); 3] = [
         ("withdrawn", |unit| drop(unit.begin_withdrawal(&[NexusId(1)]).unwrap())),
         ("replaced", |unit| drop(unit.begin_change(MediumChange::Replaced { force: false }).unwrap())),
@@ -459,7 +459,7 @@ fn removal_or_medium_change_stops_copy() {
 }
 
 #[test]
-fn content_change_revokes_token() {
+fn rod_token_is_revoked_when_shrink_or_eject_removes_its_blocks() {
     let shape = |size: u64| MediumShape { size, ..config().medium };
     let mut bench = Bench::with(|config| config.removable = true);
     let (first, second) = (token(&mut bench, 0, 8), {
@@ -478,7 +478,7 @@ fn content_change_revokes_token() {
 }
 
 #[test]
-fn disabled_cache_makes_copies_durable() {
+fn copy_uses_fua_or_flush_when_write_cache_is_disabled() {
     let mut bench = Bench::new();
     let pass = bench.unit.join_copy(NexusId(1)).unwrap();
     bench.unit.state.mode.write_cache = false;

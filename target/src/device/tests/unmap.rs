@@ -50,7 +50,7 @@ fn truncated_header_returns_parameter_list_length_error() {
 }
 
 #[test]
-fn partial_descriptor_is_ignored_but_short_data_fails() {
+fn partial_descriptor_is_ignored_but_truncated_data_out_is_rejected() {
     let mut bench = Bench::new();
     let whole = list(&[(1, 1), (2, 1)]);
     good(bench.run_out(&cdb(39), &whole[..39]));

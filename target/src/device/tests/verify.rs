@@ -20,7 +20,7 @@ fn filled() -> Bench {
 }
 
 #[test]
-fn bytchk_zero_reads_without_data_out() {
+fn bytchk_0_reads_medium_without_requesting_data() {
     let mut bench = filled();
     for form in LONG_FORMS {
         bench.ops.clear();
@@ -32,7 +32,7 @@ fn bytchk_zero_reads_without_data_out() {
 }
 
 #[test]
-fn byte_check_one_compares_every_block() {
+fn bytchk_1_compares_every_block() {
     let mut bench = filled();
     for form in LONG_FORMS {
         let mut data = bench.medium[4 * 512..8 * 512].to_vec();
@@ -46,7 +46,7 @@ fn byte_check_one_compares_every_block() {
 }
 
 #[test]
-fn byte_check_three_compares_one_block_with_whole_range() {
+fn bytchk_3_compares_one_block_with_whole_range() {
     let mut bench = Bench::new();
     bench.medium[3 * 512] = 1;
     good(bench.run_out(&verify(Form::Ten, 0, 3, 3), &[0; 512]));
@@ -54,7 +54,7 @@ fn byte_check_three_compares_one_block_with_whole_range() {
 }
 
 #[test]
-fn byte_check_two_is_reserved() {
+fn reserved_bytchk_value_2_is_rejected() {
     let mut bench = Bench::new();
     assert_eq!(sense(bench.run(&verify(Form::Ten, 0, 1, 2))), Sense::invalid_field_in_cdb(1, Some(2)));
 }
@@ -70,7 +70,7 @@ fn short_compare_data_is_rejected() {
 }
 
 #[test]
-fn zero_length_still_checks_lba() {
+fn zero_length_verify_rejects_out_of_range_lba() {
     let mut bench = Bench::new();
     for form in LONG_FORMS {
         for byte_check in [0, 1, 3] {

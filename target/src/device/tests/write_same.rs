@@ -23,7 +23,7 @@ fn pattern_fills_exactly_the_range() {
 }
 
 #[test]
-fn unmap_bit_and_pattern_reach_medium() {
+fn unmap_bit_and_pattern_are_passed_to_backend() {
     let mut bench = Bench::new();
     for unmap in [false, true] {
         good(bench.run_out(&bytes(WriteSame { unmap, blocks: 2, ..SIXTEEN }), &[0; 512]));
@@ -58,7 +58,7 @@ fn anchor_is_refused() {
 }
 
 #[test]
-fn unmap_bit_requires_thin_disk() {
+fn unmap_bit_is_rejected_on_fully_provisioned_disk() {
     let mut bench = Bench::with(|config| config.medium.thin = false);
     for command in [TEN, SIXTEEN] {
         good(bench.run_out(&bytes(command), &[0; 512]));

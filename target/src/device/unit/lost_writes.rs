@@ -66,8 +66,8 @@ impl LogicalUnit {
         None
     }
 
-    /// Records a successful write. This write could be lost too, so an earlier failed flush no longer counts
-    /// as having notified the initiator.
+    /// Records a successful write by removing the initiator from `notified`. If this write is lost too, the
+    /// initiator must see another flush fail.
     pub(super) fn note_write(&mut self, nexus: NexusId) {
         if let Some(attached) = self.nexuses.get(&nexus) {
             self.lost.notified.remove(&attached.nexus.initiator.name);

@@ -45,7 +45,8 @@ pub(crate) struct Coordinator<H: Host> {
     /// The addresses of this process's earlier instances, whose blocklist entries are still needed.
     former_clients: Vec<String>,
     next_check: Backoff,
-    /// Backoffs that delay further requests to monitors that did not respond.
+    /// Delays the next LUN move after a request to the Ceph monitors has failed. `next_removal` does the same
+    /// for removing blocklist entries.
     next_move: Backoff,
     next_removal: Backoff,
 }
@@ -189,7 +190,8 @@ impl<H: Host + Clone> Coordinator<H> {
         }
     }
 
-    /// Makes a standby eligible once it has shown that it could take the LUN over.
+    /// Tests whether this standby gateway could take over the LUN, and if so makes it eligible to own the
+    /// LUN.
     fn check_fitness(&mut self) -> Result<()> {
         if self.host.local().fit.load(SeqCst) || self.is_owner() || !self.next_check.is_over(self.host.now())
         {
@@ -238,7 +240,7 @@ impl<H: Host + Clone> Coordinator<H> {
         if silent.is_empty() && self.state.owner.is_some() {
             return Ok(());
         }
-        // If no gateway is eligible, take the LUN here even if this gateway is drained.
+        // If no gateway is eligible, choose this gateway as the new owner, even if it is drained.
         let successor = self.placement(attributes).successor().unwrap_or(self.link.name()).to_owned();
         self.modify(|state, _| {
             silent.iter().for_each(|id| state.evict(*id));
@@ -251,7 +253,8 @@ impl<H: Host + Clone> Coordinator<H> {
         Ok(())
     }
 
-    /// If this gateway is the owner: activates the LUN, hands it over, or blocklists evicted clients.
+    /// Does the owner's work, if this gateway owns the LUN: starts serving it, hands it over to another
+    /// gateway, or blocklists evicted clients.
     async fn own(&mut self, attributes: &Attributes) -> Result<()> {
         if !self.is_owner() || self.holding_since.is_some() {
             return Ok(());
@@ -271,8 +274,8 @@ impl<H: Host + Clone> Coordinator<H> {
         let retiring = self.host.local().retiring.load(SeqCst);
         let may_move = retiring || self.next_move.is_over(self.host.now());
         if let Some(successor) = self.next_owner(attributes).filter(|_| may_move) {
-            // Check that the monitors respond before closing the image: without them no gateway could reopen
-            // it.
+            // Before closing the image, check that the Ceph monitors respond. If they are down, no gateway
+            // could reopen the image.
             if !retiring {
                 let reached = self.link.wait_for_latest_osdmap().await;
                 reached.inspect_err(|_| self.next_move.extend(self.host.now()))?;
@@ -375,8 +378,8 @@ impl<H: Host + Clone> Coordinator<H> {
             |state: &StateOf<H::Member>| Some(state.gateways.get(successor)?.instance.as_ref()?.id);
         let chosen = instance(&self.state);
         self.modify(|state, own| {
-            // Keep the LUN if the successor stopped or restarted during the drain, since it may no longer be
-            // eligible.
+            // Remain the owner if the successor stopped or restarted while I/O was draining, since the
+            // successor may no longer be eligible.
             if instance(state) != chosen {
                 return state.assign(Some(own));
             }

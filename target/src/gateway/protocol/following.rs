@@ -9,8 +9,8 @@ pub(crate) struct Following {
     pub(crate) applied: u64,
     /// The unit is applying a change.
     busy: bool,
-    /// Set if a change after the record with this sequence number failed locally but may have been stored.
-    /// The unit must then be given the stored record.
+    /// Set if a reservation change failed locally but may have been stored, so that the unit must reload the
+    /// stored record. The value is the sequence number of the record before that change.
     diverged_after: Option<u64>,
 }
 
@@ -43,7 +43,8 @@ impl Following {
         }
     }
 
-    /// Reports the result of a [`Next::Apply`]. If `applied` is `None`, it failed and will be retried.
+    /// Reports the result of a [`Next::Apply`]. `applied` is the sequence number that the unit has reached,
+    /// or `None` if the attempt failed and must be retried.
     pub(crate) fn end(&mut self, after: u64, applied: Option<u64>) {
         self.busy = false;
         match applied {

@@ -33,8 +33,8 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
         if host.now() >= next {
             (count, next) = (count + 1, host.now() + PERIOD);
         }
-        // Read the progress before checking that the instance is not lost. Losing it ends a drain by
-        // abandoning the requests, and such a drain must not be acknowledged.
+        // Read the counters to acknowledge before checking that this gateway is still a member. Losing the
+        // membership ends a drain by abandoning its requests, and that drain must not be acknowledged.
         let (applied, aborts) = (local.following().applied, local.aborts.load(SeqCst));
         if let Some(link) = host.current() {
             let ready = host.has_unit() && !local.retiring.load(SeqCst) && local.fit.load(SeqCst);
@@ -72,14 +72,16 @@ pub(crate) fn watchdog_tick<H: Host>(host: &H) -> Option<H::Link> {
     (stall == HEARTBEAT_STALL_SUSPECT && has_peers).then_some(link)
 }
 
-/// Distinguishes slow OSDs from an isolated gateway. Ceph takes 20 s to replace an OSD that has died, and no
-/// other gateway could serve meanwhile, so requests wait. If only this gateway cannot reach the OSDs, the
-/// others blocklist it.
+/// Asks the Ceph monitors whether this gateway is blocklisted, to find out why its heartbeat has stalled. If
+/// only this gateway cannot reach the OSDs, the other gateways blocklist it. Otherwise the OSDs are slow, and
+/// requests keep waiting: Ceph takes 20 s to replace a dead OSD, and no other gateway could serve the LUN
+/// meanwhile.
 pub(crate) async fn ask_monitors<H: Host>(host: &H, link: &H::Link) {
     let local = host.local();
     match link.is_blocklisted().await {
         Ok(false) => {
-            // Report a timeout only if a heartbeat stalls again within the grace period.
+            // Start a grace period. Report a timeout only if the previous stall's grace period is still
+            // running.
             if local.grace.swap(GRACE, SeqCst) > 0 {
                 host.set_trouble(Some(&GatewayError::Timeout));
             }

@@ -29,7 +29,7 @@ pub(crate) struct Local {
     /// The number of resets and CLEAR TASK SETs whose aborted tasks have all ended here.
     pub(crate) aborts: AtomicU64,
     pub(crate) takeovers: AtomicU64,
-    /// This gateway is shutting down, and must not be given the LUN.
+    /// Whether this gateway is shutting down, and so must not become the LUN's owner.
     pub(crate) retiring: AtomicBool,
     pub(crate) leaving: AtomicBool,
     pub(crate) left: AtomicBool,
@@ -54,11 +54,11 @@ impl Local {
 /// One LUN on one gateway.
 pub(crate) trait Host {
     type Member: Member;
-    /// A shared handle of an instance.
+    /// A shared handle to one of this gateway's memberships (an `Instance`).
     type Link: Deref<Target = Self::Member>;
 
     fn local(&self) -> &Local;
-    /// A number that is consecutive for the LUNs of a target, used to spread them over the gateways.
+    /// A number used to spread LUNs over the gateways. Consecutive LUNs of a target have consecutive values.
     fn ordinal(&self) -> usize;
     /// The time since an arbitrary instant.
     fn now(&self) -> Duration;
@@ -74,7 +74,8 @@ pub(crate) trait Host {
     fn begin(&self, link: &Self::Link, state: &StateOf<Self::Member>);
     /// The current instance, unless it is lost.
     fn current(&self) -> Option<Self::Link>;
-    /// Makes the ports of `link` unavailable for good, and fails its requests.
+    /// Marks the membership `link` as permanently lost, which makes its ports unavailable and fails its
+    /// requests.
     fn lose(&self, link: &Self::Link);
     /// Starts to shut down the client of a lost instance.
     async fn end(&self, link: Self::Link);
@@ -101,7 +102,7 @@ pub(crate) trait Host {
     fn is_active(&self) -> bool;
     /// Sets the ports active or standby, unless `link` is lost.
     fn set_active(&self, link: &Self::Link, active: bool);
-    /// Makes requests that find the image closed wait for [`Host::release`].
+    /// Starts delaying the requests that arrive while the image is closed. They wait for [`Host::release`].
     fn hold(&self, link: &Self::Link);
     fn release(&self);
 

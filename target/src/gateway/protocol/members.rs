@@ -41,7 +41,7 @@ pub(crate) async fn wait_for_members(
         link.rados().sleep(pause).await;
         pause = POLL_MAX.min(pause * 2);
     }
-    // This also blocklists members that another gateway has evicted.
+    // Blocklist all evicted members, including those evicted by another gateway.
     blocklist_evicted(link, &mut state, |_| None).await
 }
 

@@ -44,7 +44,8 @@ pub(super) struct Candidate<'a> {
 pub(super) struct Placement<'a> {
     pub(super) candidates: Vec<Candidate<'a>>,
     pub(super) preferred: Option<&'a str>,
-    /// A number that is consecutive for the LUNs of a target, used to spread them evenly over the gateways.
+    /// A number used to spread LUNs evenly over the gateways. Consecutive LUNs of a target have consecutive
+    /// values.
     pub(super) ordinal: usize,
 }
 
@@ -73,8 +74,8 @@ impl<'a> Placement<'a> {
         let idle = self.candidates.iter().all(|candidate| candidate.initiators.is_empty());
         let best = self.pick(&Vec::from_iter(&self.candidates))?;
         let better = if idle {
-            // Move an idle LUN only to a gateway that became eligible after the last move. Otherwise the LUN
-            // would leave an initiator's only gateway after every logout.
+            // Move an idle LUN only to a gateway that became eligible after the last move. Otherwise, if an
+            // initiator can reach only one gateway, the LUN would move off that gateway after every logout.
             (best.eligible_since > since).then_some(best.name)
         } else if owner.initiators.is_empty() {
             self.successor()
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_timeout_advances_only_while_we_send_heartbeats() {
+    fn peer_timeout_is_measured_in_local_heartbeats() {
         let mut state = State::of(0, ());
         for id in [1, 2] {
             let instance = Some(Instance { id, ..Instance::default() });

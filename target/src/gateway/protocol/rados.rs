@@ -13,8 +13,8 @@ const SWAP_ATTEMPTS_MAX: u32 = 100;
 /// Blocklist entries last ten years. With Ceph's default of one hour, a gateway that was paused for longer
 /// could write again.
 const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Minimum remaining lifetime of a blocklist entry that can be relied on. A shorter entry was made by another
-/// program.
+/// Minimum time that a blocklist entry must have left to count as a reliable fence. An entry that expires
+/// sooner was added by another program.
 const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
@@ -50,7 +50,8 @@ pub(crate) struct Attributes {
     pub(crate) version: Option<u64>,
     /// The latest heartbeats, by instance ID.
     pub(crate) heartbeats: BTreeMap<u64, Heartbeat>,
-    /// The digests of the LUN masks, by instance. Older releases have none.
+    /// The digests of the LUN masks, by instance ID. Gateways that run an older Lunkeep version have no
+    /// entry.
     pub(crate) masks: BTreeMap<u64, String>,
 }
 
@@ -186,7 +187,7 @@ pub(super) async fn blocklist_evicted<M: Member>(
     Ok(())
 }
 
-/// As [`blocklist_evicted`], but leaves the state as it is, so `link` need not be a member.
+/// Like [`blocklist_evicted`], but does not update the shared state, so `link` need not be a member.
 pub(crate) async fn blocklist<M: Member>(
     link: &M,
     state: &StateOf<M>,

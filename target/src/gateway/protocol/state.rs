@@ -24,7 +24,7 @@ pub(crate) struct State<D> {
     pub(crate) size: u64,
     pub(crate) gateways: BTreeMap<String, Gateway>,
     pub(crate) owner: Option<Owner>,
-    /// The gateway that `ctl gateway move` named last.
+    /// The preferred owner: the destination of the most recent `ctl gateway move`.
     pub(crate) preferred: Option<String>,
     /// Whether the requested move is still pending.
     pub(crate) move_requested: bool,
@@ -132,7 +132,7 @@ impl<D> State<D> {
         });
     }
 
-    /// Ends the membership of an instance, and returns it.
+    /// Ends the membership of instance `id`, and returns the removed `Instance`.
     pub(crate) fn remove(&mut self, id: u64) -> Option<Instance> {
         let is_it = |instance: &mut Instance| instance.id == id;
         let (name, instance) = self

@@ -80,7 +80,7 @@ fn stored(entry: &[u64], cluster_size: u64, in_disk: u64) -> Option<(u64, u64)> 
             return Some((offset, (further * 512).saturating_sub(offset % 512) + 1));
         }
         [entry] if entry & READS_AS_ZERO == 0 => (entry & OFFSET, cluster_size),
-        // The lower half of the bitmap marks the allocated subclusters.
+        // An extended L2 entry. The low 32 bits of its bitmap mark the allocated subclusters.
         [entry, bitmap] => {
             let subclusters = u64::from(u64::BITS - (bitmap & 0xffff_ffff).leading_zeros());
             (entry & OFFSET, subclusters * (cluster_size / SUBCLUSTERS_PER_CLUSTER))

@@ -363,7 +363,8 @@ impl Disk for DynamicDisk {
         let writes = access == Access::ReadWrite;
         match self.table.get(piece.block) {
             Some(at) if self.table.fullness(piece.block) == Fullness::Full => {
-                // The journal failed to record a change, so writes must go through `write_at`, which flushes.
+                // If the journal has missed a change, refuse to map the range for writing. The caller then
+                // uses `write_at`, which flushes.
                 if writes && self.space.try_lock().ok()?.journal.is_incomplete() {
                     return None;
                 }

@@ -41,7 +41,7 @@ impl DynamicDisk {
                 Ok(())
             }
             Err(DiskError::NoSpace) => {
-                // The file is still consistent, so the next flush can retry.
+                // Requeue the changes for the next flush. Running out of space leaves the file consistent.
                 self.lock_space().requeue(batch, &self.bits);
                 self.unsynced.store(true, Ordering::Release);
                 Err(DiskError::NoSpace)

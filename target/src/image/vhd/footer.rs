@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn only_virtual_pc_uses_chs_size() {
+    fn disk_size_comes_from_chs_only_for_virtual_pc_images() {
         let chs = Chs { cylinders: 100, heads: 16, sectors: 63 };
         for (creator, chs, expected) in [
             (b"vpc ", chs, chs.bytes()),

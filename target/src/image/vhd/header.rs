@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn relative_parent_name_comes_first() {
+    fn relative_parent_path_is_listed_before_absolute_path() {
         let file = MemoryFile::default();
         let utf16 = |s: &str| s.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
         let (absolute, relative) = (utf16("C:\\vm\\p.vhd"), utf16(".\\p.vhd"));

@@ -286,7 +286,7 @@ impl Journal {
     /// far, and the existing records stay valid until then.
     pub(super) fn miss(&mut self) {
         self.missed = Some(self.current);
-        // Count the missed change too, so that the next flush starts a new generation.
+        // Count the unrecorded change too, so that the next flush starts a new generation of records.
         self.changes += 1;
     }
 
@@ -335,7 +335,8 @@ impl Journal {
         }
     }
 
-    /// Removes the sidecar. Returns whether there was one; the image may then have an unsynced footer copy.
+    /// Removes the sidecar, and returns whether it existed. If it did, the last write to the image's footer
+    /// copy may not be synced yet.
     pub(super) fn close(&mut self) -> bool {
         let Some((file, _)) = self.sidecar.take() else { return false };
         if let Err(error) = remove(&*self.image, &*file) {

@@ -271,11 +271,12 @@ fn journal_is_ignored_after_reboot() {
 }
 
 #[test]
-fn journal_is_ignored_for_changed_image() {
+fn journal_is_ignored_if_another_program_changed_the_image() {
     let (file, lineage) = differencing();
     let first = Process::new(&file, None, u64::MAX);
     run_steps(&first, &lineage);
-    // A program that ignores the sidecar allocates the unflushed slots to other blocks.
+    // Simulate a program that ignores the sidecar, and so reuses the file space of the unflushed blocks for
+    // other blocks.
     let other = Process::new(&first.file, None, u64::MAX);
     let disk = other.open(&lineage, 0).unwrap();
     for sector in [2100, 3100] {
@@ -297,7 +298,7 @@ fn writes_survive_kill_when_sidecar_cannot_be_created() {
 }
 
 #[test]
-fn changes_during_flush_stay_journalled() {
+fn journal_keeps_changes_made_during_a_flush() {
     let process = Process::new(&dynamic().0, None, u64::MAX);
     let (footer, env) = (find_footer(&process).unwrap().footer, Arc::new(Boot(1)) as Arc<dyn Environment>);
     let mut journal = journal::Journal::new(Arc::new(process.clone()), &footer, &env);
@@ -323,7 +324,7 @@ fn changes_during_flush_stay_journalled() {
     journal.fail(&io::Error::other("full"));
     journal.end_flush();
     assert!(journal.is_incomplete() && live() == [change(3)]);
-    // One flush clears the failure, even a flush without changes.
+    // A single flush must clear the journal's failed state, even if the flush has no changes to write.
     for _ in 0..2 {
         journal.begin_flush();
         journal.end_flush();
@@ -367,7 +368,7 @@ fn stale_journal_does_not_undo_later_flushed_writes() {
 }
 
 #[test]
-fn stale_journal_does_not_free_overwritten_block() {
+fn recovery_does_not_free_block_rewritten_by_another_program() {
     let (file, lineage) = dynamic();
     let steps = [Step::Write(0..8, 1), Step::Flush, Step::Write(0..1024, 0), Step::Write(0..1, 2)];
     for (steps, byte) in [(&steps[..3], 9), (&steps, 9), (&steps, 0)] {
@@ -381,7 +382,7 @@ fn stale_journal_does_not_free_overwritten_block() {
 }
 
 #[test]
-fn journal_is_ignored_for_restored_backup() {
+fn journal_is_ignored_after_image_is_restored_from_backup() {
     let (file, lineage) = differencing();
     let backup = killed_after(&file, &lineage, 1, &[Step::Write(0..1, 1), Step::Flush]).file;
     let killed = killed_after(&backup, &lineage, 1, &[Step::Write(8..16, 2)]);
@@ -395,7 +396,7 @@ fn write_survives_kill_on_host_without_boot_id() {
 }
 
 #[test]
-fn partial_unmap_in_child_keeps_reused_block_space_sparse() {
+fn partly_unmapping_inherited_block_allocates_little_host_space() {
     let (file, lineage) = differencing();
     let gap =
         [Step::Write(1024..1025, 1), Step::Write(2048..2049, 1), Step::Write(1024..2048, 0), Step::Flush];

@@ -210,7 +210,7 @@ impl BlockScan {
     }
 }
 
-/// The metadata of a dynamic or differencing disk. Its blocks may still have faults.
+/// The metadata of a dynamic or differencing disk. Its block table may contain invalid entries; see `scan`.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub(super) shape: Shape,
@@ -330,7 +330,7 @@ fn area(start: u64, len: u64) -> Option<Range<u64>> {
 }
 
 fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError> {
-    // The table was checked against the file's length, which bounds this allocation.
+    // This allocation is bounded, because the table was already checked to fit within the file.
     let mut table = Vec::with_capacity(usize::try_from(shape.blocks).unwrap_or(0));
     let mut chunk = vec![0; 64 * 1024];
     let mut at = shape.table_offset;

@@ -65,8 +65,8 @@ pub fn open(
     lineage: &Lineage,
 ) -> Result<Arc<dyn Disk>, OpenError> {
     if access == Access::ReadWrite {
-        // Writes that a killed process left in the page cache must be durable before anything that depends on
-        // them.
+        // Sync first: a killed process may have left writes in the page cache, and they must be durable
+        // before any new write that depends on them.
         file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "file", e))?;
         recover::take_up(&file, access, env)?;
     }

@@ -128,7 +128,8 @@ fn combine(changes: Vec<Change>, shape: &Shape) -> Option<Blocks> {
     Some(blocks)
 }
 
-/// Keeps the `blocks` that no other program has changed. Returns `None` if they would make the table invalid.
+/// Returns the journalled changes for the blocks that no other program has modified. Returns `None` if
+/// applying them would make the block table invalid.
 fn applicable(
     file: &dyn BlockFile,
     blocks: Blocks,
@@ -154,7 +155,7 @@ fn applicable(
 }
 
 fn apply(file: &dyn BlockFile, shape: &Shape, blocks: &Blocks) -> io::Result<()> {
-    // The payload must be durable before the bits and entries that expose it.
+    // Sync first, so that the payload is durable before the bitmaps and table entries that refer to it.
     file.sync_data()?;
     let mut bits = vec![0; usize::try_from(shape.bitmap_len).unwrap_or(0)];
     let mut placed = Vec::new();

@@ -44,7 +44,8 @@ pub(super) fn resize(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenErr
 
 fn resize_fixed(file: &dyn BlockFile, found: &FoundFooter, footer: &Footer) -> Result<(), OpenError> {
     let (old, size) = (fixed::size(found)?, footer.disk_size());
-    // Detect a full file system before changing anything. On failure, release the partial reservation.
+    // Preallocate the added space, to detect a full file system before changing anything. On failure, free
+    // any space that was allocated.
     if size > old
         && let Err(error) = file.reserve(found.len..size + FOOTER_LEN as u64)
     {
@@ -103,7 +104,7 @@ fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError
         move_table(file, &found, &layout, shape.blocks)?;
         layout = Layout::load(file, &find_footer(file)?)?;
     } else if shape.blocks > layout.shape.blocks {
-        // Entries past the old end of the disk may hold garbage.
+        // Mark the added blocks as unallocated, because table entries past the old end may contain garbage.
         let at = |blocks: u32| layout.shape.table_offset + u64::from(blocks) * 4;
         let fresh =
             vec![0xff; usize::try_from(u64::from(shape.blocks - layout.shape.blocks) * 4).unwrap_or(0)];

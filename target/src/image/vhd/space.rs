@@ -98,7 +98,8 @@ impl Space {
             return Ok(slot);
         }
         let at = self.shape.slot_after(self.end);
-        // Entries are 32-bit sector numbers, and all ones means unallocated.
+        // Fail if the offset does not fit in a table entry: a 32-bit sector number, where `u32::MAX` means
+        // unallocated.
         if at / 512 >= u64::from(u32::MAX) {
             return Err(DiskError::NoSpace);
         }

@@ -165,12 +165,13 @@ impl DynamicDisk {
         let _alone = self.lock_exclusive(block);
         self.health.writable()?;
         if let Some(at) = self.table.get(block) {
-            // I/O through an extent may be in flight, so keep the slot and only punch a hole.
+            // If the block is pinned, keep it allocated and only punch a hole, because I/O through an
+            // `Extent` may be in flight.
             if self.is_pinned(block) {
                 return self.zero_allocated(piece, at, true);
             }
-            // Clear the bitmap before journalling the free. Recovery applies the free only if the bitmap is
-            // still clear, which shows that no other program has written to the block.
+            // Clear the bitmap before journalling the deallocation. Recovery frees the block only if the
+            // bitmap is still clear, which shows that no other program has written to the block.
             let recorded = self.lock_space().journal.is_ready();
             if recorded {
                 self.unsynced.store(true, Ordering::Release);

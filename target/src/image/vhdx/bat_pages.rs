@@ -42,9 +42,10 @@ pub(super) struct BatPages {
 /// Where the pages are in the file.
 #[derive(Debug)]
 enum Place {
-    /// Contiguous from this file offset.
+    /// BAT pages, stored contiguously from this file offset.
     Table(u64),
-    /// In 1 MiB sector bitmap blocks. Maps each chunk whose bitmap has been located to its file offset.
+    /// Sector bitmap pages, stored in one 1 MiB block per chunk. Maps chunk numbers to the file offsets of
+    /// the blocks located so far.
     Bitmaps(RwLock<HashMap<u64, u64>>),
 }
 
@@ -62,7 +63,7 @@ pub(super) struct Dirty {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Held while a page is loaded and another is evicted for it.
+    /// The cached pages in eviction order. This lock also serialises loading and eviction within the shard.
     loading: Mutex<VecDeque<u32>>,
     pages: RwLock<HashMap<u32, Page>>,
 }

@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bit_runs_cross_word_boundaries() {
+    fn bitmap_ranges_can_be_set_and_read_across_word_boundaries() {
         let mut words = [0; PAGE_ENTRIES];
         assert!(fill(&mut words, &(60..130), true) && !fill(&mut words, &(70..120), true));
         assert_eq!((words[0], words[1], words[2]), (0xf << 60, u64::MAX, 3));

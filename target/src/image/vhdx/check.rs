@@ -61,7 +61,7 @@ fn cut(file: &dyn BlockFile, container: &Container) -> Result<Option<u64>, OpenE
         return Ok(None);
     }
     match file.set_len(end) {
-        // A block device cannot be truncated.
+        // Keep the tail on a block device, which cannot be truncated.
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(None),
         cut => cut.and_then(|()| file.sync_data()).map(|()| Some(excess)).map_err(failed),
     }

@@ -30,7 +30,7 @@ pub(super) struct Container {
     pub(super) creator: String,
     /// The file's two headers.
     pub(super) headers: Headers,
-    /// Location of the log. A clean file may have none.
+    /// Location of the log. A file that needs no replay is allowed to have no log.
     pub(super) ring: Option<Ring>,
     /// The log entries that must be replayed.
     pub(super) replay: Option<Replay>,
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_ranges_detect_overlap() {
+    fn overlap_with_reserved_file_range_is_detected() {
         let reserved = Reserved(vec![(0..10, "a"), (10..20, "b"), (30..40, "c")]);
         for (range, expected) in [
             (0..1, Some("a")),

@@ -94,11 +94,12 @@ pub fn open(
 pub(super) enum Mapping {
     /// Unallocated; reads as zero.
     Zero,
-    /// At this offset of the file.
+    /// The block is stored at this file offset.
     At(u64),
-    /// In the parent.
+    /// The block is read from the parent image.
     Parent,
-    /// At this file offset for sectors whose bitmap bit is set, otherwise in the parent.
+    /// The block is at this file offset, but sectors whose bitmap bit is clear are read from the parent
+    /// image.
     Partial(u64),
 }
 
@@ -115,8 +116,8 @@ impl Vhdx {
             Some(link) => Some(lineage.open_parent(&link, env)?),
             None => None,
         };
-        // Check for missing blocks before recovery, which could extend the file. Otherwise a new block could
-        // take the place of a lost one.
+        // Check that no block lies past the end of the file. Do so before recovery, which could extend the
+        // file and let a new block be allocated where a truncated block was.
         let missing = ContentLayout::of(&container, container.len)
             .end_of_missing(&*container.view, container.metadata.size)
             .map_err(|e| OpenError::io(Format::Vhdx, "BAT", e))?;

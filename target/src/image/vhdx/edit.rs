@@ -183,7 +183,7 @@ fn new_blocks(
     let first = end_of_content(container, file)?;
     let end = first + (shape.blocks() - old) * shape.block_size();
     if let Err(error) = file.set_len(end).and_then(|()| file.reserve(first..end)) {
-        // Release the partial reservation, so that the file system is not left full.
+        // Free any space that was preallocated, so that the file system is not left full.
         let _ = file.set_len(first);
         return Err(failed("length")(error));
     }
@@ -222,7 +222,7 @@ fn commit_resize(
     for at in TABLE_OFFSETS {
         change(at, &regions).map_err(&no_log)?;
     }
-    // The size field may straddle two pages.
+    // Read up to two pages, because the size field may cross a page boundary.
     let first = size_at / PAGE_LEN as u64 * PAGE_LEN as u64;
     let mut metadata = vec![0; 2 * PAGE_LEN];
     let there = (container.regions.metadata.end - first).min(2 * PAGE_LEN as u64);
@@ -268,7 +268,7 @@ pub(super) fn cut(file: &Arc<dyn BlockFile>) -> Result<(), OpenError> {
         return Ok(());
     }
     match file.set_len(end) {
-        // A block device cannot be truncated.
+        // Keep the tail on a block device, which cannot be truncated.
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
         cut => cut.and_then(|()| file.sync_data()).map_err(failed("length")),
     }
@@ -383,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_first_gap_that_fits() {
+    fn metadata_item_is_placed_in_first_large_enough_gap() {
         const START: u64 = 65_536;
         let taken = vec![START..START + 8, START + 100..START + 200];
         assert_eq!(free_place(taken.clone(), 92, 1 << 20), Some(START + 8));

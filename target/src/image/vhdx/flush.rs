@@ -76,8 +76,8 @@ pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     }
     // Wait for the operations that passed the health check before the close.
     disk.drain();
-    // The first write holds the writer lock while it starts the session, so this check cannot see a
-    // half-started session.
+    // Check whether a write session was started. It cannot be half-started here, because the first write
+    // holds the writer lock while starting it.
     if disk.writer().log.is_none() {
         // No session was started, so nothing was written.
         return Ok(());
@@ -232,8 +232,8 @@ impl Vhdx {
             return Err(e);
         }
         self.space.release(freed);
-        // The log is durable, so the flush has succeeded. Pages that cannot be written in place stay in the
-        // log.
+        // Ignore errors: the log is durable, so the flush has already succeeded. Pages that cannot be written
+        // to their final offsets stay in the log.
         let _ = self.write_in_place(&mut writer);
         Ok(())
     }

@@ -65,7 +65,7 @@ pub(super) struct EntryHeader {
     pub(super) length: u32,
     /// Ring position of the oldest entry that is still needed.
     pub(super) tail: u32,
-    /// One more than the previous entry's number; never zero.
+    /// The sequence number: one more than that of the previous entry, and never zero.
     pub(super) sequence: u64,
     /// Number of descriptors.
     pub(super) descriptors: u32,

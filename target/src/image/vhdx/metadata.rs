@@ -94,7 +94,7 @@ impl DiskItem {
             }
             let length = usize::try_from(le::u32_at(entry, 20)).unwrap_or(usize::MAX);
             total = length.saturating_add(total);
-            // A child's table also needs six system items, including the parent locator.
+            // Leave room in the child's table for its six system items, including the parent locator.
             if total > INHERITED_LEN_MAX || items.len() + 6 >= usize::from(ENTRIES_MAX) {
                 let detail = "its optional items do not fit into the metadata region of a child";
                 return Err(OpenError::unsupported(Format::Vhdx, "metadata", detail));

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn later_changes_take_precedence() {
+    fn later_log_change_overrides_earlier_overlapping_change() {
         let mut buf = [9; 60_000];
         overlay().read_exact_at(&mut buf, 0).unwrap();
         let expected = |at: usize| match at {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn overlay_reports_its_pages_as_data_and_enforces_page_limit() {
+    fn next_data_finds_replayed_pages_and_page_limit_is_enforced() {
         assert_eq!(overlay().next_data(45_000).unwrap(), Some(53_248..57_344));
         assert_eq!(overlay().next_data(58_000).unwrap(), None);
         let mut overlay = overlay();

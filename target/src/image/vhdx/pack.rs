@@ -44,7 +44,7 @@ pub fn compact(
             State::FullyPresent | State::PartiallyPresent => {
                 items.push(Item { at: entry.offset(), len, id: index });
             }
-            // Space reserved for a block that has no content.
+            // This block has no data to move, but its entry still reserves space in the file.
             _ if entry.claim().is_some() => kept.push((index, entry)),
             _ => {}
         }

@@ -134,14 +134,14 @@ impl Replay {
     pub(super) fn apply(&self, file: &dyn BlockFile) -> io::Result<()> {
         if file.len()? < self.last_length {
             match file.set_len(self.last_length) {
-                // A block device cannot grow, and its length need not be a multiple of 1 MiB. A write past
-                // its end fails below.
+                // Continue on a block device, which cannot grow and whose length need not be a multiple of 1
+                // MiB. If the log really writes past the device's end, that write fails below.
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
                 grown => grown?,
             }
         }
-        // A killed process's log and payload may not be durable yet, and must be before pages are written in
-        // place.
+        // Sync before writing pages to their final offsets, because the log and payload that a killed process
+        // left may not be durable yet.
         file.sync_data()?;
         self.visit(file, |change| match change {
             Change::Page(offset, bytes) => file.write_all_at(bytes, offset),

@@ -149,7 +149,7 @@ impl Space {
     pub(super) fn punch(&self, file: &dyn BlockFile, most: usize) -> bool {
         for _ in 0..most {
             let Some(place) = self.state().unpunched.pop() else { return false };
-            // A slot that cannot be punched is leaked, which is harmless.
+            // If punching the hole fails, do not reuse the slot. Leaking its space is harmless.
             if file.discard(self.within(place)).is_ok() {
                 self.state().punched.push(place);
             }

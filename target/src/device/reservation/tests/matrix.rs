@@ -44,7 +44,7 @@ fn conflict_matrix_matches_snapshot() {
 }
 
 #[test]
-fn writes_conflict_for_nexuses_that_reservation_excludes() {
+fn reservation_allows_writes_only_from_nexuses_with_access() {
     use lunkeep_common::scsi::opcode_table::MediumAccess;
     for info in TABLE
         .iter()

@@ -145,7 +145,7 @@ fn all_reachable_states_match_model() {
 }
 
 #[test]
-fn negative_control_detects_preempt_with_stale_key() {
+fn model_check_detects_successful_preempt_of_unregistered_key() {
     let mut record = Record::default();
     for ask in [(0, 0, 0, 1), (1, 0, 0, 2), (0, 1, 1, 0)] {
         let (from, action, key, other) = ask;

@@ -151,7 +151,8 @@ impl Model {
         let me = ask.from;
         let with_key: Vec<u8> =
             self.registered().into_iter().filter(|&node| self.key(node) == ask.other).collect();
-        // (removed registrations, nodes that PREEMPT AND ABORT aborts, whether the sender becomes the holder)
+        // The nodes in `gone` lose their registration, and PREEMPT AND ABORT aborts the commands of
+        // `victims`. `takes` is whether the sender becomes the holder.
         let (gone, victims, takes): (Vec<u8>, Vec<u8>, bool) = match self.held {
             Some((_, None)) if ask.other == 0 => {
                 let all: Vec<u8> = self.registered().into_iter().filter(|&node| node != me).collect();

@@ -60,7 +60,7 @@ fn beyond(mut row: Row, lbas_only: bool) -> Row {
         (all(43), 1, all(43)),
         (all(32), 1, all(32)),
         (all(0), 1, all(0)),
-        // These overflow 64 bits, as a byte offset and as an end LBA.
+        // The next two ranges overflow 64 bits: the first in its byte offset, the second in its end LBA.
         (1 << 55, 1, 1 << 55),
         (all(0) - 1, u32::MAX, all(0) - 1),
         (0, u32::MAX, SMALL),

@@ -45,7 +45,7 @@ fn len(list: &[u8]) -> [u8; 4] {
     u32::try_from(list.len()).unwrap().to_be_bytes()
 }
 
-/// Runs a copy, so that RECEIVE COPY has one to report.
+/// If `operation` queries the result of a copy command, runs a copy command for it to report on.
 pub(super) fn prepare(bench: &mut Bench, operation: Operation) {
     use Operation::{ReceiveCopyFailureDetailsLid1, ReceiveCopyStatusLid1, ReceiveRodTokenInformation};
     let asked = match operation {
@@ -169,7 +169,7 @@ pub(super) fn write_using_token(operation: Operation) -> Row {
     row
 }
 
-/// The row of a RECEIVE COPY command. Only list identifier 0 exists.
+/// The test cases for a RECEIVE COPY command. Only list identifier 0 refers to an existing copy.
 pub(super) fn receive(operation: Operation) -> Row {
     let row = Row::new(operation, &[], Vec::new()).free(10, 4, 0xff);
     match operation {

@@ -31,11 +31,11 @@ fn writes_read_back_after_reopen() {
 }
 
 #[test]
-fn writes_across_chunks_leave_bat_bitmap_entries_empty() {
+fn payload_writes_do_not_overwrite_sector_bitmap_entries_in_bat() {
     let block = 32 * MIB;
     let file = created(&options(20 << 30, block));
     let disk = open(&file);
-    // 128 blocks of 32 MiB, 4 GiB, make a chunk.
+    // Write around the chunk boundaries. A chunk is 128 blocks of 32 MiB (4 GiB).
     let places: Vec<u64> = (126..=130).chain(255..=258).chain([639]).collect();
     for n in &places {
         write(&*disk, n * block, &n.to_le_bytes().repeat(64));
@@ -52,7 +52,7 @@ fn writes_across_chunks_leave_bat_bitmap_entries_empty() {
 }
 
 #[test]
-fn reading_leaves_clean_file_unchanged() {
+fn reading_or_zeroing_empty_image_leaves_file_unchanged() {
     let file = created(&options(8 * MIB, MIB));
     let before = bytes_at(&*file, 0, 4 << 20);
     let disk = open(&file);
@@ -65,7 +65,7 @@ fn reading_leaves_clean_file_unchanged() {
 }
 
 #[test]
-fn first_write_renews_write_guids() {
+fn first_write_changes_file_write_guid_and_data_write_guid() {
     let file = created(&options(8 * MIB, MIB));
     let ids = || super::super::inspect(&(Arc::clone(&file) as Arc<dyn BlockFile>)).unwrap().ids;
     let before = ids();
@@ -110,7 +110,7 @@ fn zeroing_frees_blocks_and_host_space() {
 }
 
 #[test]
-fn partial_zeroing_preserves_neighbours() {
+fn zeroing_part_of_a_block_preserves_surrounding_data() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     write(&*disk, 0, &vec![7; 3 << 20]);
@@ -197,7 +197,7 @@ fn out_of_range_io_is_refused() {
 }
 
 #[test]
-fn cached_read_misses_until_bat_page_is_loaded() {
+fn nonblocking_read_succeeds_only_after_bat_page_is_cached() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     let mut buf = [9; 512];
@@ -218,7 +218,7 @@ fn map_refuses_range_split_between_child_and_parent() {
     let (file, lineage) = child_of(ProbeFile::new(&parent), 4 * MIB);
     let disk = super::super::open(ProbeFile::new(&file), Access::ReadWrite, &env(), &lineage).unwrap();
     write(&*disk, 1024, &[2; 1024]);
-    // Loads the parent's BAT page.
+    // Read once to cache the parent's BAT page, which `map` does not load.
     read(&*disk, 0, 512);
     let place = |at, len, access| disk.map(at, len, access).map(|extent| extent.offset());
     for access in [Access::ReadOnly, Access::ReadWrite] {

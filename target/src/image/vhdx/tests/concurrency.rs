@@ -111,7 +111,7 @@ fn concurrently_flushed_writes_survive_process_kill() {
 }
 
 #[test]
-fn close_preserves_acknowledged_concurrent_writes() {
+fn acknowledged_writes_survive_concurrent_close() {
     for _ in 0..20 {
         let file = created(&options(64 * MIB, MIB));
         let disk = open(&file);
@@ -147,7 +147,7 @@ fn close_preserves_acknowledged_concurrent_writes() {
 const FIRST: u64 = 4 * MIB;
 
 #[test]
-fn racing_allocations_use_one_slot() {
+fn racing_first_writes_to_a_block_allocate_it_only_once() {
     let file = created(&options(64 * MIB, MIB));
     let gate = GateFile::new(&file);
     let disk = gate.open();
@@ -170,7 +170,7 @@ fn racing_allocations_use_one_slot() {
 }
 
 #[test]
-fn slot_is_not_reused_during_io() {
+fn unmapped_block_is_not_reallocated_while_its_io_is_in_flight() {
     for kind in [Kind::Read, Kind::Write] {
         let file = created(&options(64 * MIB, MIB));
         let gate = GateFile::new(&file);

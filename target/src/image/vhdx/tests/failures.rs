@@ -98,7 +98,7 @@ fn failed_payload_write_leaves_block_unallocated() {
 }
 
 #[test]
-fn flush_recovers_from_full_storage() {
+fn flush_succeeds_once_full_file_system_has_space_again() {
     for (from, to, flush_fails) in [(MIB, 2 * MIB, true), (BAT, BAT + MIB, false)] {
         let (file, probe, disk) = probe(64);
         try_write(&*disk, 0).unwrap();
@@ -106,7 +106,8 @@ fn flush_recovers_from_full_storage() {
         probe.set(Some(Fault::Write(from, to, ErrorKind::StorageFull)));
         for block in 1..20 {
             try_write(&*disk, block).unwrap();
-            // Pages that cannot be written in place stay in the log.
+            // The flush fails only if the log cannot be written. If the BAT write fails, its pages stay in
+            // the log.
             assert_eq!(disk.flush().is_err(), flush_fails);
         }
         probe.set(None);
@@ -149,7 +150,7 @@ fn disk_serves_only_reads_after_metadata_write_or_sync_fails() {
 }
 
 #[test]
-fn failed_session_start_changes_nothing() {
+fn image_stays_valid_if_first_write_cannot_update_log_or_headers() {
     for (fault, poisons) in [
         (Fault::Write(MIB, 2 * MIB, ErrorKind::StorageFull), false),
         (Fault::Write(64 << 10, 192 << 10, ErrorKind::StorageFull), true),
@@ -178,7 +179,7 @@ fn block_overlapping_metadata_is_refused() {
         assert!(matches!(try_write(&*disk, 0), Err(DiskError::Corrupt(_))));
         assert!(matches!(disk.write_zeroes(0, 512, false), Err(DiskError::Corrupt(_))));
         disk.close().unwrap();
-        // Only the headers and the log have changed, not the range that the entry points at.
+        // The rejected writes must not have changed the metadata region or the BAT.
         assert_eq!(bytes_at(&*file, 2 * MIB, 2 << 20), before[2 << 20..]);
         assert!(errors_and_leaks(&file).iter().any(|c| c.contains("block 0 is at")), "{place}");
     }

@@ -142,7 +142,7 @@ fn first_byte(process: &Arc<KillableFile>) -> u8 {
 }
 
 #[test]
-fn sidecar_failure_preserves_earlier_writes() {
+fn earlier_writes_survive_process_kill_after_sidecar_failure() {
     let survivor = (0..50).find(|changes| {
         let first = KillableFile::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
         let disk = first.open(&Lineage::none()).unwrap();

@@ -128,7 +128,7 @@ fn replay_stops_at_torn_entry() {
 }
 
 #[test]
-fn replay_handles_empty_entries_zero_descriptors_and_long_entries() {
+fn replay_handles_empty_entries_zeroed_ranges_and_long_entries() {
     let nothing = entry(1, 0, &[], 0).bytes();
     assert_eq!(nothing.len(), 4096);
     assert_eq!(replayed(&dirty(&[(0, nothing.clone())])), pages(&[]));
@@ -146,7 +146,8 @@ fn replay_handles_empty_entries_zero_descriptors_and_long_entries() {
     let laid = [(0, nothing), (4096, mixed.bytes())];
     assert_eq!(replayed(&dirty(&laid)), pages(&[(3, 81), (4, 0)]));
 
-    // 126 descriptors fit beside the header: 127 and 200 need a second sector of descriptors.
+    // Test both sides of the limit: 126 descriptors fit in the header's sector, and more need a second
+    // sector.
     for count in [125, 126, 127, 200_u64] {
         let many: Vec<u64> = (0..count).collect();
         let file = dirty(&[(0, entry(1, 0, &many, 90).bytes())]);
@@ -163,13 +164,13 @@ fn log_is_not_replayed_if_header_has_no_log_guid() {
 }
 
 #[test]
-fn log_without_valid_sequence_is_refused() {
+fn log_with_no_valid_sequence_of_entries_is_refused() {
     assert!(refusal(&dirty(&[])).contains("no valid sequence"));
     let file = base();
     lay(&file, &[(0, entry(1, 0, &[1], 99).bytes())]);
     name_log(&file, Uuid::from_u128(1234));
     assert!(refusal(&file).contains("no valid sequence"));
-    // A tail that points at no entry.
+    // Also refuse an entry whose tail field points at no entry, and an entry with sequence number 0.
     assert!(refusal(&dirty(&[(0, entry(1, 4096, &[1], 9).bytes())])).contains("no valid sequence"));
     assert!(refusal(&dirty(&[(0, entry(0, 0, &[1], 9).bytes())])).contains("no valid sequence"));
 }
@@ -224,7 +225,7 @@ fn entry_with_invalid_descriptor_or_data_sector_is_refused() {
     assert!(spoil(4096).contains("another entry"), "signature of the data sector");
     assert!(spoil(4096 + 4).contains("another entry"), "upper half of its sequence");
     assert!(spoil(8191).contains("another entry"), "lower half of its sequence");
-    // More descriptors than data sectors.
+    // Build an entry with two data descriptors but only one data sector.
     let mut bytes = entry(5, 0, &[1, 2], 9).bytes();
     bytes.truncate(8192);
     bytes[8..12].copy_from_slice(&8192_u32.to_le_bytes());
@@ -267,7 +268,7 @@ fn replay_truncates_unreferenced_data_at_end_of_file() {
 }
 
 #[test]
-fn interrupted_replay_is_repeated() {
+fn replay_can_be_retried_after_write_error() {
     let laid = [(0, entry(1, 0, &[1, 2, 3], 9).bytes())];
     for offset in [BLOCK + 4096, BLOCK + 8192, 64 << 10, 128 << 10] {
         let file = dirty(&laid);
@@ -305,7 +306,7 @@ fn unknown_log_version_is_refused_only_if_replay_is_needed() {
     let disk = open(&file);
     write(&*disk, 0, &[3; 512]);
     disk.flush().unwrap();
-    // The new session writes log version 0.
+    // The file must reopen after a kill, because the write above reset the log version to 0.
     assert_eq!(read(&*open(&killed(&file)), 0, 512), [3; 512]);
 }
 
@@ -364,7 +365,7 @@ fn replay_works_on_block_device() {
     probe.set(Some(Fault::SetLen(io::ErrorKind::Unsupported)));
     let disk = probe.open();
     assert_eq!(read(&*disk, 4096, 1), [9]);
-    // The stale data in the tail is not exposed.
+    // A newly allocated block must not expose the stale data that follows the last block on the device.
     write(&*disk, 3 * MIB + 8192, &[5; 512]);
     assert_eq!(read(&*disk, 3 * MIB, 8192 + 512), [vec![0; 8192], vec![5; 512]].concat());
     disk.close().unwrap();
@@ -372,7 +373,7 @@ fn replay_works_on_block_device() {
 }
 
 #[test]
-fn unaligned_block_device_opens_after_kill() {
+fn block_device_with_unaligned_size_reopens_after_process_kill() {
     let file = created(&options(4 * MIB, MIB));
     file.set_len(9 * MIB + 512).unwrap();
     let opened = |file: &Arc<MemoryFile>| {
