@@ -298,7 +298,7 @@ impl Record {
             .open_in(Arc::clone(&file), Access::ReadWrite, &env, lineage)
             .map_err(|e| format!("cannot open for writing: {e}"))?;
         let geometry = disk.geometry();
-        // Write the last unit first.
+        // Write one block to each allocation unit, in descending order.
         let unit = u64::from(geometry.allocation_unit);
         for at in (0..geometry.size.div_ceil(unit)).rev().map(|number| number * unit) {
             let bytes = stamp(at / self.block as u64, u64::MAX, self.block);
@@ -348,8 +348,8 @@ fn sound(
     if report.is_sound() { Ok(()) } else { Err(format!("check of {what} found {:?}", report.findings)) }
 }
 
-/// Writes the first block of every unallocated unit, which could expose stale data. With a parent the block
-/// status does not show which those are, so every unit is written.
+/// Writes the first block of every unallocated allocation unit, to detect whether allocation exposes stale
+/// data. A differencing disk's block status does not identify these units, so all its units are written.
 fn fill_first_blocks(disk: &dyn Disk, mut content: Vec<u8>, block: usize) -> Result<Vec<u8>, String> {
     let geometry = disk.geometry();
     let unit = u64::from(geometry.allocation_unit);

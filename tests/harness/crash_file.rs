@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn ignored_sync_allows_reordering() {
+    fn writes_can_persist_out_of_order_if_sync_is_ignored() {
         for (syncs, vanishes) in [(Syncs::Honest, false), (Syncs::None, true)] {
             let file = CrashFile::new(&MemoryFile::with_len(1024), syncs);
             file.write_all_at(&[1; 512], 0).unwrap();

@@ -1,9 +1,9 @@
 //! A PDU-aware relay that injects network faults into sessions with digests: corrupt data, corrupt headers,
 //! lost PDUs and dropped connections.
 //!
-//! Faults are drawn from a seed, but which PDU they hit also depends on timing, so a seed makes a run likely,
-//! not certain, to repeat. The login is left alone: it has no digests, and no recovery other than a new
-//! login.
+//! Faults are drawn from a seed, but which PDU they hit also depends on timing, so a seed does not always
+//! reproduce a run. No faults are injected during login, which has no digests and no recovery other than a
+//! new login.
 
 use std::collections::HashSet;
 use std::io::{Read, Write};

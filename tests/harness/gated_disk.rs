@@ -50,12 +50,12 @@ impl GatedDisk {
         self.changed.notify_all();
     }
 
-    /// Stops writes again.
+    /// Blocks subsequent writes until `open` is called.
     pub fn close_gate(&self) {
         self.counts.lock().unwrap().open = false;
     }
 
-    /// Stops reads.
+    /// Blocks subsequent reads until `release_reads` is called.
     pub fn hold_reads(&self) {
         self.counts.lock().unwrap().reads_held = true;
     }

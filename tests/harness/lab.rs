@@ -64,8 +64,8 @@ impl Drop for Lab {
 }
 
 impl Lab {
-    /// A lab for up to `guests` guests at one time; `None`, and the test is reported as skipped, where it
-    /// cannot run.
+    /// Creates a lab for up to `guests` concurrent guests. If this host cannot run them, reports the test as
+    /// skipped and returns `None`.
     pub fn new(programs: Programs, guests: u64) -> Option<Self> {
         let image = match image(guests) {
             Ok(image) => image,

@@ -17,7 +17,7 @@ const WORKERS: u64 = 4;
 /// Requests in flight per task, each in its own part of the region.
 const SLOTS: u64 = 8;
 
-/// How long the load may stall.
+/// How long to wait for progress before failing the test.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A load that runs until [`Load::end`].

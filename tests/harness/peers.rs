@@ -124,7 +124,8 @@ impl Peer {
         let portal = portal.to_string().parse().expect("a portal");
         let mut config = LunConfig::new(engine, portal, self.target.clone(), self.lun);
         config.slot = Some(slot);
-        // Disable the limit on short sessions, because scenarios end many in quick succession.
+        // Keep reconnecting after any number of short-lived sessions, because scenarios disconnect
+        // repeatedly.
         config.reconnect.short_sessions_max = 0;
         config
     }

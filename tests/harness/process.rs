@@ -196,7 +196,7 @@ pub fn wait_for_end_of(process: i32) {
     }
 }
 
-/// A long-running process. Dropping it kills it by its own process id.
+/// A long-running child process, which is killed on drop.
 pub struct Daemon {
     line: String,
     child: Child,
@@ -280,8 +280,7 @@ impl Daemon {
         rustix::process::kill_process(id, signal).unwrap_or_else(|error| panic!("signal: {error}: {self}"));
     }
 
-    /// Waits for the process to end by itself, for at most `limit`. Everything that it wrote is collected
-    /// then.
+    /// Waits up to `limit` for the process to exit. If it does, also collects its remaining output.
     pub fn wait(&mut self, limit: Duration) -> Option<ExitStatus> {
         let status = wait(&mut self.child, limit)?;
         // A grandchild may hold the pipes open, so do not wait for them indefinitely.

@@ -47,7 +47,7 @@ struct Host {
     /// The last pause, and whether the clock stops during it.
     paused: Range<u64>,
     clock_stops: bool,
-    /// The time that the host's clock has missed during pauses, and the clock's offset.
+    /// The total time for which the host's clock was stopped during pauses. `ahead` is the clock's offset.
     missed: u64,
     ahead: u64,
     /// Clock drift in parts per million.
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_defers_and_restart_drops_events() {
+    fn node_events_are_deferred_by_pause_and_dropped_by_restart() {
         let mut sim = Simulation::<&str>::new(1, 2);
         (0..2).for_each(|node| sim.start(node));
         sim.pause(0, u64::MAX, true);

@@ -139,9 +139,9 @@ impl Frame {
 /// Which digests PDUs carry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digests {
-    /// After the header segments.
+    /// Whether a digest follows the header segments.
     pub header: bool,
-    /// After a data segment that is not empty.
+    /// Whether a digest follows each non-empty data segment.
     pub data: bool,
 }
 

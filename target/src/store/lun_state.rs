@@ -2,7 +2,7 @@
 //! which gateway may serve it.
 //!
 //! A single process with its own state directory needs little of this. Gateways that share a medium also
-//! share the record, and replace it only by compare-and-swap.
+//! share its reservation record, which they replace only by compare-and-swap.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,7 +28,7 @@ pub struct MemberId(pub u64);
 pub struct Notice {
     /// The new record's version.
     pub ticket: SwapTicket,
-    /// The record and its side effects.
+    /// The reservation change, with the unit attentions and aborts that it causes.
     pub change: Followed,
 }
 
@@ -38,7 +38,7 @@ pub type Confirm = Box<dyn FnOnce() + Send>;
 
 /// Receives the record changes that other gateways make.
 pub trait Follower: Debug + Send + Sync {
-    /// Applies a record, without blocking.
+    /// Applies the reservation record in `notice`, without blocking.
     ///
     /// Versions must increase. A notice that is not newer than the latest record is not applied, only
     /// confirmed once that record is in effect.
@@ -136,8 +136,8 @@ pub trait LunStateStore: Debug + Send + Sync {
         Ok(())
     }
 
-    /// The last version that every other member is known to enforce, or `None` if the store does not track
-    /// that. Must not block.
+    /// The latest version of the reservation record that all other gateways are known to enforce, or `None`
+    /// if the store does not track that. Must not block.
     #[doc(hidden)]
     fn enforced(&self) -> Option<SwapTicket> {
         None
@@ -208,7 +208,8 @@ pub trait Ownership: Debug + Send + Sync {
 #[doc(hidden)]
 pub type Confirmation = std::pin::Pin<Box<dyn Future<Output = bool> + Send>>;
 
-/// A logical unit as seen by the coordinator of its gateways. Calls do nothing once the unit is gone.
+/// The interface through which the gateway protocol controls a local logical unit. Calls do nothing once the
+/// unit is gone.
 #[doc(hidden)]
 pub trait GatewayUnit: Debug + Send + Sync {
     /// Sets the target port groups of all gateways; `own` is this gateway's group. A change raises ASYMMETRIC
@@ -257,7 +258,7 @@ pub enum LunStateError {
         /// The stored version.
         found: u64,
     },
-    /// This process is not a member of the gateways that serve the unit.
+    /// This process is not one of the gateways that serve the unit.
     #[error("this process has no part in the LUN: {0}")]
     NotOwner(String),
 }

@@ -1,5 +1,5 @@
-//! Detects unmounted file systems. A mount is expected at each mount point that is in fstab, or below which
-//! this user has served an image since the last reboot.
+//! Detects unmounted file systems. A mount point is expected to be mounted if it is in fstab, or if this user
+//! has served an image below it since the last reboot.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -73,7 +73,7 @@ pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
     folders.into_iter().find_map(unmounted)
 }
 
-/// The mount points in the text of fstab(5), except for file systems that start empty.
+/// Parses the mount points from fstab(5). Skips tmpfs and ramfs, which are empty when mounted.
 fn points_in(fstab: &str) -> Vec<PathBuf> {
     let point = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
         [device, point, kind, ..] if !device.starts_with('#') && !["tmpfs", "ramfs"].contains(&kind) => {

@@ -1,5 +1,4 @@
-//! A LUN's other persistent state: saved mode parameters, identifying information, and whether an erase was
-//! in progress.
+//! Stores a LUN's saved mode parameters, its identifying information, and whether an erase was in progress.
 
 use std::fmt::Debug;
 use std::path::PathBuf;

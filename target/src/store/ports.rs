@@ -42,8 +42,8 @@ impl PortNumbers {
         self.0.iter().map(|(port, number)| (port, *number))
     }
 
-    /// Adds previously assigned numbers, skipping ports that already have one and numbers that are taken.
-    /// Ports whose LUNs came from different servers may therefore be renumbered.
+    /// Adds previously assigned identifiers. An entry is skipped if its port already has an identifier or its
+    /// identifier is taken, so combining LUNs from different servers may renumber ports.
     pub fn adopt(&mut self, known: impl IntoIterator<Item = Numbered>) {
         let mut taken: BTreeSet<u16> = self.0.values().copied().collect();
         for (port, number) in known {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_run_out_after_65535() {
+    fn assigning_more_than_65535_port_identifiers_fails() {
         let mut all = PortNumbers::default();
         all.assign((1..=u16::MAX).map(|group| port("a", group))).unwrap();
         assert_eq!(all.of(&port("a", u16::MAX)), Some(u16::MAX));

@@ -90,7 +90,7 @@ enum Spare {
 }
 
 impl Replacer {
-    /// As [`save`], but faster, and without new space unless the record outgrows its files.
+    /// Like [`save`], but faster. Needs no free disk space unless the record outgrows its preallocated files.
     ///
     /// # Errors
     /// As [`save`].

@@ -37,7 +37,7 @@ fn open(mark: &Path) -> std::io::Result<File> {
     File::options().append(true).create(true).open(mark)
 }
 
-/// The store of one of `tgtd`'s LUNs.
+/// The reservation store of a LUN served by `tgtd`. It also maintains the LUN's marker file.
 #[derive(Debug)]
 pub(crate) struct MarkedState {
     /// The underlying reservation store, which is not shared with other gateways.

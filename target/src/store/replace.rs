@@ -40,7 +40,7 @@ pub(crate) fn probe(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
 
-/// The file that `path` names now.
+/// The device and inode that `path` currently refers to.
 pub(crate) fn file_at(path: &Path) -> io::Result<FileKey> {
     with_file(|| probe(path), |file| file.metadata())
         .map(|found| FileKey { device: found.dev(), inode: found.ino() })
@@ -117,7 +117,7 @@ impl Replacement {
         take_name(from, &self.path, self.linked)
     }
 
-    /// Removes the backup name, if the new file is in place.
+    /// Unlinks the old file's backup. Fails if the new file is not at `path`.
     pub(crate) fn discard_backup(&self) -> io::Result<()> {
         let found = file_at(&self.path)?;
         if self.new.as_ref().is_some_and(|(_, new)| *new == found) {
@@ -194,7 +194,7 @@ pub(super) fn rename_record(from: &Path, to: &Path) -> io::Result<()> {
     let old = match file_at(to) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             fs::rename(from, to)?;
-            // Remove any backup from an earlier failure, which the record now supersedes.
+            // Remove any backup left by an earlier failure, because the new record supersedes that backup.
             drop(fs::remove_file(backup));
             return Ok(());
         }

@@ -189,7 +189,7 @@ impl<F: Files> RecordFile<F> {
     /// effect.
     fn restore_previous(&mut self) {
         if self.damaged {
-            // Leave the damaged record: an empty one would admit fenced initiators.
+            // Do not replace a damaged record with an empty one, which would let fenced initiators write.
             return;
         }
         let old = self.kept.clone().unwrap_or_else(|| Kept::new(self.naa, 0, &Record::default()));

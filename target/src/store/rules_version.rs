@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The ID of a version of the gateway group's configuration, or 0 if the group has none. This server enforces
-/// that version's access rules and removals. Clones of this handle share the value.
+/// The ID of the gateway group configuration version whose access rules and removals this server enforces, or
+/// 0 if the group has no configuration. Clones of this handle share the value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RulesVersion(Arc<AtomicU64>);
 

@@ -1,4 +1,4 @@
-//! The user's private runtime directory, for what servers share until the next reboot.
+//! The user's private runtime directory. It holds files that the user's servers share until the next reboot.
 
 use std::fs::{DirBuilder, Metadata};
 use std::io;

@@ -21,8 +21,8 @@ pub(crate) struct Catalog {
     /// Oldest first.
     pub(crate) snapshots: Vec<Entry>,
     pub(crate) pending: Option<Pending>,
-    /// Committed transactions that this image coordinated and that other images may still have pending. A
-    /// transaction that is not listed counts as aborted.
+    /// The IDs of committed transactions whose outcome this catalog records, and which may still be pending
+    /// in other images' catalogs. A transaction that is not listed counts as aborted.
     pub(crate) committed: Vec<u64>,
 }
 
@@ -35,9 +35,9 @@ impl Record for Catalog {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Entry {
     pub(crate) name: String,
-    /// The transaction that created it; 0 for a snapshot of this image alone.
+    /// The ID of the transaction that created the snapshot; 0 for a snapshot of this image alone.
     pub(crate) set: u64,
-    /// How many LUNs took part.
+    /// The number of LUNs that were snapshotted together.
     pub(crate) luns: usize,
     /// Seconds since 1970.
     pub(crate) created: u64,
@@ -63,7 +63,7 @@ pub(crate) struct Pending {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 pub(crate) enum Action {
-    /// The image gets the snapshot's name, and a new child takes its place.
+    /// The image file becomes the snapshot file, and a new child of it is created at the image's path.
     Create { name: String, luns: usize, created: u64 },
     /// The image gets its [backup name](Pending::backup), and a child of the snapshot takes its place.
     Revert,
@@ -209,7 +209,7 @@ mod tests {
 
     /// Tests only `Action::Remove`, because the compatibility fixture covers the other actions.
     #[test]
-    fn version_1_pending_removal_is_read() {
+    fn pending_removal_in_format_version_1_is_parsed() {
         let text = r#"{"id": 81985529216486895, "coordinator": "a.vhd", "format": "vhd",
             "action": {"remove": {"name": "s", "child": "a.t.vhd"}}}"#;
         let pending: Pending = serde_json::from_str(text).unwrap();

@@ -245,7 +245,7 @@ pub(crate) struct Counters {
     pub(crate) erasures_failed: AtomicU64,
 }
 
-/// The live counters, and the sum of the released ones.
+/// The counters that are still in use, and the total of those that have been dropped.
 #[derive(Debug, Default)]
 struct Kept<C, T> {
     live: Vec<Arc<C>>,
@@ -260,8 +260,8 @@ impl<C: Default, T: Default + Copy> Kept<C, T> {
         counters
     }
 
-    /// Adds the counters that nothing else references to the sum, and drops them, since they can no longer
-    /// change.
+    /// Drops the counters that are no longer referenced elsewhere and so cannot change, after adding their
+    /// values to `gone`.
     fn fold(&mut self, totals: impl Fn(&C) -> T, add: impl Fn(&mut T, &T)) {
         let gone = &mut self.gone;
         self.live.retain(|counters| {

@@ -7,7 +7,7 @@ use crate::limits::LOG_LINES_PER_MINUTE_MAX;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Counts the lines of one kind.
+/// A rate limiter for one kind of log message.
 #[derive(Debug, Default)]
 pub(crate) struct LogLimit(Mutex<Window>);
 
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_lines_and_counts_suppressed() {
+    fn lines_over_the_limit_are_suppressed_and_counted() {
         let (limit, start) = (LogLimit::default(), Instant::now());
         for _ in 0..LOG_LINES_PER_MINUTE_MAX {
             assert_eq!(limit.admit(start), Some(0));

@@ -74,7 +74,7 @@ pub(crate) fn check_images<'a>(
     errors
 }
 
-/// Checks one LUN. The result keeps its files locked as serving would.
+/// Checks one LUN. The returned images hold the same file locks that serving the LUN would take.
 pub(super) fn check_lun(
     settings: &LunSettings,
     (state, parents): (&StateLocation, &Arc<ParentFolders>),

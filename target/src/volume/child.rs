@@ -98,7 +98,8 @@ fn build(
     make_whole(parent)?;
     let file = HostFile::open(parent, Access::ReadOnly)?;
     let lineage = parents.lineage(&file).map_err(at(parent))?;
-    // A replacement has the format of the image it replaces. Otherwise detect the parent's format.
+    // When the child replaces an existing image, the parent is known to have `format`. Otherwise detect the
+    // parent's format.
     let known = (existing == Existing::Replace).then_some(format);
     let found = decide(&file, parent, known).map_err(at(parent))?;
     if found != format {
@@ -111,8 +112,8 @@ fn build(
     may_have_child(parent, format, disk.chain_depth())?;
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);
-    // Hyper-V requires a VHD child to have its parent's size. A child that was resized anyway keeps its size
-    // when it is recreated.
+    // Hyper-V requires a VHD child to have its parent's size. Enforce that only for new children, so that a
+    // child that has been grown keeps its size when it is recreated.
     let as_parent = format == Format::Vhd && existing == Existing::Keep;
     if size < geometry.size || as_parent && size != geometry.size {
         let rule = if as_parent {

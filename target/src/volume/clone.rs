@@ -36,7 +36,7 @@ const METADATA_LEN: u64 = 512 << 20;
 
 static CANCELLED: AtomicBool = AtomicBool::new(false);
 
-/// Makes all copies of golden images in this process fail at their next step, for a shutdown.
+/// Sets or clears the process-wide flag that aborts the copying of golden images. Used at shutdown.
 #[cfg(feature = "cli")]
 pub(crate) fn set_cancelled(is_cancelled: bool) {
     CANCELLED.store(is_cancelled, Ordering::Relaxed);
@@ -73,7 +73,7 @@ impl Golden {
         Ok(is_packed)
     }
 
-    /// As [`images::create`].
+    /// Like [`images::create`], but creates the missing image as a clone of this golden image.
     pub(crate) fn clone_if_missing(
         &self,
         lun: &LunSpec,
@@ -191,7 +191,7 @@ impl Source {
         fits && options.allocation == Allocation::Dynamic && is_same
     }
 
-    /// Shares the blocks of a raw image with the empty file `to` (ioctl_ficlone(2)). False if that is not
+    /// Reflinks a raw image into the empty file `to` (ioctl_ficlone(2)). Returns false if that is not
     /// possible.
     fn reflink(&self, to: &HostFile, format: Format, options: &CreateOptions) -> io::Result<bool> {
         if (self.format, format, options.allocation)

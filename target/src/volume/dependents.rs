@@ -88,7 +88,8 @@ impl DependentsError {
     }
 }
 
-/// The directories that one operation has read, so that it reads each once for all its LUNs.
+/// Finds dependent images. Caches its directory scans, so that an operation on many LUNs reads each directory
+/// once.
 #[derive(Default)]
 pub(crate) struct Dependents {
     folders: HashMap<(PathBuf, &'static str), Vec<(PathBuf, Link)>>,
@@ -247,7 +248,8 @@ impl Dependents {
                 let link = host_children::link_at(&place, format).ok().flatten();
                 linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place.clone(), link)));
             }
-            // If the child has a snapshot, the link to this parent is in the snapshot's file.
+            // Also accept a snapshot of the child: after a snapshot, that file is the one that refers to this
+            // parent.
             linked.contains_key(&place)
                 || linked.keys().any(|file| snapshots::name_of(&place, file).is_some())
         };
@@ -288,8 +290,8 @@ fn protect_backup(image: &Path) -> Result<(), DependentsError> {
     if is_saved { Err(DependentsError::Backup) } else { Ok(()) }
 }
 
-/// The canonical paths of those `folders` that exist. Fails if one other than `own` hangs, since it may
-/// hold a child.
+/// Canonicalizes `folders`, skipping missing directories. Fails if a directory other than `own` does not
+/// respond, since it may contain a child image.
 fn responding(folders: &BTreeSet<PathBuf>, own: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let resolve = |folder: &Path| {
         bounded::ping(folder);
@@ -300,7 +302,7 @@ fn responding(folders: &BTreeSet<PathBuf>, own: &Path) -> io::Result<BTreeSet<Pa
     others.chain([Ok(own.to_owned())]).collect()
 }
 
-/// What is known of an image's children.
+/// The result of a search for an image's children.
 pub(crate) struct Family {
     /// Canonical paths.
     pub(crate) children: Vec<PathBuf>,

@@ -57,7 +57,7 @@ fn failed(image: &Path, reason: String) -> PrepareError {
     ImageError::from(HostFileError::Io { path: image.into(), source: io::Error::other(reason) }).into()
 }
 
-/// State that initiators may expect a LUN to have.
+/// The state directory of an earlier LUN that initiators may mistake the new LUN for.
 struct Predecessor {
     folder: PathBuf,
     /// Why initiators may expect this state, for the error message.
@@ -81,7 +81,7 @@ fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> 
     neighbours(own, image).into_iter().filter_map(marked).collect()
 }
 
-/// The state directories with which `tgtd` has served any bytes of `lun`. For a device, they can be found
+/// The state directories of `tgtd` LUNs whose storage overlaps that of `lun`. For a device, they can be found
 /// only through `tgtd`'s index.
 #[cfg(feature = "cli")]
 fn under_tgtd(lun: &LunSettings) -> io::Result<Vec<Predecessor>> {

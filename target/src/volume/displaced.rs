@@ -1,5 +1,5 @@
-//! Distinguishes an unmounted or moved image from a deleted one, so that only the latter is created
-//! again. Initiators would take a new disk for the old one.
+//! Determines whether a missing image was deleted, or only moved or unmounted. Only a deleted image may be
+//! recreated, because initiators would mistake the new disk for the old one.
 //!
 //! A served clone has a hard link to its [record](ChildRecord) in its state directory. The link count then shows
 //! whether that directory still exists anywhere.

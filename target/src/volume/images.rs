@@ -129,8 +129,8 @@ pub(crate) fn open(
     open_file(&as_before(lun, before, &file)?, file, access, parents)
 }
 
-/// Checks that the locked `file` may be served as `lun`. Returns true if other images depend on it, which
-/// is an error without `break_children`.
+/// Checks that the locked `file` may be served as `lun`. If the LUN is writable and other images depend on
+/// the file, this fails, or returns true if `break_children` is set.
 pub(crate) fn admit(
     lun: &LunSpec,
     file: &Arc<HostFile>,
@@ -194,7 +194,8 @@ pub(crate) fn open_admitted(
     open_file(&lun, file, access_of(&lun), parents)
 }
 
-/// Returns `lun` with the format recorded in `before`, if it has none and `file` is still that image.
+/// Returns `lun` with an unset format filled in from `before`, provided that `file` is still the image that
+/// `before` describes.
 ///
 /// # Errors
 /// [`ImageError::File`] if the file cannot be examined.
@@ -278,7 +279,8 @@ fn open_builtin(
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
-    // Start tracking before the format's recovery, which changes the file and removes the sidecar.
+    // Assign the cache identifier before opening the disk, because the format's crash recovery changes the
+    // file and removes the sidecar.
     let is_tracked = access == Access::ReadWrite;
     if is_tracked {
         file.track_cache(|| format.is_recoverable(&content, &*environment));
@@ -312,8 +314,8 @@ fn is_iso(file: &HostFile) -> bool {
         || file.read_exact_at(&mut identifier, (32 << 10) + 1).is_ok() && identifier == *b"CD001"
 }
 
-/// Whether a killed `serve` left unflushed changes for the image in `file`. With write access they are
-/// applied.
+/// Returns whether a killed `serve` process left unflushed changes for the image in `file`, and applies them
+/// if `access` allows writing.
 ///
 /// # Errors
 /// As [`Format::take_up`].
@@ -391,7 +393,7 @@ pub(crate) fn may_take_up(file: &Arc<HostFile>, format: Format) -> Result<(), Ho
     })
 }
 
-/// Finds the sidecar of an image that was moved or copied with its directory after a kill.
+/// Finds the sidecar left by a killed server, even if the image's directory has since been moved or copied.
 fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<(), OpenError> {
     if format.stamp(&**file).is_none() || file.is_device() {
         return Ok(());
@@ -568,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_selects_new_format() {
+    fn file_extension_selects_format_of_new_image() {
         let format = |name: &str| format_of_new(&lun(Path::new(name), None));
         assert_eq!(format("a.vhd").unwrap(), Format::Vhd);
         assert_eq!(format("a.img").unwrap(), Format::Raw);

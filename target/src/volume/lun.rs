@@ -80,7 +80,7 @@ pub(crate) struct PreparedTarget {
 /// A logical unit with its open disk.
 #[derive(Debug)]
 pub(crate) struct PreparedLun {
-    /// The image that was opened first: absolute, without symbolic links.
+    /// The canonical path of the LUN's original image. Inserting another medium does not change it.
     pub(crate) path: PathBuf,
     /// Its format.
     pub(crate) format: DiskFormat,
@@ -126,7 +126,7 @@ impl LunImage {
 }
 
 impl PreparedLun {
-    /// Locks the currently loaded image.
+    /// Takes the mutex that guards the currently loaded image.
     pub(crate) fn image(&self) -> MutexGuard<'_, LunImage> {
         self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -192,7 +192,8 @@ impl PreparedLun {
             Some(format) => images::served(format, &file)
                 .map_err(PrepareError::from)
                 .and_then(|served| Ok(self.folder.keep_image(&served)?)),
-            // A format that only QEMU reads needs no record, since initiators cannot change its signature.
+            // Do not record a format that only QEMU reads. Detecting it again is safe, because initiators
+            // cannot overwrite its signature.
             None => self.folder.forget_image().map_err(PrepareError::from),
         };
         if let Err(error) = kept {

@@ -45,8 +45,8 @@ impl Made {
         Ok(made.map(|key| Self { path, key, golden, state: state.clone(), older }))
     }
 
-    /// Removes the image and its new state, so that no unconfigured file wastes space. Does nothing if
-    /// another process has opened it.
+    /// Deletes the unused image and the state directories created for it. Does nothing if another process has
+    /// opened the image.
     pub(crate) fn remove(&self) {
         let Ok(held) = HostFile::open(&self.path, Access::ReadWrite) else { return };
         if held.key().ok() != Some(self.key) {

@@ -28,7 +28,8 @@ use crate::store::{LunFolder, StateLocation};
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the LUN's image and file, or an error if it is read-only or closed, or another process writes it.
+/// Returns the LUN's image and file. Fails if the image is read-only or closed, or if QEMU or an NBD server
+/// does its I/O.
 pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage<Format>, Arc<HostFile>), VolumeError> {
     let image = lun.image().builtin()?;
     if lun.disk.geometry().read_only {
@@ -44,8 +45,8 @@ pub(crate) fn named<F>(image: &LunImage<F>, file: &HostFile) -> Result<(), Volum
     if file.is_at(path) { Ok(()) } else { Err(VolumeError::Replaced(path.clone())) }
 }
 
-/// Pauses the LUN's I/O and calls `work`, which must flush the disk, to replace it. The disk is also flushed
-/// beforehand, while commands still run, to shorten the pause.
+/// Pauses the LUN's I/O and calls `work` to replace the disk. `work` must flush the disk. To shorten the
+/// pause, the disk is also flushed beforehand, while commands still run.
 pub(crate) fn exchange<T>(
     lun: &PreparedLun,
     work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, VolumeError>,
@@ -149,7 +150,7 @@ pub(crate) fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<Path
 /// Opens the file that has taken the place of a served image.
 pub(crate) type Open<'a> = &'a dyn Fn(Arc<HostFile>, u64) -> Result<OpenImage, VolumeError>;
 
-/// Closes the image, has `change` put another file in its place, and serves that.
+/// Closes the image, calls `change` to replace its file, and serves the new file.
 pub(crate) fn replace(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -218,7 +219,8 @@ pub(crate) fn may_reopen(
     }
 }
 
-/// Used to look up the reservations that an inserted image has from being served as a separate LUN.
+/// The context for checking whether an image to be inserted has registrations, made while it was served as a
+/// separate LUN.
 pub(crate) struct Fences {
     pub(crate) state: StateLocation,
     pub(crate) server: ServerHandle,
@@ -273,7 +275,7 @@ pub(crate) fn find(
     if path != now.path {
         return open_other(lun, parents, LunSpec { path, read_only, ..wanted }, fences);
     }
-    // The same image keeps its options unless they are overridden.
+    // The same path is being inserted again, so keep the current options unless `wanted` overrides them.
     let format = wanted.format.or(now.format.filter(|_| is_there));
     let logical_block = wanted.logical_block.or(now.logical_block);
     let spec = LunSpec { format, logical_block, read_only, ..now.clone() };

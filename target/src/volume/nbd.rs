@@ -157,7 +157,8 @@ pub(super) fn open(
     })
 }
 
-/// Creates the placeholder, which holds the URL for the operator, and links to it under its other `names`.
+/// Creates the placeholder `file`, and a symbolic link to it at each missing path in `names`. The file
+/// contains the URL, for the operator's information.
 fn create(file: &Path, url: &str, names: &[PathBuf]) -> io::Result<()> {
     if names.iter().all(|name| name.exists()) {
         return Ok(());

@@ -38,7 +38,7 @@ pub(crate) struct View {
     mappings: BTreeSet<Mapping>,
 }
 
-/// Whether one initiator may match both entries.
+/// Whether the same initiator could match both access rule entries.
 fn may_overlap(one: Option<&String>, other: Option<&String>) -> bool {
     fn name(entry: Option<&String>) -> Option<&str> {
         entry?.split(" from ").next().filter(|name| *name != Selector::ANY_NAME)
@@ -61,7 +61,7 @@ impl View {
         view
     }
 
-    /// Whether this view may show an initiator a LUN or LUN number that the `old` view does not.
+    /// Whether any initiator might see a LUN or LUN number under `self` that it does not see under `old`.
     pub(crate) fn extends(&self, old: &Self) -> bool {
         let falls_back = |gone| self.mappings.iter().any(|it| may_overlap(it.initiator.as_ref(), Some(gone)));
         !self.mappings.is_subset(&old.mappings) || old.named.difference(&self.named).any(falls_back)
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn recording_new_lun_mask_replaces_old_bindings() {
+    fn new_lun_mask_replaces_old_entries_in_lun_number_history() {
         for (before, after) in [(AccessRules::default(), masked(1)), (masked(1), AccessRules::default())] {
             let mut known = shown(&before);
             view(&after).retire(&mut known, &HashSet::new());

@@ -18,7 +18,7 @@ pub(crate) fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> 
         }
     };
     std::thread::scope(|scope| {
-        // The calling thread works too, so the map ends even if no other can be started.
+        // Ignore spawn errors. The calling thread also processes items, so all work gets done regardless.
         let _ = (1..threads).try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, run).map(drop));
         run();
     });

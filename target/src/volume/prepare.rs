@@ -116,8 +116,8 @@ impl Opening {
                         history.as_mut().ok().and_then(|it| it.remove(&number)).unwrap_or_default();
                     let refusal = match (is_rbd(&lun.path), &target.name) {
                         (true, _) => history.as_ref().err().map(ToString::to_string),
-                        // The history has only RBD images, so a file always differs from the disk that had
-                        // its number.
+                        // Refuse a file LUN if its number was used before. The history lists only RBD images,
+                        // so the earlier disk must have been a different one.
                         (false, name) => predecessors
                             .first()
                             .zip(name.as_ref())
@@ -352,7 +352,8 @@ struct OpenedLun<'a> {
 }
 
 impl OpenedLun<'_> {
-    /// Commits the LUN's start, and closes the disk if that fails.
+    /// Records the LUN's start in its state, which makes older copies of the state stale. Closes the disk on
+    /// failure.
     fn begin(self) -> Result<PreparedLun, PrepareError> {
         let (path, disk) = (self.path.clone(), self.disk.clone());
         self.commit().inspect_err(|_| log_close(&path, disk.close()))
@@ -543,8 +544,8 @@ fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<Po
 /// Records the LUN numbers, and returns a note for each that has changed.
 fn keep_numbers(targets: &[PreparedTarget]) -> Vec<String> {
     let luns = targets.iter().flat_map(|target| target.luns.iter().map(move |lun| (target, lun)));
-    // Group by logical unit, so that only one thread updates the record that holds a unit's numbers in all
-    // targets.
+    // A logical unit stores its LUN numbers for all targets in one record. Group by unit, so that only one
+    // thread updates each record.
     let mut units: BTreeMap<_, Vec<_>> = BTreeMap::new();
     luns.for_each(|(target, (number, lun))| units.entry(lun.naa).or_default().push((target, *number, lun)));
     let notes = parallel_map(units.into_values().collect(), |exports| {

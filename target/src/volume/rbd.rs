@@ -42,7 +42,7 @@ pub(crate) struct Export {
     pub(crate) target: Option<IscsiName>,
     pub(crate) number: u16,
     pub(crate) logins: Logins,
-    /// The LUN's `from`.
+    /// The golden image to clone, from the LUN's `from` option.
     pub(crate) golden: Option<PathBuf>,
     pub(crate) identity: ChosenIdentity,
     pub(crate) physical_block: Option<u32>,
@@ -162,8 +162,8 @@ pub(crate) async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
     }
 }
 
-/// Opens the RBD LUNs at startup, each with the caller's tag. LUNs that need a new image or new state are
-/// created last, and are left out if another LUN that is not optional was refused. Blocks.
+/// Opens the RBD LUNs at startup, and returns each result with the caller's `T` for that LUN. LUNs that need
+/// a new image or new state are created last, and are skipped if a non-optional LUN failed to open. Blocks.
 pub(crate) fn open_all<T: Send>(
     luns: Vec<(T, &LunSettings, Export)>,
     ceph: &CephSpec,

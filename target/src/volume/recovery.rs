@@ -108,7 +108,7 @@ fn undo(image: &Path, pending: &Pending, idle: Option<Idle<'_>>) -> io::Result<(
     }
     let is_create = matches!(pending.action, Action::Create { .. });
     if is_create && new.is_some() && !host_children::is_child(&path, &backup, pending.format)? {
-        // Another program took the snapshot's name first.
+        // There is nothing to undo: another program created the file at the snapshot's path.
         return Ok(());
     }
     let Some((file, parents)) = idle else {

@@ -1,7 +1,7 @@
 //! The sector size of a LUN whose image does not record it.
 //!
 //! Partition tables count in sectors, so the size must never change implicitly. A new LUN on a block device
-//! takes the device's, and the state directory records it.
+//! uses the device's sector size, which is then recorded in the state directory.
 
 use std::fs::File;
 use std::io;

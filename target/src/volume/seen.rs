@@ -1,4 +1,4 @@
-//! Refuses two LUNs with one image, designator or serial number.
+//! Rejects LUNs that share an image, a designator or a serial number.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -41,7 +41,8 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// The images and stored designators of `served`, without the identifiers that a reload can change.
+    /// Adds the images and stored designators of the `served` LUNs, but not the identifiers that a reload can
+    /// change.
     pub(crate) fn stored(mut self, served: &[(String, Arc<PreparedLun>)]) -> Self {
         for (place, lun) in served {
             self.identifiers.insert(describe(lun.naa), place.clone());

@@ -95,7 +95,8 @@ impl Progress {
             let before = std::mem::replace(&mut done, disk.step().map_err(VolumeError::Reported)?);
             self.done.fetch_add(done - before, Relaxed);
         }
-        // The second flush writes what initiators wrote during the first, and shortens the pause.
+        // Flush twice, to shorten the I/O pause at the end of the merge. The second flush covers the writes
+        // that arrived during the first.
         (0..2).try_for_each(|_| disk.flush_parent()).map_err(VolumeError::from)
     }
 

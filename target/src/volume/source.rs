@@ -33,10 +33,10 @@ use crate::image::{
 use crate::limits::CONTAINERS_MAX;
 use crate::store::StateLocation;
 
-/// How far a step of opening or copying has got, in bytes.
+/// The progress, in bytes, of one step of opening or copying an image.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
-    /// Such as "decompressing".
+    /// The name of the step, such as "decompressing".
     pub(crate) activity: &'static str,
     pub(crate) done: u64,
     pub(crate) total: u64,

@@ -35,7 +35,8 @@ pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     Ok(())
 }
 
-/// The present name of the file that was last served as `name`, if that has changed.
+/// If another file has taken the path `name`, returns the new path of the file that was last served as
+/// `name`.
 fn renamed_from(name: &Path, state: &StateLocation) -> Option<PathBuf> {
     let identity = LunFolder::peek(state, name, Access::ReadOnly).ok()??;
     // Require the creation time too, because restoring a directory could assign the same inode numbers to

@@ -48,7 +48,7 @@ impl Name {
     }
 }
 
-/// A LUN that was served under a name.
+/// An index entry: a LUN that `tgtd` has served under a given `Name`.
 pub(crate) struct Holder {
     pub(crate) link: PathBuf,
     pub(crate) naa: Naa,

@@ -84,8 +84,8 @@ impl Images {
         result
     }
 
-    /// Deletes the clone, if there is one. The parent cannot be written to while it has a record of the
-    /// clone.
+    /// Deletes the clone, if there is one, and runs `image forget` on the parent. The parent cannot be
+    /// written while the clone is recorded as its child.
     fn remove_clone(&self, parent: &Path) -> io::Result<()> {
         match fs::remove_file(self.dir.join(CLONE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -19,7 +19,7 @@ pub(crate) struct Load {
     pub(crate) required: Option<f64>,
     /// Whether the load is also measured with `cache=none`. Either result may then meet the requirement.
     pub(crate) direct: bool,
-    /// `lunkeep-target` serves a new differencing VHDX on the image in every round.
+    /// Whether `lunkeep-target` serves a new differencing VHDX in every round, with the image as its parent.
     pub(crate) on_clone: bool,
 }
 

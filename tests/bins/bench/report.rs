@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn clone_workload_runs_lunkeep_builds_only_on_vhdx() {
+    fn clone_workload_skips_raw_format_for_lunkeep() {
         let flags = "--only clone-fua-randwrite-4k-qd32 --no-fio --program old=x";
         let results = results(flags, &[80.0, 40.0, 100.0], 9.0);
         let names: Vec<_> = results.iter().map(|result| text(&result["target"])).collect();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn requirements_apply_only_to_current_build() {
+    fn required_iops_ratios_ignore_variant_builds() {
         let iops = [100.0, 200.0, 400.0, 150.0, 900.0, 900.0, 100.0];
         let text = requirements(&results("--only 512 --no-fio --variant x=--no-control", &iops, 9.0));
         let [_, _, raw, vhdx] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_select_loads() {
+    fn command_line_flags_filter_workloads() {
         let count = |words: &[&str]| call(words).unwrap().loads().len();
         assert_eq!(count(&[]), LOADS.len());
         assert_eq!(count(&["--quick"]), QUICK.len());

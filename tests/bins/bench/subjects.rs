@@ -22,8 +22,8 @@ const TGT_TUNING: &[(&str, &str)] = &[
     ("MaxBurstLength", "1048576"),
 ];
 
-/// Minimum run time scales with the sessions: a command queues behind those of all other sessions, so a short
-/// run would measure mostly ramp-up.
+/// A run lasts at least `sessions / SESSIONS_PER_SECOND` seconds. Each command queues behind those of all
+/// other sessions, so a shorter run would measure mostly ramp-up.
 const SESSIONS_PER_SECOND: f64 = 400.0;
 
 /// Assumed upper bound on sequential throughput in MiB/s. It limits a cold run so that it does not wrap

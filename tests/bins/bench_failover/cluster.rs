@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Injects `fault` into the LUN's owner, and repairs it once another node writes. Returns `None` if the
-    /// group had just moved spontaneously.
+    /// resource group had already failed over for another reason.
     pub(crate) fn fail(&mut self, fault: Fault) -> Option<Steps> {
         let (owner, epoch) = self.settle();
         // Wait out the pause during which a node that has just lost a claim does not claim again.

@@ -30,7 +30,8 @@ impl Failover {
 pub(crate) struct Summary {
     parallel: usize,
     pub(crate) failovers: Vec<Failover>,
-    /// Number of times that a group moved before its fault, because a slow node was declared dead.
+    /// Number of failovers that happened before the fault was injected, because a slow node was declared
+    /// dead.
     pub(crate) spontaneous: u32,
     pub(crate) acknowledged: u64,
 }

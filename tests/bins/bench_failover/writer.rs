@@ -1,5 +1,5 @@
-//! The clusters' resource: it continuously writes batches of records to its group's LUN, and logs each
-//! result.
+//! The writer process, which each cluster runs as its managed resource. It continuously writes batches of
+//! records to the LUN, and logs each result.
 //!
 //! It continues after the newest record on the disk, like a program with a journal.
 

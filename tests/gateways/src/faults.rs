@@ -145,7 +145,8 @@ async fn inject_faults(world: &Rc<World>, machines: usize) -> u64 {
     end
 }
 
-/// Stalls an OSD for as long as Ceph takes to replace it, or stops the monitors, but not both at once.
+/// Injects Ceph faults, one at a time: either the monitors stop, or an OSD stalls for up to the time that
+/// Ceph needs to replace it.
 async fn disturb_ceph(world: &Rc<World>) {
     world.has_healthy_gateways.set(true);
     world.executor.sleep(5 * SECOND).await;
@@ -170,8 +171,8 @@ pub(crate) async fn scenario(world: Rc<World>) {
         world.executor.spawn(None, use_disk(world.clone(), block, machines));
     }
     world.executor.spawn(None, read_reservations(world.clone(), machines));
-    // A fence evicts a gateway whose writes wait for a stalled OSD. So in runs where only Ceph has faults,
-    // fencing starts after they have ended.
+    // In runs where only Ceph has faults, start fencing after the faults have ended. Otherwise a fence would
+    // evict a healthy gateway whose writes are waiting for a stalled OSD.
     let fence = || world.executor.spawn(None, fence_writers(world.clone(), machines));
     let end = if world.one_in(8) {
         disturb_ceph(&world).await;

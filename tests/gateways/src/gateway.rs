@@ -35,7 +35,7 @@ pub(crate) enum Access {
 pub(crate) struct Unit {
     is_attached: Cell<bool>,
     pub(crate) access: Cell<Access>,
-    /// The number of the reservation record that it enforces.
+    /// The sequence number of the reservation record that this unit enforces.
     pub(crate) record: Cell<u64>,
     /// Whether the gateway is changing the reservation record. It accepts no writes meanwhile.
     pub(crate) is_changing: Cell<bool>,
@@ -172,7 +172,7 @@ impl Server {
         }
     }
 
-    /// Hands the LUN over, leaves and exits. Each step has a time limit.
+    /// Hands the LUN over to another gateway, leaves the gateway group and exits. Each step has a time limit.
     pub(crate) async fn stop(self: Rc<Self>) {
         let (world, name) = (&self.world, NAMES[self.machine]);
         self.local.retiring.store(true, SeqCst);
@@ -332,8 +332,8 @@ impl Host for Rc<Server> {
         }
     }
 
-    /// Only counts the move. The real server holds requests during a move and eventually fails them, whereas
-    /// the model fails them at once.
+    /// Only increments the counter of planned moves. The real server delays requests during a move and
+    /// eventually fails them, whereas the model fails them at once.
     fn hold(&self, _: &Rc<Client>) {
         self.world.count("planned moves");
     }

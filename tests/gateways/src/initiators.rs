@@ -147,8 +147,8 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
             // The real logical unit reports a record only after it has drained the writes that the record
             // fences.
             server.drain(record).await;
-            // The gateway's status shows the record without confirming membership, once the other gateways
-            // are known to enforce that record.
+            // Count a fence as completed once the other gateways are known to enforce its record. From then
+            // on, the gateway's status output shows the record without a membership check.
             if world.has(Safeguard::Confirmation) && !link.is_lost() {
                 world
                     .fenced_below
@@ -161,7 +161,8 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
                     }
                     confirmed => confirmed.is_ok(),
                 };
-            // An initiator that has read the record relies on its fence, so count that fence as completed.
+            // An initiator that has read the reservation record assumes that it is enforced, so count the
+            // record's fence as completed.
             if is_good && world.has(Safeguard::Confirmation) {
                 world.fenced_below.set(world.fenced_below.get().max(record));
             }
@@ -176,7 +177,7 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
     }
 }
 
-/// Fences all writers through any gateway.
+/// Repeatedly fences all writers, through a randomly chosen gateway.
 pub(crate) async fn fence_writers(world: Rc<World>, machines: usize) {
     let interval = [SECOND, 4 * SECOND, 12 * SECOND][world.index(3)];
     loop {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 /// A safeguard that a negative control disables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safeguard {
-    /// The state is replaced only if its version is unchanged.
+    /// The LUN's shared state object is replaced only if its version is unchanged since it was read.
     CompareAndSwap,
     /// Evicted clients are blocklisted.
     Blocklist,
@@ -32,7 +32,7 @@ pub enum Safeguard {
     Shutdown,
     /// A gateway gets the latest OSD map after it has blocklisted another.
     LatestMap,
-    /// The gateway then sends that OSD map to all OSDs.
+    /// After blocklisting another gateway, a gateway sends the latest OSD map to all OSDs.
     SpreadMap,
     /// A result that librbd produces without contacting an OSD is returned only after a probe request to an
     /// OSD succeeds.
@@ -52,7 +52,7 @@ pub enum Safeguard {
     Enforcement,
     /// A gateway that rejoins is unavailable until it has the current record.
     CatchUp,
-    /// A standby is eligible only after it has checked that it could take over.
+    /// A standby may become the LUN's owner only after it has checked that it could take over.
     StandbyCheck,
     /// A gateway whose heartbeats are stuck asks the monitors whether it is fenced.
     AskMonitors,

@@ -10,7 +10,7 @@ use crate::{Outcome, Safeguard};
 
 pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// The host of one gateway. Each fault lasts until the given time.
+/// The host of one gateway. Each fault field holds the time at which that fault ends.
 #[derive(Default)]
 pub(crate) struct Machine {
     pub(crate) server: RefCell<Option<Rc<Server>>>,
@@ -88,7 +88,7 @@ impl World {
         *self.outcome.borrow_mut().counts.entry(what).or_default() += 1;
     }
 
-    /// Ends the run.
+    /// Records an invariant violation and ends the run.
     pub(crate) fn violation(&self, text: &str) {
         let state = self.ceph.state.borrow();
         self.outcome

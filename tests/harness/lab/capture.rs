@@ -132,7 +132,7 @@ mod tests {
     use super::{complaints, out_of_order};
 
     #[test]
-    fn reports_malformed_pdus_only() {
+    fn iscsi_errors_are_reported_but_warnings_and_scsi_errors_are_not() {
         let line = |malformed, severity| format!("0\t5\t17\t{malformed}\t{severity}\tmessage\n");
         assert_eq!(complaints(&line("", "")), "");
         assert_eq!(complaints(&line("", "6291456")), "", "a warning");

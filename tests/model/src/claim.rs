@@ -45,7 +45,7 @@ pub enum Kind {
 /// When the winner of a claim sends LOGICAL UNIT RESET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reset {
-    /// After every win.
+    /// Every time it acquires the reservation.
     Always,
     /// Never.
     Never,
@@ -100,7 +100,7 @@ pub struct Config {
     pub kind: Kind,
     /// Start unreserved, with a former owner's write in flight. Otherwise node 0 starts as the owner.
     pub cold: bool,
-    /// When the winner resets.
+    /// When the node that acquires the reservation sends LOGICAL UNIT RESET.
     pub reset: Reset,
     /// LOGICAL UNIT RESET also aborts the commands of the nexus that sent it.
     pub reset_covers_own: bool,
@@ -114,7 +114,7 @@ pub struct Config {
     pub check_inside: bool,
     /// PREEMPT of an unregistered key fails with RESERVATION CONFLICT.
     pub unmatched_conflicts: bool,
-    /// Keys carry the epoch.
+    /// Reservation keys include the claim's epoch.
     pub epoch_keys: bool,
     /// A node registers again after a disconnect, without checking that it is still registered.
     pub blind_register: bool,

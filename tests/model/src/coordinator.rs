@@ -40,7 +40,7 @@ pub struct Race {
 }
 
 impl Race {
-    /// Three coordinators, of which a majority wins.
+    /// The correct variant: a node must win two of three coordinators.
     #[must_use]
     pub const fn base() -> Self {
         Self {

@@ -33,11 +33,12 @@ pub struct Failover {
     pub shared: bool,
     /// When checking that the claim is still held, count only registrations that have been verified.
     pub verified_only: bool,
-    /// Any verified registration proves that the claim is alive, not just the latest.
+    /// The owner accepts any of its verified registrations, not just the latest, as proof that it still holds
+    /// the claim.
     pub keeps_verified: bool,
     /// The registrations are read again after REGISTER.
     pub rereads: bool,
-    /// I/O waits until the old registration is gone.
+    /// I/O on the new path waits until the old path's registration has been removed.
     pub evicts: bool,
     /// The owner removes its old registration with PREEMPT AND ABORT rather than PREEMPT.
     pub aborts: bool,
@@ -45,7 +46,7 @@ pub struct Failover {
     pub reinstates: bool,
     /// A fenced owner unregisters.
     pub withdraws: bool,
-    /// How many sessions are abandoned.
+    /// The maximum number of sessions that the owner abandons.
     pub cuts: u8,
 }
 

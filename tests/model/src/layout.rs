@@ -1,5 +1,5 @@
-//! Where claims keep their record, across CLEAR, growth, replaced content, migration and nodes of release
-//! 0.1.0.
+//! Models where the claim record is stored. Covers CLEAR, LUN growth, content replacement, layout migration,
+//! and nodes that run version 0.1.0.
 //!
 //! The LUN is an array of 1 MiB units, and a claim is one atomic step, whose internals [`crate::claim`]
 //! checks. Like LUKS, the user's volume does not record its size. A node of release 0.1.0 is assumed to be
@@ -28,7 +28,7 @@ pub struct Layouts {
     /// Ignore a claim record in the last MiB if no reservation key confirms that layout and the last MiB may
     /// be part of the user's volume.
     pub distrusts_leftovers: bool,
-    /// The target keeps the epoch outside the data.
+    /// The target stores the claim's epoch in a metadata area outside the LUN's data.
     pub metadata_area: bool,
     /// The target rejects nodes of release 0.1.0 on a whole-disk LUN.
     pub rejects_released: bool,
@@ -102,7 +102,7 @@ pub struct State {
     seen: [usize; NODES],
     /// For each MiB, the epoch of the claim record stored there, if any.
     records: [Option<u8>; SIZE_MAX],
-    /// The size of the user's volume in MiB. Creating the volume overwrites nothing.
+    /// The size of the user's volume in MiB. Creating the volume leaves old claim records in place.
     volume: usize,
     holder: Option<Holder>,
     /// The epoch and the whole-disk flag in the metadata area.

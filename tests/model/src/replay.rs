@@ -15,7 +15,7 @@ const FOREIGN: u8 = u8::MAX;
 pub const DURABLE: &str = "flushed writes survive";
 /// A read returns nothing older than the last acknowledged write.
 pub const FRESH: &str = "reads are not stale";
-/// The owner never writes over a revert or a successor's data.
+/// The owner never overwrites data that a snapshot revert restored or a successor wrote.
 pub const CONTAINED: &str = "foreign content is not overwritten";
 const REPLAYED: &str = "a lost write is restored";
 const INTERRUPTED: &str = "the target crashes during a replay";

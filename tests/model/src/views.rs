@@ -132,7 +132,8 @@ impl Agreement {
         (support > self.all() || (half && support == self.all())).then_some(ballot)
     }
 
-    /// Before a node moves to a ballot of `nodes`, makes the excluded nodes stop relying on its support.
+    /// Makes the peers that are not in `nodes` stop relying on the support of `node`. Called before `node`
+    /// accepts a ballot for `nodes`.
     fn leave(&self, state: &mut State, node: usize, nodes: u8) {
         let (left_out, waits) = match state.nodes[node].ballot {
             Some(before) => (state.ballot(before).nodes & !nodes, self.waits),
@@ -237,7 +238,7 @@ struct Node {
     newest: u8,
     /// Bitmap of the nodes seen to support the same ballot.
     seen: u8,
-    /// Bitmap of the nodes whose support it currently relies on.
+    /// Bitmap of the nodes whose support this node currently relies on.
     counts: u8,
     /// Its last view.
     view: Option<u8>,

@@ -138,7 +138,8 @@ impl Cluster {
         })
     }
 
-    /// Crashes the host right after ext4 has copied metadata out of its journal, which it does not flush.
+    /// Crashes the target's host right after ext4 has checkpointed its journal. ext4 sends no flush after
+    /// these metadata writes.
     fn crash_after_checkpoint(&mut self, owner: &Owner) {
         let image = self.host.name("disk.raw");
         let metadata = || {
@@ -167,7 +168,7 @@ impl Owner {
 }
 
 #[test]
-fn host_crash_only_pauses_io() {
+fn target_host_crash_causes_no_io_errors_or_data_loss() {
     let Some(mut cluster) = Cluster::new(&[]) else { return };
     let rounds = if report::full() { 100 } else { 2 };
     for round in 0..rounds {
@@ -195,7 +196,7 @@ fn host_crash_only_pauses_io() {
 }
 
 #[test]
-fn data_read_after_takeover_survives_host_crash() {
+fn unflushed_write_seen_by_new_owner_survives_target_host_crash() {
     let Some(mut cluster) = Cluster::new(&[]) else { return };
     let url = cluster.host.target().url(0);
     let node = |node: u16| Options::new(&url).state_dir(cluster.folder.file(&node.to_string())).node(node);

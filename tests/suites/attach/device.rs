@@ -67,7 +67,7 @@ fn existing_device_path_is_replaced_only_if_stale_link() {
 }
 
 #[test]
-fn group_device_is_always_cleaned_up() {
+fn device_is_removed_if_node_daemon_hangs_dies_or_exits() {
     check("group");
 }
 
@@ -85,7 +85,8 @@ fn agent_stop_reports_failed_flush() {
 fn agent_passes_ocf_tester() {
     let Some(agents) = Agents::find() else { return };
     let folder = Folder::new();
-    // ocf-tester hard-codes the DTD's directory, and also runs the agent as `nobody`.
+    // Patch a copy of ocf-tester, because it hard-codes the DTD's directory. Make a world-readable copy of
+    // the agent, because ocf-tester also runs it as `nobody`.
     let tester = fs::read_to_string(agents.tester()).unwrap();
     let data = format!("\nDATADIR='{}'\n", agents.schemas().parent().unwrap().display());
     let tester = folder.write("ocf-tester", tester.replace("\nDATADIR=/usr/share\n", &data));

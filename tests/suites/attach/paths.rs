@@ -135,7 +135,7 @@ fn measure_path_failover_time() {
 }
 
 #[test]
-fn portal_group_loss_blocks_only_writes() {
+fn reads_continue_while_writes_wait_for_lost_portal_group() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -144,7 +144,7 @@ fn portal_group_loss_blocks_only_writes() {
     let mut client = load(&attached.uri(), 8);
     wait_for(&setup.relays[0], 20, &mut client);
     setup.relays[0].cut();
-    // Reads that overlap no pending write fail over to the other group at once.
+    // Reads fail over to the other portal group at once, unless they overlap a pending write.
     qemu_io(&attached.uri(), &["read -P 0 60M 1M", "read -P 0 61M 1M", "read -P 0 62M 1M"]);
     setup.relays[0].heal();
     ends_well(client);

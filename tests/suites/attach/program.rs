@@ -45,7 +45,7 @@ fn new_client_sees_grown_size() {
 }
 
 #[test]
-fn luns_share_socket_and_session() {
+fn several_luns_share_one_nbd_socket_and_iscsi_session() {
     let folder = Folder::new();
     let disks = ["a.raw", "b.raw", "c.raw"].map(|name| format!("{},size={SIZE}", folder.name(name)));
     let target = Target::serve(programs!(), disks.iter().flat_map(|disk| ["--disk", disk]));
@@ -82,7 +82,7 @@ fn luns_share_socket_and_session() {
 }
 
 #[test]
-fn only_stale_socket_is_replaced() {
+fn existing_nbd_socket_is_replaced_only_if_unused() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw");
     let (socket, state) = (folder.name("nbd.sock"), folder.name("initiator"));
@@ -96,7 +96,7 @@ fn only_stale_socket_is_replaced() {
 }
 
 #[test]
-fn command_gets_uri_and_sets_exit_code() {
+fn attach_passes_nbd_uri_to_child_and_returns_its_exit_code() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw");
     let (url, state) = (target.url(0), folder.name("initiator"));

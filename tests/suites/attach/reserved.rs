@@ -71,7 +71,7 @@ fn second_path_stays_down_without_reservation_key() {
 }
 
 #[test]
-fn write_exclusive_uses_one_path() {
+fn second_path_stays_down_under_write_exclusive_reservation() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -124,7 +124,7 @@ fn attach_exits_cleanly_if_lun_is_reserved_after_last_flush() {
 }
 
 #[test]
-fn attach_without_io_returns_command_status_on_reserved_lun() {
+fn idle_attach_returns_child_exit_code_despite_foreign_reservation() {
     let nodes = Nodes::new();
     nodes.reserve("write-exclusive");
     let (url, state) = (nodes.target.url(0), nodes.folder.name("other"));

@@ -205,9 +205,9 @@ fn connection_errors_name_the_cause() {
 }
 
 #[test]
-fn only_rbd_needs_ceph_libraries() {
+fn unloadable_librados_affects_only_rbd_images() {
     let folder = Folder::new();
-    // The dynamic loader takes the first file with this name, even an invalid one.
+    // Shadow librados with an empty file. The dynamic loader stops at the first match, even if it is invalid.
     folder.write("librados.so.2", "");
     let (raw, conf) = (folder.write("a.raw", [0; 512]), folder.name("absent.conf"));
     let info = |image: &str| {

@@ -31,7 +31,7 @@ impl Site {
         Self { folder: Folder::new(), keys, variables: Vec::new() }
     }
 
-    /// Writes the file, with `tables` after the first target's name.
+    /// Writes `serve.toml`, with the TOML text `tables` after the first target's name.
     fn configure(&self, tables: &str) {
         let head = format!("[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = '{IQN}'\n");
         self.folder.write("serve.toml", [&self.keys, &head, tables].concat());
@@ -135,7 +135,7 @@ fn rbd_lun_added_at_runtime_keeps_data_and_snapshots_after_removal() {
 }
 
 #[test]
-fn file_only_commands_are_refused() {
+fn commands_and_options_for_image_files_are_refused_for_rbd() {
     let Some(pool) = Pool::shared() else { return };
     let (site, other) = (Site::new(&pool, ""), pool.image("b"));
     let target =
@@ -223,7 +223,7 @@ fn reopening_rbd_lun_repeatedly_does_not_crash_target() {
 }
 
 #[test]
-fn added_lun_joins_gateway_group() {
+fn lun_added_at_runtime_can_be_shared_with_another_gateway() {
     let Some(pool) = Pool::shared() else { return };
     let (a, b) = (Site::new(&pool, "gateway = 'a'"), Site::new(&pool, "gateway = 'b'"));
     let first = a.serve(FILE_LUN);
@@ -342,7 +342,7 @@ fn unloadable_library_is_reported() {
 }
 
 #[test]
-fn wrong_key_is_reported() {
+fn wrong_cephx_key_is_reported() {
     let Some(pool) = Pool::shared() else { return };
     let site = Site::new(&pool, "ceph_keyring = 'keyring'");
     site.folder.write("keyring", wrong_keyring());

@@ -13,13 +13,14 @@ use super::super::node::{Tag, What};
 use super::super::target::{AREA, Ask, BLOCK_LEN, DATA_BLOCKS};
 use super::World;
 
-/// Blocks after [`DATA_BLOCKS`] that whole-disk owners write. The last MiB starts among them.
+/// Number of extra blocks after [`DATA_BLOCKS`] that are written under a whole-disk claim. They extend into
+/// the LUN's last MiB.
 const TAIL: u64 = 3;
 
 /// Simulation settings: which nodes run release 0.1.0, and which safeguard is disabled, if any.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in super::super) struct Layouts {
-    /// Nodes with lower numbers run release 0.1.0.
+    /// Nodes `0..released` run version 0.1.0.
     pub(in super::super) released: usize,
     pub(in super::super) without: Option<Safeguard>,
 }
@@ -60,8 +61,8 @@ impl World {
     pub(super) fn start_layouts(&mut self) {
         if self.variant.layouts.is_some() {
             self.san.target.support_claims(!self.lacks(Safeguard::Area), !self.lacks(Safeguard::Guard));
-            // Write the LUN's end in only half of the runs: an encrypted volume may leave it blank for a long
-            // time.
+            // Write to the end of the LUN in only half of the runs, to also cover encrypted volumes, which
+            // may leave it blank for a long time.
             self.writes_tail = self.sim.random.one_in(2);
         }
     }
@@ -85,8 +86,8 @@ impl World {
         DATA_BLOCKS + if self.writes_tail && self.is_whole_disk(node) { TAIL } else { 0 }
     }
 
-    /// An administrator grows or resets the LUN. Only whole-disk LUNs are changed, because release 0.1.0
-    /// supports neither operation.
+    /// Simulates an administrator who grows the LUN or resets its content. Only whole-disk LUNs are changed,
+    /// because version 0.1.0 supports neither operation.
     pub(super) fn change_lun(&mut self) {
         if !self.exposed || !self.san.target.up || !self.sim.random.one_in(3) {
             return;

@@ -80,8 +80,8 @@ async fn unthrottled_reads_delay_reservation_commands_on_slow_link() {
     assert_eq!(link.connections(), 1);
 }
 
-/// Counts the PERSISTENT RESERVE OUT commands other than REGISTER, which heartbeats use, and the takeover
-/// attempts among them.
+/// Returns the number of PERSISTENT RESERVE OUT commands, and how many of them start a takeover attempt.
+/// REGISTER is not counted, because heartbeats use it.
 fn reservation_commands(relay: &Relay) -> (usize, usize) {
     const REGISTER_AND_IGNORE: u8 = 6;
     let actions = relay.passed().into_iter().filter_map(|pdu| match pdu {

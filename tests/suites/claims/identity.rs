@@ -1,4 +1,4 @@
-//! A node resumes its own claims, but its other processes do not inherit them.
+//! A restarted node can reacquire its own claims, but other processes on that node cannot write under them.
 
 use std::process::Command;
 
@@ -56,7 +56,7 @@ fn library(rig: &Rig) -> Options {
 }
 
 #[test]
-fn killed_claims_on_two_luns_resume_in_reverse_order() {
+fn killed_node_can_reclaim_its_two_luns_in_a_different_order() {
     let rig = two_luns();
     for mut claim in [0, 1].map(|lun| hold(&rig, lun, &[])) {
         claim.kill();
@@ -71,7 +71,7 @@ fn killed_claims_on_two_luns_resume_in_reverse_order() {
 }
 
 #[test]
-fn legacy_claim_is_reacquired_while_attach_uses_its_initiator_port() {
+fn node_recovers_old_version_claim_despite_busy_initiator_port() {
     let rig = two_luns();
     let mut old = hold(&rig, 0, &LEGACY);
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7), "it is still running");
@@ -83,7 +83,7 @@ fn legacy_claim_is_reacquired_while_attach_uses_its_initiator_port() {
 }
 
 #[test]
-fn other_commands_cannot_write_under_killed_nodes_claim() {
+fn processes_on_same_host_do_not_inherit_claim_of_killed_process() {
     for (slot, flags) in
         [(&[][..], &[][..]), (&LEGACY, &[]), (&LEGACY, &["--mode", "shared", "--cluster", "beef"])]
     {
@@ -101,7 +101,7 @@ fn other_commands_cannot_write_under_killed_nodes_claim() {
 }
 
 #[test]
-fn write_succeeds_on_port_reserved_with_pr_command() {
+fn write_uses_same_default_initiator_port_as_pr_reserve() {
     let rig = Rig::new();
     let (url, key) = (rig.target.url(0), "1234000100000001");
     run(&rig, &["pr", "register", &url, "--key", key, "--aptpl"], &[]).expect_success();
@@ -110,7 +110,7 @@ fn write_succeeds_on_port_reserved_with_pr_command() {
 }
 
 #[test]
-fn second_local_claim_waits() {
+fn second_claim_on_same_node_waits_until_first_process_dies() {
     let rig = Rig::new();
     let mut first = hold(&rig, 0, &[]);
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7));
@@ -119,14 +119,14 @@ fn second_local_claim_waits() {
     assert_eq!(rig.status()["holder"]["epoch"], 1);
     first.kill();
     assert_eq!(wait_for(&second, "claimed")["epoch"], 2);
-    // This process reuses the initiator port of the first claim.
+    // A third process must be refused, even though it reuses the initiator port of the killed first process.
     assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7));
     second.kill();
     assert_eq!(wait_for(&hold(&rig, 0, &[]), "claimed")["epoch"], 3);
 }
 
 #[test]
-fn lock_fences_only_dead_local_holders() {
+fn lock_holder_on_same_host_is_fenced_only_if_dead() {
     let rig = Rig::new();
     let url = rig.target.url(0);
     let lock = |name| {
@@ -147,7 +147,7 @@ fn lock_fences_only_dead_local_holders() {
 }
 
 #[tokio::test]
-async fn dropped_claim_is_reacquired() {
+async fn node_can_claim_lun_again_after_dropping_claim_handle() {
     for slot in [None, Some(3)] {
         let rig = Rig::new();
         let options = slot.map_or_else(|| library(&rig), |slot| library(&rig).slot(slot));

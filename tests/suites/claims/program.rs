@@ -71,7 +71,7 @@ impl Bench {
 }
 
 #[test]
-fn claim_runs_command_then_parks() {
+fn claim_parks_lun_after_child_process_exits() {
     let bench = Bench::new();
     assert_eq!(bench.state()["state"], "free");
     let script = "test -S \"$NBD_SOCKET\" && echo \"$NBD_URI $LUNKEEP_EPOCH $LUNKEEP_KEY\"; exit 7";
@@ -98,7 +98,7 @@ fn claim_runs_command_then_parks() {
 }
 
 #[test]
-fn second_claim_fails_or_waits() {
+fn claiming_a_held_lun_fails_or_blocks_with_wait_flag() {
     let bench = Bench::new();
     let mut first = bench.start(1, &["--", "sh", "-c", "echo ready; exec sleep 60"]);
     let refused = bench.run(2, &["--", "echo", "never"]);
@@ -145,7 +145,7 @@ fn lost_claim_kills_process_tree() {
 }
 
 #[test]
-fn signals_work_while_target_hangs() {
+fn repeated_sigint_terminates_initiator_while_target_hangs() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -219,7 +219,7 @@ fn claim_needs_force_if_other_software_holds_reservation() {
 #[test]
 fn claim_needs_force_if_other_software_is_registered() {
     let bench = Bench::new();
-    // The second key looks like a parked claim.
+    // The second key must also be treated as foreign, although its bits decode as a parked claim.
     for key in ["a1", "9a2b7f324d534654"] {
         bench.reservations("register", &["--key", key, "--ignore"]);
         let refused = bench.run(1, &["--", "true"]);

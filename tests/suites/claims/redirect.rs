@@ -37,7 +37,8 @@ struct Plan {
     /// Another node takes over the LUN, and later parks it.
     rival: bool,
     sabotage: Sabotage,
-    /// Negative control: the owner assumes that any helper's claim directly follows its own.
+    /// Negative control: make every helper's epoch appear to be the owner's plus one, which defeats the
+    /// owner's epoch check.
     trusts_any_epoch: bool,
     /// Negative control: the owner treats a lost response as a refusal.
     asks_once: bool,
@@ -113,12 +114,13 @@ enum What {
     Aborted,
 }
 
-/// A node's claim, and the requests that it executes under it, as the claim driver does.
+/// A model of one node's claim driver: the claim state machine, and the I/O requests executed under the
+/// claim.
 struct Node {
     machine: Machine,
     requests: BTreeMap<RequestId, Request>,
     aborting: bool,
-    /// A helper's connection to the owner.
+    /// On a helper node, the ID of its connection to the owner.
     link: u64,
     /// The key of the claim to take over.
     over: Option<Key>,
@@ -207,7 +209,7 @@ impl World {
                 Some(News::Connected { node }) => {
                     let this = &mut self.nodes[node];
                     this.aborting = false;
-                    // The login ended all in-flight commands.
+                    // Mark all requests for resending, because the login has aborted the commands in flight.
                     this.requests.values_mut().for_each(|request| request.sent = false);
                     this.machine.connected();
                 }
@@ -388,7 +390,8 @@ impl World {
         let this = &mut self.nodes[helper];
         let free = matches!(this.machine.phase(), Phase::Idle | Phase::Lost);
         if !free && this.over == Some(over) {
-            // A repeated request: resend the result, or send it on this link once the claim completes.
+            // The owner has repeated its request. Resend the result, or send it on the new link once the
+            // claim is acquired.
             this.link = link;
             if let (Some(key), true) = (this.machine.key(), this.machine.phase() != Phase::Claiming) {
                 let next = Continued { key, quiet: Duration::MAX };

@@ -64,7 +64,7 @@ impl World {
     }
 
     /// With probability 1/`one_in`, stalls a node's path in one direction. The node usually abandons the
-    /// session before it recovers.
+    /// session before the path recovers.
     pub(super) fn stall(&mut self, node: usize, one_in: u64) {
         if self.paths(node).is_none() || self.settled.is_some() || !self.sim.random.one_in(one_in) {
             return;

@@ -9,7 +9,8 @@ pub(super) struct Sabotage {
     pub(super) no_reset: bool,
     /// Reservations do not survive a restart of the target.
     pub(super) forgets_reservations: bool,
-    /// Neither a login nor its commands wait for the I/O of the node's previous session.
+    /// The target completes a login and runs the new session's commands without draining the node's previous
+    /// session.
     pub(super) login_leaves_tasks: bool,
     /// An unacknowledged write is resent while the original may still be in flight.
     pub(super) no_abort_before_resend: bool,

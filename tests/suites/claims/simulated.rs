@@ -12,7 +12,7 @@ fn with_paths(paths: Paths) -> Variant {
 }
 
 #[test]
-fn path_failover_works_in_every_phase() {
+fn path_failover_is_safe_while_acquiring_holding_or_parking_lun() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(plan, with_paths(Paths::Safely), seed);
         let total = hold("claims with path failover", name, [40, 10_000], run);
@@ -66,7 +66,7 @@ fn whole_disk_claims_survive_faults() {
 /// Regression seed: after a CLEAR, a node's delayed record write lands while the node is already making a new
 /// attempt with a lower epoch.
 #[test]
-fn delayed_record_write_raises_next_epoch() {
+fn claim_invariants_hold_if_claim_record_write_arrives_late() {
     assert_eq!(run_variant(EXCLUSIVE, with_layouts(1, None), 11_000_068).wrong, None);
 }
 

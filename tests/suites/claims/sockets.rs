@@ -223,7 +223,7 @@ fn handover_completes_pending_writes() {
 }
 
 #[test]
-fn repeated_moves_cause_no_io_errors() {
+fn repeated_handovers_between_nodes_cause_no_io_errors() {
     with_target(async |place, target| {
         let nodes = [open(&place, 1, EXCLUSIVE).await, open(&place, 2, EXCLUSIVE).await];
         nodes[0].acquire().await.unwrap();

@@ -79,7 +79,7 @@ fn heartbeats_continue_during_slow_io() {
 }
 
 #[test]
-fn closed_standby_stops_waiting() {
+fn closing_a_standby_cancels_its_wait_for_the_lun() {
     let rig = Rig::new();
     Runtime::new().unwrap().block_on(async {
         let (owner, standby) = (open(&rig, 1).await, open(&rig, 2).await);

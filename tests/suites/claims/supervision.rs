@@ -181,7 +181,7 @@ fn process_tree_dies_with_supervisor() {
 }
 
 #[test]
-fn process_group_dies_with_holder_and_supervisor() {
+fn process_group_dies_if_initiator_and_supervisor_are_both_killed() {
     let rig = Rig::new();
     let mut holder = start(&rig, "claim --json", &format!("sleep 100 & echo member $!; {STUBBORN} wait"));
     let (workers, supervisor) = (workers(&holder), pid(&holder, "supervisor"));
@@ -196,7 +196,7 @@ fn process_group_dies_with_holder_and_supervisor() {
 }
 
 #[test]
-fn stopped_supervisor_is_resumed() {
+fn supervisor_process_is_resumed_after_sigstop() {
     let rig = Rig::new();
     let mut holder = start(&rig, "claim", "kill -s STOP $PPID; exit 3");
     assert_eq!(exit_code(&mut holder), Some(3), "{holder}");
@@ -228,7 +228,7 @@ fn process_tree_is_killed_if_initiator_is_stopped_too_long() {
 }
 
 #[test]
-fn lock_stops_command_if_target_is_unreachable() {
+fn lock_holder_kills_its_process_tree_if_target_is_unreachable() {
     each([3, 600], |rig, limit| {
         let words = format!("lock name --path-timeout {limit} --grace 0");
         let (mut holder, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
@@ -281,7 +281,7 @@ fn self_fence_ends_command_before_successor_starts() {
 }
 
 #[test]
-fn self_fence_ends_command_before_takeover_after_content_reset() {
+fn on_content_reset_self_fence_kills_child_before_standby_starts() {
     each([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
         PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
         PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);

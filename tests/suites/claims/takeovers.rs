@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::standby_rig::{Rig, connect, events, exit_code};
 
-/// Blocks of one epoch, each with one write outstanding.
+/// Number of blocks that each epoch's owner writes to, with at most one write in flight per block.
 const BLOCKS: usize = 8;
 
 struct Owner {
@@ -82,7 +82,7 @@ fn until<T>(nodes: &[Daemon], mut find: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// The standby that got the LUN first, and its event.
+/// The index of the standby that claimed the LUN first, and its `claimed` event.
 fn winner(standbys: &[Daemon]) -> Option<(usize, Value)> {
     let claimed =
         standbys.iter().enumerate().filter_map(|(at, node)| Some((at, events(node, "claimed").pop()?)));

@@ -23,7 +23,7 @@ pub(super) const OPERATOR: usize = 200;
 /// Number of target ports. Sessions are keyed by endpoint, which is `node + port * PER_PORT`.
 pub(super) const PORTS: usize = 3;
 pub(super) const PER_PORT: usize = 1000;
-/// Number of data blocks before the area that claims reserve.
+/// Number of data blocks at the start of the LUN, before the region set aside for claim metadata.
 pub(super) const DATA_BLOCKS: u64 = 6;
 /// The first block of the metadata area.
 pub(super) const AREA: u64 = Layout::METADATA_OFFSET / BLOCK_LEN as u64;
@@ -126,7 +126,8 @@ pub(super) struct Target {
     grown: u64,
     /// The content identifier.
     pub(super) content: u64,
-    /// Whether the target has a metadata area, and whether it keeps release 0.1.0 off a whole-disk LUN.
+    /// Whether the target has a metadata area, and whether it rejects version 0.1.0 nodes on a whole-disk
+    /// LUN.
     claims: (bool, bool),
     durable: Record,
     pub(super) boot: u32,
@@ -315,7 +316,7 @@ impl Target {
     pub(super) fn login(&mut self, node: usize) {
         self.last_session += 1;
         let session = self.last_session;
-        // An earlier login may still be waiting for operations to drain.
+        // Also wait for the operations that an earlier login is still draining.
         let mut wait = self.leftovers.remove(&node).unwrap_or_default();
         if let Some(old) = self.sessions.remove(&node) {
             self.effects.push(Effect::Ended { node, session: old });

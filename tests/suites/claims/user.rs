@@ -301,7 +301,7 @@ impl World {
             write.sending = Sending::Permitted(permit);
             (block, write.tag)
         } else {
-            // Shared claims use no locks here, so each node has its own block.
+            // Under a shared claim, give each node its own block, because this simulation uses no locks.
             let block = if self.plan.shared { node as u64 } else { self.sim.random.below(blocks) };
             if this.writes.contains_key(&block) {
                 if !this.reading {
@@ -319,7 +319,7 @@ impl World {
             this.writes.insert(block, Write { tag, sending: Sending::Permitted(permit) });
             (block, tag)
         };
-        // The node may be paused between getting the permit and sending the write.
+        // Send the write in a separate event, so that the node can be paused after it has got the I/O permit.
         self.sim.own(node, 0..200, Event::Send { node, block, tag });
     }
 
@@ -374,7 +374,8 @@ impl World {
             }
             (What::Aborted, _) => {
                 self.nodes[node].reading = false;
-                // Forget the outstanding writes: any response to them would have arrived before the abort's.
+                // Stop waiting for the outstanding writes: their responses would have arrived before the
+                // response to ABORT TASK SET.
                 self.san.ports[node].asked.retain(|_, what| !matches!(what, What::Write { .. }));
                 self.over(node);
             }

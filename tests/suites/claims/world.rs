@@ -117,7 +117,7 @@ pub(super) struct World {
     /// A whole-disk claim was granted.
     exposed: bool,
     writes_tail: bool,
-    /// The newest write to each block that a reset has discarded.
+    /// For each block, the newest write that was discarded by a reset of the LUN's content.
     discarded: BTreeMap<u64, Tag>,
     /// When the faults ended, and the nodes that have been healthy since.
     settled: Option<(u64, BTreeSet<usize>)>,
@@ -235,7 +235,7 @@ impl World {
                 heard.into_iter().for_each(|node| self.converse(node));
             }
             Event::Start { node } => {
-                // Nodes outside the final majority stay down.
+                // Once fault injection has ended, restart only the nodes that were chosen to stay healthy.
                 let comes = self.settled.as_ref().is_none_or(|(_, most)| most.contains(&node));
                 if comes && !self.sim.is_alive(node) {
                     self.start(node);
@@ -289,7 +289,8 @@ impl World {
         }
         let tag = Tag::decode(data);
         if self.san.target.is_open() {
-            // After a CLEAR, acknowledged data may legitimately be overwritten.
+            // Lower the block's expected tag, because after a CLEAR an older write may overwrite acknowledged
+            // data.
             self.acknowledged.entry(block).and_modify(|acknowledged| *acknowledged = tag.min(*acknowledged));
             return;
         }

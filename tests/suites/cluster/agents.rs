@@ -210,7 +210,7 @@ fn systemd_unit_starts_restarts_on_failure_and_stops() {
 }
 
 #[test]
-fn commands_get_user_env_and_directory() {
+fn resource_commands_run_with_configured_user_env_and_cwd() {
     if !rustix::process::geteuid().is_root() {
         return skip("", "needs root");
     }
@@ -224,7 +224,7 @@ fn commands_get_user_env_and_directory() {
         shared.path()
     );
     let mut site = Site::new(&["a"], "", &resource);
-    // The daemon's supplementary groups must not be passed on.
+    // Give the daemon supplementary groups, to check that resource commands do not inherit them.
     site.prefix = ["setpriv", "--groups", "1,2"].map(String::from).into();
     site.boot("a");
     site.wait_online("a");

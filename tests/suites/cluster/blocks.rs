@@ -1,5 +1,5 @@
-//! A resource that cannot be stopped blocks its resource group from starting on any node. The `cleanup`
-//! module tests resources that are configured not to block.
+//! If a resource cannot be stopped, its resource group is blocked from starting on any node. The `cleanup`
+//! module tests the setting that lets the group move anyway.
 
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::Signal;
@@ -51,7 +51,7 @@ fn wait_blocked(site: &Site, via: &str, fitness: &str) {
 }
 
 #[test]
-fn blocked_group_refuses_commands() {
+fn move_stop_and_start_fail_while_resource_cannot_be_stopped() {
     let mut site = busy(PROGRAMS.initiator);
     expect_refusal(&site, "c", &["move", "data", "b"]);
     expect_refusal(&site, "c", &["move", "data", "c"]);
@@ -92,7 +92,7 @@ fn daemon_exits_with_1_if_stop_fails_without_quorum() {
 }
 
 #[test]
-fn watchdog_stops_resources_without_state_directory() {
+fn watchdog_stops_resources_even_if_state_directory_is_missing() {
     let mut site = busy(PROGRAMS.initiator);
     std::fs::remove_file(site.folder.file("busy")).unwrap();
     std::fs::rename(site.folder.file("state/site/a"), site.folder.file("moved")).unwrap();
@@ -158,7 +158,7 @@ fn group_stays_blocked_after_node_loses_its_state() {
 }
 
 #[test]
-fn group_stays_blocked_if_stop_records_are_lost() {
+fn group_stays_blocked_if_records_of_started_resources_are_lost() {
     let site = busy(PROGRAMS.initiator);
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
     expect_refusal(&site, "b", &["move", "data", "b"]);
@@ -166,7 +166,7 @@ fn group_stays_blocked_if_stop_records_are_lost() {
     expect_refusal(&site, "b", &["start", "data", "--wait", "2"]);
 }
 
-/// One node, whose resource has all its commands in the script `bin/control`.
+/// A one-node cluster whose resource runs the script `bin/control` for `start`, `stop` and `monitor`.
 fn scripted(keys: &str) -> Site {
     let command = |action| format!("{action} = \"FOLDER/bin/control {action}\"\n");
     let commands = ["start", "stop", "monitor"].map(command).concat();
@@ -207,7 +207,7 @@ fn blocked_group_cannot_be_renamed() {
 }
 
 #[test]
-fn changed_stop_timeout_applies_to_leftover_resource() {
+fn restarted_daemon_retries_failed_stop_with_new_timeout() {
     let resource =
         r#"resource = [{ name = "r", start = "true", stop = "sleep 0.5", stop_timeout = "100ms" }]"#;
     let mut site = Site::new(&["a"], "", resource);
@@ -221,7 +221,7 @@ fn changed_stop_timeout_applies_to_leftover_resource() {
 }
 
 #[test]
-fn old_release_does_not_start_blocked_group() {
+fn node_on_older_version_does_not_start_blocked_group() {
     let Some(released) = upgrade::released("0.1.1", "1321604") else { return };
     let site = busy(released.initiator);
     expect_refusal(&site, "a", &["move", "data", "b"]);

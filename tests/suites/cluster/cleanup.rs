@@ -1,4 +1,5 @@
-//! A resource's `stop` command runs however the node loses the resource group. Also covers a failing `stop`.
+//! A resource's `stop` command must run whenever its node loses the resource group, for any reason. Also
+//! covers a failing `stop`.
 
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::{Pid, Signal, kill_process};
@@ -7,8 +8,8 @@ use super::lab::{PROGRAMS, runs};
 use super::site::Site;
 use super::unkillable::Frozen;
 
-/// `server` depends on `files` through a resource that has no `stop`. Its own `stop` is slow, so a wrong
-/// order shows in the trace.
+/// A dependency chain: `files`, then `program` (which has no `stop`), then `server`. `server` is slow to
+/// stop, so that the trace reveals if `files` is stopped too early.
 const CHAIN: &str = r#"
 [[group.resource]]
 name = "files"
@@ -93,7 +94,7 @@ fn daemon_stops_resources_if_watchdog_dies_or_hangs() {
 }
 
 #[test]
-fn restart_runs_stop_commands_of_old_config() {
+fn restarted_daemon_stops_leftover_resources_using_old_config() {
     for (from, to) in [(">> ", "> /dev/null # "), ("name = \"data\"", "name = \"renamed\"")] {
         let (mut site, [guard, _]) = chain(&["a"], "");
         signal(guard, Signal::STOP);
@@ -109,7 +110,7 @@ fn restart_runs_stop_commands_of_old_config() {
 }
 
 #[test]
-fn unkillable_process_does_not_delay_stops() {
+fn stop_commands_run_despite_unkillable_resource_process() {
     let (mut site, [_, program]) = chain(&["a"], "");
     let Some(_frozen) = Frozen::new(program) else { return };
     site.node("a").kill();
@@ -143,7 +144,7 @@ fn startup_probe_stops_only_active_resources() {
 }
 
 #[test]
-fn failed_stop_with_move_policy_moves_group_and_bans_node() {
+fn group_moves_despite_stop_failure_if_configured_to() {
     let group = format!("retry_after = \"1s\"\n{MARKER}on_stop_failure = \"move\"\n");
     let mut site = Site::new(&["a", "b", "c"], "", &group);
     ["a", "b", "c"].iter().for_each(|name| site.boot(name));
@@ -175,7 +176,7 @@ fn stop_failure_is_ignored_if_resource_is_inactive() {
 }
 
 #[test]
-fn monitor_failure_is_ignored_while_io_is_paused() {
+fn resource_monitor_failure_is_ignored_while_target_hangs() {
     let resource =
         r#"resource = [{ name = "r", start = "true", monitor = "test ! -e FOLDER/fails", interval = "1s" }]"#;
     let mut site = Site::new(&["a"], "", resource);
@@ -194,7 +195,7 @@ fn monitor_failure_is_ignored_while_io_is_paused() {
 }
 
 #[test]
-fn hanging_stop_is_killed() {
+fn hung_stop_command_times_out_and_other_resources_still_stop() {
     let hanging = "[[group.resource]]\nname = \"hangs\"\nafter = [\"r\"]\nstart = \"true\"\nstop = \"sleep 1000\"\nstop_timeout = \"200ms\"\n";
     let mut site = Site::new(&["a"], "", &format!("{MARKER}{hanging}"));
     site.boot("a");

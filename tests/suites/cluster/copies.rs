@@ -41,7 +41,8 @@ fn cloned_cluster_cannot_claim_luns_of_original() {
     for node in ["b", "c"] {
         lab.cluster("a", &["move", "data", node]).expect_success();
     }
-    // Kill all original nodes. The last owner, c, stays down.
+    // Kill the original cluster and restart it without c, the LUN's owner. The original must take over the
+    // LUN from c, and the clone must not.
     NAMES.iter().for_each(|name| lab.node(name).kill());
     lab.wait_for("the copy has looked again", |lab| is_told(lab, "b"));
     ["a", "b"].iter().for_each(|name| lab.boot(name));

@@ -163,7 +163,7 @@ impl Lab {
         PROGRAMS.ctl(&self.target, &[&["fault"], &fault[..], &scope].concat());
     }
 
-    /// Gives LUN 0 other content, as a restore from a backup does.
+    /// Simulates a restore from backup by replacing the image of LUN 0 with an empty file.
     pub(crate) fn restore(&self) {
         let (image, backup) = (self.folder.name("disk0.raw"), self.folder.name("backup.raw"));
         std::fs::File::create(&backup).unwrap().set_len(64 << 20).unwrap();

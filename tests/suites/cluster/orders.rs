@@ -66,7 +66,7 @@ fn confirmed_command_survives_power_loss() {
 }
 
 #[test]
-fn commands_succeed_while_event_log_hangs() {
+fn admin_commands_succeed_while_event_log_hangs() {
     let folder = Folder::new();
     let (config, state) = cluster(&folder, &["a", "b"]);
     let mut log = HangingLog::at(&state.join("events.jsonl"));
@@ -125,7 +125,7 @@ fn wait_for(file: &Path, text: &str) {
 }
 
 #[test]
-fn removed_group_state_is_dropped() {
+fn saved_state_of_unconfigured_resource_group_is_discarded() {
     let mut lab = Lab::start("");
     lab.node("a").kill();
     // State left by an earlier configuration that had the group `removed`.

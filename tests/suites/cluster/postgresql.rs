@@ -58,7 +58,7 @@ impl Fault {
                 failover(rig);
                 rig.connect(owner, true);
             }
-            // Move the group to the last node, which failovers alone would never choose.
+            // Prefer node 2 as the destination, because failovers alone would never choose it.
             Self::Move => move_group(rig, if owner == 2 { 0 } else { 2 }),
             Self::TargetRestart => rig.restart_target(),
             Self::HostCrash => rig.crash_host(owner),
@@ -121,7 +121,8 @@ fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
     let mut rig = Rig::start(edit)?;
     let mut owner = rig.settle();
     for round in 0..20 {
-        // Create a database to expose lost writes: the client never rewrites its catalog or file metadata.
+        // Create a database just before the crash. The client never rewrites that database's catalog or file
+        // metadata, so lost writes to them stay detectable.
         rig.psql(&format!("create database round{round}"));
         rig.crash_host(owner);
         owner = (rig.settle() + 1) % NAMES.len();
@@ -143,12 +144,12 @@ fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
 }
 
 #[test]
-fn host_crashes_only_pause_io() {
+fn target_host_crashes_do_not_restart_database() {
     assert!(crash_and_move(|config| config).is_none_or(|restarts| restarts == 0));
 }
 
 #[test]
-fn host_crash_without_replay_restarts_group() {
+fn target_host_crash_restarts_database_if_write_replay_is_off() {
     let edit = |config: String| format!("replay_buffer = 0\n{config}");
     assert!(crash_and_move(edit).is_none_or(|restarts| restarts > 0));
 }

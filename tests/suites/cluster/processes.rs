@@ -15,7 +15,7 @@ fn signal(pid: u32, signal: Signal) {
 }
 
 #[test]
-fn killed_node_fails_over() {
+fn resource_group_fails_over_if_its_daemon_is_killed() {
     let mut lab = Lab::start("");
     let first = lab.begun()[0].clone();
     assert_eq!((first.node.as_str(), lab.begun().len()), ("a", 1));
@@ -61,7 +61,7 @@ fn secret_mismatch_is_logged() {
 }
 
 #[test]
-fn frozen_node_fails_over() {
+fn resource_group_fails_over_if_its_daemon_is_frozen() {
     let mut lab = Lab::start("");
     let first = lab.begun()[0].clone();
     let from = now();

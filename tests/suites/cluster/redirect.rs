@@ -214,7 +214,7 @@ fn flushed_data_loss_during_path_outage_restarts_group() {
 }
 
 #[test]
-fn redirected_group_sees_lun_growth() {
+fn lun_growth_is_visible_with_direct_and_redirected_io() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let socket = &lab.begun()[0].socket;
     for (size, through) in [(96 << 20, None), (128 << 20, Some("b"))] {
@@ -246,7 +246,7 @@ fn io_returns_to_direct_path_despite_slow_flush() {
 }
 
 #[test]
-fn io_stays_redirected_if_path_fails_again_during_return() {
+fn io_stays_redirected_if_direct_path_fails_during_failback() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
     let Client { runtime, device } = Client::new(&lab.begun()[0].socket);
     lab.relay.cut();
@@ -325,7 +325,8 @@ fn group_move_aborts_blocked_requests() {
         || device.submit(Io::Write { offset: 0, data: vec![7; 512].into(), force_unit_access: false });
     runtime.block_on(write()).unwrap();
     lab.relay.silence();
-    // The request needs an error reply: the kernel does not treat a closed connection as one.
+    // The write must get an NBD error reply, because the kernel does not fail a request just because the
+    // connection closes.
     let answer = runtime.block_on(async { timeout(PATIENCE, write()).await });
     let error = answer.unwrap_or_else(|_| panic!("no answer: {}", lab.story())).unwrap_err();
     assert!(matches!(error.cause, Cause::ClaimLost(_)), "{error}");

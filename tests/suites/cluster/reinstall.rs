@@ -39,7 +39,8 @@ fn move_to(lab: &Lab, node: &str) {
     });
 }
 
-/// Kills node a while it is the owner. It rejoins once from a backup, and once with no state.
+/// Kills node a twice while it owns the LUN. Checks that it rejoins, first with its state directory restored
+/// from a backup, and then with no state.
 fn rejoin(mut lab: Lab) {
     let backup = lab.file("backup", "");
     copy(&lab.file("a", ""), &backup);
@@ -103,7 +104,7 @@ fn reinstalled_node_recovers_its_claim() {
 }
 
 #[test]
-fn merging_stored_state_keeps_former_initiator_ports() {
+fn desired_state_with_former_initiator_ports_round_trips() {
     let text = include_str!("../../../fixtures/wishes-former-origins.json");
     let (stored, mut merged): (Wishes, _) = (serde_json::from_str(text).unwrap(), Wishes::default());
     assert!(merged.merge(&stored) && !merged.merge(&stored));

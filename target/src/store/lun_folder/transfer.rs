@@ -16,7 +16,8 @@ use crate::store::files::{Files as _, HostFiles};
 use crate::store::identity::Naa;
 use crate::store::record;
 
-/// The name under which the state of LUN `naa` is kept when another LUN takes its `folder`.
+/// The path to which the state directory `folder` of LUN `naa` is renamed, to make room for another LUN's
+/// state.
 pub(crate) fn retired_name(folder: &Path, naa: Naa) -> PathBuf {
     folder.with_file_name(format!("old-{naa}.lunkeep"))
 }
@@ -72,7 +73,7 @@ pub(crate) fn transfer(
 ) -> Result<Vec<PathBuf>, StoreError> {
     let files = &HostFiles;
     let Found { folder, identity } = source(from, &StatePaths::find(location, image)?)?;
-    // The names in the state directory depend on its canonical path, so it must exist first.
+    // Create the server's state directory first, because the names in it depend on its canonical path.
     if let StateLocation::Folder(state) = location {
         make_folder(files, state)?;
     }

@@ -1,4 +1,5 @@
-//! Decides which state an image gets, without any I/O. The first row that matches any location applies:
+//! Chooses which stored LUN state to use for an image, without any I/O. State may be found in several
+//! locations. The first row that matches any of them applies:
 //!
 //! | Found | Result |
 //! |---|---|
@@ -29,7 +30,8 @@ pub(super) enum Finding {
 pub(super) enum Owner {
     /// The image being opened, even if it was served from another path before.
     Image,
-    /// The image being opened, but it has since been served with another copy of the state.
+    /// The image being opened. This copy of its state is outdated, because the image was later served with
+    /// another copy.
     Stale,
     /// Another image, which still exists and uses this state.
     Original,
@@ -96,7 +98,7 @@ mod tests {
     const ONE: Naa = Naa::from_random([0x11; 8]);
     const TWO: Naa = Naa::from_random([0x22; 8]);
 
-    /// The findings in `IMAGE.lunkeep`, in the state directory, and from a search.
+    /// The state found in `IMAGE.lunkeep`, in the server's state directory, and by a search, in that order.
     type Findings = [Option<Finding>; 3];
 
     const fn away(naa: Naa) -> Option<Finding> {

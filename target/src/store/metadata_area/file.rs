@@ -1,4 +1,4 @@
-//! The file of a metadata area. Tests substitute one that loses power.
+//! Access to the file that stores a metadata area. Tests substitute a file that simulates power cuts.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read as _};
@@ -26,7 +26,7 @@ pub(super) trait AreaFile: Send {
     fn is_missing(&self) -> bool;
 }
 
-/// The real file. It is opened for each operation, so that it holds no descriptor.
+/// A metadata area's file on the host. It is reopened for each operation, to avoid holding a file descriptor.
 pub(super) struct HostAreaFile {
     pub(super) files: FollowedFiles,
     pub(super) path: PathBuf,

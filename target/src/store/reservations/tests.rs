@@ -63,7 +63,7 @@ fn record_with_maximum_registrations_round_trips() {
 }
 
 #[test]
-fn stale_version_is_rejected() {
+fn compare_and_swap_rejects_stale_version() {
     let folder = tempfile::tempdir().unwrap();
     let mut file = RecordFile::new(HostFiles, file_in(folder.path()), naa());
     let first = file.swap(SwapTicket(0), &record(1, ReservationType::WriteExclusive)).unwrap();
@@ -110,7 +110,7 @@ fn corrupt_record_fails_to_load_but_can_be_replaced() {
 }
 
 #[test]
-fn inconsistent_record_is_damaged() {
+fn record_with_invalid_fields_is_rejected() {
     let good = Kept::new(naa(), 1, &record(2, ReservationType::WriteExclusive));
     assert!(good.to_record().is_ok());
     let broken: [fn(&mut Kept); 8] = [

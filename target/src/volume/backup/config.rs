@@ -1,7 +1,8 @@
-//! The `lab.toml` of a backup: the settings in force, with the images and secrets next to the file.
+//! Generates the configuration file of a backup, `lab.toml`. It holds the server's active settings, and
+//! refers to images and secrets next to the file.
 //!
-//! It leaves out the paths of the original host, `[web]`, whose tokens the server knows only by their hashes,
-//! and the keys of Ceph gateways.
+//! The file omits the original host's paths and the Ceph gateway settings. It also omits `[web]`, because the
+//! server knows only the hashes of its tokens.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -97,8 +97,8 @@ struct Source<'a> {
 struct Base {
     number: u64,
     image: OpenImage,
-    /// The files of the source's chain that are newer than this base. If `None`, the contents must be
-    /// compared.
+    /// The files of the source's chain that are newer than this base. If `None`, changes must be found by
+    /// comparing the source's data with `image`.
     layers: Option<Vec<Arc<dyn Disk>>>,
 }
 

@@ -73,7 +73,8 @@ impl Directory {
         }
         let path = named.canonicalize().map_err(at(named))?;
         let names = names_in(&path)?;
-        // A manifest is enough, so that a directory that has lost its series file can still be restored from.
+        // Recognize a backup directory by its `SERIES` file or by any manifest, so that a restore still works
+        // if the `SERIES` file is lost.
         if !names.iter().any(|name| name == SERIES || manifest_number(name).is_some()) {
             let is_ours =
                 |name: &String| name.starts_with(SERIES) || [WRITE_LOCK, READ_LOCK].contains(&&**name);
@@ -135,7 +136,7 @@ impl Directory {
         Ok(numbers.max().unwrap_or(0).saturating_add(1))
     }
 
-    /// Every image, also those of a manifest that cannot be read, with the number of its backup.
+    /// Lists every image file with its backup number, even if that backup's manifest is unreadable.
     pub(super) fn images(&self) -> Result<Vec<(u64, PathBuf)>, BackupError> {
         let names = names_in(&self.path)?.into_iter();
         Ok(names.filter_map(|name| Some((image_number(&name)?, self.path.join(name)))).collect())
@@ -180,8 +181,8 @@ impl Directory {
             rename(&partial(&image), &image)?;
         }
         let renamed = rename(&partial(&path), &path);
-        // If the rename succeeded and only its sync failed, the backup exists. List it, so that its snapshots
-        // are kept.
+        // If the rename succeeded and only its sync failed, the backup exists. Add it to `backups`, so that
+        // its snapshots on the server are kept.
         if path.exists() {
             self.backups.insert(manifest.number, Ok(manifest));
         }

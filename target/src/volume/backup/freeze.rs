@@ -20,12 +20,12 @@ pub(crate) fn probe(image: &Path) -> io::Result<()> {
     Ok(ioctl_ficlone(empty()?, empty()?)?)
 }
 
-/// The copy of the LUN's image for the backup `name`.
+/// The path of the LUN's reflink copy for the backup `name`.
 pub(crate) fn copy_of(lun: &PreparedLun, name: &str) -> PathBuf {
     lun.path.with_file_name(format!(".lunkeep-{}-{name}", lun.naa))
 }
 
-/// Removes the copies whose backup's name begins with `prefix`. A process that has one open can still read it.
+/// Unlinks the LUN's reflink copies for all backup names that begin with `prefix`. Open copies stay readable.
 pub(crate) fn remove_copies(lun: &PreparedLun, prefix: &str) {
     let start = copy_of(lun, prefix);
     let files = folder_of(&start).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());

@@ -26,7 +26,7 @@ use crate::store::claims::ImageId;
 use crate::store::record::hex;
 use crate::volume::images::{self, ImageError};
 
-/// An image that this process reads itself.
+/// An open image that uses a built-in format driver.
 pub(super) type OpenImage = images::OpenImage<Format>;
 
 /// Bytes read at a time.
@@ -96,7 +96,7 @@ pub(super) enum Scope<'a> {
 pub(super) struct NewImage {
     pub(super) path: PathBuf,
     pub(super) file: Arc<HostFile>,
-    /// Whether to stop before the file system is full.
+    /// Whether copying fails once the file system is almost full (see `MARGIN`).
     pub(super) leaves_margin: bool,
 }
 

@@ -6,29 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::lun_folder::saved::SavedState;
 
-/// The LUNs of a backup, and the snapshots that its directory still needs.
+/// Selects the LUNs to back up, and the snapshots to keep from earlier backups.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct BackupRequest {
     /// Eight hexadecimal digits that identify the backup directory.
     pub(crate) series: String,
-    /// Targets and LUNs to include; empty: all.
+    /// Targets and LUNs to include. An empty list includes all.
     #[serde(default)]
     pub(crate) only: Vec<String>,
     /// Targets and LUNs to leave out.
     #[serde(default)]
     pub(crate) exclude: Vec<String>,
-    /// Snapshots of the series that stay, each as `NAA/NAME`. Its others are deleted.
+    /// Snapshots to keep, each as `NAA/NAME`. Other snapshots of the selected LUNs that were taken for this
+    /// backup directory are deleted.
     #[serde(default)]
     pub(crate) keep: Vec<String>,
 }
 
-/// The LUNs of a server at one instant.
+/// A point-in-time capture of the selected LUNs, ready to be copied into a backup.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Frozen {
-    /// The instant, in seconds since 1970.
+    /// The time of the capture, in seconds since 1970.
     pub(crate) created: u64,
     /// The server's configuration.
     pub(crate) config: SavedConfig,
@@ -38,57 +39,58 @@ pub(crate) struct Frozen {
     pub(crate) notes: Vec<String>,
 }
 
-/// A configuration that serves the restored images.
+/// The server configuration to use with the restored images.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SavedConfig {
     /// The text of `lab.toml`.
     pub(crate) text: String,
-    /// The contents of the files `lab.toml.secrets/1` and following, in Base64.
+    /// The Base64-encoded contents of the files `lab.toml.secrets/1`, `lab.toml.secrets/2` and so on.
     pub(crate) secrets: Vec<String>,
 }
 
-/// A LUN's content in a file that does not change.
+/// An image file that holds a LUN's data at the time of the backup.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct FrozenLun {
-    /// What a backup records of it.
+    /// The LUN's metadata.
     pub(crate) disk: SavedDisk,
-    /// The file.
+    /// The path of the image file.
     pub(crate) path: PathBuf,
-    /// Its format.
+    /// The image format.
     pub(crate) format: String,
-    /// Its inode number.
+    /// The image file's inode number.
     pub(crate) inode: u64,
-    /// Its parents.
+    /// The paths of the parent images.
     pub(crate) parents: Vec<PathBuf>,
     /// Set if the file is a snapshot.
     pub(crate) layer: Option<Layer>,
-    /// Whether the file is a reflink copy, which the client removes.
+    /// Whether the file is a temporary reflink copy that the client should delete.
     pub(crate) temporary: bool,
 }
 
-/// A LUN without its content.
+/// The metadata that a backup stores for a LUN.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SavedDisk {
-    /// The name of its restored image, without `.vhdx`.
+    /// The file name of the restored image, without `.vhdx`.
     pub(crate) name: String,
-    /// Its first address, as `TARGET/NUMBER`.
+    /// The LUN, as `TARGET/NUMBER`. If several targets export it, the first is given.
     pub(crate) lun: String,
-    /// Its size in bytes.
+    /// The LUN's size in bytes.
     pub(crate) size: u64,
-    /// Its logical block size.
+    /// The logical block size in bytes.
     pub(crate) logical_block: u32,
-    /// Its physical block size.
+    /// The physical block size in bytes.
     pub(crate) physical_block: u32,
-    /// Whether a node could be fenced from it: it is writable, or has registrations.
+    /// Whether the LUN is writable or has registered reservation keys, so that a node could be fenced from
+    /// it.
     pub(crate) fenceable: bool,
-    /// Its identity and other state.
+    /// The LUN's identity and other persistent state.
     pub(crate) state: SavedState,
-    /// Where the server keeps that state.
+    /// The LUN's state directory on the server.
     pub(crate) state_directory: PathBuf,
 }
 
@@ -99,7 +101,7 @@ pub(crate) struct SavedDisk {
 pub(crate) struct Layer {
     /// The snapshot's name, which is random.
     pub(crate) snapshot: String,
-    /// The identity in its file.
+    /// The UUID in the snapshot's image metadata.
     pub(crate) identity: String,
 }
 
@@ -107,6 +109,6 @@ pub(crate) struct Layer {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct BackupReleased {
-    /// Why some of them stay.
+    /// Messages that explain why a snapshot could not be deleted.
     pub(crate) notes: Vec<String>,
 }

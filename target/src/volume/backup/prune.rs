@@ -71,7 +71,8 @@ pub(crate) fn prune(
             needed.extend(directory.chain(backup.number, lun)?.iter().map(|link| link.number));
         }
     }
-    // A backup that is needed for one LUN must stay complete, so the bases of its other LUNs are needed too.
+    // A backup that is needed for one LUN must stay restorable as a whole, so also mark the base backups of
+    // its other LUNs as needed.
     for backup in directory.intact() {
         if needed.contains(&backup.number) {
             needed.extend(backup.luns.iter().filter_map(|lun| lun.base));

@@ -44,7 +44,7 @@ pub(crate) enum Fencing {
 }
 
 pub(crate) struct Options {
-    /// Default: the newest.
+    /// The backup to restore, or `None` for the newest.
     pub(crate) number: Option<u64>,
     pub(crate) fencing: Fencing,
     pub(crate) listen: Option<SocketAddr>,
@@ -60,7 +60,7 @@ pub(crate) struct Restored {
     pub(crate) config: PathBuf,
     pub(crate) fencing: Fencing,
     pub(crate) images: Vec<PathBuf>,
-    /// The LUNs that only other backups have.
+    /// The LUNs that are in other backups, but not in the restored backup.
     pub(crate) omitted: BTreeSet<String>,
 }
 

@@ -80,7 +80,8 @@ fn check(directory: &Directory, link: &Link<'_>, observer: Observer<'_>) -> Resu
     Err(error)
 }
 
-/// Checks an image before a new one is based on it, but reads it only if there is a sign of a change.
+/// Verifies an image that is to become the parent of a new image. Skips reading it if its length and
+/// modification time match the manifest, and its backup is not marked as damaged.
 pub(super) fn check_base(
     directory: &Directory,
     link: &Link<'_>,

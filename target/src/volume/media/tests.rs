@@ -1,4 +1,4 @@
-//! Tests of what an image change blocks, and for how long.
+//! Tests when locks are held and I/O is paused while a served image is changed.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
@@ -143,7 +143,7 @@ fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), VolumeEr
 }
 
 #[test]
-fn change_flushes_before_pausing_io() {
+fn grow_snapshot_and_reset_flush_before_pausing_io() {
     type Change = fn(&PreparedLun, &Arc<ParentFolders>, &Path) -> Result<(), VolumeError>;
     let changes: [Change; 3] = [
         |lun, parents, _| grow(lun, parents, 2 << 20),

@@ -145,7 +145,7 @@ fn with_same(mut spec: ServeSpec, named: &str) -> ServeSpec {
 }
 
 #[test]
-fn shared_lun_is_opened_once() {
+fn lun_exported_by_two_targets_is_opened_once() {
     let folder = tempfile::tempdir().unwrap();
     let own = [(Some(B), &["b.raw,size=1M"][..]), (Some(A), &["a.raw,size=1M"][..])];
     let spec = with_same(spec(folder.path(), &own), "iqn.2026-11.org.example:a/0");
@@ -175,7 +175,7 @@ fn invalid_same_as_is_rejected() {
 }
 
 #[test]
-fn colliding_port_numbers_are_reassigned() {
+fn colliding_relative_port_identifiers_are_reassigned() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = ((Some(A), &["a.raw,size=1M"][..]), (Some(B), &["b.raw,size=1M"][..]));
     for alone in [a, b] {
@@ -210,7 +210,7 @@ fn duplicate_target_name_is_rejected() {
 }
 
 #[test]
-fn failure_closes_opened_images() {
+fn failure_to_open_one_image_closes_the_others() {
     let folder = tempfile::tempdir().unwrap();
     let bad = spec(folder.path(), &[(None, &["a.raw,size=1M", "missing.raw"])]);
     assert!(error(&bad).contains("missing.raw does not exist"));
@@ -219,7 +219,7 @@ fn failure_closes_opened_images() {
 }
 
 #[test]
-fn check_finds_same_access_conflicts_as_serving() {
+fn dry_run_reports_locked_images_and_writable_parents() {
     let folder = tempfile::tempdir().unwrap();
     let own = |disks: &[&str]| spec(folder.path(), &[(None, disks)]);
     drop(open_all(&own(&["a.raw,size=1M"])).unwrap());
@@ -252,7 +252,7 @@ fn served_image_is_locked() {
 }
 
 #[test]
-fn failed_open_keeps_new_image_if_its_state_is_in_use() {
+fn new_image_is_not_deleted_if_its_state_directory_is_locked() {
     let folder = tempfile::tempdir().unwrap();
     let image = folder.path().join("a.raw");
     let DiskFlag(spec) = format!("{},size=1M", image.display()).parse().unwrap();

@@ -179,7 +179,8 @@ fn locking_failed(error: HostFileError) -> VolumeError {
 }
 
 impl Deletion<'_> {
-    /// Locks the files, commits, and returns the disk to serve during the merge. The LUN's disk is closed.
+    /// Locks the snapshot and its child, commits the transaction, and returns the disk to serve during the
+    /// merge. The caller must have closed the LUN's disk.
     fn begin(
         &self,
         mut ancestors: Vec<chain::Member>,

@@ -30,8 +30,8 @@ pub(crate) fn create(
     })
 }
 
-/// Reverts the LUN to `snapshot`, or to its base image if that is `None`. `end_claims` changes the LUN's
-/// content identifier.
+/// Reverts the LUN to `snapshot`, or to its base image if that is `None`. The `end_claims` callback
+/// invalidates initiators' claims by changing the LUN's content identifier.
 pub(crate) fn revert(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,

@@ -32,12 +32,12 @@ fn available(file: &Path) -> Option<u64> {
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// The reserve that the clones in a directory share.
+/// The path of the reserve file that is shared by all clones in the directory of `image`.
 fn shared_reserve_of(image: &Path) -> PathBuf {
     image.with_file_name(".lunkeep-reserve")
 }
 
-/// Sets space aside, if there is enough, for an image that has snapshots or is a differencing disk.
+/// Preallocates a reserve file if `image` has snapshots or is a differencing disk, and enough space is free.
 pub(crate) fn keep_reserve(image: &Path, is_child: bool) {
     let mut path = reserve_of(image);
     if Catalog::load(image).ok().flatten().is_none_or(|catalog| catalog.snapshots.is_empty()) {
@@ -55,7 +55,7 @@ pub(crate) fn keep_reserve(image: &Path, is_child: bool) {
     }
 }
 
-/// Frees the reserves of `images` where the file system is almost full.
+/// Frees space by deleting the reserve file of each image whose file system is almost full.
 pub(crate) fn use_reserves(images: &[&Path]) {
     let needed = RESERVE.saturating_mul(images.len() as u64);
     let short: Vec<_> =

@@ -67,7 +67,7 @@ impl Transaction {
         volumes.iter().map(prepare).collect()
     }
 
-    /// Creates the voter for a LUN that pauses with the transaction but keeps its files.
+    /// Creates a `Voter` for a LUN whose I/O pauses during the transaction, but whose files do not change.
     pub(crate) fn voter(self: &Arc<Self>) -> Voter {
         Voter { transaction: self.clone() }
     }
@@ -124,7 +124,7 @@ impl Transaction {
     }
 }
 
-/// The role of a LUN whose files the transaction changes.
+/// A `Voter` for a LUN whose files the transaction changes, with the LUN's pending action.
 pub(crate) struct Participant {
     voter: Voter,
     pub(crate) pending: Pending,
@@ -138,7 +138,7 @@ impl Deref for Participant {
     }
 }
 
-/// One LUN's role in the transaction. Dropping it before the commit aborts the transaction.
+/// One LUN's handle to the transaction. Dropping it before the commit aborts the transaction.
 pub(crate) struct Voter {
     transaction: Arc<Transaction>,
 }

@@ -1,6 +1,6 @@
 //! Finds the disk of an OVA, and verifies its manifest (DMTF DSP0243 §5). The certificate is not checked.
 //!
-//! The names of members are only compared. No file is created or opened under them.
+//! The names of archive members are used only for lookups, never as paths on the host.
 
 use std::cell::Cell;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -177,7 +177,7 @@ pub(super) struct Appliance {
     manifest: Vec<Expected>,
 }
 
-/// The attribute `name` in any namespace, which differs between the versions of OVF.
+/// Returns the attribute `name`. Ignores XML namespaces, because they differ between OVF versions.
 fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     node.attributes().find(|attribute| attribute.name() == name).map(|attribute| attribute.value())
 }

@@ -117,7 +117,7 @@ fn lun_count(gateway: &Target) -> usize {
 }
 
 #[test]
-fn change_reaches_every_gateway() {
+fn configuration_change_applies_on_every_gateway() {
     let Some(site) = Site::new().map(Site::with_key_store) else { return };
     let first = site.target(&format!("{}\n{}", site.chap(SECRETS[0]), initiators(&[ONE, TWO])));
     let (a, b) = (site.start("a", &first), site.start("b", ""));
@@ -303,7 +303,7 @@ fn group_configuration_fixture_loads() {
     assert_eq!([ONE, TWO].map(login), [true, false]);
 }
 
-/// A change that gives a LUN number to another image is refused on every gateway, even without a session.
+/// Every gateway refuses to reassign a LUN number to another image, even if no initiator is logged in.
 #[test]
 fn no_gateway_gives_a_lun_number_to_another_image() {
     let Some(site) = Site::new() else { return };
@@ -466,7 +466,7 @@ fn paused_gateway_applies_new_access_rules_before_rejoining() {
 }
 
 #[test]
-fn unreadable_secrets_do_not_delay_revocation() {
+fn access_is_revoked_even_if_gateway_cannot_read_chap_secrets() {
     if !full() {
         return skip("", "waits for retries: tests/run --full");
     }
@@ -508,7 +508,7 @@ fn saved_access_rules_apply_on_every_gateway() {
 }
 
 #[test]
-fn access_change_applies_only_once_stored() {
+fn access_change_has_no_effect_unless_saved_in_ceph() {
     let Some(site) = Site::new() else { return };
     let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
     let mut revoked = site.login(&a, TWO, None).unwrap();
@@ -629,7 +629,7 @@ fn paused_owner_is_blocklisted_even_if_restored_config_omits_its_lun() {
     b.daemon().signal(Signal::STOP);
     rados(&["rm", "lunkeep.group.site"]);
 
-    // A pool that does not exist must not hold up the change.
+    // Put the restored LUN in a nonexistent pool, which must not block the configuration change.
     let other = "lun = [{ number = 1, path = 'rbd:missing/d1', optional = true }]";
     let text = text.replace(text.lines().find(|line| line.starts_with("lun")).unwrap(), other);
     let file = site.folder.write("restored.toml", site.group() + &text);
@@ -657,7 +657,7 @@ fn revocation_blocklists_a_paused_owner() {
 
 /// LUN 1 is in the only pool that both gateways' Ceph users can access.
 #[test]
-fn gateways_with_one_common_lun_share_lun_numbers() {
+fn lun_number_conflict_is_detected_if_gateways_share_only_one_pool() {
     if !full() {
         return skip("", "needs three pools: tests/run --full");
     }
@@ -731,7 +731,7 @@ fn reused_lun_number_rejects_writes_until_initiator_rescans() {
 }
 
 #[test]
-fn stored_record_of_disks_seen_by_initiators_is_enforced() {
+fn initiator_recorded_as_having_seen_another_disk_cannot_write() {
     let Some(site) = Site::new() else { return };
     let fixture = foreign::root().join("fixtures/gateway-known-1.json");
     let object = format!("lunkeep.known.{}", iqn_of(&site.pool));

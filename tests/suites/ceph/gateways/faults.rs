@@ -106,8 +106,8 @@ fn fail_over(group: &mut Group, fault: Fault, round: usize) -> Duration {
     pause
 }
 
-/// Fences the writer through another gateway while its own gateway has `fault`. Returns how long the fence
-/// took.
+/// Injects `fault` into the active gateway, then fences the writer through a standby gateway. Returns how
+/// long the fence took.
 fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
     let fence = Fence::prepare(group, round);
     let load = Load::start(group, &fence.claim);
@@ -134,8 +134,9 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
     took
 }
 
-/// Sends commands to a replaced owner that resumes without contact to Ceph, and so still considers itself the
-/// owner. The LUN is not claimed, because a claim's reservation would reject the commands that write.
+/// Checks that a former owner of the LUN returns no stale data. It resumes after a takeover while cut off
+/// from Ceph, and so still considers itself the owner. The LUN is not claimed, because a claim's reservation
+/// would reject the commands that write.
 fn question_former_owner(group: &mut Group, round: usize) {
     let active = group.pin();
     // Rename the image, so that the next owner has to open it by ID.
@@ -222,7 +223,7 @@ fn lands_late(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool 
 }
 
 #[test]
-fn fenced_write_lands_if_blocklist_or_drain_is_skipped() {
+fn negative_control_fence_fails_without_blocklist_or_drain() {
     let Some(mut group) = Group::with_network() else { return };
     // Allocate the RADOS objects first. The first write to an object also updates the RBD object map, and
     // that update would block the stale write that this test needs to get through.

@@ -35,7 +35,8 @@ pub(super) struct Group {
     portals: Vec<String>,
     image_id: OnceCell<String>,
     pub(super) hosts: Vec<Host>,
-    /// The Ceph flags of the gateways that start from now on.
+    /// Command-line flags for starting a gateway, such as its Ceph user. Changes do not affect running
+    /// gateways.
     pub(super) flags: Vec<String>,
     pub(super) pool: Pool,
     pub(super) folder: Folder,
@@ -98,7 +99,8 @@ impl Group {
         self.settled();
     }
 
-    /// Gives the gateways that start from now on a new Ceph user with these capabilities.
+    /// Creates a Ceph user with the capabilities `mon` and `osd`. Gateways started after this call connect as
+    /// that user.
     pub(super) fn use_new_user(&mut self, mon: &str, osd: &str) {
         let user = self.pool.name().to_owned();
         let key =
@@ -193,7 +195,8 @@ impl Group {
         })
     }
 
-    /// As [`Group::settled`], and keeps the LUN from moving to a gateway that has just rejoined.
+    /// Like [`Group::settled`], but also pins the LUN to its active gateway, so that it does not move to a
+    /// gateway that has just rejoined.
     pub(super) fn pin(&self) -> usize {
         let active = self.settled();
         self.ctl(active, &["gateway", "move", "0", NAMES[active]]);

@@ -1,4 +1,4 @@
-//! Growing, snapshots, reverts and clones through a gateway that does not own the LUN.
+//! Grow, snapshot, revert and clone commands, also when sent to a gateway that does not own the LUN.
 
 use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::report::{full, skip};
@@ -114,7 +114,7 @@ fn lun_rejects_io_after_interrupted_revert() {
 }
 
 #[test]
-fn repeated_revert_skips_finished_luns() {
+fn retry_of_interrupted_revert_skips_already_reverted_luns() {
     if !full() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }
@@ -142,7 +142,7 @@ fn repeated_revert_skips_finished_luns() {
 }
 
 #[test]
-fn revert_and_deletion_exclude_each_other() {
+fn snapshot_revert_and_delete_are_mutually_exclusive() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 1);
     group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
@@ -209,7 +209,7 @@ fn snapshot_is_protected_until_revert_ends() {
 }
 
 #[test]
-fn snapshot_is_unprotected_only_if_a_gateway_protected_it() {
+fn snapshot_delete_removes_protection_only_if_set_by_a_gateway() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 1);
     group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);

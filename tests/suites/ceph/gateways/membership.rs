@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::group::{Group, IMAGE, PROGRAMS, wait_for};
 
 #[test]
-fn conflicting_gateway_is_refused() {
+fn gateway_with_duplicate_name_or_different_settings_cannot_join() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 1);
     group.pool.rbd(&["namespace", "create", &group.pool.spec("space")]);

@@ -1,4 +1,4 @@
-//! Different images under one LUN number.
+//! Gateways must not serve different images under the same LUN number.
 
 use std::process::Command;
 
@@ -83,7 +83,7 @@ fn lun_number_known_to_initiator_on_other_gateway_is_not_reused() {
 /// A new LUN number is refused because the hung pool cannot be checked: it could hold a different image that
 /// a redirected initiator already knows by that number.
 #[test]
-fn single_path_refuses_new_lun_number_while_a_pool_hangs() {
+fn lun_add_fails_in_single_path_mode_while_another_pool_hangs() {
     if !full() {
         return skip("", "waits for a pool without OSDs: tests/run --full");
     }

@@ -64,7 +64,7 @@ fn state_restore_keeps_serial_and_marks_reservations_lost() {
 }
 
 #[test]
-fn restore_blocklists_a_paused_owner() {
+fn paused_owner_is_blocklisted_after_lun_state_is_restored() {
     if !full() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }
@@ -86,7 +86,7 @@ fn restore_blocklists_a_paused_owner() {
 }
 
 #[test]
-fn restore_reaches_all_gateways() {
+fn running_gateways_load_restored_lun_state() {
     if !full() {
         return skip("", "waits for gateways to rejoin: tests/run --full");
     }

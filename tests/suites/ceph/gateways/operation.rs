@@ -25,7 +25,7 @@ fn owned(list: &Value) -> Vec<usize> {
 }
 
 #[test]
-fn luns_are_balanced_and_drained() {
+fn luns_are_spread_evenly_and_moved_off_a_drained_gateway() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let [a, b] = ["a", "b"].map(|name| serve(&pool, &folder, name, 4, "4M"));

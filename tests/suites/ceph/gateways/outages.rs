@@ -24,7 +24,8 @@ fn owner_keeps_serving_lun_after_failed_move() {
     }
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
-    // This user can join the group, but not change the image.
+    // Make the move fail: the second gateway's Ceph user can join the gateway group, but cannot write the
+    // image.
     group.use_new_user("profile rbd", "profile rbd-read-only, allow rwx object_prefix lunkeep");
     group.add();
 
@@ -51,7 +52,7 @@ fn own_group() -> Option<Group> {
 }
 
 #[test]
-fn owner_keeps_lun_without_monitors() {
+fn owner_keeps_serving_lun_while_ceph_monitors_are_down() {
     let Some(group) = own_group() else { return };
     group.pool.daemon("kill", "mon");
     assert!(!try_move(&group, 1).success());
@@ -59,7 +60,7 @@ fn owner_keeps_lun_without_monitors() {
 }
 
 #[test]
-fn stalled_osds_only_delay_requests() {
+fn osd_stall_causes_no_io_error_unless_gateway_is_blocklisted() {
     let Some(group) = own_group() else { return };
     let write = || {
         let mut peer = session(&group, 0);

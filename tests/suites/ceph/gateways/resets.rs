@@ -27,7 +27,7 @@ fn sessions(group: &Group) -> [Peer; 2] {
 }
 
 #[test]
-fn reset_on_standby_aborts_owner_write() {
+fn reset_via_standby_gateway_aborts_write_on_active_gateway() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 2);
     let [mut owner, mut standby] = sessions(&group);

@@ -1,4 +1,4 @@
-//! Initiators without multipath follow their LUNs.
+//! Initiators without multipath are redirected to the gateway that owns their LUNs.
 
 use std::io::Write as _;
 
@@ -58,7 +58,7 @@ fn qemu_follows_its_lun_to_another_gateway() {
 }
 
 #[test]
-fn qemu_under_load_sees_no_error() {
+fn qemu_sees_no_io_errors_while_lun_moves_between_gateways() {
     if !full() {
         return skip("", "QEMU waits between its logins: tests/run --full");
     }
@@ -93,13 +93,13 @@ fn qemu_fails_on_standby_without_single_path_option() {
 }
 
 #[test]
-fn luns_owned_by_different_gateways_are_reported() {
+fn gateway_logs_that_an_initiators_luns_have_different_owners() {
     if !full() {
         return skip("", "waits for the end of BUSY: tests/run --full");
     }
     let Some(pool) = Pool::shared() else { return };
     let mut group = group_with(pool, &[], 1);
-    // The second LUN is a file on b.
+    // Split the LUNs between the gateways: a owns the RBD LUN, and b serves a local file as a second LUN.
     group.flags.push(format!("--single-path={QEMU}"));
     group.add();
     group.ctl(1, &["lun", "add", &format!("{},size=1M", group.folder.name("local.raw"))]);

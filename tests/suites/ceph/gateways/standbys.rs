@@ -36,7 +36,7 @@ fn evicted_gateway_does_not_report_stale_reservation_keys() {
 }
 
 #[test]
-fn registration_is_hidden_until_owner_enforces_it() {
+fn new_key_is_not_reported_until_active_gateway_enforces_it() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     // Add two standbys whose Ceph user cannot blocklist the owner.

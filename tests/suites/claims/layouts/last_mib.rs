@@ -11,7 +11,7 @@ use DiskLayout::{Auto, LastMib, WholeDisk};
 const DATA: u64 = SIZE - MIB;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn size_is_kept_until_migration() {
+async fn last_mib_stays_hidden_until_migration_to_whole_disk_layout() {
     let bench = Bench::new();
     let old = bench.claim(1, EXCLUSIVE, LastMib).await;
     write(&old, 0, b"no known format").await.unwrap();
@@ -42,7 +42,7 @@ async fn size_is_kept_until_migration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stale_record_does_not_shrink_volume() {
+async fn stale_claim_record_does_not_hide_last_mib_of_user_data() {
     for foreign in [false, true] {
         for (block, content, size) in
             [(1, gpt_header(DATA), DATA), (1, gpt_header(SIZE), SIZE), (0, b"LUKS".into(), SIZE)]
@@ -94,7 +94,8 @@ async fn shared_holders_agree_on_layout() {
     let whole = bench.open(3, shared(3), WholeDisk).await;
     assert!(whole.acquire().await.unwrap_err().to_string().contains("--migrate"));
 
-    // After the LUN grows, a new node must refuse to join: these nodes may still use the old last MiB.
+    // After the LUN grows, a new node must refuse to join the shared claim, because the existing holders may
+    // still use the old last MiB.
     for node in [first, second, whole] {
         node.close().await;
     }

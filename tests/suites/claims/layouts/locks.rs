@@ -1,4 +1,4 @@
-//! Locks stay in place when a LUN grows or is migrated.
+//! Locks stay valid when a LUN grows or is migrated to the whole-disk layout.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ async fn lock_survives_online_growth() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn migration_keeps_dead_holders_locks() {
+async fn layout_migration_preserves_locks_of_dead_nodes() {
     let bench = Bench::new();
     let (dead, other) = (bench.claim(1, shared(1), LastMib).await, bench.claim(2, shared(2), Auto).await);
     let (locks, key) = (start(&dead), departure(&dead).victim());
@@ -88,7 +88,7 @@ async fn torn_lock_block_is_reread() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_lun_fenced_before_lock_recovery() {
+async fn lock_is_recovered_only_after_holder_is_fenced_from_data_lun() {
     let bench = Bench::new().foreign();
     let join = async |node: u8| {
         let data = bench.claim(node, shared(node.into()), WholeDisk).await;

@@ -109,7 +109,7 @@ async fn claims_preserve_windows_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn epochs_increase_across_lun_changes() {
+async fn claim_epoch_increases_across_content_reset_growth_and_restart() {
     for first in [Auto, LastMib] {
         let folder = Folder::new();
         let disks = [format!("{},size={SIZE}", folder.name("disk.vhdx"))];
@@ -129,7 +129,7 @@ async fn epochs_increase_across_lun_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn content_reset_ends_claim() {
+async fn claim_is_lost_when_lun_is_reset_to_its_base_image() {
     for mode in [EXCLUSIVE, shared(7)] {
         let folder = Folder::new();
         let disk = format!("{},size={SIZE}", folder.name("disk.vhdx"));
@@ -217,7 +217,7 @@ async fn fence_works_if_victim_key_is_given_without_flag_bits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn write_queued_before_claim_cannot_overwrite_record() {
+async fn write_queued_before_acquire_cannot_overwrite_claim_record() {
     let bench = Bench::new();
     let early = Claimed::open(ClaimedConfig { early: true, ..bench.config(1, 0, EXCLUSIVE) }).await.unwrap();
     assert_eq!(early.geometry().size, SIZE);

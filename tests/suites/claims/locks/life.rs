@@ -401,7 +401,7 @@ impl World {
         }
     }
 
-    /// The lock area as the node sees it. Negative controls hide recovery entries.
+    /// Filters the data that a node reads from the lock area, to hide recovery entries in negative controls.
     fn veil(&self, block: u64, mut data: Vec<u8>) -> Vec<u8> {
         let first = &mut data[..BLOCK_LEN as usize];
         if block == 0 && matches!(self.missing, Missing::RecoveryLock | Missing::Note) {

@@ -135,7 +135,7 @@ fn list_fails_with_reason_on_exclusively_claimed_lun() {
 }
 
 #[test]
-fn killed_holders_lock_is_recovered() {
+fn lock_can_be_acquired_after_its_holder_is_killed() {
     let lab = Lab::new();
     for (machine, timeout) in [("one", "0"), ("two", "1")] {
         let (mut held, command) = lab.hold("one", &["a"]);
@@ -150,7 +150,7 @@ fn killed_holders_lock_is_recovered() {
 }
 
 #[test]
-fn fenced_holder_stops_its_command() {
+fn fenced_lock_holder_terminates_its_child_process() {
     let lab = Lab::new();
     let (mut held, command) = lab.hold("one", &["a"]);
     held.signal(Signal::STOP);
@@ -180,7 +180,7 @@ fn exit_code_reports_fencing_despite_sigterm() {
 }
 
 #[test]
-fn first_signal_does_not_abort_release() {
+fn single_sigterm_does_not_interrupt_unlocking() {
     let mut lab = Lab::new();
     let go = lab.folder.file("go");
     let script = format!("echo $$; until [ -e {} ]; do sleep 0.01; done; exit 3", go.display());
@@ -199,7 +199,7 @@ fn first_signal_does_not_abort_release() {
 }
 
 #[test]
-fn signals_work_while_target_hangs() {
+fn repeated_sigint_terminates_initiator_while_target_hangs() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

@@ -65,7 +65,7 @@ pub(super) struct World {
     pub(super) served: Vec<bool>,
     /// Each data block's counter on the medium.
     counts: Vec<u64>,
-    /// Keys reported as departed.
+    /// The reservation keys of lock holders that have been declared dead.
     pub(super) departed: Vec<Key>,
 }
 
@@ -158,7 +158,7 @@ impl World {
         self.sim.now > self.quiet_since + SLOWEST
     }
 
-    /// Checks for leaked locks, which would stay held for as long as their owner lives.
+    /// Checks that the nodes have leaked no locks. A leaked lock would stay held until its node dies.
     fn leftovers(&mut self) {
         let entries: Vec<_> = (0..AREA.1).flat_map(|block| self.bucket(block).entries).collect();
         let known = |key: Key| self.nodes.iter().any(|node| node.key == key);

@@ -1,4 +1,4 @@
-//! `claim`, `lock` and a node keep their LUN when its portal group fails.
+//! The `claim` and `lock` commands and the node daemon keep their LUN when one of its portal groups fails.
 
 use std::net::UdpSocket;
 use std::process::Command;
@@ -18,7 +18,8 @@ fn url(setup: &TwoGroups) -> String {
     format!("iscsi://{}/{IQN}/0", setup.relays[0].portal())
 }
 
-/// Writes through the program while each path fails in turn. The program's command must not be restarted.
+/// Runs `lunkeep-initiator` with `arguments`, and writes to its NBD export while each path fails in turn.
+/// Checks that the supervised command is not restarted.
 fn survives(setup: TwoGroups, arguments: &[&str]) {
     if !foreign::available(&["qemu-io"]) {
         return;

@@ -125,7 +125,7 @@ impl Rig {
         let pid = self.nodes[node].wait_for_output(|lines| lines.first().cloned());
         self.machines[node].shell(&format!("kill -{} {pid}", signal.as_raw()));
         if signal == Signal::CONT {
-            // Resume nsenter too, because it stops when its child does.
+            // Send SIGCONT to nsenter too, because it suspends itself when its child is suspended.
             self.nodes[node].signal(signal);
         }
     }

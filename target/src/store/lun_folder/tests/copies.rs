@@ -10,7 +10,8 @@ fn stale_state_copy_is_refused() {
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
     let state = StateLocation::Folder(path.clone());
-    // Swap the two copies, as when a file system is mounted over the directory, or two hosts have one each.
+    // Swap the state directory with its copy. This simulates a mount over the directory, or two hosts that
+    // each have their own copy.
     let change = || {
         let between = dir.path().join("between");
         for (from, to) in [(&path, &between), (&other, &path), (&between, &other)] {
@@ -57,7 +58,8 @@ fn stale_state_copy_is_still_refused_after_read_only_open() {
     assert!(matches!(open(&state, &image, TWO), Err(StoreError::Outdated { .. })));
 }
 
-/// The real file system, with a hook on each read and sync that simulates the state's owner making changes.
+/// The real file system, with a hook on each read and sync. Tests use the hook to simulate concurrent changes
+/// to the LUN's state.
 struct HookedFiles<F>(F);
 
 impl<F: Fn(&Path)> Files for HookedFiles<F> {
@@ -145,7 +147,7 @@ fn read_only_open_leaves_stale_or_unreadable_state_untouched() {
     assert!(matches!(open(&state, &image, TWO), Err(StoreError::Outdated { .. })));
     std::fs::remove_dir_all(&beside).unwrap();
     assert_eq!(naa(&state, &image, TWO), Naa::generate(ONE));
-    // Make the pointer unreadable.
+    // Make the pointer to the state directory unreadable, by replacing it with a directory.
     std::fs::remove_file(beside.join("moved.json")).unwrap();
     std::fs::create_dir(beside.join("moved.json")).unwrap();
     reads_alone();
@@ -195,7 +197,7 @@ fn moved_image_keeps_identity_when_new_image_takes_its_path() {
     let old = dir.path().join("old.raw");
     move_image(&path, &old, true);
     let new = image(dir.path(), "disk.raw");
-    // Open both LUNs before committing either start.
+    // Open the state of both LUNs before `begin` records the start of either LUN.
     let new = LunFolder::settle(&state, &new, Access::ReadWrite, TWO).unwrap();
     let old = LunFolder::settle(&state, &old, Access::ReadWrite, TWO).unwrap();
     assert_eq!((new.identity().naa, old.identity().naa), (Naa::generate(TWO), before));

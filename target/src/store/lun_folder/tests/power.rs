@@ -1,12 +1,12 @@
-//! Power cuts during starts and moves.
+//! Power cuts while a LUN starts, or while its state moves to another directory.
 
 use std::cell::Cell;
 use std::io;
 
 use super::*;
 
-/// The real file system, which fails after a number of changes. Only their order matters, so syncs are
-/// skipped.
+/// Wraps the real file system, and fails after `left` changes to simulate a power cut. Syncs are skipped,
+/// because only the order of the changes matters.
 struct PowerCutFiles {
     left: Cell<usize>,
     /// Whether creating a file fails for lack of space.
@@ -62,7 +62,7 @@ impl Files for PowerCutFiles {
 }
 
 #[test]
-fn interrupted_move_keeps_newest_state() {
+fn interrupted_state_directory_move_keeps_newest_state() {
     let locations = |dir: &Path| {
         [
             StateLocation::Folder(dir.join("one")),

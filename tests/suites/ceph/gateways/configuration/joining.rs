@@ -35,7 +35,8 @@ fn revocation_fails_on_a_gateway_that_cannot_read_a_lun() {
     site.ctl("a", &["lun", "add", &format!("{},size=4M,optional", other.image("d1"))]).expect_success();
     assert_eq!([&a, &b].map(lun_count), [2, 1]);
 
-    // Gateway b cannot rule out that a gateway without `group` serves d1 with the old rules.
+    // The revocation must report failure on b, which cannot check whether a gateway outside the group still
+    // serves d1 with the old access rules.
     let revoke = |gateway| site.ctl(gateway, &["access", "revoke", TWO]);
     let said = revoke("b").expect_failure();
     assert!(said.contains(&format!("cannot check which gateways serve {}", other.image("d1"))), "{said}");
@@ -106,7 +107,7 @@ fn access_stays_revoked_after_group_objects_are_lost() {
 }
 
 #[test]
-fn paused_owner_is_fenced_after_config_version_reset() {
+fn paused_owner_is_blocklisted_even_if_config_version_is_reused() {
     let Some(site) = Site::new() else { return };
     let text = site.target(&initiators(&[ONE, TWO]));
     let mut b = site.start("b", &text);
@@ -150,7 +151,7 @@ fn paused_gateway_outside_the_group_does_not_rejoin_after_a_revocation() {
 }
 
 #[test]
-fn restore_without_targets_needs_force() {
+fn restoring_config_with_no_targets_requires_force_flag() {
     let Some(site) = Site::new() else { return };
     let file = site.folder.write("own.toml", site.group());
     let restore = ["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf(), "--force"];
@@ -159,7 +160,7 @@ fn restore_without_targets_needs_force() {
 }
 
 #[test]
-fn image_stays_restricted_to_group_after_lun_removal_and_state_restore() {
+fn gateway_outside_group_cannot_serve_removed_or_restored_lun() {
     let Some(site) = Site::new() else { return };
     let (text, image, export) = (site.target(""), site.pool.image("d0"), site.folder.name("export"));
     let offline = |verb| {
