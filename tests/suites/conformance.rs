@@ -31,7 +31,7 @@ fn names(results: &[SuiteResult], verdict: Verdict) -> BTreeSet<String> {
     results.iter().flat_map(of).collect()
 }
 
-/// Runs every suite of the tool, in its own order.
+/// Runs every suite of `iscsi-test-cu`, in the order in which the tool lists them.
 fn run(served: &mut Served) -> Vec<SuiteResult> {
     let [url, second] = served.urls();
     let mut results = Vec::new();

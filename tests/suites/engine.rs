@@ -58,7 +58,8 @@ const BLOCK: usize = 512;
 const GOOD: u8 = 0;
 const CHECK_CONDITION: u8 = 2;
 
-/// An in-process server with LUNs 0 and 1. Their writes stall until the test opens the disk's gate.
+/// An in-process server with LUNs 0 and 1. Writes to a LUN stall until the test calls `open` on its
+/// `GatedDisk`.
 struct Bench {
     runtime: Runtime,
     server: Option<Server>,
@@ -274,7 +275,7 @@ fn initiator_reports_timeout_only_after_abort_completes() {
 }
 
 #[test]
-fn abort_fails_on_drain_timeout() {
+fn abort_task_is_rejected_if_write_outlasts_drain_timeout() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(50));
     let mut peer = bench.login(1);
     let task = begin_write(&mut peer, 0, 0);
@@ -285,7 +286,7 @@ fn abort_fails_on_drain_timeout() {
 }
 
 #[test]
-fn stalled_lun_blocks_only_its_writes() {
+fn stalled_write_does_not_block_reads_or_other_luns() {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut peer = bench.login(1);
@@ -314,7 +315,7 @@ fn stalled_lun_does_not_exhaust_session_memory() {
         }
     }
     for _ in 0..2 {
-        // This also answers the R2Ts of the stalled writes.
+        // `write_blocks` also sends the data for any R2Ts of the stalled writes to LUN 0.
         assert_eq!(peer.write_blocks(1, 0, &data, BLOCK).status, GOOD);
         assert!(peer.read_blocks(1, 0, 2048, 512).data == data);
     }
@@ -388,7 +389,8 @@ fn large_reads_complete_within_session_buffers() {
 
 #[test]
 fn large_read_completes_on_otherwise_idle_connection() {
-    // Ensure that no ping wakes the connection before the peer times out.
+    // Use a long ping interval, because a ping would wake a stuck connection before the test's read times
+    // out.
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
     let mut peer = bench.login(1);
     for round in 0..30 {
@@ -465,7 +467,7 @@ fn bind_error_names_the_port() {
 }
 
 #[test]
-fn duplicate_unit_in_target_is_rejected() {
+fn target_cannot_export_same_logical_unit_twice() {
     let bench = Bench::new();
     let mut twice = config(&bench.disks);
     let unit = twice.targets[0].luns[0].unit.clone();

@@ -43,8 +43,8 @@ impl Lab {
         Options::new(url).state_dir(self.folder.file(&format!("node-{node}"))).node(node)
     }
 
-    /// Builds a command with the node's state directory in its environment. The identity is fixed, so default
-    /// node numbers never collide.
+    /// Builds a command with the node's state directory in its environment. Each node gets a fixed initiator
+    /// identity, so that the default node numbers derived from the identities never collide.
     fn command(&self, program: &str, node: u16) -> Command {
         let state = self.folder.file(&format!("node-{node}"));
         if std::fs::create_dir(&state).is_ok() {

@@ -50,13 +50,14 @@ fn nodes_converge_and_never_hold_conflicting_views() {
             let timing = if seed.is_multiple_of(2) { Timing::DEFAULT } else { Timing::AGGRESSIVE };
             run(Plan { nodes, nonvoters, coordinators, timing, until, ..TWO_NODES }, seed)
         });
-        // Require a tie only with two or four nodes, because larger clusters rarely split into exact halves.
+        // Expect a tie-break to have occurred only with two or four nodes, because larger clusters rarely
+        // split into exact halves.
         let splits = coordinators > 0 && matches!(nodes, 2 | 4);
         assert!(total["views"] >= runs[0] && (total["views of halves"] > 0 || !splits), "{row}: {total}");
     }
 }
 
-/// Scenarios that random faults rarely produce.
+/// Forces ties and immediate restarts, because random faults rarely produce them.
 #[test]
 fn ties_and_fast_restarts_do_not_cause_split_brain() {
     for (name, plan) in [
@@ -73,7 +74,7 @@ fn ties_and_fast_restarts_do_not_cause_split_brain() {
 }
 
 #[test]
-fn reinstalled_nodes_rejoin_without_a_second_view() {
+fn reinstalled_nodes_rejoin_without_split_brain() {
     for (nodes, coordinators, faults) in [
         (2, 1, TIES),
         (2, 3, REINSTALLS),

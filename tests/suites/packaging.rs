@@ -41,7 +41,8 @@ fn example_configs_are_valid() {
         let text = std::fs::read_to_string(&path)
             .unwrap()
             .replace("/var/lib/lunkeep", folder.path().to_str().unwrap());
-        // The groups in the cluster example need resource agents. The `cluster` suite checks and runs them.
+        // Omit the groups of the cluster example, because they need resource agents. The `cluster` suite
+        // tests those groups.
         let copy = folder.write("config.toml", text.split("\n[[group]]").next().unwrap());
         let (checked, good) = if text.contains("\n[[node]]") {
             (PROGRAMS.initiator(["node", "--check", "--name", "alpha", copy.to_str().unwrap()]), ": valid")
@@ -64,7 +65,8 @@ fn node_check_reports_same_errors_as_startup() {
     "#;
     let config = folder.write("cluster.toml", config);
     for (name, code, problem) in [
-        // Not exit code 2: the host may get its name from the network later, so a restart can succeed.
+        // Expect exit code 1, because 2 would keep systemd from restarting the node. The host may get its
+        // name from the network later, so a restart can succeed.
         (&[][..], 1, "matches the host name"),
         (&["--name", "zz"], 2, "there is no node \"zz\""),
     ] {
@@ -86,7 +88,7 @@ fn node_check_reports_same_errors_as_startup() {
 }
 
 #[test]
-fn node_check_lists_unreadable_secrets() {
+fn node_config_check_reports_every_unreadable_secret_file() {
     let folder = Folder::new();
     let config = r#"
         cluster = "lab"
@@ -151,7 +153,7 @@ fn target_unit_drops_privileges() {
 }
 
 #[test]
-fn node_unit_shares_host_mounts() {
+fn node_systemd_unit_has_no_private_mount_namespace() {
     let unit = std::fs::read_to_string(repository().join("packaging/lunkeep-node.service")).unwrap();
     let has = |line: &str| unit.lines().any(|own| own == line);
     for line in [
@@ -260,7 +262,7 @@ fn container_command_serves_unprivileged() {
     }
 }
 
-/// The job's own tests and the package installation are stubbed. Everything else runs as written.
+/// Runs the commands of the example CI job, with stubs for the package installation and the user's tests.
 #[test]
 fn example_ci_job_runs() {
     if !Command::new("unshare").args(["--net", "true"]).status().is_ok_and(|status| status.success()) {

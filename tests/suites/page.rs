@@ -99,7 +99,7 @@ fn page_shows_snapshots_and_clones() {
 }
 
 #[test]
-fn page_follows_takeover() {
+fn status_page_updates_when_reservation_holder_changes() {
     let lab = Lab::new();
     let Some(mut browser) = lab.browser() else { return lab.target.stop() };
     let (mut a, mut b) = (lab.login("node-a", 1), lab.login("node-b", 2));
@@ -182,7 +182,7 @@ fn page_follows_takeover() {
 }
 
 #[test]
-fn page_is_self_contained_and_needs_token() {
+fn status_page_has_no_external_resources_and_requires_token() {
     let lab = Lab::new();
     let page = include_str!("../../target/src/http/status.html");
     for outside in ["src=", "<link rel=\"stylesheet", "@import", "innerHTML", "url(http", "cdn"] {

@@ -41,7 +41,7 @@ const GOOD: u8 = 0x00;
 const CHECK_CONDITION: u8 = 0x02;
 const CONFLICT: u8 = 0x18;
 
-/// PERSISTENT RESERVE OUT with the basic list.
+/// Sends PERSISTENT RESERVE OUT with the basic parameter list, and returns the response.
 fn persistent_out(
     peer: &mut Peer,
     lun: u8,

@@ -130,8 +130,8 @@ fn verify(sample: &Sample, image: &Path) -> Result<String, String> {
     Ok(format!("{format}, content as given"))
 }
 
-/// A refusal is correct if the manifest requires it, or for an unsupported format. The error must name a
-/// missing parent or an unsupported format.
+/// Checks that an open error is expected: the manifest requires it, or the format is unsupported. If the
+/// cause is a missing parent or an unsupported format, the message must say so.
 fn verify_refusal(sample: &Sample, error: &OpenError) -> Result<String, String> {
     let text = error.to_string();
     let by_name = |extension: &str, name: &str| sample.file.contains(extension) && text.contains(name);
@@ -172,8 +172,8 @@ fn samples_match_manifest() {
     assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
 }
 
-/// Largest disk that is read in full over iSCSI, in a quick and in a full run. For larger ones only the size
-/// is compared.
+/// The size of the largest disk that is read completely over iSCSI, without and with `--full`. For larger
+/// disks only the size is compared.
 const READ_MAX: [u64; 2] = [300 << 20, 2 << 30];
 
 /// Serves one image to our initiator, and compares the data read with its manifest entry.
@@ -270,8 +270,8 @@ const COPIES: [(&str, &[&str], &str); 6] = [
     ("sectors-4k.vhdx", &["--sector-size=4096"], ""),
 ];
 
-/// Converts a disk through each format in turn, comparing every copy with the original. QEMU compares each
-/// with the previous one.
+/// Converts a disk through each format in turn, and compares every copy with the original. QEMU also compares
+/// each copy with the previous copy.
 fn verify_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<String, String> {
     let Ok((_, _, disk)) = open(image, Access::ReadOnly) else { return Ok("refused".to_owned()) };
     let (size, format) = (disk.geometry().size, disk.geometry().logical_block);

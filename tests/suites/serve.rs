@@ -133,7 +133,7 @@ fn data_and_identity_survive_restart() {
 }
 
 #[test]
-fn prints_connect_commands_and_stops() {
+fn serve_prints_login_commands_and_exits_on_sigterm() {
     let folder = Folder::new();
     let disk = format!("{},size=4M", folder.name("disk.vhdx"));
     let mut command = Command::new(PROGRAMS.target);
@@ -474,7 +474,7 @@ fn check_prints_json() {
 }
 
 #[test]
-fn damaged_state_prevents_start() {
+fn damaged_identity_file_prevents_startup() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     Target::serve(PROGRAMS, ["--disk", &format!("{disk},size=1M")]).stop();

@@ -1,5 +1,6 @@
-//! Our initiator against Debian's tgt and against our own target. The harness's scripted peer is tested on
-//! tgt too, to show that the robustness suite sends valid iSCSI with it. The modules test our `tgtd` and `tgtadm`.
+//! Tests our initiator against Debian's tgt and against our own target. Also runs the robustness suite's
+//! scripted peer against tgt, to show that the peer sends valid iSCSI. The submodules test our `tgtd` and
+//! `tgtadm`.
 
 mod tgt {
     mod advice;

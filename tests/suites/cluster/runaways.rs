@@ -48,8 +48,8 @@ impl Lone {
         Self { folder, _target: target }
     }
 
-    /// Starts the node, and waits until the trace has `times` lines. Returns the daemon and the two PIDs on
-    /// that line.
+    /// Starts the node, and waits for line number `times` of the file `trace`, to which the resource appends
+    /// at each start. Returns the daemon and the two PIDs on that line.
     fn boot(&self, prefix: &[&str], times: usize) -> (Daemon, [u32; 2]) {
         let config = self.folder.name("lone.toml");
         let words = [prefix, &[PROGRAMS.initiator, "node", &config, "--name", "a"]].concat();
@@ -96,8 +96,8 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     let (mut node, [guard, runaway]) = lone.boot(prefix, 1);
     let detail = lone.about_cgroups();
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
-    // Wait for `start` to finish. Until then, its supervisor would kill the daemonized process when the
-    // watchdog dies.
+    // Wait for the resource's `start` command to finish. While the command runs, its supervisor would kill
+    // the daemonized process when the watchdog dies.
     lone.event(Kind::Online);
     // Neither the daemon nor the watchdog may react to the other's death. Stop the daemon rather than the
     // watchdog, which could get SIGCONT when its parent dies (exit(3)).
@@ -112,7 +112,7 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     if left {
         kill_process(Pid::from_raw(runaway.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
     }
-    // If only the daemon dies, the watchdog finds the process with or without cgroups.
+    // Now kill only the daemon. The watchdog must kill the daemonized process, with or without cgroups.
     drop(node);
     wait_for_end_of(again);
     Some(left)
@@ -202,7 +202,7 @@ fn can_do_without() -> bool {
 }
 
 #[test]
-fn orphans_survive_without_cgroups() {
+fn orphaned_process_survives_node_restart_without_cgroups() {
     if can_do_without() {
         assert_ne!(outlives(&WITHOUT, false), Some(false));
     }

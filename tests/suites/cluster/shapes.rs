@@ -73,8 +73,8 @@ impl Cluster {
         serde_json::from_str(&process::run(&mut command, PATIENCE).stdout).ok()
     }
 
-    /// Whether all running nodes share one view of exactly themselves, and agree that each group is online on
-    /// one of them.
+    /// Whether all running nodes agree that they are the only members, and that each group is online on a
+    /// running node.
     fn is_well(&self) -> bool {
         let mut first: Option<Status> = None;
         self.running.keys().all(|name| {
@@ -126,7 +126,7 @@ fn port() -> (UdpSocket, TcpListener) {
 }
 
 #[test]
-fn coordinator_lets_either_node_survive() {
+fn two_nodes_with_coordinator_fail_over_in_both_directions() {
     let times = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
     let mut cluster = Cluster::start(2, 1, times);
     let mut group = cluster.wait_until_well().remove(0);

@@ -38,7 +38,8 @@ fn frozen_node_is_fenced_and_rejoins() {
     lab.node("b").signal(Signal::STOP);
     holder.signal(Signal::STOP);
     runs_on(&lab, &["a", "c"]);
-    // Node a gets the lock without fencing its holder, because the cluster has already fenced node b.
+    // Node b holds the lock, but the cluster has already fenced it. Node a therefore gets the lock without
+    // having to fence node b itself.
     let mut next = lab.lock("a", &["table", "--wait", "60", "--patience", "0", "--", "true"]);
     process::run(&mut next, PATIENCE * 2).expect_success();
     holder.signal(Signal::CONT);

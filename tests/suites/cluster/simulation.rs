@@ -43,14 +43,14 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
     for group in 0..groups {
         let first = world.ids()[0];
         world.wish(first, |wishes| {
-            // Each call increments the placement's version, so repeat the call to supersede all earlier
-            // operator commands.
+            // Set the placement repeatedly, so that its version number exceeds that of all earlier operator
+            // commands.
             for _ in 0..20 {
                 wishes.set_place(&format!("g{group}"), Place::Anywhere, first);
             }
         });
     }
-    // The placement must be correct in four consecutive checks.
+    // Run until every group is online on the right number of nodes in four consecutive checks.
     let (mut wrong, mut calm) = (None, 0);
     for _ in 0..18 {
         world.run(Duration::from_secs(5));
@@ -141,7 +141,7 @@ fn failed_resource_stop_keeps_group_off_other_nodes() {
 }
 
 #[test]
-fn groups_recover_and_run_only_with_their_claim() {
+fn groups_recover_from_faults_and_stop_on_claim_loss() {
     let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| live(seed, Without::Nothing));
     assert!(total["redirected"] > 0, "no group was redirected");
 }
@@ -230,7 +230,7 @@ fn groups_with_equal_keys_fail_over_independently() {
 }
 
 #[test]
-fn owner_without_lun_path_stops_group_after_takeover() {
+fn owner_without_lun_path_stops_group_when_another_node_takes_over() {
     let mut seen = 0;
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 1, Without::Nothing);
@@ -265,7 +265,7 @@ fn failing_group_backs_off() {
     let late = world.claims[0] - early;
     assert!(early >= 3, "every node tries it: {early}");
     assert!(late < early, "{early} claims in ten minutes, then {late} in twenty");
-    // Let the group's resources start on one node. The group must come online there.
+    // Stop injecting start failures on one node. The group must come online there.
     let lucky = world.ids()[1];
     world.cursed.remove(&(lucky, 0));
     world.wish(lucky, |wishes| wishes.pardon("g0"));

@@ -90,8 +90,8 @@ impl Site {
     pub(crate) fn script(&self, name: &str, text: &str) {
         let text = text.replace("FOLDER", self.folder.path().to_str().unwrap());
         let source = self.folder.write("script", format!("#!/bin/sh\n{text}\n"));
-        // Let another process write the executable. A child forked by this one could inherit the open file,
-        // causing ETXTBSY.
+        // Create the executable with `install`. If the test process wrote it, a concurrently forked child
+        // could inherit the open descriptor and cause ETXTBSY.
         process::run(Command::new("install").arg("-D").arg(source).arg(self.folder.file(name)), PATIENCE)
             .expect_success();
     }

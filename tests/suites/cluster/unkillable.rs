@@ -163,8 +163,8 @@ fn unkillable_process_blocks_only_its_group() {
     let Some(waits) = Frozen::new(program) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
-    // Kill the watchdog, which would otherwise wait for the program and then retry `stop`. Ignore errors: the
-    // daemon may already have killed it for responding slowly.
+    // Kill the watchdog, which would otherwise wait for the frozen process and then retry `stop`. Ignore
+    // errors: the daemon may already have killed the watchdog for responding slowly.
     let _ = kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL);
     lone.wait_for("the guard is dead", |_| !runs(guard));
     // The daemon must still be able to restart the group `data`, which involves reaping that group's watchdog
@@ -235,7 +235,8 @@ fn restarted_node_kills_old_processes_even_if_one_is_unkillable() {
         let all = || all.iter().rev().map(|id| Pid::from_raw(*id).unwrap());
         lone.node.signal(Signal::STOP);
         for signal in [Signal::STOP, Signal::KILL] {
-            // The subreaper of a `monitor` may have exited since it was listed.
+            // Tolerate ESRCH, because the subreaper of a `monitor` command may have exited since it was
+            // listed.
             all().for_each(|id| {
                 assert!(matches!(kill_process(id, signal), Ok(()) | Err(rustix::io::Errno::SRCH)))
             });
@@ -273,13 +274,14 @@ fn hung_watchdog_delays_resource_restart() {
 }
 
 #[test]
-fn stop_command_waits_until_unkillable_start_command_exits() {
+fn resource_stop_runs_only_after_unkillable_start_process_exits() {
     let starting = "[[group.resource]]\nname = \"program\"\nstart = \"echo 0 $$ > FOLDER/trace; exec sleep 1000\"\nstop = \"touch FOLDER/undone\"\nstop_timeout = \"1s\"\n";
     let lone = Lone::with("", starting);
     let Some(waits) = Frozen::new(lone.processes()[1]) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
-    // Stop the group `data` as a delay, in case the stop command of `stuck` runs prematurely.
+    // Let some time pass by stopping the unrelated group `data`. The stop command of `stuck` must not run in
+    // the meantime.
     lone.cluster(&["stop", "data"]).expect_success();
     assert!(!lone.folder.file("undone").exists());
     drop(waits);
@@ -288,11 +290,11 @@ fn stop_command_waits_until_unkillable_start_command_exits() {
 }
 
 #[test]
-fn stop_waits_for_unkillable_process_even_after_claim_loss() {
+fn group_stop_waits_for_unkillable_process_even_after_claim_loss() {
     let lone = Lone::start();
     let [_, program] = lone.processes();
     let Some(waits) = Frozen::new(program) else { return };
-    // Fail the monitor to trigger a restart.
+    // Make the resource's `monitor` command fail, so that the node restarts the resource.
     lone.folder.write("broken", "");
     lone.wait_for_event("stuck", "killed");
     let (url, state) = (lone.target.url(1), lone.folder.name("thief"));

@@ -29,7 +29,7 @@ pub(crate) enum Without {
     Nothing,
     /// No watchdog kills resources when the lease expires.
     Guard,
-    /// A takeover does not wait for the departed node's watchdog.
+    /// A node takes over a group without waiting for the previous owner's watchdog to stop the group.
     Wait,
     /// A node that joins a shared claim does not check that it is still in the majority.
     Membership,
@@ -64,7 +64,7 @@ pub(crate) enum Due {
         life: u32,
     },
     Killed,
-    /// A retry of failed stops has finished. The resources in `abandon` are not retried again.
+    /// A node has finished retrying the resources that failed to stop. It gives up on those in `abandon`.
     Cleaned {
         abandon: BTreeSet<String>,
     },
@@ -130,7 +130,7 @@ pub(crate) struct World {
     pub(crate) sim: Simulation<Event>,
     nodes: BTreeMap<NodeId, Node>,
     units: Vec<Unit>,
-    /// Each node's recent reports, oldest first. They reach other nodes after a heartbeat.
+    /// Each node's recent status reports, oldest first. Other nodes see a report one heartbeat later.
     said: BTreeMap<NodeId, Vec<(u64, Report)>>,
     /// The (node, group) pairs for which resources always fail to start.
     pub(crate) cursed: BTreeSet<(NodeId, usize)>,
@@ -138,12 +138,12 @@ pub(crate) struct World {
     pub(crate) cut: BTreeSet<(NodeId, usize)>,
     /// The (node, group) pairs for which resources fail to stop.
     pub(crate) stuck: BTreeSet<(NodeId, usize)>,
-    /// Resources that are still active after a failed stop, by (node, group). The `u64` is how long the node
-    /// has been able to report them, which requires membership and a running daemon.
+    /// Resources that are still active after a failed stop, by (node, group). The `u64` is the time that the
+    /// node has had to report them. It advances only while the node is a member and its daemon runs.
     leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
     /// Resources fail once in this many steps on average. 0 means never.
     pub(crate) frailty: u64,
-    /// How often each group was claimed.
+    /// The number of times that each group was claimed.
     pub(crate) claims: Vec<u32>,
     without: Without,
 }
@@ -191,7 +191,8 @@ impl World {
         let mut spec =
             config::parse("simulated", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
         if without == Without::Wait {
-            // Use the isolation policy under which successors do not wait for the old owner to stop.
+            // Use the isolation policy under which a new owner does not wait for the old owner to stop the
+            // group.
             spec.groups.iter_mut().for_each(|group| group.isolated = Isolated::Run);
         }
         let unit = Unit { key: None, stead: None, sharers: 0, parked: false, epoch: 0 };
@@ -219,8 +220,8 @@ impl World {
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
-        // Keep the stored desired state only while a failed stop blocks a group, because the block is
-        // recorded there. Otherwise drop the state, to test that the node copes with the loss.
+        // Discard the node's desired state (`wishes`), to test that it copes with the loss. Keep the state if
+        // a resource has failed to stop, because the state records that its group must not start elsewhere.
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
@@ -251,7 +252,7 @@ impl World {
         }
     }
 
-    /// Retries the failed stops of a group.
+    /// Tries again to stop the group's resources that failed to stop, except those in `abandon`.
     fn clean_up(&mut self, id: NodeId, number: usize, abandon: &BTreeSet<String>) {
         let is_stuck = self.stuck.contains(&(id, number));
         let left = self.leftovers.get_mut(&(id, number)).map(|(names, _)| {
@@ -265,8 +266,8 @@ impl World {
         group.killed(now);
     }
 
-    /// Checks that no node claims a group while another node has a leftover resource and has had time to
-    /// report it.
+    /// Checks that no node claims a group while another node has failed to stop one of its resources and has
+    /// had time to report the failure.
     fn judge_claim(&mut self, id: NodeId, number: usize) {
         let mut known =
             self.leftovers.iter().filter(|((_, group), (_, heard))| *group == number && *heard > 3 * DETECT);
@@ -676,7 +677,7 @@ impl World {
         }
     }
 
-    /// The helper that holds a group's LUN on behalf of `owner`.
+    /// The node that has claimed group `number`'s LUN on behalf of `owner`, and forwards the owner's I/O.
     pub(crate) fn helper(&self, owner: NodeId, number: usize) -> Option<NodeId> {
         self.nodes[&owner].places[number].through
     }

@@ -124,7 +124,7 @@ fn remove_cgroup_lists(folder: &Folder) {
 }
 
 #[test]
-fn node_and_coordinator_state_is_kept() {
+fn node_and_coordinator_state_survives_upgrade() {
     for archive in fixture::archives("cluster", record) {
         let folder = archive.unpack();
         let state = |name: &str| read_json(&folder.file("state/lab/a").join(name));
@@ -158,7 +158,8 @@ fn node_and_coordinator_state_is_kept() {
     }
 }
 
-/// Leaves stop records for two resources, as a node does when its daemon and watchdog are killed together.
+/// Leaves behind the files that record how to stop two running resources, as a node does when its daemon and
+/// watchdog are killed together.
 fn record_started(programs: Programs, folder: &Folder) {
     let commands = r#"start = "true", monitor = "true", stop = "echo $NAME >> stopped""#;
     let resources = format!(

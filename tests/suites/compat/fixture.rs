@@ -1,4 +1,5 @@
-//! The files in `fixtures/compat/RELEASE/`: reading them, and recording them for `fixtures/compat/record`.
+//! Reads the fixtures in `fixtures/compat/RELEASE/`, and creates them when the script
+//! `fixtures/compat/record` runs the tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +15,8 @@ pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/compat")
 }
 
-/// The paths of fixture `name` in every release that has it. During a recording, `write` first creates it for
-/// the new release.
+/// The paths of fixture `name` in every release that has it. When the fixtures of a new release are being
+/// generated, calls `write` first to create this fixture.
 pub(super) fn files(name: &str, write: impl FnOnce(Programs, &Path)) -> Vec<PathBuf> {
     if let (Ok(release), Ok(programs)) =
         (std::env::var("LUNKEEP_COMPAT_RELEASE"), std::env::var("LUNKEEP_COMPAT_PROGRAMS"))
@@ -32,8 +33,9 @@ pub(super) fn files(name: &str, write: impl FnOnce(Programs, &Path)) -> Vec<Path
     found
 }
 
-/// Returns the archive `name` of each release. When a release is recorded, `write` fills the directory to be
-/// archived. Tests must not share an archive, or they would race to record it.
+/// Returns the archive `name` of each release. When the fixtures of a new release are being generated,
+/// `write` fills the directory to be archived. Tests must not share an archive, or they would race to create
+/// it.
 pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec<Archive> {
     let found = files(&format!("{name}.tar.gz"), |programs, archive| {
         let folder = Folder::new();

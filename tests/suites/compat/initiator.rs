@@ -14,7 +14,7 @@ use super::tools::{self, MIB, TODAY, assert_includes, json, pattern, run, serve}
 const DISK: &str = "--disk disk.img,size=8M";
 
 #[test]
-fn initiator_identity_is_kept() {
+fn initiator_identity_survives_upgrade() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
         for action in ["register --key a1", "reserve --key a1 --type 3"] {
@@ -38,7 +38,7 @@ fn claim(programs: Programs, folder: &Folder, target: &Target, flags: &str) -> V
 }
 
 #[test]
-fn claim_record_epoch_is_kept() {
+fn claim_epoch_in_last_mib_of_disk_survives_upgrade() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
         assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout last-mib")), [1, 2]);
@@ -55,7 +55,7 @@ fn claim_record_epoch_is_kept() {
 }
 
 #[test]
-fn whole_disk_claim_record_is_kept() {
+fn claim_epoch_in_metadata_area_survives_upgrade() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
         assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout whole-disk")), [1, 2]);
@@ -72,7 +72,7 @@ fn whole_disk_claim_record_is_kept() {
 }
 
 #[test]
-fn stored_locks_are_still_held() {
+fn locks_are_still_held_after_upgrade() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, DISK);
         let url = target.url(0);
@@ -96,7 +96,7 @@ fn stored_locks_are_still_held() {
         let lock = |line: &str| run(TODAY.initiator, &folder, &format!("lock {} {line}", target.url(0)));
         let list = tools::parse(&lock("--list --json").expect_success());
         assert_includes(&list[0], &tools::read_json(&folder.file("locks.json")));
-        // Each name must still hash to the block in which the release stored it.
+        // Each lock name must still hash to the block in which the released program stored that lock.
         for (name, code) in [("whole", 11), ("part --range 19-30", 11), ("part --range 20-30", 0)] {
             let outcome = lock(&format!("{name} --no-wait --patience 0 --node 7 --state other -- true"));
             assert_eq!(outcome.code(), Some(code), "{outcome}");

@@ -22,8 +22,8 @@ fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
     assert_kept_or(name, |_| false, list);
 }
 
-/// Asserts that each fact recorded for a release is either in the current `list` or accepted by
-/// `still_holds`.
+/// Asserts that each line of each release's fixture `name` is either in the output of `list` for the current
+/// programs, or accepted by `still_holds`.
 #[track_caller]
 fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) -> Facts) {
     let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();
@@ -56,7 +56,8 @@ fn commands_and_flags_are_backward_compatible() {
     });
 }
 
-/// Whether a long option that the help no longer lists is still accepted in its released form.
+/// Whether a long option that the help no longer lists is still accepted with the syntax of the earlier
+/// release.
 fn is_alias(fact: &str) -> bool {
     let (command, form) = fact.split_once(": ").unwrap();
     let (program, command) = command.split_once(' ').unwrap_or((command, ""));
@@ -151,8 +152,8 @@ fn configuration_keys_are_accepted() {
         process::run(command.envs(secrets), PATIENCE).expect_success();
     };
     for name in ["target.toml", "target-env.toml", "target-ceph.toml", "node.toml"] {
-        // Record nothing, because these fixtures are not generated. A release has its own copy only if it
-        // adds configuration keys.
+        // Pass an empty `write` callback, because these fixtures are not generated. A release has its own
+        // fixture only if it adds configuration keys.
         fixture::files(name, |_, _| {}).iter().for_each(|path| check(path));
     }
 }
@@ -178,7 +179,7 @@ fn fields(facts: &mut Facts, path: &str, value: &Value) {
     facts.insert(kind.map_or_else(|| path.to_owned(), |kind| format!("{path} {kind}")));
 }
 
-/// Runs each line, with `URL` replaced, and adds its exit code and the fields that it prints.
+/// Runs each command line with `url` in place of `URL`, and adds its exit code and JSON fields to `facts`.
 fn outputs(facts: &mut Facts, program: &str, folder: &Folder, url: &str, lines: &[&str]) {
     for line in lines {
         let outcome = run(program, folder, &line.replace("URL", url));
@@ -390,7 +391,7 @@ fn routes_and_metrics_are_backward_compatible() {
     });
 }
 
-/// Adds the name and the labels of each sample.
+/// Adds the metric names and label names in the Prometheus text `page` to `facts`.
 fn metrics(facts: &mut Facts, page: &str) {
     for sample in page.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (name, rest) = sample.split_once(['{', ' ']).unwrap();

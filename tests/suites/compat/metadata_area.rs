@@ -10,7 +10,7 @@ use super::target_state::rebind;
 use super::tools::{self, TODAY, login, pattern};
 
 const FLAGS: &str = "--disk disk.img,size=8M";
-/// The last 4 KiB of the area.
+/// The LBA of the last 4 KiB of the metadata area.
 const LBA: u64 = (0x4c4b << 48) / 512 + 2040;
 
 fn content_id(target: &Target) -> Vec<u8> {
@@ -18,7 +18,7 @@ fn content_id(target: &Target) -> Vec<u8> {
 }
 
 #[test]
-fn metadata_area_is_kept() {
+fn metadata_area_survives_upgrade() {
     let archives = fixture::archives("metadata-area", |programs, folder| {
         let target = tools::serve(programs, folder, FLAGS);
         for (old, new) in [(vec![0; 4096], pattern(1)), (pattern(1), pattern(2))] {

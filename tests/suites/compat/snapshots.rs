@@ -25,7 +25,7 @@ fn record(programs: Programs, folder: &Folder) {
 }
 
 #[test]
-fn catalog_is_kept() {
+fn snapshot_catalog_survives_upgrade() {
     for archive in fixture::archives("snapshot-catalog", record) {
         let folder = archive.unpack();
         let target = serve(TODAY, &folder, FLAGS);
@@ -58,8 +58,8 @@ fn children_xattr_prevents_snapshot_deletion() {
         run(programs.target, folder, create).expect_success();
     });
     for archive in archives {
-        // `false` is the negative control: the attribute still names the directory in which the fixture was
-        // recorded, so the child image is not found.
+        // `in_place = false` is the negative control: the extended attribute still names the directory in
+        // which the fixture was created, so the child image is not found.
         for in_place in [true, false] {
             let folder = archive.unpack();
             let parent = folder.file("disk.one.vhdx");
@@ -80,7 +80,7 @@ fn children_xattr_prevents_snapshot_deletion() {
 }
 
 #[test]
-fn child_records_and_lun_numbers_are_kept() {
+fn recorded_child_images_and_lun_numbers_survive_upgrade() {
     let archives = fixture::archives("child-records", |programs, folder| {
         record(programs, folder);
         fs::create_dir(folder.file("other")).unwrap();

@@ -17,12 +17,12 @@ const KEY: u64 = 0x1122_3344_5566_7788;
 const RESERVATION_CONFLICT: u8 = 0x18;
 
 #[test]
-fn state_beside_image_is_kept() {
+fn lun_state_beside_image_survives_upgrade() {
     check("state-beside-image", "--disk disk.vhdx,size=8M");
 }
 
 #[test]
-fn naa_5_identity_is_kept() {
+fn identity_file_with_naa_5_designator_is_readable() {
     use lunkeep_target::store::{HostFiles, LunIdentity, record};
     let path = lunkeep_tests::foreign::root().join("fixtures/identity-naa5.json");
     let identity: LunIdentity = record::load(&HostFiles, &path).unwrap().unwrap();
@@ -30,7 +30,7 @@ fn naa_5_identity_is_kept() {
 }
 
 #[test]
-fn state_directory_is_kept() {
+fn lun_state_in_separate_directory_survives_upgrade() {
     const FLAGS: &str = "--disk disk.img,size=8M --state state";
     for archive in check("state-directory", FLAGS) {
         // Omit `--state`, so that the target must find the state directory through `moved.json`.
@@ -59,7 +59,7 @@ fn check(name: &str, flags: &str) -> Vec<Archive> {
             if in_place {
                 rebind(&folder);
             }
-            // The second start reads whatever the first has migrated.
+            // Start twice, to check that any state files converted by the first start are readable.
             for _ in 0..2 {
                 let target = serve_unnamed(TODAY, &folder, flags);
                 assert_includes(&view(TODAY, &target), &tools::read_json(&folder.file("view.json")));
@@ -74,8 +74,8 @@ fn check(name: &str, flags: &str) -> Vec<Archive> {
 }
 
 fn record(programs: Programs, folder: &Folder, flags: &str) {
-    // Let another target name take relative port 1 first, so that the real target's number is known only from
-    // `ports.json`.
+    // First serve the image under another target name, which takes relative port 1. The final target's port
+    // number can then come only from `ports.json`.
     let old_flags = flags.replace("disk.", "old.");
     let target = tools::serve(programs, folder, &old_flags);
     reservation_out(&target, 0x00, (0, KEY + 1));

@@ -27,7 +27,8 @@ enum By {
     Tgt,
 }
 
-/// All kinds. tgt's LUN is thin, removable and uses CHAP, so that the most tests run.
+/// All kinds of LUN under test. tgt's LUN is thin, removable and uses CHAP, so that as few tests as possible
+/// are skipped.
 pub(crate) const KINDS: &[Kind] = &[
     Kind { name: "vhdx", by: By::Lunkeep { lun: "path = \"disk.vhdx\"\nsize = \"256M\"", chap: false } },
     Kind { name: "raw", by: By::Lunkeep { lun: "path = \"disk.raw\"\nsize = \"256M\"", chap: false } },

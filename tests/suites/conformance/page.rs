@@ -10,7 +10,7 @@ use super::kinds::KINDS;
 /// A row of the table of failed tests or the table of skipped tests.
 #[derive(Debug)]
 pub(crate) struct Row {
-    /// `SUITE.TEST`.
+    /// Test names in the form `SUITE.TEST`.
     pub(crate) tests: Vec<String>,
     /// Names of LUN kinds, with "all" expanded.
     pub(crate) kinds: Vec<String>,

@@ -78,7 +78,7 @@ fn negative_control_larger_budget_uses_more_memory() {
 }
 
 #[test]
-fn freed_memory_triggers_waiting_r2t() {
+fn r2t_is_delayed_until_memory_is_freed() {
     let (bench, _) = with_budget(MEMORY_BUDGET_MIN);
     bench.disks[0].open();
     let half_the_disk = |peer: &mut Peer| peer.command_frame(0, &rw10(0x2a, 0, 1 << 15), 0xa1, 16 * MIB);
@@ -100,7 +100,7 @@ fn freed_memory_triggers_waiting_r2t() {
 fn command_window_closes_when_unsolicited_data_fills_budget() {
     const LEN: u32 = 256 << 10;
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
-    // The sessions' queue depths add up to twice the memory for unsolicited data.
+    // With full queues, these sessions would need twice the memory that is budgeted for unsolicited data.
     let login =
         |isid| Peer::login_with(bench.portal, TARGET, isid, &[("FirstBurstLength", "262144")]).unwrap();
     let mut peers: Vec<_> = (1..=8).map(login).collect();
@@ -127,8 +127,8 @@ fn command_window_closes_when_unsolicited_data_fills_budget() {
     }
 }
 
-/// A server whose LUN 0 has used up its bandwidth for the next eight minutes, and a registered session with
-/// two writes that wait for the limit.
+/// Returns a server whose LUN 0 has used up its bandwidth limit for the next eight minutes, a session that
+/// holds the reservation, and the task tags of two throttled writes.
 fn throttled() -> (Bench, ServerHandle, Peer, [u32; 2]) {
     let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
     bench.disks.iter().for_each(|disk| disk.open());
@@ -170,7 +170,7 @@ fn abort_cancels_throttled_write() {
 }
 
 #[test]
-fn lun_removal_ignores_io_limit() {
+fn lun_removal_completes_throttled_writes_despite_io_limit() {
     let (bench, handle, _peer, _) = throttled();
     bench.runtime.block_on(handle.remove_lun(&TARGET.parse().unwrap(), 0)).unwrap();
     assert_eq!(bench.disks[0].passed(), 2);

@@ -105,7 +105,7 @@ fn default_allows_one_connection() {
 }
 
 #[test]
-fn connection_logout_ends_only_its_commands() {
+fn connection_logout_drains_its_writes_and_keeps_other_connection() {
     let bench = bench();
     let mut one = lead(&bench, SEVERAL);
     let mut two = join(&bench, &one, 7);

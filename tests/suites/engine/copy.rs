@@ -228,7 +228,7 @@ fn invalid_segment_prevents_whole_copy() {
     assert_eq!(bench.disks[1].passed(), 0);
 }
 
-/// A bench with a second target that exports only unit 1.
+/// A test server with a second target, which exports only the first target's LUN 1, as LUN 3.
 fn masked_bench() -> Bench {
     let bench = Bench::with(|config| {
         let unit = config.targets[0].luns[1].unit.clone();
@@ -247,7 +247,7 @@ fn masked_bench() -> Bench {
 }
 
 #[test]
-fn copy_requires_visible_luns() {
+fn copy_cannot_access_lun_hidden_from_initiator() {
     let bench = masked_bench();
     let (mut all, mut one) = (bench.login(1), Peer::login(bench.portal, OTHER, 2));
     assert!(one.is_ready(3));
@@ -304,7 +304,7 @@ fn token_represents_ranges_until_deleted() {
 }
 
 #[test]
-fn zero_token_punches_holes() {
+fn write_using_zero_rod_token_deallocates_blocks() {
     let bench = open_bench();
     let mut peer = bench.login(1);
     write(&mut peer, 0, 0, &vec![0xee; 1024 * BLOCK]);
@@ -317,7 +317,7 @@ fn zero_token_punches_holes() {
 }
 
 #[test]
-fn source_write_revokes_token() {
+fn write_to_source_range_revokes_rod_token() {
     let bench = open_bench();
     let mut peer = bench.login(1);
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
@@ -334,7 +334,7 @@ fn source_write_revokes_token() {
 }
 
 #[test]
-fn token_revoked_midway_copies_no_newer_data() {
+fn copy_fails_without_copying_new_data_if_source_is_modified() {
     let bench = Bench::new();
     bench.disks[0].open();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
@@ -354,8 +354,8 @@ fn token_revoked_midway_copies_no_newer_data() {
     assert_eq!(Sense::decode(&status.sense).unwrap().asc.code, 0x23);
 }
 
-/// Starts a three-chunk copy from LUN 0, which receives the command, to LUN 1, where the first chunk stalls.
-/// Returns the task tag.
+/// Starts a three-chunk copy from LUN 0 to LUN 1, and waits until its first write stalls. The command is sent
+/// to LUN 0. Returns the task tag.
 fn stalled_copy(bench: &Bench, peer: &mut Peer) -> u32 {
     bench.disks[0].open();
     write(peer, 0, 0, &vec![7; 3 * CHUNK as usize * BLOCK]);
@@ -413,7 +413,7 @@ fn destination_reset_drains_and_stops_copy() {
 }
 
 #[test]
-fn reinstatement_waits_for_old_copy() {
+fn commands_of_reinstated_session_wait_for_old_sessions_copy() {
     let bench = Bench::new();
     let mut old = bench.login(1);
     stalled_copy(&bench, &mut old);

@@ -59,8 +59,8 @@ fn session_is_not_leaked_if_login_response_is_never_read() {
         config.settings.login_timeout = Duration::from_secs(1);
         config.settings.drain_timeout = Duration::from_millis(50);
     });
-    // The target must block while sending the final login response. Socket buffer sizes vary by host, so try
-    // several amounts of unread responses before it.
+    // Fill the socket buffers with unread responses, so that the target blocks while sending the final login
+    // response. Try several amounts, because buffer sizes vary by host.
     let peers = (4..16).map(|n| (0x100 + n, log_in_without_listening(&bench, 0x100 + n, n.into())));
     let peers: Vec<_> = peers.collect();
     std::thread::sleep(Duration::from_millis(1500));
@@ -89,7 +89,7 @@ fn login_limit_evicts_oldest_connection() {
     logged_in.ping();
 }
 
-/// Even a peer without access to any target can open discovery sessions.
+/// Discovery sessions need a limit, because even a peer without access to any target can open them.
 #[test]
 fn discovery_limit_evicts_oldest_session() {
     let bench = Bench::with(|config| config.settings.sessions_max = 1);

@@ -46,7 +46,8 @@ fn hung_write_of_old_session_blocks_only_its_lun() {
     commands.iter().for_each(|command| peer.send(command));
     stays_unanswered(&mut peer);
     bench.disks[0].open();
-    // All four commands fail, because they were sent before the nexus loss was reported.
+    // All four commands get CHECK CONDITION, because they were sent before the target reported the I_T nexus
+    // loss.
     assert_eq!(commands.map(|_| peer.expect(opcode::SCSI_RESPONSE).bhs[3]), [CHECK_CONDITION; 4]);
     assert_eq!(peer.write_blocks(0, 0, &[5; BLOCK], BLOCK).status, GOOD);
     assert_eq!(bench.disks[0].passed(), 2);
@@ -109,7 +110,7 @@ fn hung_lun_does_not_exhaust_command_window() {
 }
 
 #[test]
-fn session_using_only_the_hung_lun_waits_without_errors() {
+fn writes_wait_instead_of_failing_if_session_uses_only_the_hung_lun() {
     let bench = Bench::new();
     let mut peer = Peer::login(bench.portal, TARGET, 1);
     assert!(peer.is_ready(0));

@@ -165,7 +165,7 @@ fn removed_lun_vanishes_with_unit_attention() {
 }
 
 #[test]
-fn stale_writes_do_not_reach_replacement_disk() {
+fn pipelined_writes_all_get_unit_attention_after_lun_is_replaced() {
     let bench = Bench::new();
     bench.disks.iter().for_each(|disk| disk.open());
     let mut peer = bench.login(1);
@@ -225,7 +225,7 @@ fn lun_removal_reports_still_busy_on_drain_timeout() {
 }
 
 #[test]
-fn abort_finds_write_on_removed_lun() {
+fn abort_task_waits_for_write_on_lun_being_removed() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let task = begin_write(&mut peer, 0, 0);
@@ -325,7 +325,7 @@ fn pending_write_does_not_reach_replacement_medium() {
 }
 
 #[test]
-fn replacing_reserved_medium_requires_force() {
+fn replacing_medium_of_reserved_lun_is_refused_without_force() {
     let (bench, _medium) = Bench::open_with_medium(false);
     let mut peer = bench.login(1);
     assert!(peer.is_ready(2));
@@ -338,7 +338,7 @@ fn replacing_reserved_medium_requires_force() {
 }
 
 #[test]
-fn shared_unit_survives_removal_from_one_target() {
+fn lun_removed_from_one_target_stays_available_in_other_target() {
     let shared = lun(5, memory_disk());
     let bench = Bench::with(|config| {
         config.targets[0].luns.push(shared.clone());

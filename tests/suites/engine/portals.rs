@@ -93,7 +93,7 @@ fn own_port(peer: &mut Peer) -> u16 {
 }
 
 #[test]
-fn all_port_reports_are_consistent() {
+fn discovery_vpd_pages_and_rtpg_agree_on_target_ports() {
     let (_bench, first, second) = restricted();
     let everywhere = [
         (OTHER.to_owned(), format!("{first},1")),

@@ -100,7 +100,7 @@ fn torn_reads(disk: &Arc<TearingDisk>, mut read: impl FnMut(&mut Peer) -> Vec<u8
 }
 
 #[test]
-fn reads_are_never_torn() {
+fn reads_never_return_partly_written_data() {
     assert_eq!(torn_reads(&TearingDisk::new(), |peer| peer.read_blocks(0, 0, 2, 512).data), 0);
 }
 

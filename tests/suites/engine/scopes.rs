@@ -140,7 +140,8 @@ fn fast_abort_notifies_other_session() {
             assert_eq!((message.bhs[36], message.bhs[9]), (5, 0), "all active tasks of LUN 0 are terminated");
             peers.other.exp_stat_sn = message.word_at(24).wrapping_add(1);
         }
-        // The response fence holds back the task management response until both connections acknowledge.
+        // Acknowledge StatSN on both connections, because the response fence delays the task management
+        // response until then.
         acknowledge(&mut peers.one);
         acknowledge(&mut peers.two);
         assert_eq!(management_result(&mut peers.two, tag), 0);
@@ -151,7 +152,7 @@ fn fast_abort_notifies_other_session() {
 }
 
 #[test]
-fn fenced_response_waits_for_all_acknowledgements() {
+fn response_fence_delays_tmf_response_until_status_is_acknowledged() {
     let bench = bench();
     let relay = Relay::to(bench.portal);
     let mut peers = Peers::new(relay.portal(), "ResponseFence");
@@ -161,7 +162,8 @@ fn fenced_response_waits_for_all_acknowledgements() {
     let status = peers.one.expect(opcode::SCSI_RESPONSE);
     peers.two.cmd_sn = peers.one.cmd_sn;
     let tag = manage(&mut peers.two, LOGICAL_UNIT_RESET, 0, u32::MAX);
-    // The other session's unit attention shows that the reset is done, so only its response is outstanding.
+    // Wait until the other session gets a unit attention. The reset has then finished, but its response has
+    // not been sent.
     while peers.other.command_in(0, &[0; 6], 0).status == GOOD {}
     peers.one.exp_stat_sn = status.word_at(24).wrapping_add(1);
     acknowledge(&mut peers.one);

@@ -49,7 +49,7 @@ fn slow_reader_is_not_timed_out() {
 }
 
 #[test]
-fn blocked_reader_can_still_reset_lun() {
+fn initiator_that_reads_no_responses_can_still_reset_lun() {
     let bench = Bench::new();
     let mut other = bench.login(2);
     let mut peer = narrow(&bench);

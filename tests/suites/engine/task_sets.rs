@@ -65,7 +65,7 @@ fn turn_tas_on(peer: &mut Peer, other: &mut Peer) {
 }
 
 #[test]
-fn ordered_command_blocks_io_but_not_register() {
+fn ordered_task_blocks_simple_tasks_but_not_pr_register() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     let write = begin_write(&mut owner, 0, 0);
@@ -102,7 +102,7 @@ fn aborting_ordered_command_unblocks_others() {
 /// The initiators of the blocked writes send no further PDUs, so the target must wake their connections
 /// itself.
 #[test]
-fn unblocked_writes_wake_idle_connections() {
+fn writes_on_idle_connections_resume_after_ordered_task_completes() {
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
     let (mut owner, mut immediate, mut asked) = (bench.login(1), bench.login(2), bench.login(3));
     begin_write(&mut owner, 0, 0);
@@ -158,7 +158,7 @@ fn unread_responses_do_not_block_other_sessions() {
 }
 
 #[test]
-fn session_end_unblocks_other_sessions() {
+fn closing_session_unblocks_tasks_behind_its_ordered_task() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut other, 0, 0);
@@ -185,7 +185,7 @@ fn long_ordered_chain_completes() {
 }
 
 #[test]
-fn tas_returns_task_aborted() {
+fn task_aborted_status_is_sent_if_tas_is_set() {
     for function in [CLEAR_TASK_SET, LOGICAL_UNIT_RESET] {
         let bench = Bench::new();
         let (mut owner, mut other) = (bench.login(1), bench.login(2));
@@ -204,7 +204,7 @@ fn tas_returns_task_aborted() {
 }
 
 #[test]
-fn task_aborted_status_is_sent_when_two_sessions_abort_task() {
+fn task_aborted_status_is_sent_after_concurrent_clear_task_sets() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     turn_tas_on(&mut other, &mut owner);
@@ -346,7 +346,7 @@ fn preempt_and_abort_honours_tas() {
 }
 
 #[test]
-fn sense_format_of_transport_errors_follows_d_sense() {
+fn d_sense_bit_selects_sense_format_of_transport_errors() {
     for (d_sense, code) in [(false, 0x70), (true, 0x72)] {
         let bench = Bench::new();
         let mut peer = bench.login(1);

@@ -63,7 +63,7 @@ fn deleted_image_refuses_only_writes() {
 }
 
 #[test]
-fn replaced_image_needs_forced_reopen() {
+fn reopen_of_replaced_image_is_refused_without_force() {
     let folder = Folder::new();
     let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
     assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("has not failed"));
@@ -106,7 +106,7 @@ fn flush_reports_lost_writes_despite_earlier_flush_error() {
 }
 
 #[test]
-fn harmless_changes_leave_io_running() {
+fn io_continues_after_image_is_moved_touched_linked_or_extended() {
     let folder = Folder::new();
     let names = ["moved.vhdx", "touched.vhdx", "longer.raw", "linked.vhd", "dated.vhdx"];
     let mut lab = Lab::serve(&names.map(|name| new_disk(&folder, name)));
@@ -151,7 +151,8 @@ fn overwritten_image_refuses_all_io() {
             (Err(READ_ERROR), WRITE_ERROR, WRITE_ERROR)
         );
     }
-    // A modified raw image has no metadata to invalidate, so I/O continues.
+    // A raw image has no metadata that an external write could invalidate, so I/O continues although the LUN
+    // is reported as failed.
     lab.await_health(3, "failed", "modified");
     assert_eq!((lab.read(3), lab.write(3, 8)), (Ok(3), None));
     lab.reopen(3, &[]);

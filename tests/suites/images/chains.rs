@@ -105,7 +105,7 @@ fn child_inherits_until_written_or_zeroed() {
 }
 
 #[test]
-fn zeroing_over_empty_parent_allocates_nothing() {
+fn zeroing_range_without_parent_data_does_not_grow_child() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let file: Arc<dyn BlockFile> = Arc::new(child);
@@ -119,7 +119,7 @@ fn zeroing_over_empty_parent_allocates_nothing() {
 }
 
 #[test]
-fn cached_read_mixes_child_and_parent() {
+fn cached_read_returns_both_own_and_inherited_sectors() {
     for (format, unit, base, name) in CHAINED {
         let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
         let file: Arc<dyn BlockFile> = Arc::new(child);
@@ -332,14 +332,15 @@ fn differencing_vhdx_survives_power_cuts() {
     println!("{count} power cuts");
 }
 
-/// Zeroing part of an inherited block allocates a slot and sets bits, but writes no payload to sync first.
+/// Zeroing part of an inherited block allocates file space and updates the sector bitmap. Unlike a write, it
+/// has no data that would be synced before the bitmap.
 #[test]
-fn allocation_without_payload_survives_power_cuts() {
+fn zeroing_part_of_inherited_block_survives_power_cuts() {
     let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
     let zero = |at, count| Step::Zero { at, count, may_deallocate: true };
     let flush = Step::Flush;
-    // The script's last `zero` step reuses the file space that its first step allocated. This write leaves
-    // stale data there, exactly where the zeroed sector will be.
+    // This write leaves stale data in the file space that the script's first step allocates. The last `zero`
+    // step reuses that space, and its sector lands exactly on the stale data.
     let write = Step::Write { at: 2, count: 1 };
     let script = [
         zero(0, 1),
@@ -369,8 +370,8 @@ fn negative_control_child_flush_is_unsafe_if_either_sync_is_skipped() {
             Step::Flush,
             Step::Write { at: units + 1, count: 1 },
         ];
-        // Skip the initial syncs: one to open a VHD; for VHDX, one for the first log entry and one per
-        // header.
+        // The index of the flush's first sync. It follows one sync for opening a VHD, or three for a VHDX
+        // (the first log entry and the two headers).
         let first = if format == Format::Vhd { 1 } else { 3 };
         let lineage = folder.lineage(name);
         let per_stretch = if format == Format::Vhd { 2000 } else { 60 };

@@ -102,7 +102,7 @@ fn every_command_supports_json() {
 }
 
 #[test]
-fn snapshot_lists_orphaned_children() {
+fn snapshot_command_reports_child_images_that_it_invalidates() {
     for format in ["vhdx", "vhd"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{format}"));
@@ -144,7 +144,7 @@ fn merge_with_replace_flag_is_refused_across_file_systems() {
     target(&[&["merge"], &dir[..]].concat(), &child).expect_success();
 }
 
-/// MS-VHDX 2.6.1.2 and 2.6.2.6.3.
+/// Checks the child's virtual disk ID and parent locator (MS-VHDX 2.6.1.2 and 2.6.2.6.3).
 #[test]
 fn vhdx_child_records_id_and_relative_path() {
     let folder = tempfile::tempdir().unwrap();

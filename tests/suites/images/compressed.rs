@@ -168,7 +168,7 @@ fn unpacked_size_is_bounded() {
 }
 
 #[test]
-fn unpacking_leaves_room_on_a_full_file_system() {
+fn decompression_fails_before_it_fills_the_file_system() {
     let (Some(shell), folder) = (shell(), Folder::new()) else { return };
     let Some(mount) = Mount::tmpfs(&folder, "32M") else { return };
     // 40 MiB do not fit when unpacked. 20 MiB fit, but leave no room for the converted image.
@@ -272,7 +272,7 @@ fn suggested_commands_for_unsupported_files_work() {
     shell.edit("a.qcow2", |bytes| bytes[79] |= 2);
     shell.ok(&advised(&shell.cannot_copy("a.qcow2", "corrupt"))[0].replace("IMAGE", "a.qcow2"));
     shell.converts("a.qcow2");
-    // Give the extension with the backing format an unknown type.
+    // Hide the backing file's format by changing the type of the qcow2 header extension that records it.
     shell.ok("cp want.raw base; qemu-img create -q -f qcow2 -b base -F raw b.qcow2");
     shell.edit("b.qcow2", |bytes| {
         let at = bytes.windows(4).position(|word| word == [0xe2, 0x79, 0x2a, 0xca]).unwrap();

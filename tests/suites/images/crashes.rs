@@ -63,7 +63,7 @@ fn partial_vhd() -> MemoryFile {
 }
 
 #[test]
-fn power_cut_never_exposes_unwritten_sectors() {
+fn vhd_power_cut_never_exposes_stale_data_in_unwritten_sectors() {
     let seed = seed("vhd with clear bits");
     let mut random = Random::new(seed);
     let mut count = 0;

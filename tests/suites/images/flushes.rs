@@ -30,7 +30,7 @@ fn write(disk: &dyn Disk, block: u64) {
     disk.write_at(&[IoSlice::new(&[7; 4096])], block * 2 * MIB + 8192).unwrap();
 }
 
-/// Does nothing unless the test below runs it under strace.
+/// The workload that `formats_use_minimal_syncs` runs under strace. Does nothing when run directly.
 #[test]
 fn traced_workload() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
@@ -63,7 +63,7 @@ fn traced_workload() {
     }
 }
 
-/// Calls of fsync and fdatasync after each mark.
+/// Counts the sync calls in the strace output, for each phase labelled by `mark`.
 fn count(trace: &str) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     let mut at = String::new();
@@ -125,7 +125,8 @@ fn formats_use_minimal_syncs() {
         // Before its first change, a VHDX syncs the log and each of its two headers.
         assert_eq!(at(name, "first"), if name.ends_with("vhdx") { 3 } else { 0 }, "{name}");
     }
-    // However many blocks were allocated: one sync for VHDX, two for VHD and for differencing disks.
+    // A flush syncs once for a VHDX, and twice for a VHD or a differencing disk, regardless of the number of
+    // new blocks.
     for (name, most) in [("a.vhdx", 1), ("a.vhd", 2), ("child.vhdx", 2), ("child.vhd", 2)] {
         assert_eq!(at(name, "flush"), most, "{name}, new blocks");
         assert!((1..=2).contains(&at(name, "recycled")), "{name}, recycled: {}", at(name, "recycled"));

@@ -16,7 +16,7 @@ use lunkeep_tests::{foreign, report};
 
 const MIB: u64 = 1 << 20;
 
-/// Calls that change a file, its length, or a name.
+/// The system calls that write, resize, sync, link, rename or unlink a file.
 const CALLS: &str = "?link,linkat,?rename,?renameat,renameat2,?unlink,unlinkat,pwrite64,pwritev,ftruncate,fallocate,fdatasync,fsync";
 
 fn target(args: &[&str], path: &Path) {

@@ -60,8 +60,9 @@ fn target(args: &[&str], paths: &[&Path]) {
     lunkeep_tests::programs!().target(args).expect_success();
 }
 
-/// Writes and zeroes random ranges, aligned to 4096 bytes. libvhdi 20210425 misreads a VHD bitmap byte in
-/// which a run ends: for a child with sectors 346 to 354, it returns zeros for the parent's 355 to 359.
+/// Writes and zeroes random ranges. They are aligned to 4096 bytes, because libvhdi 20210425 misreads a VHD
+/// bitmap byte in which a run of set bits ends: for a child with sectors 346 to 354, it returns zeros for the
+/// parent's sectors 355 to 359.
 fn scribble(path: &Path, size: u64, random: &mut Random) {
     use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
     use lunkeep_target::image::{Access, Environment, Format};

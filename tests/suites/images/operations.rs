@@ -50,7 +50,8 @@ pub(super) fn read(
     Ok(seen)
 }
 
-/// Checks that `file` is valid and has one of the `allowed` contents, both read-only and writable.
+/// Checks that `file` is valid and has one of the `allowed` contents, whether it is opened read-only or
+/// writable.
 pub(super) fn verify(
     format: Format,
     file: MemoryFile,
@@ -86,7 +87,7 @@ pub(super) fn search(
     }
 }
 
-/// Resizes the image and checks every power cut.
+/// Resizes an image, and checks the result of a simulated power cut at each point.
 fn resized(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> Result<usize, String> {
     let env = TestEnvironment::shared();
     let last = options.size.min(size) / 512 - 1;
@@ -101,7 +102,8 @@ fn resized(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> 
     assert!(read(format, &now, &Lineage::none(), Access::ReadOnly)? == new, "{format}: the new size");
     let identity = |file: &Arc<dyn BlockFile>| format.identity(file).ok();
     search(&file, |image| {
-        // The identity must change together with the size, because children rely on it.
+        // A VHDX's identifier must change atomically with its size, because child images use it to detect a
+        // changed parent.
         let is_old = identity(&(Arc::new(image.clone()) as _)) == identity(&shared);
         let allowed: &[&[u8]] = match format {
             Format::Vhdx if is_old => &[&old],
@@ -125,7 +127,7 @@ fn resizes() -> [(Format, CreateOptions, u64); 10] {
         (Format::Vhd, vhd, 60 * 512),
         (Format::Vhdx, vhdx, 3 * MIB),
         (Format::Vhdx, vhdx, MIB),
-        // Resize a fixed disk to more blocks, and to fewer.
+        // Grow a fixed disk, and shrink one.
         (Format::Vhdx, fixed, 4 * MIB + 512),
         (Format::Vhdx, fixed, MIB),
         (Format::Vhdx, vhdx, MIB + 8192),
@@ -312,7 +314,8 @@ fn merge_into(
     merge::merge(pair.format, (child, key(2)), parent, false, env, &mut ignore_progress)
 }
 
-/// An environment that skips its first `count` GUIDs, so that they are not reused.
+/// A test environment that skips the first `count` GUIDs of its sequence, because existing images may have
+/// them.
 fn after_identities(count: usize) -> Arc<dyn Environment> {
     let env = TestEnvironment::shared();
     for _ in 0..count {
@@ -352,8 +355,8 @@ fn merge_is_repeatable_after_power_cut() {
     ] {
         let pair = pair(format, unit, allocation, more);
         let env = after_identities(20);
-        // Cut the power first during the child's changes, which precede all writes to the parent, then during
-        // the parent's.
+        // The merge updates the child before it writes to the parent. Check power cuts in each of these two
+        // phases.
         let child = Arc::new(CrashFile::new(&pair.child, Syncs::Honest));
         let base = Arc::new(CrashFile::new(&pair.base, Syncs::Honest));
         let shared: Arc<dyn BlockFile> = Arc::clone(&child) as _;
@@ -384,7 +387,7 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
 /// A merge changes the parent's identifier. A child that has not recorded the new identifier beforehand no
 /// longer accepts the parent.
 #[test]
-fn negative_control_stale_child_rejects_merged_parent() {
+fn negative_control_pre_merge_copy_of_child_rejects_merged_parent() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {
         let pair = pair(format, unit, Allocation::Dynamic, 0);
         let env = after_identities(20);

@@ -26,7 +26,7 @@ fn describe(shell: &Shell, files: &[&str]) {
 }
 
 #[test]
-fn single_disk_is_copied() {
+fn single_disk_ova_can_be_converted_and_served() {
     let Some(shell) = shell() else { return };
     shell.ok("qemu-img convert -f raw -O vmdk -o subformat=streamOptimized want.raw 'disk (1).vmdk'");
     describe(&shell, &["ovf:href='disk%20(1).vmdk'"]);

@@ -155,7 +155,7 @@ fn commands_are_atomic_across_power_cuts() {
             let what = format!("{format} {:?}", case.args);
             println!("{what}: {} changes and syncs, {count:?} power cuts", history.len());
             assert!(count.is_ok(), "{what}: {count:?}, seed {seed}");
-            // Control: without syncs, every command loses something.
+            // Negative control: with syncs ignored, the check must fail for every command.
             let nothing = search(format, case, &history, |_| false, seed);
             assert!(nothing.is_err(), "{what}: no sync works, and nothing noticed, seed {seed}");
         }

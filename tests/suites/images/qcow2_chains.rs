@@ -36,7 +36,8 @@ fn chain_content_matches_qemu() {
     let folder = scratch::folder();
     let at = |name: &str| folder.path().join(name);
     fs::create_dir(at("gold")).unwrap();
-    // A base that ends within a sector, a larger overlay in version 2, and a smaller one on top.
+    // Build a chain of three: a raw base that ends within a sector, a larger qcow2 version 2 overlay, and a
+    // top overlay that is smaller than its backing file.
     fs::write(
         at("gold/base"),
         (0..(2 << 20) + 100).map(|n: u32| u8::try_from(n % 251).unwrap()).collect::<Vec<_>>(),

@@ -11,7 +11,7 @@ use lunkeep_tests::content::{assert_same, sparse_disk};
 use lunkeep_tests::foreign;
 use lunkeep_tests::random::{Random, seed};
 
-/// Not a multiple of any block size, and more than one VHD block.
+/// The disk size. It spans several VHD blocks, and is not a multiple of any format's allocation unit.
 const SIZE: u64 = (5 << 20) + 66 * 512;
 
 fn qemu_img<A: AsRef<OsStr>>(args: impl IntoIterator<Item = A>) -> Output {

@@ -19,8 +19,8 @@ fn options(unit: u64) -> CreateOptions {
     CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(3 * unit) }
 }
 
-/// Frees a unit and reuses its slot for another. Returns the number of power cuts after which one block shows
-/// the other's data, and the number after which the image opens.
+/// Frees an image block and reuses its file space for another block. Returns the number of power cuts after
+/// which one block shows the other's data, and the number of power cuts after which the image opens.
 fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     let env = TestEnvironment::shared();
     let file = Arc::new(CrashFile::new(&image(format, &options(unit), &[]), syncs));

@@ -216,7 +216,7 @@ fn physical_sector_size_is_kept_or_set() {
 
 /// Partition tables depend on the sector size that initiators saw, which qcow2 and VMDK do not record.
 #[test]
-fn copy_has_the_sector_size_that_was_served() {
+fn copy_inherits_sector_size_with_which_source_was_served() {
     let Some(shell) = shell() else { return };
     for name in ["sub.qcow2", "sparse.vmdk"] {
         shell.serve(&format!("lunkeep-target serve --disk {name},block=4096")).stop();

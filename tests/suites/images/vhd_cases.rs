@@ -217,7 +217,7 @@ fn invalid_tables_are_refused() {
     assert_refused(&patch_footers(&windows_7(), |f| f[16..24].fill(0x7f)), &["data offset"]);
     assert_refused(&patch_footers(&windows_7(), |f| f[48..56].fill(0)), &["current size"]);
     assert_refused(&patch_footers(&windows_7(), |f| f[55] = 1), &["current size"]);
-    // A sparse file of a few GiB whose table fits, but has more blocks than are supported.
+    // The block table fits in this sparse 8 GiB file, but has more entries than are supported.
     let small =
         VhdFile { block_size: 512, entries: 1 << 30, footer_at: 8 << 30, ..VhdFile::dynamic(64 << 10) };
     let file = small.build();
@@ -250,7 +250,7 @@ fn legacy_511_byte_footer_is_read() {
 }
 
 #[test]
-fn only_virtual_pc_uses_chs_size() {
+fn size_is_taken_from_chs_only_if_creator_is_virtual_pc() {
     let size = |creator: &[u8; 4], chs: [u8; 4]| {
         let vhd = VhdFile { creator: *creator, chs, ..windows_7() };
         open(&vhd.build(), Access::ReadOnly).unwrap().geometry().size
@@ -320,7 +320,7 @@ fn unreferenced_data_left_by_crash_is_never_exposed() {
 }
 
 #[test]
-fn leaked_gap_is_reported_and_reused() {
+fn leaked_space_between_blocks_is_reported_and_reused() {
     let vhd = VhdFile::dynamic(64 << 10).with(0, 0x800, 0xaa).with(1, 0x8000 - 512, 0xbb);
     let file = Arc::new(vhd.build());
     patch(&file, 0x1a00, &[0x99; 0x6400]);
@@ -407,7 +407,7 @@ fn enospc_leaves_disk_usable() {
 }
 
 #[test]
-fn failed_sync_blocks_only_writes() {
+fn writes_fail_but_reads_work_after_failed_sync() {
     let (file, disk) = counted();
     write(&*disk, &[1; 512], 0);
     file.fail(|op| (*op == Operation::Sync).then_some(io::ErrorKind::Other));

@@ -12,7 +12,7 @@ pub(crate) struct Block {
     pub(crate) payload: Vec<u8>,
 }
 
-/// The description of a file. Its blocks are deliberately not validated.
+/// The layout of a VHD file to build. `blocks` is not validated, so that tests can build corrupt files.
 pub(crate) struct VhdFile {
     pub(crate) kind: u32,
     pub(crate) size: u64,
@@ -99,7 +99,7 @@ impl VhdFile {
         h
     }
 
-    /// The locator follows the table.
+    /// The file offset of the parent locator, which follows the block table.
     fn locator_at(&self) -> u64 {
         (self.table_at + u64::from(self.entries) * 4).next_multiple_of(512)
     }

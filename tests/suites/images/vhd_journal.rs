@@ -1,4 +1,5 @@
-//! The stored format of the VHD sidecar journal. `fixtures/vhd-journal-1` was left by a killed `serve`.
+//! Tests the on-disk format of the VHD sidecar journal, using the files in `fixtures/vhd-journal-1` that a
+//! killed `serve` left behind.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ impl Environment for Boot {
     }
 }
 
-/// Sector 1 of the child was flushed. Sector 2, in the same block, and sector 1024, in a new one, were only
-/// acknowledged.
+/// In the fixture, the write to sector 1 of the child was flushed. The writes to sector 2 (same block) and
+/// sector 1024 (new block) were acknowledged but not flushed.
 #[test]
 fn version_1_journal_is_replayed_unless_host_rebooted() {
     let same_boot = Uuid::from_slice(&JOURNAL[16..32]).unwrap();

@@ -66,7 +66,7 @@ const RECYCLING: [Step; 12] = [
     Step::Flush,
     Step::Write { at: UNIT, count: 1 },
     Step::Flush,
-    // This reuses the first unit's slot, and writes only the last sector.
+    // Write only the disk's last sector. Its block reuses the file space of the first block.
     Step::Write { at: 2 * UNIT + 5, count: 1 },
     Step::Flush,
     Step::Kill,

@@ -18,7 +18,7 @@ use super::chains::family;
 
 const UNIT: u64 = 1 << 20;
 
-/// The first flush's syncs, after the three that start the session.
+/// The indices of the first flush's two syncs. Syncs 0 to 2 prepare the VHDX for writing.
 const PAYLOAD_SYNC: u64 = 3;
 const LOG_SYNC: u64 = 4;
 
@@ -84,8 +84,8 @@ enum Damage {
     NeitherOldNorNew,
 }
 
-/// Flushes twice, with the late writes during sync `during`. Returns the number of syncs of the second flush,
-/// and the damage from all power cuts.
+/// Flushes twice, and writes the `LATE` sectors during sync number `during`. Returns the number of syncs in
+/// the second flush, and the kinds of damage that simulated power cuts cause.
 fn run(during: u64, syncs: Syncs) -> (u64, BTreeSet<Damage>) {
     let env = TestEnvironment::shared();
     let (folder, child) = family(Format::Vhdx, UNIT, "base.vhdx", &env);
@@ -99,8 +99,8 @@ fn run(during: u64, syncs: Syncs) -> (u64, BTreeSet<Damage>) {
     assert_eq!(file.syncs(), LOG_SYNC + 1);
     disk.flush().unwrap();
     let (flushed, mut damage) = (file.changes(), BTreeSet::new());
-    // 200 crash images include all systematically chosen cases, even when a skipped sync leaves more writes
-    // unsynced.
+    // A limit of 200 is enough for all of the non-random crash images, even if a skipped sync leaves more
+    // writes unsynced.
     let _ = file.crash_images(200, &mut Random::new(1), |image| {
         let disk = open(Arc::new(image.file));
         damage.extend(LATE.into_iter().filter_map(|at| {
@@ -119,12 +119,12 @@ fn run(during: u64, syncs: Syncs) -> (u64, BTreeSet<Damage>) {
 }
 
 #[test]
-fn log_sync_covers_payload_of_next_flush() {
+fn next_flush_syncs_once_after_write_during_payload_sync() {
     assert_eq!(run(PAYLOAD_SYNC, Syncs::Honest), (1, BTreeSet::new()));
 }
 
 #[test]
-fn write_during_log_sync_needs_its_own_sync() {
+fn next_flush_syncs_twice_after_write_during_log_sync() {
     assert_eq!(run(LOG_SYNC, Syncs::Honest), (2, BTreeSet::new()));
 }
 

@@ -10,7 +10,8 @@ use lunkeep_target::image::{Access, BlockFile, CreateOptions, Disk, Environment,
 use lunkeep_tests::foreign;
 
 const MIB: u64 = 1 << 20;
-/// Larger than 4 GiB, where the BAT has its first bitmap entry with 512-byte sectors.
+/// The disk size. It exceeds 4 GiB, so that with 512-byte sectors the BAT extends past its first sector
+/// bitmap entry.
 const SIZE: u64 = 9 << 30;
 const LEN: usize = 8192;
 

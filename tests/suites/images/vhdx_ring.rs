@@ -90,11 +90,11 @@ impl BlockFile for Recorder {
     }
 }
 
-/// Rounds of writes and a flush.
+/// A workload of `count` rounds, each a series of writes followed by a flush.
 #[derive(Clone, Copy, Debug)]
 struct Rounds {
     count: u64,
-    /// Number of BAT pages that each round changes. An entry of a 1 MiB log holds 63.
+    /// Number of BAT pages that each round changes. In a 1 MiB log, one log entry holds 63 pages.
     pages: u64,
 }
 
@@ -210,6 +210,6 @@ fn log_wraps_safely_between_flushes() {
 
 #[test]
 fn log_wraps_safely_within_flush() {
-    // Sync 5 covers only in-place writes of a flush that has not completed.
+    // Skipping sync 5 is harmless too: it covers only in-place writes of a flush that has not completed.
     every_sync_counts(Rounds { count: 2, pages: 130 }, &[1, 2, 5]);
 }

@@ -59,7 +59,7 @@ fn vmware_extents_are_joined_in_order() {
 }
 
 #[test]
-fn extent_files_are_confined_and_locked() {
+fn extent_file_is_refused_if_outside_allowed_directories_or_in_use() {
     let folder = scratch::folder();
     let at = |name: &str| folder.path().join(name);
     for directory in ["vm", "other"] {

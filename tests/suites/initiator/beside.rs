@@ -33,7 +33,7 @@ fn number(number: u16) -> Number {
     Number::from_number(number).unwrap()
 }
 
-/// Configures LUN 0 at `portal` on path slot 0. Closing the LUN frees the slot.
+/// Configures LUN 0 at `portal`. The LUN uses path slot 0, which determines its ISID, until it is closed.
 fn config(folder: &Folder, target: &Target, portal: std::net::SocketAddr) -> LunConfig {
     let slot = StateFolder::open(&folder.file("state")).unwrap().take_slot(Some(0)).unwrap();
     let mut engine = Config::new(slot.identity().clone()).unwrap();
@@ -92,7 +92,7 @@ fn hundred_luns_on_one_session_survive_reconnects() {
             lun.close().await;
         }
         assert!(programs!().ctl(&target, &["session", "list"])["sessions"].as_array().unwrap().is_empty());
-        // Closing the last LUN freed the path slot.
+        // Open a LUN again, to check that closing the last LUN released the session's path slot (its ISID).
         Lun::open(config(&folder, &target, relay.portal())).await.unwrap().close().await;
     });
     target.stop();

@@ -202,7 +202,7 @@ fn unsupported_offload_is_reported() {
     }
     let bench = Bench::tgt(Demand::Nothing);
     let to = bench.lun.to_string();
-    // The ranges do not overlap, so the failure is due to the missing EXTENDED COPY.
+    // Use ranges that do not overlap, so that the copy can fail only because tgt lacks EXTENDED COPY.
     let copy =
         ["copy", &bench.url, "--to", &to, "--offload", "always", "--length", "512", "--to-offset", "1M"];
     let outcome = bench.run(&copy);

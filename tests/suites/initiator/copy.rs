@@ -19,7 +19,7 @@ const SIZE: u64 = 48 << 20;
 
 struct Setup {
     folder: Folder,
-    /// Usually two targets with two LUNs each.
+    /// The running targets. `Setup::new` starts two, with two LUNs each.
     targets: Vec<Target>,
     /// Path of the file with the content of the first target's LUN 0.
     source: String,
@@ -112,7 +112,8 @@ fn same_target_copy_is_offloaded() {
 #[test]
 fn same_target_copy_uses_one_session() {
     let setup = Setup::new();
-    // With the last path slot (255), opening a second session fails.
+    // Each session takes the next path slot (ISID). Start at the last slot, 255, so that a second session
+    // would fail.
     let copy = |to: &str| setup.run(&[&setup.url(0, 0), to, "--slot", "255", "--offload", "never"]);
     copy(&setup.url(0, 1)).expect_success();
     setup.assert_holds_source(&setup.url(0, 1));
@@ -122,7 +123,7 @@ fn same_target_copy_uses_one_session() {
 }
 
 #[test]
-fn holes_overwrite_destination_data() {
+fn destination_is_zeroed_where_source_has_holes() {
     let setup = Setup::new();
     let full = setup.folder.name("full");
     fs::write(&full, vec![0xee; usize::try_from(SIZE).unwrap()]).unwrap();
@@ -159,7 +160,7 @@ fn copy_with_invalid_arguments_writes_nothing() {
 }
 
 #[test]
-fn destination_file_is_not_clobbered() {
+fn failed_or_partial_copy_preserves_other_data_in_destination_file() {
     let setup = Setup::new();
     let (a, c) = (setup.url(0, 0), setup.url(1, 0));
     let (kept, state) = (setup.folder.name("kept"), setup.folder.name("copy.state"));
@@ -197,7 +198,7 @@ fn destination_file_is_not_clobbered() {
 }
 
 #[test]
-fn offloaded_copy_repeats_after_power_loss() {
+fn offloaded_copy_is_redone_after_target_power_loss() {
     let folder = Folder::new();
     let disk = |name: &str| format!("{},size=4M", folder.name(name));
     let target = Target::serve(
@@ -258,7 +259,7 @@ fn read_does_not_wait_for_unresponsive_path() {
     }
 }
 
-/// Runs a copy, and disconnects it after `after` bytes until it gives up.
+/// Starts a copy, cuts its connection after `after` bytes, and restores the network once the copy has failed.
 fn interrupted(setup: &Setup, arguments: &[&str], relay: &CutRelay, after: u64) {
     let state = setup.folder.name("initiator");
     let mut command = std::process::Command::new(programs!().initiator);
@@ -297,7 +298,8 @@ fn interrupted_copy_resumes_at_checkpoint() {
     fs::write(&other, vec![1; 1 << 20]).unwrap();
     let setup = Setup { folder, targets: vec![target], source };
     let state = setup.folder.name("copy.state");
-    // Half of the source is holes, so the checkpoint comes after 32 of the 40 MiB transferred.
+    // Interrupt after 36 of the 40 MiB to transfer. Half of the source is holes, so the 64 MiB checkpoint is
+    // reached after 32 MiB.
     interrupted(&setup, &[&setup.source, &url, "--resume", &state], &relay, 36 << 20);
     let kept: Value = serde_json::from_str(&fs::read_to_string(&state).unwrap()).unwrap();
     assert_eq!(kept["flushed"], 64 << 20, "{kept:#}");

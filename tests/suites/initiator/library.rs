@@ -50,7 +50,7 @@ fn concurrent_tasks_share_session() {
 }
 
 #[test]
-fn isid_is_stable_and_exclusive() {
+fn isid_is_same_across_runs_but_differs_between_concurrent_runs() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     let info = |bench: &Bench| -> serde_json::Value {

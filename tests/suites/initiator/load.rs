@@ -45,7 +45,7 @@ fn read_load_leaves_disk_unchanged() {
 }
 
 #[test]
-fn write_load_needs_destructive_flag() {
+fn write_benchmark_is_refused_without_destructive_flag() {
     with_each_target(Demand::Nothing, |bench| {
         let before = fs::read(bench.disk()).unwrap();
         let load = ["--pattern", "mixed", "--read-share", "50", "--block-size", "8K", "--span", "1M"];

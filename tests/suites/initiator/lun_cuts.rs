@@ -153,7 +153,8 @@ fn restart(bench: &mut Bench, end: impl Fn(&mut Target), relay: &ValveRelay) {
     old.kill();
 }
 
-/// If `loses` is set, flushes may report a lost cache.
+/// Runs a workload while the target is repeatedly stopped with `end` and restarted. If `loses` is set,
+/// flushes may report lost writes.
 fn load_gets_through_ends_of_the_target(loses: bool, end: impl Fn(&mut Target)) {
     let runtime = Runtime::new().unwrap();
     let mut bench = Bench::ours(Demand::Nothing);
@@ -230,11 +231,12 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
                 flushed.store(true, Ordering::SeqCst);
             }
         };
-        // Inject a power-on unit attention into the LUN's probe while a flush is in flight. The relay holds
-        // back both responses and delivers them together.
+        // Answer the initiator's TEST UNIT READY with a power-on unit attention while a flush is in flight.
+        // The relay delays both responses and delivers them together.
         let tells = move |response: &mut Lie| {
             if response.cdb.is_some_and(|cdb| cdb[..3] == [0x12, 1, ClaimSupport::PAGE]) {
-                // Hides the cache identifier, which would prove that nothing was lost.
+                // Zero the cache identifier in this VPD page, because it would prove that no writes were
+                // lost.
                 response.data.iter_mut().skip(4).for_each(|byte| *byte = 0);
             }
             let asked = response.status().is_some() && response.cdb.is_some_and(|cdb| cdb[0] == 0);
@@ -354,7 +356,7 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
 }
 
 #[test]
-fn flush_reports_loss_after_reset() {
+fn flush_reports_lost_writes_after_image_is_reset_to_snapshot() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     ctl(&bench, &["lun", "add", "--number", "1", &format!("{},size=8M", bench.folder.name("disk.vhdx"))]);
@@ -401,7 +403,7 @@ fn requests_time_out_during_network_outage() {
 }
 
 #[test]
-fn dropped_request_is_aborted() {
+fn dropping_request_future_sends_abort_task() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -441,7 +443,7 @@ fn dropped_request_is_aborted() {
 }
 
 #[test]
-fn duplicate_identity_is_detected() {
+fn lun_fails_if_another_initiator_uses_same_name_and_isid() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -453,7 +455,7 @@ fn duplicate_identity_is_detected() {
         let fights = tokio::spawn(async move {
             loop {
                 let Ok(session) = other.login(&portal, &target).await else { continue };
-                // Log in again as soon as the session is displaced.
+                // Log in again as soon as `lun` has replaced this session by reinstatement.
                 session.ended().await;
             }
         });

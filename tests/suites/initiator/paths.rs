@@ -47,7 +47,7 @@ impl TwoGroups {
         open(&self.folder, places, limit).await
     }
 
-    /// Opens the device with the second path down, and leaves an unflushed write on the first.
+    /// Opens the device while the second path is down, and writes through the first path without a flush.
     async fn open_and_write_over_the_first(&self, limit: Duration) -> Multipath {
         self.relays[1].set(Valve::Closed);
         let paths = self.open(limit).await;
@@ -173,7 +173,7 @@ fn flush_succeeds_after_long_path_outage_while_idle() {
 }
 
 #[test]
-fn write_cache_enabled_later_is_tracked() {
+fn flush_reports_loss_if_write_cache_was_enabled_after_open() {
     let setup = TwoGroups::new();
     setup.set_write_cache(false);
     Runtime::new().unwrap().block_on(async {
@@ -207,7 +207,7 @@ fn two_targets(folder: &Folder) -> Target {
 }
 
 #[test]
-fn path_without_lun_is_skipped() {
+fn io_fails_over_when_lun_is_removed_from_one_path() {
     let folder = Folder::new();
     let target = two_targets(&folder);
     let ctl = |arguments: &[&str]| programs!().ctl(&target, arguments);
@@ -229,8 +229,8 @@ fn path_without_lun_is_skipped() {
 }
 
 #[test]
-fn inflight_write_retried_after_lun_removal() {
-    // Whether another disk takes over the LUN number.
+fn inflight_write_is_retried_on_other_path_after_lun_removal() {
+    // If `replaced` is set, another disk gets the number of the removed LUN.
     for replaced in [false, true] {
         let folder = Folder::new();
         let target = two_targets(&folder);
@@ -257,7 +257,7 @@ fn inflight_write_retried_after_lun_removal() {
 }
 
 #[test]
-fn failed_write_can_be_repeated_after_its_path_loses_the_lun() {
+fn writes_resume_on_other_path_after_timeout_and_lun_removal() {
     let folder = Folder::new();
     let target = two_targets(&folder);
     let relay = ValveRelay::to(target.portal());

@@ -1,4 +1,5 @@
-//! A flush after `kill -9` of the target succeeds exactly if the target can prove that its cache survived.
+//! After the target is killed and restarted, a flush succeeds if and only if the target can prove that the
+//! unflushed writes survived.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,7 @@ pub(super) async fn open(folder: &Folder, url: &str) -> Lun {
     let mut config =
         LunConfig::new(Config::new(slot.identity().clone()).unwrap(), url.portal, url.target, url.lun);
     config.slot = Some(slot);
-    // Behind a relay, quick restarts would be mistaken for a duplicate initiator identity.
+    // Disable duplicate-identity detection, which quick target restarts behind a relay would trigger.
     config.reconnect.short_sessions_max = 0;
     Lun::open(config).await.unwrap()
 }
@@ -109,7 +110,7 @@ impl Lab {
     }
 }
 
-/// Fills part of block `number` of the image with that number, which allocates it in a VHD or VHDX.
+/// Writes 4 KiB of the byte `number` at `number` times 4 MiB. In a VHD or VHDX, this allocates the block.
 async fn dirty(device: &dyn BlockDevice, number: u8) {
     device.submit(write(u64::from(number) << 22, vec![number; 4096])).await.unwrap();
 }
@@ -242,12 +243,12 @@ async fn flush_fails_after_restart_with_damaged_sidecar() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cache_survives_grow_snapshot_and_stop() {
+async fn unflushed_writes_survive_restart_after_grow_or_snapshot() {
     for disk in ["disk.vhdx", "disk.vhd", "disk.raw", "disk.raw,cache=none"] {
         let Some(mut lab) = Lab::new(disk) else { return };
         let lun = lab.written().await;
         tokio::time::sleep(RECORD_EXPIRY).await;
-        // Rewrite an allocated block, because such a write could go through io_uring.
+        // Overwrite an allocated block, to cover writes that may go through io_uring.
         dirty(&lun, 1).await;
         lab.restart(|_| {});
         assert_kept(&lun, 1, disk).await;
@@ -269,7 +270,7 @@ async fn cache_survives_grow_snapshot_and_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cache_loss_is_reported_across_restart() {
+async fn cache_loss_before_target_restart_is_reported_afterwards() {
     let Some(mut lab) = Lab::new("disk.vhdx") else { return };
     lab.ctl(&["lun", "snapshot", "0"]);
     let lun = lab.written().await;

@@ -126,7 +126,7 @@ fn patterns_survive_rewriting_discarding_and_a_restart(format: &Format) {
     target.stop();
 }
 
-/// One test for each row of the table of formats, so that each is named when it fails.
+/// Generates separate tests for each entry of `FORMATS`, so that a failure names the format.
 macro_rules! for_every_format {
     ($($test:ident: $row:literal),+ $(,)?) => {$(
         mod $test {
@@ -158,7 +158,7 @@ macro_rules! for_every_format {
     )+
 
     #[test]
-    fn every_format_has_its_tests() {
+    fn tests_cover_every_image_format() {
         let rows = [$($row),+];
         assert_eq!(rows.len(), FORMATS.len(), "{:?}", FORMATS.map(|format| format.name));
     }};
@@ -185,7 +185,8 @@ fn qemu_reads_and_writes_with_header_digests() {
     sparse_disk(&source, SIZE, &mut Random::new(seed(&test_name())));
     let disk = FORMATS[5].new_disk(&folder.name("disk.vhdx"), SIZE);
     let target = Target::serve(programs!(), ["--disk", &disk]);
-    // QEMU then offers only CRC32C, so a login proves that digests are in use.
+    // With `header-digest=crc32c` QEMU offers only CRC32C, so a successful login proves that digests are in
+    // use.
     let options = format!(
         "driver=iscsi,transport=tcp,portal={},target={},lun=0,header-digest=crc32c",
         target.portal(),

@@ -45,7 +45,7 @@ fn serve_warns_if_chap_secret_is_too_long_for_windows() {
 }
 
 #[test]
-fn partly_written_slab_is_mapped() {
+fn get_lba_status_reports_partly_written_slab_as_mapped() {
     for extension in ["vhdx", "vhd"] {
         let folder = Folder::new();
         let [base, child] = ["base", "child"].map(|name| folder.name(&format!("{name}.{extension}")));

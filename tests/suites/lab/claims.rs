@@ -7,7 +7,7 @@ use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Target;
 
-/// The last record that the guest has reported as synced.
+/// The number of the last test record that the guest has written and synced, according to its console.
 fn acknowledged(guest: &Guest) -> u32 {
     let console = guest.console();
     let numbers = console.lines().filter_map(|line| line.strip_prefix("record ")?.parse().ok());
@@ -22,7 +22,8 @@ fn serve(lab: &Lab) -> (String, Target) {
     (disk, target)
 }
 
-/// Takes over the disk at host `number`, counts the records on it, and shuts the guest down cleanly.
+/// Boots the guest on host `number` with a forced claim, counts the test records on its disk, and shuts it
+/// down cleanly.
 fn count(lab: &Lab, number: u32, disk: &str, target: Target) -> u32 {
     let mut guest = lab.claim_for_guest(number, &["--force"], "").ready();
     assert!(guest.run("dmesg").contains("EXT4-fs (vda): recovery complete"), "{}", guest.run("dmesg"));
@@ -60,7 +61,7 @@ fn synced_files_survive_host_failure() {
     assert!(there >= promised, "{there} of {promised} acknowledged records");
 }
 
-/// The recipe of docs/howto.md.
+/// Follows the standby procedure in docs/howto.md.
 #[test]
 fn guest_survives_target_restart_and_moves_to_standby() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };

@@ -7,7 +7,7 @@ use lunkeep_tests::report::{full, skip};
 /// Size of the area that both nodes write, in MiB.
 const AREA: usize = 8;
 
-/// The successful and failed writes so far of the node to be fenced.
+/// Returns how many writes of the guest's `hammer` workload have succeeded and how many have failed.
 fn writes(guest: &mut Guest) -> (u64, u64) {
     let text = guest.run("cat /run/hammer");
     let mut words = text.split_whitespace().map(|word| word.parse().unwrap());
@@ -50,7 +50,7 @@ TXT
     let same = format!("dd if=$D bs=1M count={AREA} iflag=direct status=none | cmp - /run/marker");
     owner.run(&format!("hammer $D {AREA} >/run/hammer.log 2>&1 & eventually 20 test -s /run/hammer"));
     wait_for_writes(&mut owner, 1, 200);
-    // The control: until it is fenced, the owner overwrites the other node's data.
+    // Negative control: until it is fenced, the owner overwrites the other node's data.
     other.run(&mark);
     let (good, _) = writes(&mut owner);
     wait_for_writes(&mut owner, 1, good + 200);

@@ -63,7 +63,7 @@ fn longest_pause(guest: &mut Guest) -> String {
     guest.run("{ echo 0; cat /run/pauses; } | sort -n | tail -n 1; : >/run/pauses").trim().to_owned()
 }
 
-/// Starts gateway `a` or `b`. The first one owns the LUN.
+/// Starts gateway `a` or `b`. The gateway that starts first owns the LUN.
 fn gateway(lab: &Lab, ceph: &Cluster, name: &str) -> Target {
     let mut command = lab.command(lunkeep_tests::programs!().target);
     command.args(["serve", "--json", "--iqn", IQN, "--disk", "rbd:rbd/disk,size=128M", "--gateway", name]);
@@ -157,7 +157,7 @@ fn multipath_survives_gateway_failover() {
 }
 
 #[test]
-fn ceph_outages_only_pause_multipath() {
+fn multipath_io_resumes_without_errors_after_ceph_outages() {
     if !full() {
         return skip("", "only with --full: two outages of 30 s");
     }
@@ -177,7 +177,7 @@ fn ceph_outages_only_pause_multipath() {
         format!("osd.{}", serde_json::from_str::<serde_json::Value>(&map).unwrap()["acting_primary"])
     });
     let mut pauses = Vec::new();
-    // Stop the monitor before the OSD, because a resumed OSD needs the monitor until it has peered.
+    // Test the Ceph monitor's outage first, because a resumed OSD needs the monitor until it has peered.
     for daemon in ["mon", &*osd] {
         // Pause the daemon for 30 s. Unlike a killed daemon, it does not refuse connections, so Ceph takes 20
         // s to notice the failure.

@@ -93,12 +93,13 @@ fn disk(path: &Path, mib: u64) -> String {
 }
 
 #[test]
-fn mounted_file_system_moves_from_tgt() {
+fn mounted_file_system_survives_migration_from_tgt() {
     let Some(lab) = lab(1).filter(|_| foreign::available(&["tgtd", "tgtadm"])) else { return };
     if !run(lab.command("perl").args(["-MConfig::General", "-e1"]), PATIENCE).success() {
         return skip("", "tgt-admin needs libconfig-general-perl");
     }
-    // The file names sort so that the file system is on LUN 2, and their extensions do not match the format.
+    // LUNs are numbered in file name order, so the file system's disk becomes LUN 2. Both files are raw,
+    // despite the `.vhdx` extension.
     let (second, first) = (disk(&lab.folder.file("b.vhdx"), 256), disk(&lab.folder.file("a.img"), 8));
     let conf = lab.folder.write(
         "targets.conf",
@@ -145,11 +146,12 @@ fn mounted_file_system_moves_from_tgt() {
 }
 
 #[test]
-fn mounted_file_system_moves_from_lio() {
+fn mounted_file_system_survives_migration_from_lio() {
     const PORTAL: &str = "10.30.1.102";
     let Some(lab) = lab(2) else { return };
     let mut lio = lab.boot(2);
-    // The guest mounts this directory under the same name.
+    // The LIO guest mounts this directory at the same path, so the saved image paths are valid on the host
+    // too.
     let jail = lab.folder.file("node2/jail");
     let (data, other) = (disk(&jail.join("data.vhd"), 256), disk(&jail.join("other.img"), 8));
     let jail = jail.display();

@@ -15,7 +15,7 @@ fn sanlock_lease_fails_over() {
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let [mut first, mut second] = [1, 2].map(|number| lab.boot(number));
     for guest in [&mut first, &mut second] {
-        // `hold COMMAND...` runs a command that has the lease.
+        // Define `hold COMMAND...`, which runs a command while holding the sanlock lease.
         guest.run(
             "login
             cat >>/lab/env <<TXT

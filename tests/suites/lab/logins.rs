@@ -73,7 +73,8 @@ fn chap_works_with_each_algorithm() {
     target.stop();
 }
 
-/// Boots a guest. With `--full`, `$MORE` makes the scripts try every combination.
+/// Boots a guest. With `--full`, sets `$MORE`, which makes the guest scripts try every combination of
+/// settings.
 fn boot(lab: &Lab) -> Guest {
     lab.boot_with(1, &[("MORE", if full() { "yes" } else { "" })])
 }

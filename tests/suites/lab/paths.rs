@@ -109,7 +109,7 @@ fn multipath_survives_path_loss() {
 }
 
 #[test]
-fn alua_handler_survives_path_loss() {
+fn multipath_with_alua_handler_survives_path_loss() {
     if !full() {
         skip("", "only with --full: a processor that is emulated takes its time");
         return;
@@ -122,7 +122,7 @@ fn alua_handler_survives_path_loss() {
     let variables = [&VARIABLES[..], &[("KERNEL", "debian"), ("MEMORY", "512M")]].concat();
     ride_out(&lab, &variables, |guest, said| {
         assert!(said.contains("hwhandler='1 alua'"), "{said}");
-        // The handler has sent REPORT TARGET PORT GROUPS on every path.
+        // Check that the kernel's ALUA handler has read each path's state with REPORT TARGET PORT GROUPS.
         let states = guest.run("cat /sys/block/sd[ab]/device/{dh_state,access_state}");
         assert_eq!(
             states.lines().collect::<Vec<_>>(),

@@ -60,7 +60,7 @@ fn target_restart_loses_no_data() {
 }
 
 #[test]
-fn rescan_does_not_move_a_device_to_another_disk() {
+fn old_block_device_cannot_write_to_swapped_disk_after_rescan() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let serve = |name| {
         let disk = format!("{},size=8M", lab.folder.name(name));

@@ -7,14 +7,15 @@ use lunkeep_tests::lab::{A, Guest, IQN, Lab, host};
 use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::{full, skip};
 
-/// The last record that the guest has reported as synced.
+/// The number of the last test record that the guest has written and synced, according to its console.
 fn acknowledged(guest: &Guest) -> u32 {
     let console = guest.console();
     let numbers = console.lines().filter_map(|line| line.strip_prefix("record ")?.parse().ok());
     numbers.max().unwrap_or(0)
 }
 
-/// Registers the QEMU of host `number` with key `number`, and reserves the disk or preempts host `victim`.
+/// Registers key `number` for QEMU's initiator on host `number`. Then preempts host `victim` if given, and
+/// otherwise reserves the disk.
 fn take(lab: &Lab, number: u32, victim: Option<u32>) {
     let (state, key, url) =
         (lab.folder.name(&format!("state{number}")), number.to_string(), format!("iscsi://{A}/{IQN}/0"));

@@ -102,7 +102,7 @@ async fn all_chap_secret_sources_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disks_and_claims_fail_over() {
+async fn claimed_and_unclaimed_disks_fail_over_to_second_path() {
     let lab = Lab::new();
     for (byte, (claims, by_path)) in (1..).zip([(false, false), (false, true), (true, false), (true, true)]) {
         let (relay, url) = relay(&lab);
@@ -134,7 +134,7 @@ async fn library_and_cli_claims_interoperate() {
     assert!(refused.code() == Some(7) && refused.stderr.contains("node 7"), "{refused}");
 
     lab.claim(1, &["--force", "--", "true"]).expect_success();
-    // The claim is idle, so only its own checks can notice the fence.
+    // No I/O is running, so the claim must detect the fence through its background checks.
     assert_eq!(lost(&claim).await.kind(), ErrorKind::ClaimLost);
     assert_eq!(kind(claim.write(0, block(1)).await), ErrorKind::ClaimLost);
     assert_eq!(kind(claim.park().await), ErrorKind::ClaimLost);
@@ -147,7 +147,7 @@ async fn library_and_cli_standbys_interoperate() {
     let mut command = lab.command(PROGRAMS.initiator, 2);
     command.args(["claim", &lab.url, "--standby", "--json", "--socket", &lab.folder.name("nbd")]);
     let mut program = Daemon::start(&mut command);
-    // This only passes if dropping the claim ends its heartbeats.
+    // Dropping the claim must stop its heartbeats, or the standby would never take over.
     drop(claim);
     program.wait_for_output(|lines| lines.iter().any(|line| line.contains("\"claimed\"")).then_some(()));
 
@@ -158,7 +158,7 @@ async fn library_and_cli_standbys_interoperate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn park_keeps_reservation_and_release_removes_it() {
+async fn parking_claim_keeps_reservation_and_releasing_removes_it() {
     let lab = Lab::new();
     let outsider = lab.node(9).open().await.unwrap();
     let claim = lab.node(1).acquire().await.unwrap();
@@ -197,7 +197,7 @@ async fn takeover_fails_if_owner_has_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shared_claims_can_be_fenced() {
+async fn holder_of_shared_claim_can_be_fenced_by_another_node() {
     let lab = Lab::new();
     let one = lab.node(1).mode(Mode::Shared).acquire().await.unwrap();
     let two = lab.node(2).mode(Mode::Shared).acquire().await.unwrap();
@@ -252,7 +252,8 @@ async fn path_slot_is_reusable_after_claim_fails_or_ends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_fails_when_target_disappears() {
     let lab = Lab::with(Folder::new(), &["--allow-faults"]);
-    // PERSISTENT RESERVE OUT gets no response, so the attempt is in progress when the connection is cut.
+    // Make the target drop PERSISTENT RESERVE OUT, so that `acquire` is still running when the connection is
+    // cut.
     PROGRAMS.ctl(&lab.target, &["fault", "drop", "--operation", "0x5f"]);
     let (relay, url) = relay(&lab);
     let options = lab.node_at(1, &url).timeout(Duration::from_secs(4)).path_timeout(Duration::from_secs(1));

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::{Lab, PROGRAMS};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn temporary_refusal_counts_as_unreachable() {
+async fn draining_target_is_reported_as_unreachable() {
     let lab = Lab::new();
     PROGRAMS.ctl(&lab.target, &["drain"]);
     let error = lab.node(1).standby().await.unwrap_err();

@@ -110,7 +110,7 @@ async fn write(disk: &Disk, offset: u64, value: u8) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exclusive_claim_restores_lost_writes() {
+async fn exclusive_claim_replays_writes_lost_by_target() {
     let mut host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
     for value in 1..3 {
@@ -151,7 +151,8 @@ async fn assert_ends(claim: &Claim) {
     tokio::time::timeout(PATIENCE, lost).await.unwrap().unwrap();
 }
 
-/// The target has no record of the overwrite, so only the node can detect it.
+/// The test deletes the target's cache record, so only the initiator can detect that the image was
+/// overwritten.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_flushed_data_ends_exclusive_claim() {
     for replay_buffer in [0, 1 << 20] {
@@ -170,9 +171,10 @@ async fn missing_flushed_data_ends_exclusive_claim() {
     }
 }
 
-/// A shared claim cannot check its data, so only the target can detect the overwrite.
+/// The holder of a shared claim cannot verify the disk's data, so only the target can detect that the image
+/// was overwritten.
 #[tokio::test(flavor = "multi_thread")]
-async fn overwritten_image_ends_shared_claim() {
+async fn shared_claim_ends_if_image_is_overwritten_while_target_is_down() {
     for (is_killed, is_overwritten) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut host = Host::new();
         let image = host.folder.name("disk.raw");
@@ -184,7 +186,8 @@ async fn overwritten_image_ends_shared_claim() {
         claim.flush().await.unwrap();
         if is_killed {
             host.target.take().unwrap().kill();
-            // Wait out the period in which a change to the image could be attributed to the killed target.
+            // Wait until the restarted target can no longer mistake the overwrite for a last write by the
+            // killed target.
             tokio::time::sleep(Duration::from_millis(2050)).await;
         } else {
             host.target.take().unwrap().stop();
@@ -215,7 +218,7 @@ async fn overwritten_image_ends_shared_claim() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn truncation_while_served_ends_claim() {
+async fn claim_ends_if_served_image_is_truncated() {
     let mut host = Host::new();
     let claim = host.node(1).mode(Mode::Shared).acquire().await.unwrap();
     write(&claim, 0, 1).await;
@@ -302,7 +305,8 @@ async fn idle_nbd_export_exits_when_target_loses_writes() {
         assert!(program.log().contains("lost unflushed writes"), "{program}");
         if words[0] == "claim" {
             assert!(program.output().contains("\"writes_lost\""), "{program}");
-            // `claim` parked the LUN before it exited, so another node can acquire it.
+            // Another node can acquire the LUN, because `claim` left it reserved but without an owner
+            // (parked).
             host.node(2).acquire().await.unwrap();
         }
     }
@@ -312,7 +316,7 @@ async fn idle_nbd_export_exits_when_target_loses_writes() {
 async fn writes_are_replayed_after_lun_reopen() {
     let host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
-    // Avoid the first block, where the target's monitor would notice the loss.
+    // Avoid the first block, because the target's health monitor would notice that its data is lost.
     write(&claim, 4096, 1).await;
     punch(&host.folder.name("disk.raw"));
     PROGRAMS.ctl(host.target.as_ref().unwrap(), &["lun", "reopen", "0", "--force"]);
@@ -321,7 +325,7 @@ async fn writes_are_replayed_after_lun_reopen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shared_claim_flush_fails_if_data_it_read_is_lost() {
+async fn flush_fails_on_node_that_read_another_nodes_lost_write() {
     let mut host = Host::new();
     let mut sharers = Vec::new();
     for node in 1..4 {
@@ -337,7 +341,7 @@ async fn shared_claim_flush_fails_if_data_it_read_is_lost() {
 #[test]
 fn claim_with_wait_flag_retries_while_lun_is_not_ready() {
     let lab = crate::Lab::with(Folder::new(), &["--allow-faults"]);
-    // PERSISTENT RESERVE OUT: LOGICAL UNIT IS IN PROCESS OF BECOMING READY.
+    // Fail one PERSISTENT RESERVE OUT with LOGICAL UNIT IS IN PROCESS OF BECOMING READY.
     let unready = ["fault", "error", "2/04/01", "--operation", "0x5f", "--times", "1"];
     PROGRAMS.ctl(&lab.target, &unready);
     assert_eq!(lab.claim(1, &["--", "true"]).code(), Some(5));
@@ -366,7 +370,7 @@ fn claim_ends_when_its_lun_is_removed() {
 }
 
 #[test]
-fn attach_ends_when_the_content_is_replaced() {
+fn attach_command_exits_when_image_is_replaced() {
     for paths in [1, 2] {
         let mut host = Host::new();
         let (url, mut command) = (host.url(), Command::new(PROGRAMS.initiator));

@@ -7,11 +7,12 @@ use super::{Event, World};
 
 /// All faults except lost state.
 pub(crate) const ALL_FAULTS: (u64, u64) = (0, 16);
-/// A node restarts immediately, and is partitioned from a random set of peers.
+/// Only the fault in which a node restarts immediately, and is partitioned from a random set of peers.
 pub(crate) const RESTARTS: (u64, u64) = (0, 0);
 /// All faults, including frequent loss of a node's stored state.
 pub(crate) const REINSTALLS: (u64, u64) = (0, 22);
-/// A node loses its state while the coordinators are out of date, and restarts in a partitioned cluster.
+/// Only the fault in which a node loses its state while the coordinators' records are out of date, and
+/// restarts in a partitioned cluster.
 pub(crate) const TIES: (u64, u64) = (22, 22);
 
 impl World {
@@ -42,7 +43,7 @@ impl World {
         };
         self.reinstalled.insert(node);
         self.sim.found.count("reinstalls");
-        // Restart after a delay that lets the old installation's datagrams arrive first.
+        // Delay the restart, so that the datagrams that the node sent before the reinstall arrive first.
         self.dead.insert(node);
         self.sim.at(100 * MS..600 * MS, Event::Reinstalled { node });
     }

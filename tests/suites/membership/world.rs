@@ -28,9 +28,9 @@ pub(super) struct Sabotage {
     pub(super) blind_writes: bool,
     /// A paused node's clock stops.
     pub(super) clock_stops: bool,
-    /// Coordinators have lost their records after a restart.
+    /// A coordinator LUN loses its record when it restarts.
     pub(super) forgets_records: bool,
-    /// A reinstalled node votes without learning the epochs first.
+    /// A reinstalled node votes without first learning from its peers which epochs have been used.
     pub(super) skips_recovery: bool,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct Plan {
     pub(super) nonvoters: u16,
     pub(super) coordinators: u8,
     pub(super) timing: Timing,
-    /// The inclusive range of fault numbers to draw from.
+    /// The faults to inject, as an inclusive range of the numbers that `fault` matches on.
     pub(super) faults: (u64, u64),
     /// When the faults end.
     pub(super) until: u64,
@@ -101,7 +101,7 @@ pub(super) struct World {
     nodes: Vec<Node>,
     races: u64,
     coordinators: Vec<Vec<u8>>,
-    /// The time at which each (node, coordinator) outage ends.
+    /// For each (node, coordinator) pair, the time until which the node cannot reach the coordinator.
     unreachable: BTreeMap<(usize, u8), u64>,
     views: BTreeMap<u64, View>,
     /// The nodes that are connected to each other during the fault-free (calm) period.
@@ -110,7 +110,7 @@ pub(super) struct World {
     /// Nodes that must stay down.
     dead: BTreeSet<usize>,
     halved: bool,
-    /// Nodes that have lost state, and so may reuse epochs.
+    /// Nodes that have lost their state file, and so may reuse membership epochs.
     reinstalled: BTreeSet<usize>,
     /// An earlier content of each node's state file.
     backups: BTreeMap<usize, Durable>,
@@ -343,8 +343,8 @@ impl World {
             Ask::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
-        // A node that has restarted ignores this reply, because its new coordinator race has a different
-        // number.
+        // `race` identifies the node's attempt to win the coordinators. A node that has restarted uses a
+        // different number, and so ignores this reply.
         self.sim.reach(node, 50..550, Event::Replied { node, race, reply });
     }
 

@@ -70,7 +70,7 @@ fn interrupted_overwrite_keeps_flushed_data() {
 }
 
 #[test]
-fn unmap_is_stored_before_its_cluster_can_be_reused() {
+fn unmap_reaches_qcow2_file_before_next_write_completes() {
     if !has_qemu() {
         return;
     }
@@ -107,7 +107,7 @@ fn lazy_refcounts_are_off() {
 }
 
 #[test]
-fn compressed_image_is_written_only_as_a_copy_or_overlay() {
+fn compressed_qcow2_is_not_writable_but_its_copy_or_overlay_is() {
     if !has_qemu() {
         return;
     }

@@ -100,7 +100,7 @@ fn fence_survives_moving_socket_and_state_directory() {
     reserve_out(&mut lab.peer, REGISTER, 0, 1);
     reserve_out(&mut lab.peer, RESERVE, 1, 0);
     lab.stop();
-    // Later releases must find the state under this directory name.
+    // Pin the name of the state directory, a hash of the URL, because later releases must find it.
     let url = "nbd+unix:///?socket=nbd.sock";
     let name = &lunkeep_tests::content::sha256(&before.write("url", url))[..32];
     assert!(before.file(&format!("state/nbd/{name}.lunkeep/identity.json")).exists());
@@ -185,7 +185,7 @@ fn read_only_export_is_refused_without_ro_option() {
 }
 
 #[test]
-fn optional_export_waits_for_its_server() {
+fn optional_lun_can_be_opened_once_its_nbd_server_starts() {
     if !foreign::available(&["nbdkit"]) {
         return;
     }

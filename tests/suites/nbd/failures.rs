@@ -193,7 +193,7 @@ fn qemu_does_not_write_stale_metadata_to_overwritten_image() {
 }
 
 #[test]
-fn full_disk_keeps_flushed_writes() {
+fn flushed_writes_survive_full_host_file_system() {
     let folder = Folder::new();
     let Some(mount) = has_qemu().then(|| Mount::tmpfs(&folder, "4m")).flatten() else { return };
     let image = mount.name("a.qcow2");
@@ -203,7 +203,7 @@ fn full_disk_keeps_flushed_writes() {
     assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
     let write =
         |lab: &mut Lab, mib: u32| sense(&lab.peer.write_blocks(0, mib * 2048, &vec![2; MIB / 2], 512));
-    // SPACE ALLOCATION FAILED WRITE PROTECT. A unit attention may warn first.
+    // Write until SPACE ALLOCATION FAILED WRITE PROTECT. An earlier write may get a low-space unit attention.
     assert!((1..16).any(|mib| write(&mut lab, mib) == Some((7, 0x27, 7))));
     assert_eq!(lab.read(0), Ok(1));
     fs::remove_file(mount.name("filler")).unwrap();
@@ -278,7 +278,7 @@ fn lost_writes_are_reported_after_lun_is_readded() {
 }
 
 #[test]
-fn replaced_backing_file_or_extent_needs_forced_reopen() {
+fn lun_fails_until_reopened_if_backing_or_extent_file_is_replaced() {
     if !has_qemu() {
         return;
     }
@@ -301,7 +301,7 @@ fn replaced_backing_file_or_extent_needs_forced_reopen() {
 }
 
 #[test]
-fn truncation_is_not_read_as_zeros() {
+fn read_of_truncated_qcow2_fails_instead_of_returning_zeros() {
     if !has_qemu() {
         return;
     }
@@ -318,7 +318,7 @@ fn truncation_is_not_read_as_zeros() {
 }
 
 #[test]
-fn restored_extent_changes_the_cache_identifier() {
+fn cache_identifier_changes_when_vmdk_extent_file_is_replaced() {
     if !has_qemu() {
         return;
     }
@@ -341,7 +341,7 @@ fn restored_extent_changes_the_cache_identifier() {
 }
 
 #[test]
-fn shutdown_of_all_processes_is_clean() {
+fn sigterm_to_qemu_before_shutdown_loses_no_writes() {
     if !has_qemu() {
         return;
     }
@@ -433,7 +433,7 @@ fn changed_link_to_a_backing_file_is_not_followed() {
 }
 
 #[test]
-fn lun_whose_file_was_replaced_is_not_cloned() {
+fn lun_clone_is_refused_if_source_file_was_replaced() {
     let folder = Folder::new();
     let image = folder.write("a.raw", vec![1; MIB]);
     let lab = Lab::serve(&[folder.name("a.raw,ro")]);
@@ -445,7 +445,7 @@ fn lun_whose_file_was_replaced_is_not_cloned() {
 }
 
 #[test]
-fn modified_backing_file_needs_forced_reopen() {
+fn lun_fails_and_refuses_reopen_if_backing_file_is_modified() {
     if !has_qemu() {
         return;
     }

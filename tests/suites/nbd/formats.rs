@@ -183,7 +183,7 @@ fn serve_check_does_not_modify_or_create_files() {
 }
 
 #[test]
-fn clone_of_a_lun_keeps_its_physical_block() {
+fn clone_inherits_physical_block_size_of_source_lun() {
     let folder = Folder::new();
     folder.write("a.raw", sample());
     let mut lab = Lab::serve(&[folder.name("a.raw,ro,physical_block=512")]);

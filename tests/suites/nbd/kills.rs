@@ -149,16 +149,16 @@ fn kill_repeatedly(layout: &Layout, rounds: usize) {
 }
 
 #[test]
-fn qcow2_flushed_writes_and_fencing_survive_kills() {
+fn flushed_writes_and_fencing_survive_kills_with_qcow2() {
     kill_repeatedly(&Layout { name: "a.qcow2", unit: 64 << 10 }, if full() { 100 } else { 3 });
 }
 
 #[test]
-fn vmdk_flushed_writes_and_fencing_survive_kills() {
+fn flushed_writes_and_fencing_survive_kills_with_vmdk() {
     kill_repeatedly(&Layout { name: "a.vmdk", unit: 64 << 10 }, if full() { 30 } else { 1 });
 }
 
 #[test]
-fn vdi_flushed_writes_and_fencing_survive_kills() {
+fn flushed_writes_and_fencing_survive_kills_with_vdi() {
     kill_repeatedly(&Layout { name: "a.vdi", unit: MIB }, if full() { 30 } else { 1 });
 }

@@ -51,7 +51,8 @@ impl Server {
         panic!("no NBD_OPT_GO");
     }
 
-    /// Reads a request of `kind`, and returns its cookie. Background flushes succeed.
+    /// Reads a request of `kind`, and returns its cookie. Replies with success to any background flush that
+    /// arrives first.
     fn request(&mut self, kind: u16) -> Vec<u8> {
         let header = self.take(28);
         let (found, cookie) = (u16::from_be_bytes([header[6], header[7]]), header[8..16].to_vec());
@@ -84,7 +85,7 @@ fn start(folder: &Folder) -> (Server, Lab) {
     (server.join().unwrap(), lab)
 }
 
-/// Runs `command` while `script` plays the server.
+/// Runs `command` on another thread, while `script` acts as the NBD server.
 fn during<T: Send>(command: impl FnOnce() -> T + Send, script: impl FnOnce()) -> T {
     std::thread::scope(|scope| {
         let command = scope.spawn(command);

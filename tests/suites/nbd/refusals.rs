@@ -145,8 +145,8 @@ fn image_with_overlays_is_refused_for_writing() {
     let base = create(&folder, "base.qcow2", "8M");
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b base.qcow2 base.1700000000").expect_success();
     assert_refused(&base, "base.1700000000 is based on it");
-    // Once the overlay has been served as raw, its qcow2 header counts as initiator data and no longer
-    // protects the base.
+    // Once the overlay has been served as raw, an initiator could have written its qcow2 header. The header
+    // is then ignored, so the base can be served writable.
     Lab::serve(&[format!("{},format=raw", folder.name("base.1700000000"))]).stop();
     Lab::serve(&[base]).stop();
 
@@ -236,7 +236,7 @@ fn symlink_with_ambiguous_backing_file_is_refused() {
 }
 
 #[test]
-fn error_names_compression_despite_explicit_format() {
+fn gzipped_image_is_reported_as_compressed_despite_format_option() {
     if !has_qemu() || !foreign::available(&["gzip"]) {
         return;
     }
@@ -298,8 +298,8 @@ fn changed_backing_file_is_refused() {
     for disk in [&image, &format!("{image},ro"), &folder.name(&format!("copy.vhdx,from={image}"))] {
         assert_refused(disk, &format!("`lunkeep-target image forget --backing {image}`"));
     }
-    // Either record of the backing file is enough: a renamed image has only the extended attribute, and a
-    // compressed image only `backing.json`.
+    // The change must be detected from either the extended attribute or `backing.json`. A renamed image has
+    // only the attribute, and a compressed image only `backing.json`.
     fs::rename(&image, folder.file("renamed.qcow2")).unwrap();
     assert_refused(&folder.name("renamed.qcow2"), "backing file");
     qemu(&folder, "gzip -k renamed.qcow2").expect_success();
@@ -316,7 +316,8 @@ fn changed_backing_file_is_refused() {
     qemu(&folder, "qemu-img commit a.qcow2").expect_success();
     write();
 
-    // After an external snapshot the top overlay is empty, but the layer below it still depends on the base.
+    // Take an external snapshot. A changed base must still be refused: the new top overlay is empty, but the
+    // layer below it depends on the base.
     fs::rename(&image, folder.file("snapshot.qcow2")).unwrap();
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b snapshot.qcow2 a.qcow2").expect_success();
     base(3, 0);
@@ -324,7 +325,7 @@ fn changed_backing_file_is_refused() {
 }
 
 #[test]
-fn inserted_overlay_records_its_backing_file() {
+fn backing_file_change_is_detected_for_overlay_inserted_as_medium() {
     if !has_qemu() {
         return;
     }
@@ -343,7 +344,7 @@ fn inserted_overlay_records_its_backing_file() {
 }
 
 #[test]
-fn extent_of_a_backing_file_is_protected() {
+fn changes_to_extent_file_of_backing_vmdk_are_refused_or_detected() {
     if !has_qemu() {
         return;
     }

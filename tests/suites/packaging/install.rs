@@ -43,8 +43,8 @@ impl Sandbox {
         self.run(Command::new(env!("CARGO")).args(arguments.split(' ')), directory)
     }
 
-    /// Packages the crates and unpacks them into the workspace `crates`, where they stand in for the
-    /// registry's.
+    /// Packages the crates and unpacks them into the workspace `crates`, which uses them in place of the
+    /// crates.io versions.
     fn unpack_crates(&self) {
         self.cargo(&format!("package --locked --no-verify -p {}", CRATES.join(" -p ")), "clone");
         let mut manifest =
@@ -60,7 +60,8 @@ impl Sandbox {
             }
             manifest += &format!("{name} = {{ path = \"{name}\" }}\n");
         }
-        // The unit tests need the same optimised checksums as in the repository.
+        // Copy the repository's build profiles, because the unit tests need the checksum code to be
+        // optimised.
         let original = fs::read_to_string(self.path("clone/Cargo.toml")).unwrap();
         manifest += &original[original.find("[profile.dev]").unwrap()..];
         fs::write(self.path("crates/Cargo.toml"), manifest).unwrap();
@@ -68,7 +69,7 @@ impl Sandbox {
     }
 }
 
-/// Serves a new image with the target in `bin`, and writes and reads it with the initiator there.
+/// Serves a new image, writes to it and reads it back, using the target and initiator programs in `bin`.
 pub(super) fn serves_a_disk(bin: &Path) {
     let folder = Folder::new();
     let mut serve = Command::new(bin.join("lunkeep-target"));

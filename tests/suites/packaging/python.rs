@@ -18,7 +18,7 @@ fn link_programs(folder: &Folder) {
     symlink(PROGRAMS.initiator, folder.file("bin/lunkeep-initiator")).unwrap();
 }
 
-/// Runs the module's tests and the example of its manual page.
+/// Runs the Python module's tests and the example in docs/python.md.
 fn run_tests(mut pytest: Command, folder: &Folder) {
     pytest.args(["-q", "-W", "error", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
     pytest.arg(repository().join("tests/python")).current_dir(folder.path());
@@ -45,7 +45,7 @@ fn python_module_and_pytest_fixtures_pass_their_tests() {
 }
 
 #[test]
-fn release_files_install_and_serve() {
+fn released_tarball_deb_and_wheel_can_serve_a_disk() {
     if !full() {
         return skip("", "installs from PyPI: tests/run --full");
     }

@@ -76,7 +76,7 @@ fn level_two_recovers_losses_and_disconnects() {
     }
 }
 
-/// Controls: disabling any one safeguard must make the plan fail.
+/// Disabling any one recovery mechanism must make the simulation fail.
 #[test]
 fn negative_control_each_safeguard_is_needed() {
     for (sabotage, plan) in [

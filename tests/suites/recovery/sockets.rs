@@ -191,7 +191,7 @@ async fn work(
     Ok(last)
 }
 
-/// Runs a plan above level 0, where no command may fail.
+/// Runs `plan` at error recovery level 1 or 2. No command may fail.
 fn run_plan(plan: Plan, run: u64) -> Result<[u64; 4], String> {
     let seed = seed(&format!("{plan:?}, run {run}"));
     let bench = Bench::new();

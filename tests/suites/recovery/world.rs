@@ -79,7 +79,7 @@ struct Wire {
     down: VecDeque<RawPdu>,
 }
 
-/// A command's operation and slot.
+/// A submitted read or write. `slot` is the index of the region of the medium that it accesses.
 #[derive(Clone, Debug)]
 enum Work {
     Write { slot: usize, data: Bytes },
@@ -99,7 +99,7 @@ pub(super) struct World {
     target: Session,
     initiator: FullFeature,
     wires: Vec<Wire>,
-    /// Dropped connections that one side has not noticed yet.
+    /// Dropped connections that the target has not noticed yet. The next field is the same for the initiator.
     target_unaware: Vec<(Cid, Instant)>,
     initiator_unaware: Vec<(Cid, Instant)>,
     /// When the initiator logs in again, and under which CID.
@@ -510,7 +510,7 @@ impl World {
         self.wires.push(Wire { cid, up: VecDeque::new(), down: VecDeque::new() });
     }
 
-    /// Processes the pending events of both machines.
+    /// Processes the pending events of the target's and the initiator's state machines.
     fn drain(&mut self) -> Result<(), String> {
         while let Some(event) = self.target.poll_event() {
             self.serve(event)?;

@@ -93,7 +93,7 @@ fn detects_wrong_unit_attention() {
 }
 
 #[test]
-fn detects_conflict_for_invalid_release() {
+fn detects_conflict_status_instead_of_invalid_release_sense() {
     let lie = about(0x5f, |pdu, _| {
         if pdu.code() == Some((0x26, 4)) {
             pdu.set_status(0x18);
@@ -130,7 +130,7 @@ fn detects_truncated_additional_length() {
 }
 
 #[test]
-fn detects_nonzero_all_registrants_key() {
+fn detects_nonzero_key_of_all_registrants_reservation() {
     let lie = parameter_data(1, |data| {
         if data.len() == 24 && matches!(data[21] & 0x0f, 7 | 8) {
             data[15] = 1;
@@ -141,7 +141,8 @@ fn detects_nonzero_all_registrants_key() {
 
 #[test]
 fn detects_registrations_lost_on_logout() {
-    // Give each login of a port a different ISID, and restore the original in the response.
+    // Rewrite the ISID in each login request, so that the target sees a new initiator port. Restore the
+    // original ISID in the response.
     let mut logins: HashMap<[u8; 6], u8> = HashMap::new();
     let names: Arc<Mutex<HashMap<[u8; 6], [u8; 6]>>> = Arc::default();
     let known = names.clone();
@@ -176,7 +177,7 @@ fn detects_ignored_aptpl() {
 }
 
 #[test]
-fn detects_forced_unregister_on_move() {
+fn detects_register_and_move_that_always_unregisters() {
     // Always set UNREG.
     let lie: Twist = Box::new(|pdu| {
         if pdu.opcode() == 0x01
@@ -211,13 +212,13 @@ fn detects_incomplete_preempt() {
 }
 
 #[test]
-fn accepts_missing_all_tg_pt_flag() {
+fn tolerates_missing_all_tg_pt_bit_in_read_full_status() {
     let unsaid = parameter_data(3, |data| data.iter_mut().skip(20).take(1).for_each(|flags| *flags &= !2));
     is_accepted("all-tg-pt/shown", unsaid);
 }
 
 #[test]
-fn accepts_conflict_for_unregistered_sender() {
+fn tolerates_conflict_status_for_replace_lost_reservation() {
     let conflict = about(0x5f, |pdu, cdb| {
         if cdb[1] == 8 && pdu.status().is_some() {
             pdu.set_status(0x18);
@@ -227,7 +228,7 @@ fn accepts_conflict_for_unregistered_sender() {
 }
 
 #[test]
-fn accepts_missing_types_without_type_mask() {
+fn tolerates_unsupported_type_if_target_reports_no_type_mask() {
     let mut untold = parameter_data(2, |data| {
         if let [_, _, _, modes, types @ ..] = data.as_mut_slice() {
             *modes &= !0x80;

@@ -64,7 +64,7 @@ fn each_change_is_logged_with_generation() {
     good(&mut one, 0, 0, 0, 1);
     good(&mut two, 6, 0, 0, 2);
     good(&mut one, 1, 1, 1, 0);
-    // No-ops and conflicts are not logged.
+    // A repeated RESERVE and a conflicting RESERVE change nothing, so they must not be logged.
     good(&mut one, 1, 1, 1, 0);
     assert_eq!(persistent_out(&mut two, 0, 1, 1, 2, 0).status, CONFLICT);
     good(&mut one, 2, 1, 1, 0);

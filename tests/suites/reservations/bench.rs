@@ -32,11 +32,11 @@ pub(super) struct Setup {
     pub(super) settings: Settings,
     /// The targets. Each exports both LUNs, the second target in reverse order.
     pub(super) targets: &'static [&'static str],
-    /// One portal in each of these portal groups.
+    /// The portal group tags. The server gets one portal in each group.
     pub(super) groups: &'static [u16],
     /// The reservation store of LUN 0. The default is a file.
     pub(super) reservations: Option<ReservationConfig>,
-    /// The disk behind LUN 0's gate. The default is a new memory disk.
+    /// The disk that LUN 0's `GatedDisk` wraps. The default is a new memory disk.
     pub(super) medium: Option<Arc<dyn Disk>>,
     /// The parameter store of LUN 0. The default is a new in-memory one.
     pub(super) parameters: Option<Arc<MemoryParameters>>,

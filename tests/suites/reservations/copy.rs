@@ -57,8 +57,7 @@ fn fill_source(peer: &mut Peer) {
     }
 }
 
-/// Begins a copy from LUN 1 to LUN 0, with the command sent to `lun`, and returns when its first chunk waits
-/// at the gate.
+/// Starts a copy from LUN 1 to LUN 0, and waits until its first write stalls. The command is sent to `lun`.
 pub(super) fn begin_copy(bench: &Bench, peer: &mut Peer, lun: u8) {
     fill_source(peer);
     let list = copy_list(1, 0, CHUNKS);
@@ -101,7 +100,7 @@ fn preempt_drains_and_stops_copy() {
 }
 
 #[test]
-fn preempt_and_abort_stops_copy_from_other_lun() {
+fn preempt_and_abort_on_destination_stops_copy_sent_to_source_lun() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
@@ -111,11 +110,11 @@ fn preempt_and_abort_stops_copy_from_other_lun() {
 }
 
 #[test]
-fn preempt_and_abort_stops_copy_without_reservation() {
+fn preempt_and_abort_stops_copy_even_if_lun_is_not_reserved() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     begin_copy(&bench, &mut one, 1);
-    // Without a reservation, the preempted nexus may still write.
+    // The LUN is not reserved, so the preempted nexus keeps write access. Only the abort can stop its copy.
     begin_basic(&mut two, 5, 1, 2, 1);
     assert_unanswered(&bench, &mut two);
     bench.disks[0].open();
@@ -150,7 +149,8 @@ fn fence_does_not_wait_for_stalled_source_read() {
         if action == 4 {
             assert_eq!(response(&mut one).bhs[3], CHECK_CONDITION, "the copy is over");
         }
-        // If the copy were still running, it would write before this loop ends.
+        // Run unrelated copies as a delay. If the preempted copy were still running, it would write
+        // meanwhile.
         for _ in 0..20 {
             assert_eq!(copy(&mut two, 1, 1, 1).status, GOOD);
         }
@@ -208,7 +208,7 @@ fn copy_obeys_reservations_of_both_luns() {
 
 /// Control: the other tests' checks detect a copy that bypasses its destination's reservations.
 #[test]
-fn negative_control_unchecked_copy_lands_after_fence() {
+fn negative_control_copy_bypassing_reservations_writes_after_fence() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);

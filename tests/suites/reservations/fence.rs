@@ -118,7 +118,7 @@ fn preempt_rejects_queued_writes_without_waiting() {
 }
 
 #[test]
-fn preempt_and_abort_drains_only_current_chunk() {
+fn preempt_and_abort_waits_only_for_write_same_chunks_in_flight() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -128,7 +128,7 @@ fn preempt_and_abort_drains_only_current_chunk() {
 }
 
 #[test]
-fn reserve_drains_unregistered_writes() {
+fn reserve_waits_for_write_of_unregistered_initiator() {
     let bench = Bench::new();
     let (mut one, _two) = bench.registered();
     let mut stranger = bench.login(3);
@@ -141,7 +141,7 @@ fn reserve_drains_unregistered_writes() {
 }
 
 #[test]
-fn register_and_move_drains_old_holder() {
+fn register_and_move_waits_for_write_of_old_holder() {
     let bench = Bench::new();
     let (mut one, _two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -158,7 +158,8 @@ fn register_and_move_drains_old_holder() {
     begin_out(&mut one, &[0x5f, 7, 0, 0, 0, 0, 0, 0, u8::try_from(list.len()).unwrap(), 0], &list);
     assert_unanswered(&bench, &mut one);
     bench.disks[0].open();
-    // The two responses may arrive in either order, but the move completes only after the write has landed.
+    // The responses to the write and to REGISTER AND MOVE may arrive in either order, but only after the
+    // write has reached the disk.
     let answers = [response(&mut one), response(&mut one)];
     assert!(answers.iter().all(|frame| frame.bhs[3] == GOOD), "{answers:02x?}");
     assert_eq!(bench.disks[0].passed(), 1);
@@ -166,7 +167,7 @@ fn register_and_move_drains_old_holder() {
 }
 
 #[test]
-fn unregister_drains_own_writes() {
+fn unregister_waits_for_write_of_same_nexus() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
@@ -182,7 +183,7 @@ fn unregister_drains_own_writes() {
 }
 
 #[test]
-fn spc2_reserve_drains_other_writes() {
+fn spc2_reserve_waits_for_write_of_other_initiator() {
     let bench = Bench::new();
     let (mut one, mut two) = (bench.login(1), bench.login(2));
     begin_write(&mut two, 0, 0);
@@ -194,7 +195,7 @@ fn spc2_reserve_drains_other_writes() {
 }
 
 #[test]
-fn preempt_drains_closed_session() {
+fn preempt_waits_for_write_of_closed_session() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -206,7 +207,7 @@ fn preempt_drains_closed_session() {
 }
 
 #[test]
-fn fence_timeout_keeps_old_holder() {
+fn timed_out_preempt_leaves_reservation_unchanged() {
     let bench = Bench::with(|settings| settings.drain_timeout = Duration::from_millis(50));
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -233,7 +234,7 @@ fn reserve_has_no_effect_if_it_cannot_be_persisted() {
 }
 
 #[test]
-fn control_commands_work_with_all_threads_stalled() {
+fn pr_commands_and_lun_reset_complete_with_all_io_threads_stalled() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 5, 1, 0).status, GOOD);
@@ -241,7 +242,8 @@ fn control_commands_work_with_all_threads_stalled() {
         begin_write(&mut one, 0, lba);
     }
     bench.disks[0].await_writes(2);
-    // These reservation commands exclude no writer, so they need no drain. They still have to be persisted.
+    // These reservation commands take write access from no nexus, so they need not wait for the stalled
+    // writes. They still have to be persisted.
     assert_eq!(persistent_out(&mut two, 0, 6, 0, 0, 3).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 0, 0, 0, 4).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 1, 1, 4, 0).status, GOOD);
@@ -298,7 +300,7 @@ fn clear_notifies_128_registrants() {
 }
 
 #[test]
-fn cold_reset_cannot_drop_foreign_reservations() {
+fn cold_reset_cannot_clear_reservation_of_another_initiator() {
     for (force, expected) in [(false, 6), (true, 0)] {
         let bench = Bench::with(|settings| settings.force_aptpl = force);
         bench.disks[0].open();
@@ -374,7 +376,7 @@ fn registration_during_fence_is_kept_when_fence_times_out() {
     assert_eq!((keys(&mut third, 0), held(&mut third, 0)), (vec![1, 2, 3], Some((5, 1))));
 }
 
-/// A store that supplies a metadata area of its own.
+/// A LUN state store whose metadata area is a `GatedDisk`, so that writes to the area can be stalled.
 #[derive(Debug)]
 struct GatedArea(MemoryState, Arc<GatedDisk>);
 
@@ -407,7 +409,7 @@ impl ClaimStore for GatedArea {
 }
 
 #[test]
-fn fence_covers_metadata_area_writes() {
+fn preempt_waits_for_write_to_metadata_area() {
     const LOCK: u64 = Layout::METADATA_OFFSET / 512 + 1;
     // PREEMPT, and PREEMPT AND ABORT.
     for action in [4, 5] {
@@ -417,7 +419,8 @@ fn fence_covers_metadata_area_writes() {
         let bench = Bench::of(Setup { reservations, ..Setup::default() });
         let (mut one, mut two) = bench.registered();
         assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
-        // The second COMPARE AND WRITE waits for the range, and would succeed after the first.
+        // Send two COMPARE AND WRITEs to one block. The first stalls. The second waits for the first, and
+        // would succeed if it were not fenced.
         for old in [0, 1] {
             begin_out(&mut one, &rw16(0x89, LOCK, 1), &[[old; BLOCK], [old + 1; BLOCK]].concat());
             area.await_writes(1);

@@ -56,7 +56,7 @@ struct Cluster {
     slow_publish: Mutex<()>,
     /// Lock this to block gateway A before it writes the reservation record.
     slow_write: Mutex<()>,
-    /// Number of record writes that A has requested.
+    /// The number of times that gateway A has tried to write the reservation record.
     writes_of_a: AtomicU64,
     units: Mutex<BTreeMap<MemberId, Arc<dyn GatewayUnit>>>,
     parameters: Arc<MemoryParameters>,
@@ -143,7 +143,7 @@ impl LunStateStore for Gateway {
     }
 
     fn join(&self, follower: Arc<dyn Follower>) {
-        // Each gateway must join only once, since only LUN 0 uses this store.
+        // Each gateway must call `join` only once, since only its LUN 0 uses this store.
         assert!(self.cluster.followers.lock().unwrap().insert(self.id, follower).is_none());
     }
 
@@ -277,7 +277,7 @@ fn start(cluster: &Arc<Cluster>, id: MemberId, groups: &'static [u16], settings:
 
 const STANDBY: Option<(u8, u8, u8)> = Some((2, 4, 0x0b));
 
-/// Takes the pending unit attentions of LUN 0.
+/// Clears the pending unit attentions of LUN 0, and returns their ASC and ASCQ.
 fn attentions(peer: &mut Peer) -> Vec<(u8, u8)> {
     let next = |_| peer.command_in(0, &[0; 6], 0).sense_code().filter(|sense| sense.0 == 6);
     (0..8).map_while(next).map(|(_, code, qualifier)| (code, qualifier)).collect()
@@ -299,13 +299,13 @@ fn eventually(mut condition: impl FnMut() -> bool) {
 /// Logs in without waiting for LUN 0 to become ready.
 fn login(bench: &Bench, isid: u16) -> Peer {
     let mut peer = Peer::login(bench.portals[0], super::bench::TARGET, isid);
-    // LUN 0 may be in standby, but this still clears its unit attention.
+    // Clear LUN 0's unit attention with TEST UNIT READY, which works even on a standby gateway.
     assert_ne!(peer.command_in(0, &[0; 6], 0).status, GOOD);
     peer
 }
 
-/// Node 1 registers through A, reserves, and has a write stalled at A. Node 2 registers through B, which then
-/// takes over.
+/// Node 1 registers and reserves through gateway A, where its write stalls. Node 2 registers through gateway
+/// B. Then B becomes the owner of the medium.
 fn taken_over(cluster: &Cluster, a: &Bench, b: &Bench) -> (Peer, Peer) {
     let (mut one, mut two) = (login(a, 1), login(b, 2));
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
@@ -324,7 +324,7 @@ fn first_block(cluster: &Cluster) -> Vec<u8> {
 }
 
 #[test]
-fn stalled_gateway_is_fenced_before_response() {
+fn stalled_gateway_is_fenced_before_preempt_completes() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
     *cluster.confirm_timeout.lock().unwrap() = Duration::from_millis(50);
@@ -360,7 +360,7 @@ fn negative_control_write_lands_without_gateway_fence() {
 }
 
 #[test]
-fn healthy_gateway_confirms_and_is_not_fenced() {
+fn gateway_that_confirms_preempt_in_time_is_not_fenced() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
     begin_basic(&mut two, 4, 1, 2, 1);

@@ -13,7 +13,7 @@ use super::bench::{Bench, Setup};
 use super::fence::{assert_waits, begin_basic, begin_write, response};
 use super::*;
 
-/// Keys of exclusive claims with the heartbeat flag.
+/// Reservation keys that encode an exclusive claim with heartbeats enabled.
 const ONE: u64 = 0x1ee7_001d_0000_0001;
 const TWO: u64 = 0x1ee7_002d_0000_0002;
 

@@ -107,7 +107,7 @@ fn abort_task_cancels_draining_fence() {
 }
 
 #[test]
-fn queued_fence_runs_after_abort_task_set_cancels_first() {
+fn second_preempt_runs_after_first_preempt_is_aborted() {
     let bench = Bench::new();
     let (mut one, mut two, _) = waiting(&bench, PREEMPT);
     let mut third = bench.login(3);
@@ -125,7 +125,7 @@ fn queued_fence_runs_after_abort_task_set_cancels_first() {
 }
 
 #[test]
-fn third_party_reset_cancels_fence_and_waits_for_write() {
+fn lun_reset_by_third_node_cancels_preempt_and_waits_for_write() {
     for kind in [LOGICAL_UNIT_RESET, CLEAR_TASK_SET] {
         let bench = Bench::new();
         let (mut one, mut two, _) = waiting(&bench, PREEMPT_AND_ABORT);
@@ -142,7 +142,7 @@ fn third_party_reset_cancels_fence_and_waits_for_write() {
 }
 
 #[test]
-fn sender_disconnect_cancels_fence() {
+fn pending_preempt_is_cancelled_if_its_sender_disconnects() {
     for logs_out in [false, true] {
         let bench = Bench::new();
         let (mut one, two, _) = waiting(&bench, PREEMPT);
@@ -170,7 +170,7 @@ fn sender_disconnect_cancels_fence() {
 }
 
 #[test]
-fn fence_drains_despite_victim_logout_or_abort() {
+fn preempt_waits_for_write_even_if_victim_logs_out_or_aborts_it() {
     for logs_out in [false, true] {
         let bench = Bench::new();
         let (mut one, mut two, _) = waiting(&bench, PREEMPT);
@@ -197,7 +197,7 @@ fn fence_drains_despite_victim_logout_or_abort() {
 }
 
 #[test]
-fn fence_drains_disconnected_victim_and_survives_relogin() {
+fn disconnected_victim_is_drained_and_stays_fenced_after_login() {
     let bench = Bench::new();
     let (one, mut two, _) = waiting(&bench, PREEMPT);
     drop(one);

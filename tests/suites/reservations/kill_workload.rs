@@ -52,7 +52,8 @@ fn found(peer: &mut Peer) -> State {
     (model, generation)
 }
 
-/// A random command. Few keys are used, so that it often succeeds.
+/// Returns a random PERSISTENT RESERVE OUT command. Its keys come from a small set, so that it often
+/// succeeds.
 fn any_command(random: &mut Random, from: u8) -> ModelCommand {
     let action = [0, 0, 6, 6, 6, 1, 1, 2, 3, 4, 4, 5, 5, 7][pick(random, 14)];
     let kind = [1, 3, 5, 5, 6, 7, 8][pick(random, 7)];
@@ -122,7 +123,8 @@ fn node(mut peer: Peer, from: u8, clock: &AtomicUsize, mut random: Random) -> Ve
     calls
 }
 
-/// Runs the process once from the state `before`, and returns the calls in order.
+/// Starts the server with the reservation state `before`, and kills it while the nodes send commands. Returns
+/// those commands in order.
 fn run_process(folder: &Folder, random: &mut Random, before: &State) -> Vec<Call> {
     let target = serve(folder);
     let peers: Vec<_> = (0..NODES).map(|node| login(&target, node)).collect();
@@ -170,7 +172,7 @@ fn record_is_linearizable_across_kills() {
         let unanswered: Vec<_> = calls.iter().filter(|call| call.answered.is_none()).collect();
         answered += calls.len() - unanswered.len();
         open += unanswered.len();
-        // Count the runs in which an unanswered command must have taken effect.
+        // Count the runs whose final state shows that a command took effect although it got no response.
         if !unanswered.is_empty() {
             let told: Vec<_> = calls.iter().filter(|call| call.answered.is_some()).cloned().collect();
             kept += usize::from(!is_linearizable(&before, &told, &after));

@@ -61,7 +61,7 @@ fn acknowledged_change_survives_kill() {
 }
 
 #[test]
-fn damaged_record_blocks_lun_until_replaced() {
+fn damaged_record_blocks_io_until_replace_lost_reservation() {
     let folder = Folder::new();
     let target = serve(&folder);
     let mut one = login(&target, 1);

@@ -34,7 +34,7 @@ impl LunStateStore for Hanging {
 }
 
 #[test]
-fn clear_stored_after_its_timeout_is_rolled_back() {
+fn pr_clear_is_rolled_back_if_persisted_after_it_timed_out() {
     let store = Arc::new(Hanging::default());
     let reservations = Some(ReservationConfig { store: store.clone(), ..ReservationConfig::in_memory() });
     let settings = Settings { drain_timeout: Duration::from_secs(2), ..Settings::default() };

@@ -68,7 +68,8 @@ fn cluster() -> (Bench, Vec<Peer>) {
     (bench, peers)
 }
 
-/// A key as Windows makes them: unique to the node, with Microsoft's mask in the low half.
+/// A reservation key in the format of Windows: unique to the node, with Microsoft's signature in the low 32
+/// bits.
 fn windows_key(node: usize) -> u64 {
     (node as u64 + 1) << 40 | 0x7466_734d
 }
@@ -100,7 +101,8 @@ fn windows_cluster_validates_defends_and_fails_over() {
     assert_eq!((read(&mut stranger), write(&mut stranger)), (GOOD, CONFLICT));
     assert_eq!(out(&mut stranger, PREEMPT, TYPE, first_key, first_key), CONFLICT);
     assert_eq!(out(&mut stranger, CLEAR, 0, first_key, 0), CONFLICT);
-    // One defence round: register again, read the keys, and preempt foreign ones.
+    // The owner defends its reservation: it registers again, reads the keys, and preempts those without
+    // Microsoft's signature.
     assert_eq!(out(&mut stranger, IGNORE, 0, 0, 0xbad), GOOD);
     assert_eq!(out(&mut nodes[0], IGNORE, 0, 0, first_key), GOOD);
     assert_eq!(holder(&mut nodes[0]), Some((TYPE, first_key)));
@@ -109,7 +111,8 @@ fn windows_cluster_validates_defends_and_fails_over() {
     assert_eq!(foreign, [0xbad]);
     assert_eq!(out(&mut nodes[0], PREEMPT, TYPE, first_key, 0xbad), GOOD);
     assert_eq!(write(&mut stranger), CONFLICT);
-    // The disk fails over from node to node. The old owner loses both paths at once and cannot preempt back.
+    // Each node in turn preempts the owner. The old owner loses the registrations of both paths, and so
+    // cannot preempt the new owner.
     for node in 1..nodes.len() {
         let (old, new) = (windows_key(node - 1), windows_key(node));
         assert_eq!(out(&mut nodes[node], IGNORE, 0, 0, new), GOOD);
@@ -140,8 +143,8 @@ fn unfence(peer: &mut Peer, key: u64, aptpl: bool) {
     let existed = all_keys(peer).contains(&key);
     assert_eq!(ignore(peer, key, aptpl), GOOD);
     if existed {
-        // Stale registrations of other ISIDs share the key. So the node preempts its own key, and registers
-        // again if its own registration was removed too.
+        // Remove the stale registrations of the node's earlier ISIDs by preempting its own key. Register
+        // again if that removed the current registration too.
         assert_eq!(out(peer, PREEMPT, TYPE, key, key), GOOD);
         if !all_keys(peer).contains(&key) {
             assert_eq!(ignore(peer, key, aptpl), GOOD);
@@ -160,7 +163,7 @@ fn fence(by: &mut Peer, own: u64, victim: u64, aptpl: bool) {
     assert!(holder(by).is_some());
 }
 
-/// fence_scsi --action=monitor, and the watchdog script on the node.
+/// Whether `key` is registered, as checked by `fence_scsi --action=monitor` and by its watchdog script.
 fn is_unfenced(peer: &mut Peer, key: u64) -> bool {
     all_keys(peer).contains(&key)
 }
@@ -180,7 +183,7 @@ fn log_in_all(target: &Target) -> Vec<Peer> {
 }
 
 #[test]
-fn pacemaker_fences_across_restart() {
+fn fence_scsi_fences_survive_target_restart_only_with_aptpl() {
     for aptpl in [true, false] {
         let folder = Folder::new();
         let target = served(&folder);
@@ -228,7 +231,7 @@ fn pacemaker_fences_across_restart() {
 }
 
 #[test]
-fn multipath_hosts_hold_move_and_lose_reservation() {
+fn mpathpersist_sequences_handle_path_loss_and_preemption() {
     let (bench, mut first) = cluster();
     first.truncate(8);
     let path = |isid| {
@@ -258,8 +261,8 @@ fn multipath_hosts_hold_move_and_lose_reservation() {
     assert_eq!(out(&mut second[0], PREEMPT, TYPE, key(0), key(0)), GOOD);
     assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD);
     assert_eq!(holder(&mut second[0]), None);
-    // The dead path returns and registers. To rule out a fence, the host checks before and after that its key
-    // is still registered on another path.
+    // The failed path logs in and registers again. To confirm that it has not been fenced, the host checks
+    // before and after registering that its key still exists on another path.
     let mut back = bench.login(1);
     let before = all_keys(&mut back);
     assert!(before.contains(&key(0)));
@@ -270,7 +273,7 @@ fn multipath_hosts_hold_move_and_lose_reservation() {
     assert_eq!(out(&mut second[1], PREEMPT_AND_ABORT, TYPE, key(1), key(0)), GOOD);
     assert_eq!((write(&mut back), write(&mut second[0])), (CONFLICT, CONFLICT));
     assert_eq!(holder(&mut second[1]), Some((TYPE, key(1))));
-    // A path that comes up now finds its host's key gone, and unregisters again.
+    // A new path of the fenced host registers. It then unregisters, because no other path has the host's key.
     let mut late = path(9);
     let _ = out(&mut late, IGNORE, 0, 0, key(0));
     assert_eq!(out(&mut late, REGISTER, 0, key(0), 0), GOOD);
@@ -318,12 +321,12 @@ fn esx_hosts_lock_with_ats_and_reserve() {
         if host % 2 == 0 {
             assert_eq!(status(|| hosts[host].command_in(0, &[0x17, 0, 0, 0, 0, 0], 0)), GOOD);
         } else {
-            // The host hangs, so another resets the LUN, which releases the reservation.
+            // Simulate a hung holder: another host resets the LUN, which releases the reservation.
             super::interrupted::reset(&mut hosts[other]);
         }
         assert_eq!(write(&mut hosts[other]), GOOD);
     }
-    // A cluster of guests: every host registers its guest's key, and all are holders.
+    // Guest clustering: each host registers its VM's key, and the VMs share an All Registrants reservation.
     for (host, peer) in hosts.iter_mut().enumerate() {
         assert_eq!(out(peer, REGISTER, 0, 0, host as u64 + 1), GOOD);
     }
@@ -339,7 +342,7 @@ fn esx_hosts_lock_with_ats_and_reserve() {
 /// 32 sessions fill every thread and queue slot with stalled writes. Reservation commands and task management
 /// must still complete.
 #[test]
-fn control_commands_work_under_saturation() {
+fn pr_commands_and_tmfs_complete_while_io_queues_are_full() {
     let bench = Bench::new();
     let mut writers: Vec<Peer> = (100..132).map(|isid| bench.login(isid)).collect();
     let mut owner = bench.login(1);

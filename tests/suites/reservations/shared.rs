@@ -56,7 +56,8 @@ fn all_tg_pt_covers_both_targets() {
     let mut stranger = Peer::login(bench.portals[1], OTHER, 2);
     assert!(stranger.is_ready(1));
     assert_eq!(stranger.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
-    // The command advanced PRGENERATION once. Unregistering affects only the port that it is sent through.
+    // Unregistering affects only the port that it is sent through. PRGENERATION is then 2, because the
+    // ALL_TG_PT registration incremented it only once.
     assert_eq!(persistent_out(&mut b, 0, 0, 0, 5, 0).status, GOOD);
     assert_eq!(full_status(&mut c, 1).iter().map(|found| found.0).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(persistent_in(&mut c, 1, 0).data[..4], 2u32.to_be_bytes());
@@ -71,11 +72,11 @@ fn read_keys_reports_full_additional_length() {
 }
 
 #[test]
-fn each_path_reports_its_port() {
+fn inquiry_reports_relative_target_port_of_each_path() {
     let (_bench, peers) = four();
     for (mut peer, (port, lun)) in peers.into_iter().zip(PORTS.into_iter().zip([0, 0, 1, 1])) {
         let page = peer.command_in(lun, &[0x12, 1, 0x83, 0, 255, 0], 255).data;
-        // Relative target port identifier: binary, of the target port, type 4.
+        // Find the designator with ASSOCIATION 1 (target port) and type 4 (relative target port identifier).
         let at = page.windows(4).position(|header| header[1] & 0x3f == 0x14 && header[3] == 4).unwrap();
         assert_eq!(page[at + 6..at + 8], port.to_be_bytes(), "{page:02x?}");
     }
@@ -104,7 +105,7 @@ fn reservation_moves_across_targets() {
 }
 
 #[test]
-fn preempt_drains_across_targets() {
+fn preempt_waits_for_write_sent_through_other_target() {
     let (bench, [mut a, _, mut c, _]) = four();
     assert_eq!(register(&mut a, 0, 1, 0).status, GOOD);
     assert_eq!(register(&mut c, 1, 2, 0).status, GOOD);
@@ -134,7 +135,7 @@ fn preempt_and_abort_works_across_targets() {
 }
 
 #[test]
-fn spc2_reserve_works_across_targets() {
+fn spc2_reserve_excludes_initiators_of_other_target() {
     let (bench, [mut a, _, mut c, _]) = four();
     begin_write(&mut c, 1, 0);
     bench.disks[0].await_writes(1);
@@ -146,7 +147,7 @@ fn spc2_reserve_works_across_targets() {
 }
 
 #[test]
-fn reset_works_across_targets() {
+fn lun_reset_drains_and_notifies_sessions_of_both_targets() {
     let (bench, [mut a, mut b, mut c, mut d]) = four();
     begin_write(&mut c, 1, 0);
     bench.disks[0].await_writes(1);
@@ -200,7 +201,8 @@ fn port_numbers_survive_restart_and_reconfiguration() {
     assert_eq!(before.iter().map(|found| (found.0, found.2)).collect::<Vec<_>>(), [(1, false), (2, true)]);
     target.kill();
 
-    // Restart without target A: B now owns the image, and a new target is listed first.
+    // Restart without target A. The image is now configured in target B, and a new target that shares it is
+    // listed first.
     let target = configured(&folder, &(same(NEW, B) + &own(B)));
     let (mut new, mut b) = (login(&target, NEW), login(&target, B));
     assert_eq!(full_status(&mut new, 0), before);
@@ -213,7 +215,7 @@ fn port_numbers_survive_restart_and_reconfiguration() {
 }
 
 #[test]
-fn duplicate_image_is_rejected_with_hint() {
+fn error_for_image_in_two_targets_suggests_same_as_option() {
     let folder = Folder::new();
     let text: String = [A, B]
         .map(|name| {

@@ -45,7 +45,7 @@ fn repeated_logins_reinstate_session() {
 }
 
 #[test]
-fn unread_data_uses_bounded_memory() {
+fn memory_is_bounded_if_peers_never_read_data_in() {
     let scene = Scene::new();
     // Each read is 1 MiB, 2 GiB in total, and the peers read none of it.
     let mut peers: Vec<Peer> = (1..=4).map(|isid| scene.peer(isid)).collect();
@@ -62,7 +62,7 @@ fn unread_data_uses_bounded_memory() {
 }
 
 #[test]
-fn unread_pings_use_bounded_memory() {
+fn memory_is_bounded_if_peer_never_reads_ping_responses() {
     let scene = Scene::new();
     let mut peer = scene.peer(1);
     let ping = Frame::new(opcode::NOP_OUT | 0x40)

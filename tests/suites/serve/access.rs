@@ -90,7 +90,7 @@ impl Lab {
     }
 }
 
-/// The sense data of a write.
+/// Writes one block, and returns the sense code if the write fails.
 fn write(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
     peer.is_ready(lun);
     peer.write_blocks(lun, 0, &[7; 512], 512).sense_code()
@@ -183,7 +183,7 @@ fn read_only_initiator_cannot_modify_lun() {
 }
 
 #[test]
-fn revoking_access_keeps_sessions_without_end_sessions_flag() {
+fn revoking_access_ends_sessions_only_with_end_sessions_flag() {
     let lab = Lab::new(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}]"), &[]);
     let (mut stays, mut revoked) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
     assert!(lab.refused(&format!("access allow {A} --lun 0=1")).contains("--force"), "another disk as LUN 0");
@@ -213,7 +213,7 @@ fn revoking_access_keeps_sessions_without_end_sessions_flag() {
 }
 
 #[test]
-fn second_connection_must_have_same_access_and_can_be_dropped() {
+fn added_connection_must_match_session_access_and_ctl_can_close_it() {
     let lab = Lab::new("others = 'allow'\ninitiator = [{ from = ['127.0.0.4'], read_only = true }]", &[]);
     let (mut first, mut other) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
     assert_eq!(lab.join(A, 4, 2, first.tsih).err(), Some(Refused { class: 2, detail: 8 }));
@@ -348,7 +348,7 @@ fn saved_default_deny_survives_removal_of_last_initiator() {
 }
 
 #[test]
-fn access_allow_refuses_to_drop_restriction_without_force() {
+fn removing_write_protection_or_lun_mask_is_refused_without_force() {
     let lab = Lab::new("", &[]);
     lab.ctl(&format!("access allow {A} --lun 1 --read-only"));
     assert!(lab.refused(&format!("access allow {A} --lun 1")).contains("write protection"));

@@ -107,7 +107,7 @@ impl Lab {
     }
 }
 
-/// Returns how many commands succeeded, or the first violation.
+/// Runs a random sequence of commands. Returns how many succeeded, or describes the first violated invariant.
 fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Result<u32, String> {
     let (folder, mut random) = (Folder::new(), Random::new(seed));
     let root = folder.path().canonicalize().unwrap().join("lab");

@@ -224,7 +224,8 @@ fn every_route_matches_openapi() {
             methods.as_object().unwrap().keys().map(move |method| (path.clone(), method.clone()))
         })
         .collect();
-    // These requests succeed only during a merge or on a gateway. The suite `ceph` tests gateways.
+    // Test only the error responses of these routes, because they succeed only during a merge or on a
+    // gateway. The `ceph` suite tests gateways.
     for (method, path, body, status) in [
         ("POST", "/v1/snapshots/cancel", Some(r#"{"name": "one"}"#), 409),
         ("POST", "/v1/gateways/move", Some(r#"{"lun": "0", "gateway": "a"}"#), 409),
@@ -362,7 +363,7 @@ fn tcp_listener_requires_token() {
         page.head
     );
     lab.target.stop();
-    // `[web]` without a token prevents the start.
+    // The server must refuse to start if the `[web]` section has no token.
     let folder = Folder::new();
     let config = folder.write(
         "bare.toml",

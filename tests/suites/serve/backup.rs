@@ -125,7 +125,7 @@ impl Model {
         peer.logout();
     }
 
-    /// Flattens `image` with `image convert`.
+    /// Asserts that `image`, flattened with `image convert`, has the model's content.
     #[track_caller]
     fn assert_in(&self, folder: &Folder, image: &str) {
         run(folder, &format!("image convert {image} flat.raw")).expect_success();
@@ -269,10 +269,10 @@ fn reflink_and_snapshot_backup_is_consistent_across_luns() {
     assert_eq!(names(host.path().as_ref()), ["a.raw", "a.raw.lunkeep", "c.raw", "c.raw.lunkeep"]);
 }
 
-/// Uses only raw LUNs. A snapshot of another format would pause the writer, and so hide a failure to pause
-/// I/O for the reflinks.
+/// Uses only raw LUNs, which are backed up by reflink. A LUN of another format would be paused for its
+/// snapshot, which would stop the writer even if the raw LUNs were not paused.
 #[test]
-fn reflink_only_backup_pauses_all_luns() {
+fn reflink_backup_of_raw_luns_is_consistent_across_luns() {
     let folder = Folder::new();
     let Some(_host) = xfs(&folder) else { return };
     let rounds = if report::full() { 50 } else { 3 };
@@ -330,7 +330,7 @@ fn qcow2_lun_is_reflinked_with_its_backing_file() {
 }
 
 #[test]
-fn unsuitable_lun_is_refused_before_any_change() {
+fn backup_changes_nothing_if_one_lun_cannot_be_backed_up() {
     let folder = Folder::new();
     let Some(_host) = Mount::tmpfs(&folder, "32M") else { return };
     let target = serve(&folder, &["a.vhdx,size=4M", "tmpfs/b.raw,size=4M", "missing.vhdx,optional"]);

@@ -147,7 +147,8 @@ fn snapshot_under_load_is_consistent() {
         });
         let status = ctl(&target, &["status"]);
         assert_eq!(status["targets"][0]["luns"][0]["chain"], 4);
-        // Flushed writes survive a kill, and the configured path still names the served image.
+        // Flush and kill the server. Despite the snapshots, the image at the configured path must have the
+        // last write.
         assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, GOOD);
         let last = acknowledged.load(Ordering::SeqCst);
         target.kill();
@@ -164,7 +165,7 @@ fn snapshot_under_load_is_consistent() {
 }
 
 #[test]
-fn failed_snapshot_keeps_image_served() {
+fn lun_keeps_working_after_failed_snapshot() {
     let folder = Folder::new();
     let target =
         serve(&[format!("{},size=4M", folder.name("a.vhdx")), format!("{},size=4M", folder.name("b.raw"))]);
@@ -270,7 +271,7 @@ fn stdout_write_error_fails_command() {
 }
 
 #[test]
-fn lun_reset_restores_parent_data_and_raises_unit_attention() {
+fn ctl_lun_reset_reverts_to_parent_and_raises_unit_attention() {
     let folder = Folder::new();
     for (format, lun) in [("vhdx", "disk.vhdx"), ("vhd", "disk.vhd")] {
         let disk = folder.name(lun);
@@ -292,7 +293,7 @@ fn lun_reset_restores_parent_data_and_raises_unit_attention() {
         assert_eq!(peer.command_in(0, &[0x16, 0, 0, 0, 0, 0], 0).status, GOOD, "RESERVE(6)");
         assert!(ctl_refused(&target, &["lun", "reset", "0"]).contains("reserved"));
         ctl(&target, &["lun", "reset", "0", "--force"]);
-        // A reset does not undo a grow.
+        // A LUN that has grown keeps its new size after `lun reset`.
         ctl(&target, &["lun", "grow", "0", "12M"]);
         assert_eq!(ctl(&target, &["lun", "reset", "0", "--force"])["size"], 12 << 20, "{format}");
         drop((peer, other));
@@ -388,7 +389,7 @@ fn reinserting_medium_applies_new_options() {
 }
 
 #[test]
-fn reinserting_replaced_file_is_refused_without_its_path() {
+fn inserting_file_replaced_since_eject_requires_explicit_path() {
     let folder = Folder::new();
     let (disk, new) = (folder.name("a.raw"), folder.write("new.raw", vec![0x99; 1 << 20]));
     let target = serve(&[format!("{disk},size=1M,removable")]);
@@ -409,7 +410,7 @@ fn reinserting_replaced_file_is_refused_without_its_path() {
 }
 
 #[test]
-fn insert_cannot_bypass_fence() {
+fn image_with_reservation_cannot_be_inserted_as_writable_medium() {
     for more in [&[][..], &["--no-force-aptpl"]] {
         let folder = Folder::new();
         let disk = folder.name("b.raw");
@@ -434,7 +435,7 @@ fn insert_cannot_bypass_fence() {
 }
 
 #[test]
-fn writable_insert_is_refused_if_state_directory_is_missing() {
+fn image_with_missing_state_directory_can_be_inserted_only_read_only() {
     let folder = Folder::new();
     let (disk, state) = (folder.name("b.raw"), folder.name("state"));
     Target::serve(PROGRAMS, ["--state", &state, "--disk", &format!("{disk},size=1M")]).stop();
@@ -448,7 +449,7 @@ fn writable_insert_is_refused_if_state_directory_is_missing() {
 }
 
 #[test]
-fn read_only_lun_stays_read_only() {
+fn lun_stays_read_only_after_medium_change() {
     let folder = Folder::new();
     let disk = folder.write("a.raw", vec![0; 1 << 20]).to_str().unwrap().to_owned();
     let other = folder.write("other.raw", vec![0; 1 << 20]).to_str().unwrap().to_owned();

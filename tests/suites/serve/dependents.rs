@@ -22,7 +22,8 @@ fn assert_refused(folder: &Folder, line: &str, part: &str) {
     assert!(outcome.code() == Some(1) && outcome.stderr.contains(part), "{line}: {outcome}");
 }
 
-/// `base` <- `golden` <- `one` and `two`.
+/// Creates the image `base`, its child `golden`, two children of `golden` (`one` and `two`), and the
+/// unrelated image `other`.
 fn family(extension: &str) -> Folder {
     let folder = Folder::new();
     for line in [
@@ -38,7 +39,7 @@ fn family(extension: &str) -> Folder {
 }
 
 #[test]
-fn commands_refuse_a_parent_unless_overridden() {
+fn modifying_parent_image_is_refused_without_break_children_flag() {
     for extension in ["vhdx", "vhd"] {
         for line in [
             "image resize --size 16M golden.X",
@@ -60,7 +61,7 @@ fn commands_refuse_a_parent_unless_overridden() {
 }
 
 #[test]
-fn parent_is_served_only_read_only() {
+fn serving_parent_image_writable_is_refused_by_default() {
     for extension in ["vhdx", "vhd"] {
         let folder = family(extension);
         let golden = folder.name(&format!("golden.{extension}"));
@@ -143,7 +144,7 @@ fn parent_stays_protected_if_child_file_is_overwritten() {
 }
 
 #[test]
-fn image_forget_does_not_treat_snapshotted_child_as_missing() {
+fn forget_command_keeps_child_that_was_snapshotted() {
     let folder = family("vhdx");
     run(&folder, "image snapshot one.vhdx").expect_success();
     assert!(
@@ -157,7 +158,7 @@ fn parent_is_not_served_as_raw() {
 }
 
 #[test]
-fn snapshots_are_protected_from_merge_and_image_name_reuse() {
+fn merging_into_snapshot_or_reusing_name_of_its_image_is_refused() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
     ctl(&target, &["snapshot", "create", "good"]);
@@ -170,7 +171,7 @@ fn snapshots_are_protected_from_merge_and_image_name_reuse() {
 }
 
 #[test]
-fn clone_takes_recorded_block_size() {
+fn clone_inherits_block_size_with_which_source_was_served() {
     let folder = Folder::new();
     let golden = folder.name("g.raw");
     Target::serve(PROGRAMS, ["--disk", &format!("{golden},size=4M,block=4096")]).stop();
@@ -261,7 +262,8 @@ fn child_refuses_a_vhd_that_another_program_wrote_to() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
-    // Change a range that the parent's fingerprint samples, and then a new block that it does not sample.
+    // A modified parent is detected by a fingerprint that samples its content. Test a write to a sampled
+    // range, and a write to a new block outside the samples.
     for offset in ["4096", "5251072"] {
         let folder = family("vhd");
         let write = |image: &str, at: &str| {
@@ -281,7 +283,7 @@ fn child_refuses_a_vhd_that_another_program_wrote_to() {
 }
 
 #[test]
-fn foreign_snapshots_cannot_be_reverted_to_or_deleted() {
+fn snapshots_of_another_disk_cannot_be_reverted_to_or_deleted() {
     let folder = Folder::new();
     let serve = || Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("d.vhdx"))]);
     let target = serve();
@@ -314,7 +316,7 @@ fn convert_keeps_the_sector_size_of_a_served_raw_image() {
 }
 
 #[test]
-fn from_option_finds_moved_golden_image() {
+fn moved_golden_image_is_found_through_from_option() {
     let folder = Folder::new();
     shell(&folder, "mkdir gold vm");
     run(&folder, "image create --size 8M gold/g.vhdx").expect_success();
@@ -325,7 +327,7 @@ fn from_option_finds_moved_golden_image() {
 }
 
 #[test]
-fn saving_removal_is_refused_if_clone_could_not_find_parent() {
+fn saving_lun_removal_is_refused_if_clone_would_lose_its_parent() {
     let folder = Folder::new();
     shell(&folder, "mkdir u v w");
     let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\
@@ -340,7 +342,7 @@ fn saving_removal_is_refused_if_clone_could_not_find_parent() {
 }
 
 #[test]
-fn delete_names_the_served_clone_that_reads_the_snapshot() {
+fn snapshot_delete_error_names_served_clone_that_depends_on_it() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
     ctl(&target, &["snapshot", "create", "first"]);

@@ -8,7 +8,7 @@ use super::*;
 
 const SIZE: usize = 24 << 20;
 
-/// Serves a clone of a golden image that is half full, and returns its content.
+/// Creates a golden image with data in its first half, and serves a clone of it. Also returns the content.
 fn start(folder: &Folder, extension: &str) -> (Target, Vec<u8>) {
     let mut content = vec![0; SIZE];
     content[..SIZE / 2].fill(0x5a);

@@ -94,7 +94,7 @@ fn disk_is_not_recreated_after_its_file_system_is_unmounted() {
 }
 
 #[test]
-fn disk_is_not_created_below_a_mount_point_of_fstab() {
+fn image_is_not_created_below_unmounted_fstab_mount_point() {
     let (folder, disk) = (Folder::new(), "disks/lab/a.raw,size=1M");
     shell(&folder, r#"mkdir -p disks/lab; echo "LABEL=a $(pwd -P)/disks ext4 nofail 0 2" > fstab"#);
     assert_refuses(&folder, disk, "fstab records that mount point");

@@ -60,7 +60,7 @@ fn removal_of_last_target_can_be_saved() {
 }
 
 #[test]
-fn unusual_names_are_served_with_warning() {
+fn nonstandard_target_names_are_accepted_with_warning() {
     let folder = Folder::new();
     let file = folder.write("lab.toml", "state = 'state'\nportal = [{ listen = '127.0.0.1:0' }]\n");
     let target = Target::configured(PROGRAMS, &file, &[]);

@@ -218,7 +218,7 @@ fn lun_reset_aborts_command_dropped_by_injected_fault() {
 }
 
 #[test]
-fn disconnect_and_freeze_do_not_notify_initiator() {
+fn injected_disconnect_and_freeze_do_not_notify_initiator() {
     let folder = Folder::new();
     let target = lab(&folder);
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));
@@ -301,7 +301,7 @@ fn status_reports_claim_record() {
 }
 
 #[test]
-fn shutdown_requests_logout_then_drops() {
+fn shutdown_requests_logout_then_drops_session() {
     let folder = Folder::new();
     let mut target = lab(&folder);
     let mut a = login(&target, 1);

@@ -69,7 +69,7 @@ fn written_signature_does_not_change_format() {
     assert_eq!(shapes(&target), shapes_before);
     foreign_blocks(&target, true);
 
-    // The server's own changes to an image's length or file must not affect its format.
+    // Growing an image or taking a snapshot must not change the format in which it is served.
     for lun in ["0", "1", "3"] {
         ctl(&target, &["lun", "grow", lun, "40M"]);
     }
@@ -107,7 +107,7 @@ fn format_is_detected_again_after_file_is_replaced() {
 }
 
 #[test]
-fn inserted_medium_keeps_format() {
+fn written_signature_does_not_change_format_of_inserted_medium() {
     let folder = Folder::new();
     let other = folder.write("other.raw", vec![0; 1 << 20]);
     let target = serve([format!("{},size=4M,removable", folder.name("a.vhdx"))]);
@@ -126,7 +126,7 @@ fn inserted_medium_keeps_format() {
 }
 
 #[test]
-fn reinserted_image_keeps_format() {
+fn written_signature_does_not_change_format_after_eject_and_insert() {
     let folder = Folder::new();
     let (own, other) = (folder.name("d"), folder.write("other.raw", vec![0; 1 << 20]));
     let target = serve([format!("{own},size=4M,format=raw,removable")]);

@@ -135,9 +135,9 @@ fn write_in_flight_from_killed_server_blocks_restart() {
     let device = fs::metadata(&image).unwrap().dev();
     let in_flight =
         format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
-    // `HostFile` renews its cache record every 100 ms. A write that triggers a renewal runs in a thread,
-    // which would hang and keep the killed process from exiting. Retry until the write hangs without a
-    // thread.
+    // Retry until a write hangs in io_uring rather than in a thread, because a hung thread would keep the
+    // killed process from exiting. A write uses a thread if `HostFile` must renew its cache record, which
+    // happens every 100 ms.
     let frozen = (0..100).find_map(|_| {
         for mount in [&upper, &lower] {
             rustix::fs::syncfs(fs::File::open(mount.path()).unwrap()).unwrap();
@@ -162,8 +162,8 @@ fn write_in_flight_from_killed_server_blocks_restart() {
 
     let state = folder.name("state");
     let arguments = ["serve", "--listen", "127.0.0.1:0", "--state", &state, "--disk", &disk[0]];
-    // The new server must wait for the image's lock, even if a running process locks a file with the same
-    // inode number on another file system.
+    // Lock an unrelated file that has the image's inode number on another file system. The new server must
+    // not mistake this lock for the image's, and must still wait for the image's lock.
     let unrelated = fs::File::open(lower.name("device")).unwrap();
     assert_eq!(unrelated.metadata().unwrap().ino(), fs::metadata(&image).unwrap().ino());
     rustix::fs::flock(&unrelated, rustix::fs::FlockOperation::LockShared).unwrap();

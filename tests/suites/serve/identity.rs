@@ -1,4 +1,5 @@
-//! Tests of a configured LUN identity: what initiators see, and what must not depend on it.
+//! Tests of LUN identities set in the configuration (NAA, serial number, vendor): initiators see them, and
+//! copies, claims and fences still work.
 
 use super::control::{ctl, ctl_refused};
 use super::*;
@@ -33,7 +34,7 @@ pub(super) fn designators(peer: &mut Peer, lun: u8) -> Vec<String> {
 }
 
 #[test]
-fn chosen_identity_is_reported_saved_and_reloaded() {
+fn configured_identity_is_reported_saved_and_reloaded() {
     let folder = Folder::new();
     let config = configure(&folder, &[lun("a.raw", "")]);
     let target = Target::configured(PROGRAMS, &config, &[]);
@@ -63,7 +64,7 @@ fn chosen_identity_is_reported_saved_and_reloaded() {
 }
 
 #[test]
-fn reload_changes_options_in_place() {
+fn reload_changes_lun_options_without_losing_spc2_reservation() {
     let folder = Folder::new();
     let target = Target::configured(PROGRAMS, &configure(&folder, &[lun("a.vhdx", "")]), &[]);
     let (mut peer, mut other) = (Peer::login(target.portal(), IQN, 1), Peer::login(target.portal(), IQN, 2));
@@ -130,7 +131,7 @@ fn identity_survives_revert_and_is_not_cloned() {
 }
 
 #[test]
-fn copy_and_claim_use_chosen_designators() {
+fn copy_and_claim_commands_work_with_configured_naa() {
     let folder = Folder::new();
     folder.write("a.raw", vec![7; 4 << 20]);
     let luns = [
@@ -148,7 +149,7 @@ fn copy_and_claim_use_chosen_designators() {
 }
 
 #[test]
-fn raw_format_ignores_name_and_content() {
+fn explicit_raw_format_overrides_file_extension_and_signature() {
     let folder = Folder::new();
     let mut disks = Vec::new();
     for name in ["a.vhdx", "b.vhd"] {
@@ -181,7 +182,7 @@ fn raw_format_ignores_name_and_content() {
 }
 
 #[test]
-fn naa_is_recorded_for_added_luns_and_targets() {
+fn naa_of_lun_added_by_ctl_is_recorded_in_state_directory() {
     let folder = Folder::new();
     let target = Target::configured(PROGRAMS, &configure(&folder, &[lun("a.raw", "")]), &[]);
     for (command, naa) in

@@ -53,7 +53,7 @@ fn has_write_cache(peer: &mut Peer, lun: u8) -> bool {
 }
 
 #[test]
-fn lio_disks_and_access_are_kept() {
+fn import_from_lio_preserves_luns_and_access_rules() {
     let folder = Folder::new();
     let target = start(&folder, "saveconfig.json");
     for (initiator, secret) in [(OTHER, Some("wonder")), (ONE, Some("wander")), (ONE, None)] {
@@ -78,7 +78,7 @@ fn lio_disks_and_access_are_kept() {
 }
 
 #[test]
-fn tgt_disks_and_access_are_kept() {
+fn import_from_tgt_preserves_luns_and_access_rules() {
     let folder = Folder::new();
     let target = start(&folder, "targets.conf");
     for (initiator, secret) in [(OTHER, Some("wonder")), (ONE, None)] {

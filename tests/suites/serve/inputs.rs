@@ -106,7 +106,7 @@ fn windows_secret_files_are_decoded() {
 }
 
 #[test]
-fn urls_and_secrets_match_libiscsi() {
+fn initiator_accepts_same_chap_urls_as_libiscsi() {
     let folder = Folder::new();
     let target = serve_with_chap(&folder, |secret| format!("\u{feff}{secret}\n").into());
     target.wait_for_log("save it as UTF-8");

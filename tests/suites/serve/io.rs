@@ -149,7 +149,7 @@ fn invalid_io_values_are_rejected() {
 }
 
 #[test]
-fn reload_changes_io_without_reopen() {
+fn reload_changes_cache_mode_and_limits_without_reopening_lun() {
     let folder = Folder::new();
     if !has_direct_io(&folder) {
         return;
@@ -185,11 +185,12 @@ fn reload_changes_io_without_reopen() {
     config(&folder, "", &lun("a.raw", ""));
     let error = ctl_refused(&target, &["reload"]);
     assert!(error.contains("memory_budget") && error.contains("restart"), "{error}");
-    // The environment overrides the file, so with the variable set the engine does not change.
+    // If `LUNKEEP_IO_ENGINE` is set, it overrides the configuration file, so the reload sees no change of
+    // engine.
     assert_eq!(error.contains("io_engine"), std::env::var_os("LUNKEEP_IO_ENGINE").is_none(), "{error}");
     assert_eq!(settings(&target), both);
 
-    // Naming the format makes the reload reopen the LUN.
+    // Adding the `format` option makes the reload reopen the LUN, which must keep its I/O settings.
     config(
         &folder,
         top,
@@ -202,7 +203,7 @@ fn reload_changes_io_without_reopen() {
 }
 
 #[test]
-fn online_limit_throttles_until_removed() {
+fn bandwidth_limit_set_by_ctl_throttles_io_until_turned_off() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M,iops=9000", folder.name("a.raw"))]);
     let mut peer = login(&target);
@@ -265,7 +266,7 @@ fn unsupported_direct_io_is_rejected() {
 }
 
 #[test]
-fn direct_io_survives_grow_snapshot_kill() {
+fn direct_io_lun_keeps_data_across_grow_snapshot_and_kill() {
     let folder = Folder::new();
     if !foreign::available(&["qemu-img"]) || !has_direct_io(&folder) {
         return;
@@ -307,7 +308,7 @@ fn direct_io_survives_grow_snapshot_kill() {
         fs::copy(folder.file("expected"), &before).unwrap();
         write(&target, 3, [2, 4095, 24500]);
         target.kill();
-        // QEMU cannot read differencing disks either, so flatten the image for the comparison.
+        // Flatten the image for the comparison, because QEMU cannot read differencing disks.
         serve().stop();
         let flat = folder.name(&format!("flat-{extension}.raw"));
         PROGRAMS.target(["image", "convert", &image, &flat]).expect_success();
@@ -349,7 +350,7 @@ fn auto_engine_falls_back_to_threads() {
 }
 
 #[test]
-fn flags_override_the_file() {
+fn command_line_flags_override_config_file() {
     if let Some(error) = lunkeep_target::server::config::IoEngine::io_uring_error() {
         return report::skip("", &format!("no io_uring: {error}"));
     }

@@ -99,7 +99,8 @@ impl Writer {
         done
     }
 
-    /// Checks the writer's part of the disk against the model, and adopts the versions found.
+    /// Checks the writer's part of the disk against the model, and updates the model to the sector versions
+    /// read.
     async fn verify(&mut self, lun: &LunHandle) {
         const STEP: u32 = 2048;
         for start in (0..PART / u64::from(STEP)).map(|n| self.first + n * u64::from(STEP)) {
@@ -205,7 +206,7 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
     assert!(flushes > 0, "the target was never killed in the middle of its work");
 }
 
-/// The repeat count for a quick run or a full one.
+/// Returns `all` with `--full`, and `quick` otherwise.
 fn times(quick: u32, all: u32) -> u32 {
     if full() { all } else { quick }
 }

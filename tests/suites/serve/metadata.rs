@@ -23,7 +23,8 @@ const CLEAR: u8 = 3;
 const PREEMPT_AND_ABORT: u8 = 5;
 const REGISTER_AND_IGNORE: u8 = 6;
 
-/// The kinds of claim keys. A whole-disk claim adds the flag `WHOLE`.
+/// The claim types that a reservation key can encode. The flag `WHOLE` marks a claim that keeps its metadata
+/// outside the disk.
 const EXCLUSIVE: u64 = 1;
 const PARKED: u64 = 2;
 const SHARED: u64 = 3;
@@ -79,7 +80,7 @@ fn content_id(target: &Target) -> u64 {
 }
 
 #[test]
-fn reset_or_replaced_image_keeps_metadata_but_changes_content_id() {
+fn image_reset_or_replacement_changes_content_id_not_metadata_area() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.vhdx,size=8M");
     let mut peer = login(&target, 1);
@@ -177,8 +178,8 @@ fn metadata_area_access_is_subject_to_reservation() {
     target.stop();
 }
 
-/// Whether the target rejects the PREEMPT AND ABORT with which release 0.1.0 probes it before a claim. A
-/// RESERVATION CONFLICT does not count, because it lets the claim proceed.
+/// Sends the PREEMPT AND ABORT with which a version 0.1.0 initiator probes a target before a claim, and
+/// returns whether it is rejected. RESERVATION CONFLICT is not a rejection, because the claim would proceed.
 fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
     let own = key(8, EXCLUSIVE, 1);
     assert_eq!(out(peer, REGISTER_AND_IGNORE, 0, own).status, 0, "a key of another cluster");
@@ -189,7 +190,7 @@ fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
 }
 
 #[test]
-fn whole_disk_lun_rejects_legacy_claims() {
+fn lun_with_whole_disk_claim_record_rejects_older_claim_keys() {
     let check = |target: &Target, is_guarded: bool| {
         let mut peer = login(target, 3);
         let mut register = |action, key| {
@@ -228,7 +229,7 @@ fn whole_disk_lun_rejects_legacy_claims() {
 }
 
 #[test]
-fn damaged_area_does_not_affect_other_commands() {
+fn damaged_metadata_area_does_not_affect_disk_io() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     assert_eq!(swap(&mut login(&target, 1), 0, &[0; 512], &record(OWNER)).status, 0);
@@ -252,7 +253,7 @@ fn damaged_area_does_not_affect_other_commands() {
 }
 
 #[test]
-fn resize_is_refused_while_claim_keeps_metadata_in_last_mib() {
+fn resize_is_refused_while_claim_metadata_is_at_end_of_disk() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     let grow = |size| try_ctl(&target, &["lun", "grow", "0", size]);

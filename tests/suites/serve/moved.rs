@@ -11,7 +11,7 @@ const RESERVATION_CONFLICT: u8 = 0x18;
 const PREEMPT_AND_ABORT: u8 = 5;
 
 #[test]
-fn fence_is_recorded_in_renamed_directory() {
+fn preempt_is_persisted_after_image_directory_is_renamed() {
     let folder = Folder::new();
     fs::create_dir(folder.file("old")).unwrap();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("old/a.vhdx"))]);
@@ -42,7 +42,7 @@ fn fence_is_recorded_in_renamed_directory() {
 }
 
 #[test]
-fn unwritable_state_shows_in_health() {
+fn lun_health_reports_unwritable_state_directory() {
     let folder = Folder::new();
     let disk = format!("{},size=8M", folder.name("a.vhdx"));
     let target = Target::serve(PROGRAMS, ["--disk", &disk, "--control", &folder.name("control")]);

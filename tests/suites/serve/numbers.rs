@@ -31,7 +31,7 @@ fn reload_refuses_to_renumber_luns_while_logged_in() {
         let error = ctl_refused(&target, line);
         assert!(error.contains("knows LUN 1 as") && error.contains("number = N"), "{error}");
     }
-    // Removing the LUN and adding the other one in separate reloads is refused too.
+    // Replacing disk `b` with `c` is also refused if the removal and the addition are separate reloads.
     configure(&folder, &["a"], "");
     ctl(&target, &["reload"]);
     configure(&folder, &["a", "c"], "");
@@ -43,7 +43,7 @@ fn reload_refuses_to_renumber_luns_while_logged_in() {
 }
 
 #[test]
-fn reload_refuses_lun_mask_that_swaps_disk_while_logged_in() {
+fn reload_refuses_to_remap_lun_of_logged_in_initiator() {
     let folder = Folder::new();
     let mask = |lun| format!("[[target.initiator]]\nname = '{INITIATOR}'\nluns = {{ 0 = {lun} }}\n");
     let (target, _peer) = start(&folder, &mask(1));
@@ -68,7 +68,7 @@ fn lun_add_skips_numbers_that_sessions_saw_for_other_disks() {
 }
 
 #[test]
-fn lun_added_by_ctl_can_be_updated_in_place() {
+fn ctl_can_update_options_of_lun_that_it_added() {
     let folder = Folder::new();
     let (target, mut peer) = start(&folder, "");
     ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("d.raw"))]);
@@ -89,7 +89,7 @@ fn lun_added_by_ctl_can_be_updated_in_place() {
 }
 
 #[test]
-fn start_logs_changed_lun_number() {
+fn changed_lun_number_is_logged_at_startup() {
     let folder = Folder::new();
     for (disks, is_reported) in [(&["a", "b"][..], false), (&["b"], true), (&["b"], false)] {
         let target = Target::configured(PROGRAMS, &configure(&folder, disks, ""), &[]);
@@ -102,7 +102,7 @@ fn start_logs_changed_lun_number() {
 }
 
 #[test]
-fn replaced_file_counts_as_another_disk() {
+fn different_file_at_same_path_cannot_reuse_lun_number() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
     ctl(&target, &["lun", "remove", "0"]);
@@ -135,7 +135,7 @@ fn reconnected_initiator_cannot_write_swapped_lun_until_rescan() {
         };
         let mut peer = Peer::login(target.portal(), IQN, 1);
         assert_eq!([write(&mut peer, 0), write(&mut peer, 1)], [None, Some((5, 0x25, 0))]);
-        // A further new session is refused in the same way.
+        // After another login, writes to LUN 1 must still fail.
         let mut peer = Peer::login(target.portal(), IQN, 1);
         assert_eq!(write(&mut peer, 1), Some((5, 0x25, 0)));
         assert_eq!(std::fs::read(folder.file("c.raw")).unwrap()[0], 0);
@@ -203,7 +203,7 @@ fn version_1_initiators_file_is_still_readable() {
 }
 
 #[test]
-fn changed_block_size_counts_as_another_disk() {
+fn changed_block_size_is_treated_as_disk_swap() {
     let folder = Folder::new();
     let (target, peer) = start(&folder, "");
     ctl(&target, &["lun", "remove", "0"]);
@@ -241,7 +241,8 @@ fn lun_rescan_applies_to_other_sessions_of_same_initiator() {
     assert_eq!(writes, [true, true, false]);
 }
 
-/// Serves the new or existing `disk` on `portals`, and returns the status of a write through the last of them.
+/// Serves `disk` on `portals`, creating it if necessary, and returns the status of a write through the last
+/// portal.
 fn write_at_start(folder: &Folder, portals: &[&str], disk: &str) -> (Target, Peer, u8) {
     let mut command = Command::new(PROGRAMS.target);
     command.args(["serve", "--json", "--iqn", IQN, "--state", &folder.name("state")]);
@@ -264,7 +265,7 @@ fn write_to_swapped_disk_is_refused_after_server_kill() {
 }
 
 #[test]
-fn scan_of_swapped_disk_is_remembered_after_immediate_kill() {
+fn swapping_disk_back_is_detected_after_rescan_and_server_kill() {
     let (folder, portal) = (Folder::new(), fixed_portal());
     write_at_start(&folder, &[&portal], "a.raw").0.kill();
     let (target, mut peer, status) = write_at_start(&folder, &[&portal], "b.raw");
@@ -275,7 +276,7 @@ fn scan_of_swapped_disk_is_remembered_after_immediate_kill() {
 }
 
 #[test]
-fn swapped_disk_is_detected_after_another_portal_changes() {
+fn disk_swap_is_detected_even_if_one_of_two_portals_changed() {
     let (folder, [first, new, kept]) = (Folder::new(), [(); 3].map(|()| fixed_portal()));
     let (target, peer, status) = write_at_start(&folder, &[&first, &kept], "a.raw");
     drop(peer);
@@ -284,7 +285,7 @@ fn swapped_disk_is_detected_after_another_portal_changes() {
 }
 
 #[test]
-fn changed_disk_is_detected_despite_one_damaged_initiators_file() {
+fn disk_swap_is_detected_if_one_copy_of_initiators_json_is_damaged() {
     for damaged in ["run", "state"] {
         let (folder, portal) = (Folder::new(), fixed_portal());
         let (target, peer, status) = write_at_start(&folder, &[&portal], "a.raw");
@@ -296,7 +297,7 @@ fn changed_disk_is_detected_despite_one_damaged_initiators_file() {
 }
 
 #[test]
-fn images_that_swapped_names_are_refused() {
+fn serve_refuses_images_whose_file_names_were_swapped() {
     use super::dependents::{run, shell};
 
     let folder = Folder::new();

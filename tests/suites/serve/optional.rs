@@ -23,7 +23,7 @@ fn start(folder: &Folder) -> Target {
 }
 
 #[test]
-fn failed_lun_keeps_its_number_until_it_opens() {
+fn unopenable_lun_keeps_its_number_and_can_be_opened_later() {
     for retry in [&["lun", "reopen", "0"][..], &["reload"]] {
         let folder = Folder::new();
         let target = start(&folder);
@@ -96,7 +96,7 @@ fn read_only_lun_is_served_from_a_frozen_file_system() {
 }
 
 #[test]
-fn reload_adds_a_broken_lun_as_failed() {
+fn reload_adds_unopenable_optional_lun_in_failed_state() {
     let folder = Folder::new();
     let configure = |luns: &str, more: &str| {
         let head =

@@ -120,7 +120,8 @@ fn record(format: Format) -> (History, Vec<Done>) {
 fn judge(format: Format, done: &[Done], cut: &Cut) -> Result<(), String> {
     let last = cut.moments.end - 1;
     let seen = cut.reads(format, &format!("disk.{format}"))?;
-    // Everything up to here is durable. A snapshot or reset flushes earlier writes.
+    // Find the last flush, snapshot or reset that completed before the power cut. All earlier writes are
+    // durable.
     let durable = done.iter().rposition(|d| !matches!(d.step, Step::Write(_)) && d.ended <= last);
     let mut allowed = vec![durable.map_or_else(|| vec![0; SIZE], |at| done[at].content.clone())];
     let mut reset_to = None;
@@ -172,7 +173,8 @@ fn search(
     }
 }
 
-/// Verifies the crash states, and then as a control that omitting each kind of sync causes a violation.
+/// Checks the image after each simulated power cut. As a negative control, also checks that omitting each
+/// kind of sync makes the check fail.
 fn nothing_flushed_is_lost(format: Format) {
     if !traced_folder::available() {
         return;

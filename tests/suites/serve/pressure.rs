@@ -166,7 +166,7 @@ fn server_uses_fewer_threads_than_luns() {
 }
 
 #[test]
-fn failed_start_names_the_file_limit() {
+fn startup_error_suggests_raising_open_file_limit() {
     let folder = Folder::new();
     let disks =
         (0..30).flat_map(|lun| ["--disk".into(), format!("{},size=1M", folder.name(&format!("{lun}.raw")))]);

@@ -126,7 +126,8 @@ fn reload_applies_only_differences() {
     lab.reload();
     let mut third = Peer::login(lab.target.portal(), "iqn.2026-11.org.example:third", 3);
     assert!(third.is_ready(0) && third.is_ready(1));
-    // The LUN's new target port causes only a unit attention.
+    // Sharing the LUN with the third target adds a target port. The existing session gets only a unit
+    // attention.
     assert_eq!(other.read_blocks(0, 0, 1, 512).sense_code(), Some((6, 0x3f, 3)), "INQUIRY DATA HAS CHANGED");
     assert_eq!(other.read_blocks(0, 0, 1, 512).status, GOOD);
     lab.write(ONE, "");
@@ -194,7 +195,7 @@ fn invalid_reload_changes_nothing() {
 }
 
 #[test]
-fn sighup_drops_only_excluded_initiators() {
+fn sighup_disconnects_only_initiators_that_lost_access() {
     let only = |names: &[&str]| {
         let entry = |name: &&str| format!("{{ name = \"iqn.2026-11.org.example:{name}\" }}");
         format!("{ONE}\ninitiator = [{}]", names.iter().map(entry).collect::<Vec<_>>().join(", "))
@@ -254,7 +255,7 @@ fn changing_chap_user_drops_only_that_users_sessions() {
 }
 
 #[test]
-fn mutual_secret_must_be_unique() {
+fn mutual_chap_secret_must_differ_from_initiator_secrets() {
     let own = |name: &str| {
         format!(
             "{}\nmutual_chap = {{ user = \"target\", secret_file = \"{name}.secret\" }}",
@@ -305,7 +306,7 @@ fn enabling_chap_drops_unauthenticated_sessions() {
 }
 
 #[test]
-fn initiator_cannot_extend_logout_time() {
+fn large_time2wait_does_not_extend_logout_deadline() {
     let mut lab = Lab::guarded(ONE, "");
     let keys = [("DefaultTime2Wait", "3600")];
     let mut stays = Peer::login_with(lab.target.portal(), CHANGED, 1, &keys).unwrap();
@@ -373,7 +374,7 @@ fn changes_to_target_are_rejected_during_its_removal() {
 }
 
 #[test]
-fn sighup_waits_for_conflicting_change() {
+fn reload_on_sighup_waits_for_target_removal_in_progress() {
     let lab = Lab::new(ONE);
     let mut held = lab.login(STEADY, 1);
     let target = lab.target;
@@ -454,7 +455,7 @@ fn serial_is_reusable_once_no_target_exports_its_lun() {
 }
 
 #[test]
-fn changing_lun_option_reinserts_medium_named_in_config() {
+fn changing_lun_option_replaces_inserted_medium_with_configured_image() {
     let own = |more: &str| format!("lun = [{{ path = \"a.raw\", size = \"1M\", removable = true{more} }}]");
     let lab = Lab::new(&own(""));
     let (lun, other) = (format!("{CHANGED}/0"), lab.folder.write("b.raw", vec![0x99; 1 << 20]));
@@ -497,7 +498,7 @@ fn invalid_options_leave_lun_untouched() {
 }
 
 #[test]
-fn conflict_with_ctl_addition_is_rejected() {
+fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/1"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
@@ -546,7 +547,7 @@ fn lun_shared_via_ctl_can_be_added_to_config_file() {
 }
 
 #[test]
-fn same_as_is_refused_if_ctl_replaced_the_referenced_lun() {
+fn same_as_option_is_refused_if_ctl_replaced_the_referenced_lun() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["lun", "remove", &lun]);
@@ -559,7 +560,7 @@ fn same_as_is_refused_if_ctl_replaced_the_referenced_lun() {
 }
 
 #[test]
-fn shared_lun_options_cannot_change() {
+fn reload_refuses_block_size_change_for_lun_shared_by_two_targets() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["target", "add", late]);
@@ -571,7 +572,8 @@ fn shared_lun_options_cannot_change() {
         assert!(reason.contains(&format!("{late}/0")) && reason.contains("nothing was changed"), "{reason}");
     }
     assert_eq!(ctl(&lab.target, &["status"])["targets"], before);
-    // A shared LUN that `ctl` added can be added to the configuration file, because the reload keeps it open.
+    // If `ctl` has added and shared a LUN, listing it in the configuration file is allowed, because the
+    // reload need not reopen it.
     ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
     ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
     lab.write(TWO, "");
@@ -580,7 +582,7 @@ fn shared_lun_options_cannot_change() {
 }
 
 #[test]
-fn unwritable_image_stays_read_only() {
+fn lun_stays_read_only_if_reload_cannot_make_it_writable() {
     let folder = Folder::new();
     let (golden, child) = (folder.name("golden.vhdx"), folder.name("child.vhdx"));
     PROGRAMS.target(["image", "create", &golden, "--size", "4M"]).expect_success();
@@ -606,7 +608,8 @@ fn unwritable_image_stays_read_only() {
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
     }
-    // Validation does not see another program's read lock, so this reload fails only when it opens the image.
+    // Take a read lock on the image. The reload's validation ignores the lock, so the reload fails later,
+    // when it opens the image.
     let reader = std::fs::File::open(lab.folder.file("a.raw")).unwrap();
     reader.lock_shared().unwrap();
     lab.write(&luns("a.raw"), "");
@@ -669,7 +672,7 @@ fn reload_resumes_after_partial_failure() {
 }
 
 #[test]
-fn ctl_redirect_survives_unrelated_reload() {
+fn login_redirect_set_by_ctl_survives_unrelated_reload() {
     let lab = Lab::new(ONE);
     ctl(&lab.target, &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
     let to = || ctl(&lab.target, &["status"])["targets"][0]["redirect"]["to"].clone();

@@ -47,7 +47,7 @@ fn byte(peer: &mut Peer) -> u8 {
 }
 
 #[test]
-fn stalled_lun_removal_does_not_affect_target_sharing_lun() {
+fn stalled_removal_of_shared_lun_does_not_affect_other_target() {
     let folder = Folder::new();
     let shared = format!("{{ same_as = \"{ONE}/0\" }}");
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), &shared);
@@ -56,7 +56,7 @@ fn stalled_lun_removal_does_not_affect_target_sharing_lun() {
     begin_write(&target, &mut leaving, 7);
     let reason = ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]);
     assert!(reason.contains("has not completed"), "{reason}");
-    // Clear the unit attention for the removed port.
+    // The logical unit has lost a target port. Clear the resulting unit attention.
     while !staying.is_ready(0) {}
     assert_eq!(byte(&mut staying), 0);
     ctl(&target, &["fault", "remove"]);
@@ -90,7 +90,7 @@ fn target_removed_with_write_in_flight_can_be_added_again() {
 }
 
 #[test]
-fn reload_reports_undrained_sessions() {
+fn reload_fails_while_revoked_session_has_write_in_flight() {
     let folder = Folder::new();
     let text = |initiator: &str| {
         let lun = one("{ path = \"a.raw\", size = \"1M\" }");
@@ -216,8 +216,8 @@ fn reservation_made_during_target_removal_is_kept() {
     target.stop();
 }
 
-/// Makes a PREEMPT fail because the write of its record hangs. The write stays blocked until [`unblock`] is
-/// called with the returned path.
+/// Makes a PREEMPT fail by blocking the write of the reservation file. The write stays blocked until
+/// [`unblock`] is called with the returned path.
 fn begin_preempt(target: &Target, folder: &Folder) -> (Peer, Peer, std::path::PathBuf) {
     let (mut winner, mut loser) = (login(target, ONE, 1), login(target, ONE, 2));
     assert_eq!([reserve(&mut loser, 0, 0, 0, 0xb, 0), reserve(&mut loser, 0, 1, 0xb, 0, 0)], [GOOD; 2]);
@@ -240,7 +240,7 @@ fn unblock(spare: &Path) {
 }
 
 #[test]
-fn lun_cannot_be_added_again_while_reservation_write_hangs() {
+fn lun_cannot_be_added_again_while_write_to_reservation_file_hangs() {
     let folder = Folder::new();
     let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), "{ path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
@@ -269,7 +269,7 @@ fn lun_cannot_be_added_again_while_reservation_write_hangs() {
 }
 
 #[test]
-fn removing_last_export_waits_for_reservation_write() {
+fn removing_lun_from_last_target_waits_for_reservation_file_write() {
     let lun = format!("{OTHER}/0");
     for second in [&["lun", "remove", &lun][..], &["target", "remove", OTHER, "--within", "0"]] {
         let folder = Folder::new();

@@ -47,7 +47,7 @@ impl Lab {
         Self { target: Target::configured(PROGRAMS, &folder.file("lab.toml"), &[]), folder }
     }
 
-    /// Runs `ctl`; `@` stands for the folder, `A/` and `B` for the targets.
+    /// Runs `ctl`. In `line`, `@` stands for the test's directory, and `A` and `B` for the target names.
     fn ask(&self, line: &str) -> Outcome {
         let expand = |word: &str| match word {
             "A" => A.to_owned(),
@@ -128,8 +128,8 @@ fn saved_changes_survive_restart() {
     assert!(lab.folder.file("lab.toml").is_symlink());
     assert_eq!(real.metadata().unwrap().permissions().mode() & 0o777, 0o640);
     let lab = lab.assert_saved();
-    // When the clone is added again, its saved entry must include `from`, because its parent is in another
-    // directory.
+    // Remove the clone and add it again. Its entry in the saved configuration must include `from`, because
+    // its parent is in another directory.
     for line in [
         "target remove B",
         "target redirect A --off",
@@ -183,7 +183,7 @@ fn save_is_refused_if_server_could_not_restart() {
 }
 
 #[test]
-fn save_preserves_pending_edits() {
+fn save_preserves_manual_config_edits_not_yet_reloaded() {
     let lab = Lab::new();
     lab.folder.write("lab.toml", format!("{CONFIG}[[target.lun]]\npath = 'hand.raw'\nsize = '1M'\n"));
     lab.refused("lun add @c.raw,size=1M --save", "reload first");

@@ -73,7 +73,7 @@ fn unflushed_writes_are_recovered_in_copied_directory() {
 }
 
 #[test]
-fn copy_does_not_take_the_sidecar_of_its_original() {
+fn serving_copy_of_image_does_not_consume_sidecar_of_original() {
     let (folder, target, mut peer) = start("vhdx");
     write(&mut peer, 0, 2);
     target.kill();
@@ -89,7 +89,7 @@ fn copy_does_not_take_the_sidecar_of_its_original() {
 }
 
 #[test]
-fn reused_inode_number_does_not_adopt_sidecar() {
+fn sidecar_is_not_applied_to_other_image_with_same_inode_number() {
     let (folder, target, mut peer) = start("vhdx");
     write(&mut peer, 0, 2);
     target.kill();
@@ -103,7 +103,7 @@ fn reused_inode_number_does_not_adopt_sidecar() {
 }
 
 #[test]
-fn image_that_lacks_its_sidecar_is_not_served_read_only() {
+fn image_with_unapplied_sidecar_cannot_be_served_read_only() {
     let (folder, target, mut peer) = start("vhd");
     write(&mut peer, 0, 2);
     target.kill();
@@ -121,7 +121,7 @@ fn image_that_lacks_its_sidecar_is_not_served_read_only() {
 }
 
 #[test]
-fn overlay_of_an_image_that_lacks_its_sidecar_is_refused() {
+fn overlay_is_refused_if_backing_image_has_unapplied_sidecar() {
     if !lunkeep_tests::foreign::available(&["qemu-img"]) {
         return;
     }

@@ -111,7 +111,7 @@ fn reload_drops_excluded_addresses() {
 }
 
 #[test]
-fn allow_from_flags_apply() {
+fn allow_from_flag_restricts_source_addresses() {
     let folder = Folder::new();
     let disk = |name: &str| format!("{},size=1M", folder.name(name));
     let target = Target::serve(PROGRAMS, ["--disk", &disk("a.raw"), "--allow-from", "127.0.0.2"]);
@@ -126,7 +126,7 @@ fn allow_from_flags_apply() {
 }
 
 #[test]
-fn cloned_initiators_are_reported() {
+fn same_initiator_name_and_isid_from_two_hosts_causes_warning() {
     let folder = Folder::new();
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", config("", "")), &[]);
     let mut finder = discovery(&target, 2).unwrap();

@@ -36,7 +36,7 @@ fn merge_that_cannot_fit_is_refused() {
 }
 
 #[test]
-fn merge_of_overwritten_blocks_needs_no_space() {
+fn snapshot_merge_needs_no_space_for_blocks_allocated_in_parent() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "72M") else { return };
     let target = serve(&host);
@@ -66,7 +66,7 @@ fn snapshot_revert_and_delete_work_on_full_file_system() {
 }
 
 #[test]
-fn clone_is_reset_on_a_full_file_system() {
+fn resetting_clone_works_on_full_file_system() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
     PROGRAMS.target(["image", "create", "--size", "256M", &host.name("gold.vhdx")]).expect_success();
@@ -105,7 +105,7 @@ fn fill(host: &Mount) {
 }
 
 #[test]
-fn claim_fails_on_full_state_disk_and_leaves_lun_writable() {
+fn claim_fails_but_lun_stays_writable_if_state_file_system_is_full() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "4M") else { return };
     let disk = format!("{},size=8M", folder.name("a.raw"));
@@ -120,7 +120,7 @@ fn claim_fails_on_full_state_disk_and_leaves_lun_writable() {
 }
 
 #[test]
-fn suggested_sidecar_rename_recovers_writes_on_full_disk() {
+fn renaming_sidecar_as_enospc_error_suggests_recovers_writes() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "16M") else { return };
     std::fs::create_dir(folder.file("lab")).unwrap();

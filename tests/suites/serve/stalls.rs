@@ -1,4 +1,4 @@
-//! Changes that hang on a file system: which operations they block, and which must continue.
+//! Tests which operations wait, and which continue, while a `ctl` command hangs on a file system.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -31,7 +31,7 @@ impl Gate {
     }
 
     fn reached(self) -> Reached {
-        // This open returns once there is a reader.
+        // Opening the FIFO for writing blocks until the server opens it for reading.
         let gate = OpenOptions::new().write(true).open(self.path).unwrap();
         Reached { gate, content: self.content }
     }
@@ -56,8 +56,8 @@ impl Stalled {
         Self::by(&["lun", "add"])
     }
 
-    /// Runs `ctl` with the arguments `change` and an image path, and stalls it on one of the image's state
-    /// files.
+    /// Runs `ctl` with the arguments `change` and an image path. The server blocks while reading one of the
+    /// image's state files.
     fn by(change: &[&str]) -> Self {
         let folder = Folder::new();
         let disk = |name: &str| format!("{},size=1M", folder.name(name));
@@ -74,7 +74,7 @@ impl Stalled {
         Self { folder, target, change, gate }
     }
 
-    /// Unblocks the change, and waits for it to succeed.
+    /// Unblocks the stalled `ctl` command, and waits for it to succeed.
     fn go_on(self) -> (Folder, Target) {
         self.gate.open();
         self.change.join().unwrap().expect_success();
@@ -148,7 +148,7 @@ fn stalled_reload_does_not_block_target_add() {
 }
 
 #[test]
-fn stalled_add_keeps_image_locked() {
+fn stalled_lun_add_keeps_image_locked() {
     let stalled = Stalled::new();
     let image = stalled.folder.file("b.raw");
     let link = stalled.folder.file("link.raw");
@@ -198,7 +198,8 @@ fn stalled_lun_can_be_removed() {
     ctl(&target, &["reload"]);
     assert_eq!(others(), 2);
 
-    // The removal is refused until the stalled change is older than the drain timeout.
+    // Retry, because the removal cannot begin until the stalled `ctl` command is older than the drain
+    // timeout.
     let until = std::time::Instant::now() + PATIENCE;
     while !ctl_refused(&target, &["lun", "remove", &lun]).contains("has not completed") {
         assert!(std::time::Instant::now() < until, "the LUN cannot be removed");

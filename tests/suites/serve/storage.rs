@@ -1,4 +1,4 @@
-//! `serve` on storage that is not an ordinary file: without holes, and on block devices. Needs root.
+//! `serve` on block devices, and on file systems that cannot punch holes. Needs root.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -113,7 +113,7 @@ fn block_size(target: &Target) -> u64 {
 }
 
 #[test]
-fn unmap_without_holes_allocates_nothing() {
+fn unmap_does_not_grow_image_on_file_system_without_hole_punching() {
     let folder = Folder::new();
     let Some(ramfs) = Made::ramfs(&folder) else { return };
     if !foreign::available(&["fincore"]) {
@@ -130,7 +130,7 @@ fn unmap_without_holes_allocates_nothing() {
             write(&mut peer, lba, 1024, 512);
         }
         flush(&mut peer);
-        // Metadata may take a few pages.
+        // Allow the file to grow by a few pages of image metadata.
         let limit = used() + MIB / 4;
         // Unmap partial image blocks first, then whole blocks.
         assert_eq!(unmap(&mut peer, 1, 2000) == 0, thin, "{name}");
@@ -169,7 +169,8 @@ fn loop_device_unmap_frees_space() {
     let folder = Folder::new();
     let backing = folder.name("backing");
     let Some(device) = Made::loop_device(&backing, 16 * MIB, "4096") else { return };
-    // Blocks smaller than the device's sectors, so that the ends of the range cannot be punched.
+    // Serve 512-byte blocks on 4096-byte sectors, so that the UNMAP range includes partial sectors, which
+    // cannot be deallocated.
     let target = device.serve(&folder, ",block=512");
     let mut peer = login(&target);
     assert_eq!(provisioning(&mut peer), (true, true));
@@ -192,9 +193,9 @@ fn device_without_discard_is_thick() {
     assert_eq!(provisioning(&mut login(&target)), (false, false));
 }
 
-/// Uses zram in place of dm-thin: it supports discard, but does not report that write-zeroes deallocates.
+/// Uses zram to simulate dm-thin: zram supports discard, but does not report that write-zeroes deallocates.
 #[test]
-fn discard_only_device_clears_lbprz() {
+fn lbprz_is_clear_if_device_discard_does_not_guarantee_zeros() {
     let folder = Folder::new();
     let Some(device) = Made::by(&["zramctl", "--find", "--size", "16M"], None, &["zramctl", "--reset"])
     else {
@@ -219,7 +220,8 @@ fn discard_only_device_clears_lbprz() {
     assert_eq!(unmap(&mut peer, 255, 32_000), 0);
     assert_eq!(stored(&mut peer), 1 << 17);
     assert!(peer.read_blocks(0, 255, 1, 512).data == [7; 512], "UNMAP only discards whole units");
-    // WRITE SAME must guarantee zeros, so it writes them. zram counts pages of zeros as stored.
+    // WRITE SAME must guarantee zeros, so the target writes them instead of discarding. zram's usage grows,
+    // because it counts pages of zeros.
     assert_eq!(write_same_unmap(&mut peer, 1, 1023, 512), 0);
     assert_eq!(stored(&mut peer), 1 << 19);
     assert!(peer.read_blocks(0, 0, 512, 512).data == [vec![7; 512], vec![0; (1 << 18) - 512]].concat());
@@ -250,7 +252,7 @@ fn device_sector_size_is_remembered() {
     target.stop();
     // Simulate state from release 0.1.0, which did not write `sector-size.json`.
     fs::remove_file(record).unwrap();
-    // `image.json` may be missing too, since a failure to write it does not stop the LUN.
+    // Remove `image.json` too. It can be missing, because a LUN is served even if writing this file fails.
     fs::remove_file(luns.path().join("image.json")).unwrap();
     set_sector("4096");
     let target = device.serve(&folder, "");
@@ -294,7 +296,8 @@ fn partial_last_block_is_served_only_after_lun_grows() {
     let target = Target::serve(PROGRAMS, ["--disk".as_ref(), image.as_os_str()]);
     let mut peer = login(&target);
     let last = [vec![0xa5; 187], vec![0; 325]].concat();
-    // The LUN must keep the size that release 0.1.0 served, because initiators store data at its end.
+    // The size must be rounded down to whole blocks as in version 0.1.0, because initiators store data
+    // relative to the end of the LUN.
     assert_eq!(peer.read_blocks(0, 1952, 1, 512).status, 0);
     assert_ne!(peer.read_blocks(0, 1953, 1, 512).status, 0);
     ctl(&target, &["lun", "grow", "0", "999936"]);

@@ -10,7 +10,7 @@ use super::control::{ask, ctl, ctl_refused};
 use super::hung::wait_until;
 use super::*;
 
-/// LUN 1 is on the storage that hangs, whose mount point is beside the other images.
+/// LUN 1's image is in the subdirectory `hung`, which the tests cover with an unresponsive mount.
 const CONFIG: &str = "\
 state = 'state'
 parent_dirs = ['hung']
@@ -41,7 +41,7 @@ fn serve(folder: &Folder) -> Target {
 }
 
 #[test]
-fn healthy_luns_can_be_changed() {
+fn ctl_can_change_healthy_luns_while_another_lun_hangs() {
     let folder = Folder::new();
     let target = serve(&folder);
     create(&folder, "golden.vhdx");
@@ -52,7 +52,8 @@ fn healthy_luns_can_be_changed() {
     ctl(&target, &["lun", "limit", "0", "--iops", "1000", "--save"]);
     ctl(&target, &["lun", "add", &format!("{},ro", folder.name("c.vhdx")), "--save"]);
     ctl(&target, &["lun", "clone", &folder.name("golden.vhdx"), &folder.name("d.vhdx"), "--save"]);
-    // Making a LUN writable checks that no other LUN is based on its image.
+    // Make a LUN writable. The server then checks that no other LUN is based on its image, and must not hang
+    // on LUN 1.
     let config = fs::read_to_string(folder.file("lab.toml")).unwrap();
     folder.write("lab.toml", config.replace("read_only = true", ""));
     ctl(&target, &["reload", "--check"]);

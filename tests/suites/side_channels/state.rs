@@ -36,7 +36,7 @@ fn fencing_works_without_free_descriptors() {
     let lowest_free = (0..).find(|fd| std::fs::read_link(format!("/proc/{id}/fd/{fd}")).is_err());
     let limit = Rlimit { current: lowest_free, maximum: lowest_free };
     prlimit(Pid::from_raw(id.try_into().unwrap()), Resource::Nofile, limit).unwrap();
-    // Send more commands than the server keeps file descriptors in reserve.
+    // Send more commands than the server has spare file descriptors, to check that it does not use them up.
     for _ in 0..12 {
         assert_eq!(reserve_out(&mut holder, REGISTER, 0, 1).status, GOOD);
     }

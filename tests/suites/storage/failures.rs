@@ -30,14 +30,14 @@ const OTHER: &Pieces = &[(MIB, 0), (0, 5), (2 * MIB + PIECE, 6)];
 /// Written to the LUN after an online command.
 const LATER: (usize, u8) = (2 * PIECE, 7);
 
-/// Part of the error message of a transaction whose outcome could not be recorded.
+/// Part of the error message of a command that could not record on disk whether its change was committed.
 const IN_DOUBT: &str = "a restart completes or undoes";
 
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
 const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
 
-/// Faults sampled per command in the default run, in addition to every rename that unlinks its destination and
-/// every removal by an online command.
+/// The number of random faults per command without `--full`. Two kinds of fault are always tested: a failed
+/// rename that unlinks its destination, and a failed file removal in a `ctl` command.
 const SAMPLE: usize = 3;
 
 /// An image's name, its content before the command (`None` if it is missing or need not be kept), its content
@@ -219,7 +219,8 @@ impl Bench {
 struct Ran {
     success: bool,
     said: String,
-    /// Whether the write of [`LATER`] after the command succeeded, and whether it was flushed.
+    /// Whether the write of [`LATER`], which follows the command, succeeded. `flushed` says whether that
+    /// write was also flushed.
     written: bool,
     flushed: bool,
 }

@@ -12,12 +12,12 @@ use lunkeep_tests::foreign;
 use lunkeep_tests::process::{Daemon, PATIENCE};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Calls that add or remove a name.
+/// The system calls that add or remove a directory entry.
 pub(crate) const NAME_CALLS: &str =
     "?link,linkat,?rename,?renameat,renameat2,?unlink,unlinkat,?mkdir,mkdirat,?rmdir";
 
-/// The other file system calls. `close` is missing because Linux releases the descriptor whatever it returns,
-/// which strace cannot imitate.
+/// The other file system calls. `close` is omitted, because Linux releases the descriptor even if `close`
+/// fails, and strace cannot imitate that.
 const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,statfs,fstatfs,?access,faccessat,?faccessat2,?readlink,\
                            readlinkat,getdents64,read,pread64,preadv,preadv2,write,pwrite64,pwritev,pwritev2,lseek,ftruncate,fallocate,\
                            fsync,fdatasync,flock,fcntl,fchmod,fchown,copy_file_range,sendfile";
@@ -33,7 +33,7 @@ pub(crate) enum Features {
 }
 
 impl Features {
-    /// The call that always fails, and its error.
+    /// The system call that the simulated file system does not support, and the error that it returns.
     const fn missing(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::All => None,

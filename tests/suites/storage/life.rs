@@ -10,14 +10,14 @@ use serde_json::Value;
 use crate::PROGRAMS;
 use crate::hosts::Host;
 
-/// Size of a new disk and after it has grown, in MiB.
+/// The disk's size in MiB, before and after it is grown.
 const SIZE: usize = 64;
 const GROWN: usize = 96;
 
 /// The amount by which UNMAP may grow a file, since VHDX writes its log.
 const METADATA_BYTES: u64 = 256 << 10;
 
-/// The expected refusals: part of the error message, and the table cell.
+/// The expected errors: part of the message, and the matching cell text in the table of `docs/storage.md`.
 const CAUSES: &[(&str, &str)] = &[
     ("is a raw image, which cannot have a differencing disk", "no: raw"),
     ("is not a differencing disk", "no: no parent"),
@@ -32,7 +32,7 @@ struct Life<'a> {
     /// The text appended to the image path in `serve --disk PATH`.
     flags: String,
     document: Value,
-    /// The byte that fills each MiB; `None` after an UNMAP that promises no zeros.
+    /// The byte that fills each MiB, or `None` if an UNMAP has left the content undefined.
     content: Vec<Option<u8>>,
 }
 
@@ -85,7 +85,7 @@ impl Life<'_> {
         self.content[at..at + len].fill(Some(byte));
     }
 
-    /// Reads all that was written, and the beginning of every other MiB.
+    /// Verifies each MiB that holds data, and the first 4 KiB of each MiB that should read as zeros.
     #[track_caller]
     fn verify(&mut self) {
         let read = |(at, byte): (usize, &Option<u8>)| {

@@ -14,7 +14,7 @@ const WRITE: &str = "resize --size 4M";
 const READ: &str = "info";
 
 #[test]
-fn smb_locks_exclude_this_host_and_others() {
+fn image_locks_on_smb_exclude_local_and_remote_processes() {
     let Some(mut host) = Host::guest() else { return };
     host.run("prepare smb vers=3; mount_as_another_host; truncate -s 4M mount/q.raw mount/r.raw");
     for (name, how) in

@@ -36,7 +36,7 @@ fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").args(["-aT", "--sparse=always"]).arg(from).arg(to), PATIENCE).expect_success();
 }
 
-/// LUNs with snapshots, of which each attempt gets a copy.
+/// A directory of LUNs with snapshots (`pristine`), which is copied to `work` for each attempt.
 struct Bench {
     pristine: Folder,
     work: Folder,
@@ -71,7 +71,8 @@ impl Bench {
         assert!(found == OLD || found == new, "{found:?}");
         let names: Vec<_> = list.split(' ').map(|name| name.trim_end_matches('*')).collect();
         for name in &names {
-            // A merged snapshot leaves the list before its command has ended, so retry.
+            // Retry, because a deleted snapshot disappears from the list shortly before its deletion has
+            // finished.
             eventually("no change is in progress", || {
                 let outcome = lab.try_ctl(&format!("snapshot revert {name}"));
                 assert!(outcome.success() || outcome.stderr.contains("is in progress"), "{outcome}");
@@ -201,7 +202,7 @@ fn leave_a_mix(bench: &Bench) {
 }
 
 #[test]
-fn revert_recovery_fails_without_first_lun_and_keeps_later_writes() {
+fn interrupted_revert_recovers_only_with_lun_0_and_keeps_new_writes() {
     if !traced_folder::available() {
         return;
     }
@@ -221,8 +222,8 @@ fn revert_recovery_fails_without_first_lun_and_keeps_later_writes() {
     assert_eq!(lab.login(1).read_blocks(1, 5 * 2048, 1, 512).data, [9; 512]);
 }
 
-/// In the fixture, `s1` is deleted but not merged. Still pending are that deletion on LUN 0, the committed
-/// creation of `s3` on LUN 1, and an aborted revert on LUN 2.
+/// The fixture has three unfinished operations: on LUN 0, the merge of the deleted snapshot `s1`; on LUN 1,
+/// the committed creation of `s3`; and on LUN 2, an aborted revert.
 #[test]
 fn version_1_catalog_is_read() {
     let folder = Folder::new();

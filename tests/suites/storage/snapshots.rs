@@ -82,7 +82,8 @@ impl<'a> Lab<'a> {
         peer
     }
 
-    /// Writes a generation to every LUN: to its own block, and to block 0, which all generations share.
+    /// Writes the marker byte `generation` to two blocks of every LUN: block 0, and the block at `generation`
+    /// MiB.
     pub(crate) fn write(&self, generation: u8) {
         let mut peer = self.login(1);
         for (lun, lba) in
@@ -188,7 +189,8 @@ fn snapshot_tree_survives_restart_and_deletion() {
     lab.ctl("snapshot revert y");
     lab.ctl("lun grow 2 10M");
     lab.write(6);
-    // Delete a leaf, a distant ancestor, the parent, the grandparent, and the base.
+    // Delete a leaf snapshot, and then the served image's ancestors: a distant one, its parent, its
+    // grandparent, and the base.
     for (name, left) in [("leaf", "s1 1 x y*"), ("s1", "1 x y*"), ("y", "1 x*"), ("1", "x*"), ("x", "")] {
         lab.ctl(&format!("snapshot delete {name}"));
         assert_eq!((lab.generations(), lab.list()), (vec![1, 2, 3, 6], left.into()));
@@ -264,7 +266,7 @@ fn snapshot_is_consistent_across_luns() {
 }
 
 #[test]
-fn revert_keeps_fenced_node_out() {
+fn node_stays_fenced_after_snapshot_revert() {
     let folder = Folder::new();
     let lab = Lab::serve(&folder, 3);
     let (mut a, mut b) = (lab.login(2), lab.login(3));
@@ -402,7 +404,7 @@ fn assert_holds(lab: &Lab<'_>, lun: u8, model: &[u8]) {
 }
 
 #[test]
-fn merge_blocks_only_its_luns_and_can_be_cancelled() {
+fn running_merge_allows_changes_to_other_luns_and_can_be_cancelled() {
     if !traced_folder::available() {
         return;
     }
@@ -422,7 +424,7 @@ fn merge_blocks_only_its_luns_and_can_be_cancelled() {
 }
 
 #[test]
-fn cancelled_detach_leaves_a_clone() {
+fn clone_still_uses_golden_image_after_cancelled_detach() {
     if !traced_folder::available() {
         return;
     }
@@ -469,8 +471,8 @@ fn writes_during_merge_are_kept() {
         let folder = Folder::new();
         let lab = Lab::serve(&folder, lun + 1);
         let (outcome, model) = slow_merge(&lab, lun, |peer, model| {
-            // Write behind and ahead of the merge cursor. Entries with `byte` 0 unmap their range, which in
-            // some cases covers whole image blocks.
+            // Write both to ranges that are already merged and to ranges that are not. Entries with `byte` 0
+            // unmap their range, which in some cases covers whole image blocks.
             for (mib, byte, blocks) in
                 [(0, 3, 4), (1, 0, 4), (2, 0, 4096), (2, 4, 1), (140, 5, 4), (144, 0, 4096)]
             {
@@ -489,7 +491,7 @@ fn writes_during_merge_are_kept() {
 }
 
 #[test]
-fn interrupted_merge_resumes_at_start() {
+fn interrupted_merge_resumes_when_server_restarts() {
     if !traced_folder::available() {
         return;
     }

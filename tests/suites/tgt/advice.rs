@@ -54,7 +54,7 @@ fn lun_number_reuse_is_refused_without_force() {
 }
 
 #[test]
-fn advice_for_replaced_medium_works() {
+fn error_for_replaced_medium_suggests_working_remedy() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
@@ -67,7 +67,7 @@ fn advice_for_replaced_medium_works() {
 }
 
 #[test]
-fn advice_for_moved_state_directory_works() {
+fn error_for_moved_state_directory_suggests_working_remedy() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");

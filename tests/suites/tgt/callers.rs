@@ -15,7 +15,7 @@ use rustix::process::geteuid;
 use super::rig::{Rig, TARGET, has_write_cache};
 
 #[test]
-fn tgt_admin_applies_updates_and_deletes() {
+fn tgt_admin_can_create_update_and_delete_targets() {
     if !full_only() || !foreign::available(&["tgtadm", "perl"]) {
         return;
     }
@@ -51,7 +51,7 @@ fn tgt_admin_applies_updates_and_deletes() {
         "{dump}"
     );
 
-    // A target that is in use is updated only by force.
+    // `tgt-admin` updates a target that has sessions only with `--force`.
     configure(&format!(
         "write-cache off\nscsi_id volume-1\n</target>\n<target iqn.third>\nbacking-store {c}"
     ));
@@ -107,7 +107,8 @@ fn iscsi_agents_pass_ocf_tester() {
             account[1],
         ],
     );
-    // The tester's last action, a reload, leaves the resource started.
+    // The target still exists for the LUN agent, because `ocf-tester` ends with a reload that leaves it
+    // started.
     let path = format!("path={}", rig.disk("disk").display());
     test("iSCSILogicalUnit", &[&format!("target_{iqn}"), "lun=1", &path, "vendor_id=Somebody"]);
     let mut peer = Peer::login_as(rig.portal, TARGET, 1, ("user", "short"), &[]).unwrap();

@@ -159,7 +159,7 @@ impl Run {
         Self { rig, held: None, sid: "0".into() }
     }
 
-    /// The result of one line, and its error message.
+    /// Runs one line of `CALLS`, and returns its normalized output and its error message.
     fn step(&mut self, line: &str) -> (String, String) {
         if let Some(action) = line.strip_prefix("? ") {
             return (self.client(&Vec::from_iter(action.split(' '))), String::new());
@@ -260,7 +260,7 @@ fn calls_have_same_results_as_on_tgt() {
     for line in CALLS.lines() {
         println!("{line}");
         let ((expected, complaint), (found, message)) = (real.step(line), ours.step(line));
-        // Our messages may append a reason.
+        // Our error message may be tgt's message followed by a reason.
         let is_explained = !complaint.is_empty() && message.starts_with(&format!("{complaint}: "));
         if expected != found || complaint != message && !is_explained {
             writeln!(differences, "{line}\n--- tgt\n{expected}{complaint}\n--- ours\n{found}{message}\n")

@@ -10,7 +10,7 @@ use super::front_end::node;
 use super::rig::Rig;
 
 #[test]
-fn refused_setting_does_not_widen_access() {
+fn failed_tgtadm_command_does_not_leave_target_unprotected() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
@@ -27,7 +27,8 @@ fn refused_setting_does_not_widen_access() {
     rig.ok("-m account -o bind -t 2 -u other");
     rig.ok("-m target -o bind -t 2 -I ALL");
 
-    // Target 1 already admits every initiator, so it must reject new logins after the account fails to bind.
+    // Target 1 allows all initiator addresses. If binding a CHAP account fails, it must reject new logins
+    // rather than stay open without authentication.
     rig.refused("-m account -o bind -t 1 -u in", "must differ");
     assert!(rig.login("iqn.2026-11.org.example:b").is_err());
     rig.ok("-m account -o bind -t 1 -u other");
@@ -66,7 +67,7 @@ fn lun_add_is_refused_before_logins_run_out_of_descriptors() {
 }
 
 #[test]
-fn hung_write_prevents_going_offline_but_not_unbind() {
+fn hung_write_prevents_target_offline_but_not_initiator_unbind() {
     let rig = Rig::ours();
     let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("device")) else { return };
     std::fs::write(mount.name("disk"), [0; 8192]).unwrap();

@@ -28,7 +28,7 @@ fn lab() -> Rig {
     rig
 }
 
-/// Kills the daemon, so that it records nothing more, and starts one with an empty target.
+/// Kills `tgtd`, so that it cannot save any state on exit, and restarts it with a target that has no LUNs.
 fn restart(rig: &mut Rig) {
     rig.start();
     rig.ok(&format!("-m target -o new -t 1 -T {TARGET}"));
@@ -36,7 +36,7 @@ fn restart(rig: &mut Rig) {
 }
 
 #[test]
-fn copy_is_refused_after_its_directory_was_renamed() {
+fn copy_of_reserved_disk_is_refused_even_after_directory_rename() {
     let mut rig = lab();
     reserve(&rig);
     restart(&mut rig);
@@ -53,7 +53,7 @@ fn copy_is_refused_after_its_directory_was_renamed() {
 }
 
 #[test]
-fn copy_of_fenced_disk_is_refused_after_blank_disk_used_its_lun() {
+fn copy_of_reserved_disk_is_refused_after_lun_served_blank_disk() {
     for blank in ["blank", "lab/disk"] {
         let rig = lab();
         reserve(&rig);
@@ -75,7 +75,7 @@ fn copy_of_fenced_disk_is_refused_after_blank_disk_used_its_lun() {
 }
 
 #[test]
-fn deleted_disk_is_forgotten_unless_it_had_registrations() {
+fn new_disk_can_replace_deleted_disk_that_had_no_registrations() {
     let mut rig = lab();
     let again = |rig: &mut Rig| {
         restart(rig);
@@ -104,7 +104,7 @@ fn deleted_disk_is_forgotten_unless_it_had_registrations() {
 }
 
 #[test]
-fn tgtadm_explains_how_to_discard_kept_reservations() {
+fn tgtadm_explains_how_to_discard_persisted_reservations() {
     let mut rig = lab();
     reserve(&rig);
     rig.start();
@@ -113,7 +113,8 @@ fn tgtadm_explains_how_to_discard_kept_reservations() {
     let (_, advice) = note.split_once("To discard them").unwrap();
     let paths = Vec::from_iter(advice.split([' ', ',', '\n']).filter(|word| word.starts_with('/')));
     fs::remove_dir_all(paths[0]).unwrap();
-    // Deleting the state directory is not enough, because `tgtd` cannot distinguish a deletion from a move.
+    // The second path must be deleted too, because `tgtd` cannot distinguish a deleted state directory from a
+    // moved one.
     rig.refused(&add("lab/disk"), paths[1]);
     fs::remove_file(paths[1]).unwrap();
     rig.ok(&add("lab/disk"));
@@ -157,7 +158,7 @@ fn reconnected_initiator_cannot_write_replaced_file_until_rescan() {
 }
 
 #[test]
-fn overlapping_parts_of_a_file_share_a_fence() {
+fn overlapping_loop_devices_cannot_bypass_reservation() {
     let rig = Rig::ours();
     let disk = rig.disk("disk");
     fill(&disk);
@@ -192,7 +193,7 @@ fn renamed_file_can_be_served_beside_new_file_at_old_path() {
 }
 
 #[test]
-fn older_copy_of_the_state_is_refused() {
+fn outdated_copy_of_state_directory_is_refused() {
     let mut rig = lab();
     assert!(
         rig.command("cp")

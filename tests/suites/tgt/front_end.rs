@@ -101,7 +101,7 @@ pub(super) fn fill(path: &Path) {
     File::options().write(true).open(path).unwrap().write_all_at(b"x", 5 << 20).unwrap();
 }
 
-/// The two remedies that a refusal offers.
+/// The two remedies that `tgtadm` suggests when it refuses a disk because of stored reservations.
 pub(super) struct Advice {
     /// The command that keeps the reservations.
     pub(super) command: String,
@@ -152,7 +152,7 @@ fn fence_persists_when_block_device_path_changes() {
 }
 
 #[test]
-fn loop_device_and_its_file_share_a_fence() {
+fn fence_persists_when_switching_between_file_and_its_loop_device() {
     let rig = Rig::ours();
     let disk = rig.disk("disk");
     fill(&disk);
@@ -166,8 +166,8 @@ fn loop_device_and_its_file_share_a_fence() {
     rig.ok(&add(1, &device.0));
     assert!(is_fenced(&rig));
 
-    // The backing file still refers to the reservation state. It can be served with that state again once the
-    // loop device is no longer served.
+    // The file and its loop device now share the reservation state, so the file can be served again only
+    // after the loop device's LUN is deleted.
     rig.refused(&add(2, "disk"), "stop serving the other image");
     rig.ok("-m lu -o delete -t 1 -l 1");
     rig.ok(&add(1, "disk"));
@@ -175,7 +175,7 @@ fn loop_device_and_its_file_share_a_fence() {
 }
 
 #[test]
-fn suggested_command_replaces_conflicting_state() {
+fn suggested_command_keeps_fence_of_disk_renamed_over_another_disk() {
     let rig = Rig::ours();
     for name in ["disk", "other"] {
         fill(&rig.disk(name));
@@ -193,7 +193,7 @@ fn suggested_command_replaces_conflicting_state() {
 }
 
 #[test]
-fn moved_or_copied_file_does_not_lift_fence() {
+fn moving_or_copying_image_does_not_bypass_fence() {
     let mut rig = Rig::ours();
     fill(&rig.disk("disk"));
     rig.serve("disk");
@@ -206,8 +206,8 @@ fn moved_or_copied_file_does_not_lift_fence() {
     fs::rename(rig.folder.file("disk"), rig.folder.file("new.d/moved")).unwrap();
     fs::copy(rig.folder.file("new.d/moved"), rig.folder.file("new.d/copy")).unwrap();
 
-    // The moved file is recognized under any LUN number. A copy is recognized when it takes the original's
-    // LUN number or `scsi_id`.
+    // `tgtd` recognizes the moved file as the reserved disk under any LUN number. It recognizes a copy only
+    // by the original's LUN number or `scsi_id`.
     let moved = advice(&rig, "-m lu -o new -t 1 -l 2 -b new.d/moved");
     let copied = advice(&rig, "-m lu -o new -t 1 -l 1 -b new.d/copy");
     rig.ok("-m lu -o new -t 1 -l 3 -b new.d/copy");
@@ -308,7 +308,8 @@ fn fence_persists_if_image_directory_is_not_writable() {
     start(&mut rig);
     reserve(&rig);
     assert!(rig.folder.file(".local/state/lunkeep-tgtd/luns").is_dir());
-    // The existing state stays in force even once new state could be created beside the image.
+    // Make the image's directory writable. `tgtd` must keep using the state in `$HOME` rather than create new
+    // state beside the image.
     fs::set_permissions(rig.folder.file("closed"), Permissions::from_mode(0o777)).unwrap();
     start(&mut rig);
     assert!(is_fenced(&rig));
@@ -389,7 +390,7 @@ fn ctl_and_tgtadm_share_a_server() {
 }
 
 #[test]
-fn missing_state_directory_does_not_drop_fence() {
+fn fence_persists_while_state_directory_is_missing() {
     let rig = Rig::ours();
     let rename = |from: &str, to: &str| fs::rename(rig.folder.file(from), rig.folder.file(to)).unwrap();
     rig.disk("disk");
@@ -452,7 +453,7 @@ impl Drop for PidFile {
 }
 
 #[test]
-fn daemon_starts_ready_and_avoids_tgt_socket() {
+fn tgtd_is_ready_once_daemonized_and_ignores_socket_of_real_tgt() {
     let rig = Rig::new();
     let foreign = UnixListener::bind(rig.folder.file("tgt.0")).unwrap();
     foreign.set_nonblocking(true).unwrap();

@@ -43,7 +43,7 @@ impl Rig {
         rig
     }
 
-    /// The real tgt, without targets. [`Tgt`] uses control port 1.
+    /// Creates a rig that runs the real tgt, with no targets. [`Tgt`] uses control port 1.
     pub(super) fn real() -> Self {
         let mut rig = Self::linked_to(|name| foreign::find(name).unwrap());
         let real = Tgt::serve(rig.folder.path(), &rig.disk("first"));
@@ -52,7 +52,7 @@ impl Rig {
         rig
     }
 
-    /// Kills any running daemon, and starts ours.
+    /// Starts Lunkeep's `tgtd`, after killing the rig's previous daemon, if any.
     pub(super) fn start(&mut self) {
         self.start_with(self.command("tgtd"));
     }

@@ -54,7 +54,7 @@ fn start_tgtd(rig: &mut Rig) {
 }
 
 #[test]
-fn imported_device_is_refused_until_tgtd_state_is_moved() {
+fn device_imported_from_tgtd_is_refused_until_its_state_is_moved() {
     for is_deleted in [false, true] {
         let mut rig = Rig::ours();
         let Some(device) = Loop::attach(&rig.disk("disk")) else {
@@ -115,7 +115,7 @@ fn state_move_carries_fence_from_file_to_its_loop_device() {
 }
 
 #[test]
-fn both_fences_survive_swapping_two_disk_names() {
+fn reservations_of_two_disks_survive_swapping_their_names() {
     for (state, are_devices) in [(STATES[0], false), (STATES[1], false), (STATES[1], true)] {
         let (mut rig, mut devices) = (Rig::new(), Vec::new());
         for (name, naa) in ["a", "b"].into_iter().zip(NAAS) {
@@ -181,7 +181,7 @@ fn state_move_refuses_sources_that_would_undo_fencing() {
 }
 
 #[test]
-fn old_image_is_refused_until_its_state_moves_back() {
+fn image_is_refused_while_its_state_is_moved_to_another_image() {
     for (state, flag) in STATES.into_iter().zip(["", "--state lab.state"]) {
         let mut rig = Rig::new();
         fs::create_dir(rig.folder.file("other")).unwrap();

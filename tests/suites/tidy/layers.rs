@@ -55,7 +55,8 @@ const UNLISTED: &[(&str, usize)] = &[
     ("supervisor", 4),
 ];
 
-/// Paths in the initiator whose first component only groups modules. The rule applies to the modules inside.
+/// Path prefixes in the initiator crate, and their replacements. They remove parent modules that only group
+/// other modules, so that the layer rule applies to the submodules.
 const GROUPED: [(&str, &str); 8] = [
     ("iscsi::", ""),
     ("cluster::", ""),
@@ -109,7 +110,8 @@ impl SourceFile {
                 path =
                     path.strip_prefix(grouped).map_or_else(|| path.clone(), |rest| format!("{plain}{rest}"));
             }
-            // Skip the compatibility paths of release 0.1.0, which do not follow the layers.
+            // Ignore imports through `compat`, which provides the API of version 0.1.0 and is exempt from the
+            // layer rule.
             code = code.replace("crate::compat::", "");
             module =
                 path.split("::").filter(|part| !["", "compat"].contains(part)).map(str::to_owned).collect();
@@ -186,7 +188,7 @@ fn is_vocabulary(module: &str) -> bool {
     UNLISTED.iter().any(|(name, _)| *name == module)
 }
 
-/// Modules that `file` names, in order of lines.
+/// The top-level modules that `file` refers to, in source order.
 fn references(file: &SourceFile) -> Vec<Reference> {
     let tokens = tokens(&file.code);
     let word = |at: usize| tokens.get(at).map(|(_, token)| token.as_str());

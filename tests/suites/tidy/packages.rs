@@ -27,7 +27,8 @@ const ALLOWED: &[&str] = &[
     "Zlib",
 ];
 
-/// Packages that bring a runtime, a clock, sockets or randomness: `lunkeep-common` takes these as arguments.
+/// Packages that provide a runtime, a clock, sockets or randomness. `lunkeep-common` must not depend on them,
+/// because its callers supply these facilities.
 const IMPURE: &[&str] = &[
     "async-std",
     "chrono",
@@ -129,7 +130,7 @@ fn text<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap_or_default()
 }
 
-/// Packages of `metadata` whose licence is not on the list.
+/// Reports the packages in `metadata` whose licence is not in `ALLOWED`.
 pub(crate) fn licence_violations(metadata: &Value) -> Vec<String> {
     let packages = metadata["packages"].as_array().expect("packages");
     assert!(packages.len() > 3, "cargo metadata lists only {} packages", packages.len());
@@ -144,8 +145,7 @@ pub(crate) fn licence_violations(metadata: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Whether an SPDX expression can be met with licences of the list alone. `A/B` is the old way to write `A OR
-/// B`.
+/// Whether the licences in `ALLOWED` satisfy an SPDX expression. `A/B` is the old syntax for `A OR B`.
 fn permitted(expression: &str) -> bool {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
     let words: Vec<&str> = spaced.split_whitespace().collect();
@@ -279,7 +279,7 @@ fn detects_transitive_impure_dependency() {
 }
 
 #[test]
-fn detects_foreign_lock_source() {
+fn detects_cargo_lock_source_outside_public_registry() {
     assert_eq!(lock_violations("").len(), 1);
     assert_eq!(lock_violations("source = \"git+https://example.com/x\"").len(), 1);
     assert!(lock_violations(&format!("source = \"{REGISTRY}\"")).is_empty());

@@ -10,7 +10,7 @@ use super::{MAC, SECRET, USER};
 
 const INITIATOR_NAME_PROTOCOL: Uuid = uuid!("59324945-ec44-4c0d-b1cd-9db139df070c");
 const ISCSI_CONFIG: Uuid = uuid!("4b47d616-a8d6-4552-9d44-ccad2e0f4cf9");
-/// The driver keeps this many attempts, used or not.
+/// The number of boot attempt configurations that OVMF's iSCSI driver stores, including unused ones.
 const ATTEMPTS: u8 = 8;
 /// Offset after the headers of the firmware volume and the variable store.
 const FIRST_VARIABLE: usize = 100;
@@ -28,7 +28,8 @@ pub(super) fn configure_iscsi(store: &mut [u8]) {
     place.copy_from_slice(&all);
 }
 
-/// An `AUTHENTICATED_VARIABLE_HEADER` with its name and data: added, non-volatile, for boot services.
+/// Encodes an `AUTHENTICATED_VARIABLE_HEADER`, followed by the name and data. The variable has the state
+/// `VAR_ADDED`, is non-volatile, and is accessible to boot services.
 fn variable(name: &str, vendor: Uuid, data: &[u8]) -> Vec<u8> {
     let name: Vec<u8> = name.encode_utf16().chain([0]).flat_map(u16::to_le_bytes).collect();
     let [name_len, data_len] = [name.len(), data.len()].map(|len| u32::try_from(len).unwrap().to_le_bytes());

@@ -56,7 +56,7 @@ fn gateways_report_consistent_port_groups() {
 }
 
 #[test]
-fn alua_change_raises_one_unit_attention_and_allows_register() {
+fn alua_transition_raises_one_unit_attention_and_allows_pr_register() {
     let (cluster, a, b) = announced();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     cluster.announce([Optimized, Standby]);
@@ -74,7 +74,7 @@ fn alua_change_raises_one_unit_attention_and_allows_register() {
 }
 
 #[test]
-fn registrations_cover_remote_ports() {
+fn all_tg_pt_and_register_and_move_include_other_gateways_ports() {
     let (cluster, a, b) = announced();
     let (mut on_a, mut on_b) = (login(&a, 1), login(&b, 1));
     let (cdb, mut list) = basic(0, 0, 0, 1);
@@ -92,7 +92,8 @@ fn registrations_cover_remote_ports() {
     assert_eq!(on_b.command_out(0, &[0x5f, 7, 0, 0, 0, 0, 0, 0, len + 28, 0], &list).status, GOOD);
     assert_eq!(on_a.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD);
 
-    // This gateway's portal group tag collides with A's relative port number.
+    // Add a gateway whose portal group tag equals A's relative port number. It must report the same ports as
+    // A and B.
     let c = start(&cluster, MemberId(3), &[101], &Settings::default());
     for peer in [&mut on_a, &mut on_b, &mut login(&c, 3)] {
         let found: Vec<_> = full_status(peer, 0).into_iter().map(|row| (row.0, row.2)).collect();

@@ -4,7 +4,7 @@ use super::super::fence::begin_out;
 use super::takeover::SANITIZE;
 use super::*;
 
-/// Delivers a notice to A, and returns the receiver for its confirmation.
+/// Delivers a reservation update to gateway A. Returns a channel that receives A's confirmation.
 fn deliver(cluster: &Cluster, notice: Notice) -> mpsc::Receiver<()> {
     let (sender, confirmed) = mpsc::channel();
     let follower = cluster.followers.lock().unwrap()[&A].clone();
@@ -19,7 +19,7 @@ fn notice(cluster: &Cluster, index: usize) -> Notice {
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn remote_records_apply_in_order_despite_timeout() {
+fn remote_reservation_updates_apply_in_order_after_drain_timeout() {
     let settings = Settings { drain_timeout: Duration::from_millis(20), ..Settings::default() };
     let (cluster, a, b) = gateways_with(&settings);
     let (mut one, mut two, mut reader) = (login(&a, 1), login(&b, 2), login(&a, 3));
@@ -77,7 +77,7 @@ fn gateway_applies_remote_changes_while_publishing_its_own() {
 }
 
 #[test]
-fn damaged_record_blocks_lun_until_replaced() {
+fn damaged_record_blocks_writes_until_replace_lost_reservation() {
     let (cluster, a, b) = gateways();
     a.disks[0].open();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
@@ -92,7 +92,7 @@ fn damaged_record_blocks_lun_until_replaced() {
 }
 
 #[test]
-fn fence_through_standby_gateway_stops_and_drains_sanitize() {
+fn reserve_on_standby_gateway_stops_sanitize_on_active_gateway() {
     for fences in [true, false] {
         let (cluster, a, b) = gateways();
         let last = cluster.medium.geometry().size - BLOCK as u64;
@@ -117,7 +117,7 @@ fn fence_through_standby_gateway_stops_and_drains_sanitize() {
 }
 
 #[test]
-fn heartbeats_reach_all_gateways_without_events() {
+fn claim_heartbeats_reach_other_gateway_but_emit_no_events() {
     let (_cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);

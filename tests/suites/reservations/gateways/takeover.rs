@@ -110,7 +110,7 @@ fn pending_write_fails_after_ownership_is_lost_and_regained() {
 }
 
 #[test]
-fn takeover_fails_while_gateway_has_old_write_in_flight() {
+fn gateway_cannot_regain_lun_while_its_old_write_is_in_flight() {
     let (cluster, a, _b) = gateways();
     let mut one = login(&a, 1);
     begin_write(&mut one, 0, 0);

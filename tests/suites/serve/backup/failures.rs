@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The system calls that separate the steps of a command.
+/// The system calls at which the tests interrupt a `backup` command, in strace's syntax.
 const STEPS: [&str; 5] = ["/^rename", "/^unlink", "connect", "fsync", "fdatasync"];
 
 /// Runs `backup LINE` under strace, which sends `signal` when the system call `call` is entered for the `nth` time.
@@ -91,7 +91,7 @@ fn killing_prune_or_restore_leaves_consistent_files() {
     });
 }
 
-/// Starts `backup create` and stops it before it writes its first image.
+/// Starts `backup create`, and suspends it before it writes its first image. The returned closure resumes it.
 fn paused_create(folder: &Folder, target: &Target) -> (Daemon, impl Fn() + use<>) {
     drop(fs::remove_file(folder.file("strace.log")));
     let line = format!("create dir --socket {}", socket(target));
@@ -239,7 +239,7 @@ fn unopenable_backup_is_reported_as_unchecked_not_damaged() {
     let target = serve(&folder, &["a.vhdx,size=4M"]);
     create(&folder, &target, "dir");
     create(&folder, &target, "dir --full");
-    // A lock stands in for missing permissions, which would not stop root.
+    // Make the image unopenable by locking it, because removing its permissions would not stop root.
     let image = fs::File::options().write(true).open(folder.file("dir/2-a.vhdx")).unwrap();
     rustix::fs::fcntl_lock(&image, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap();
     let error = run(&folder, "backup prune dir --keep 1").expect_failure();

@@ -140,7 +140,7 @@ fn restore_reproduces_running_configuration() {
     let created = create(&folder, &target, "dir --exclude iqn.2026-11.org.example:a/1");
     assert!(modes(&created).len() == 2 && created["notes"].to_string().contains("[web]"), "{created}");
 
-    // The freeze response contains secrets, so the request must be refused over TCP even with a valid token.
+    // `/v1/backups/freeze` returns secrets, so it must be refused over TCP even with a valid token.
     let web = target.document()["web"].as_str().unwrap().trim_start_matches("http://").trim_end_matches('/');
     let (mut stream, mut reply) = (std::net::TcpStream::connect(web).unwrap(), String::new());
     let head =

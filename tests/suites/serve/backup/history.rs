@@ -193,7 +193,7 @@ fn prune_keeps_data_of_remaining_backups() {
 }
 
 #[test]
-fn rebase_and_reset_after_rename_do_not_lose_snapshot_data() {
+fn rebase_and_reset_after_file_rename_cannot_bypass_backup_snapshot() {
     let folder = Folder::new();
     run(&folder, "image create --size 1M gold.vhdx").expect_success();
     let (target, mut model) = (serve(&folder, &["a.vhdx,from=gold.vhdx"]), Model::new(0, 1));
@@ -215,7 +215,7 @@ fn rebase_and_reset_after_rename_do_not_lose_snapshot_data() {
 }
 
 #[test]
-fn restored_lun_still_rejects_writes_after_read_only_backup_and_restore() {
+fn restored_lun_still_rejects_writes_after_second_backup_and_restore() {
     let folder = Folder::new();
     let target = serve(&folder, &["a.vhdx,size=1M", "b.vhdx,size=1M"]);
     create(&folder, &target, "dir");
