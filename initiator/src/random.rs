@@ -14,7 +14,7 @@ impl Random {
     }
 
     /// A number below `bound`, which must not be zero. It is scaled by multiplication, with a bias below
-    /// 2^-20 for any disk.
+    /// 2^-20 for any realistic block count.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         let product = u128::from(self.next()) * u128::from(bound);
         u64::try_from(product >> 64).unwrap_or(0)

@@ -58,7 +58,8 @@ pub(crate) struct Budget(Mutex<State>);
 struct State {
     pools: [Pool; 2],
     accounts: FxHashMap<u64, Usage>,
-    /// The first waiter of each account and class. The highest rank is served next.
+    /// The oldest waiting request of each session and class. The request with the highest `Rank` is served
+    /// next.
     waiting: BTreeSet<Rank>,
     last_id: u64,
     /// The sum of [`Usage::promised`].
@@ -172,7 +173,7 @@ impl Usage {
         within_session.then(|| pools[kind.pool()].threshold(self.held[kind.pool()], on_storage, bytes))
     }
 
-    /// Takes the memory if it is available now.
+    /// Charges `bytes` to this session if the memory is available now. Returns false otherwise.
     fn take(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) -> bool {
         let pool = &pools[class.0.pool()];
         let fits = |threshold| pool.used <= threshold && pool.has_share(class.1, bytes, threshold);
@@ -323,7 +324,8 @@ impl Account {
         Lease { account: self.clone(), class, bytes, ticket: None }
     }
 
-    /// Memory for unsolicited data that was not promised, if it is available now.
+    /// Leases memory for unsolicited data that `promise` has not reserved. Returns `None` if the memory is
+    /// not available now.
     pub(crate) fn try_take(self: &Arc<Self>, bytes: u64) -> Option<Lease> {
         let class = (Kind::Unsolicited, Owner::default());
         let state = &mut *self.budget.lock();

@@ -63,7 +63,7 @@ impl<'a> Negotiation<'a> {
         self.exports.iter().find(|export| export.matches_name(name))
     }
 
-    /// The export whose size the reply to this option reports, if any.
+    /// Returns the export that this option names, if the option's reply includes the export's size.
     pub(super) fn reports_size_of(&self, number: u32, data: &[u8]) -> Option<&'a Export> {
         let name = match number {
             option::EXPORT_NAME => std::str::from_utf8(data).ok(),
@@ -233,7 +233,7 @@ fn read_info(data: &[u8]) -> Option<(&str, Vec<u16>)> {
     fields.0.is_empty().then_some((name, asked))
 }
 
-/// Name and queries of the metadata options.
+/// Parses the export name and queries of NBD_OPT_LIST_META_CONTEXT or NBD_OPT_SET_META_CONTEXT.
 fn read_contexts(data: &[u8]) -> Option<(&str, Vec<&str>)> {
     let mut fields = Fields(data);
     let name = fields.text()?;

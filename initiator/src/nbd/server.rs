@@ -59,8 +59,9 @@ impl Server {
         self.end.clone()
     }
 
-    /// Cancelled when a device has lost acknowledged writes. All requests to all exports fail from then on,
-    /// so that their users recover as from a power failure. Stop them, and start a new server.
+    /// A token that is cancelled when a device has lost acknowledged writes. All requests to all exports fail
+    /// from then on, so that applications recover as from a power failure. The caller should stop those
+    /// applications and start a new server.
     #[must_use]
     pub fn writes_lost(&self) -> CancellationToken {
         self.writes_lost.child_token()
@@ -112,7 +113,8 @@ impl Server {
         drop(self.socket);
         self.end.cancel();
         while clients.join_next().await.is_some() {}
-        // If this cancels a monitor's flush, the caller's final flush reports any loss.
+        // Stop the `FailStop` monitor tasks. If this cancels a flush, the caller's final flush still reports
+        // any lost writes.
         monitors.shutdown().await;
         result
     }

@@ -74,7 +74,7 @@ impl Socket {
         let hidden = tempfile::Builder::new().prefix(".nbd-").tempdir_in(folder).map_err(failed)?;
         let name = hidden.path().join("s");
         let listener = if name.as_os_str().len() > SOCKET_PATH_LEN_MAX {
-            // The temporary path may be too long even though the final one fits, so go through /proc.
+            // The temporary path is too long for a socket address, so bind through a shorter path in /proc.
             let open = fs::File::open(hidden.path()).map_err(failed)?;
             UnixListener::bind(format!("/proc/self/fd/{}/s", open.as_raw_fd()))
         } else {

@@ -93,8 +93,8 @@ impl Agent {
         matches!((self, code), (Self::Ocf, OCF_ERR_ARGS..=OCF_ERR_CONFIGURED))
     }
 
-    /// Whether this exit code of a probe shows that there is nothing to stop. An agent that rejects its
-    /// parameters or lacks its programs has started nothing.
+    /// Whether a probe's exit code shows that the resource is not running. This includes an OCF agent that
+    /// reports invalid parameters or missing programs, because it cannot have started anything.
     pub(crate) const fn means_stopped(self, code: i32) -> bool {
         match self {
             Self::Ocf => {

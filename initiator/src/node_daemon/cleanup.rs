@@ -1,4 +1,4 @@
-//! The daemon's part in stopping what a killed group has left running.
+//! Stops the resources that remain active after a group's processes have been killed.
 //!
 //! A guard stops its own resources as it exits. If stop records remain afterwards, or exist at start-up, the
 //! daemon starts a new guard only to stop those resources. So `stop` always runs through the same code,
@@ -34,7 +34,7 @@ pub(super) fn record(
         launch: spec.launch(operation, words, environment),
         timeout: spec.timeout(operation),
     };
-    // Include indirect dependencies, since a resource in between may have no record.
+    // Include indirect dependencies, because an intermediate dependency may have no stop record.
     let mut needs: BTreeSet<usize> = spec.after.iter().copied().collect();
     for (place, resource) in group.resources.iter().enumerate().rev() {
         if needs.contains(&place) {
@@ -60,11 +60,11 @@ pub(super) struct Cleanup {
     pub(super) directory: PathBuf,
     pub(super) guards: Guards,
     pub(super) listener: Listener,
-    /// Records for the configured resources, used to probe resources that have no record on disk. If the
-    /// group has no record on disk at all, each resource whose entry here has `boot` set is assumed to have
-    /// been started.
+    /// Stop records built from the configuration, used to probe resources that have no record on disk. If the
+    /// group has no records on disk at all, a resource is assumed to have been started if its entry here has
+    /// `boot` set.
     pub(super) configured: Vec<Record>,
-    /// Use `configured` only if the directory has disappeared under a running group.
+    /// Whether to use `configured` only if `directory` disappeared while the group was running.
     pub(super) only_if_lost: bool,
     /// Resources whose `stop` is not retried if it fails once more.
     pub(super) abandon: BTreeSet<String>,
@@ -109,7 +109,7 @@ impl Cleanup {
     }
 }
 
-/// Lists the records, after bringing them up to date with the configured resources.
+/// Lists the stop records in `directory`, after adding records and raising timeouts from `configured`.
 fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf, Record)>> {
     let mut records = Record::list(directory)?;
     let has_records = !records.is_empty();
@@ -189,8 +189,8 @@ pub(super) async fn former_groups(
     for entry in std::fs::read_dir(directory(folder)).into_iter().flatten().flatten() {
         let group = entry.file_name().to_string_lossy().into_owned();
         if !is_current(&group) {
-            // Failed stops of these groups are not retried until the daemon restarts, and then only for OCF
-            // agents and systemd units. Abandon the resources with plain commands.
+            // Do not retry a plain `stop` command that fails. For these groups, only OCF agents and systemd
+            // units are retried, and only when the daemon restarts.
             let records =
                 Record::list(&entry.path()).unwrap_or_default().into_iter().map(|(_, record)| record);
             let plain = records.filter(|record| record.agent == Agent::Commands);

@@ -155,7 +155,7 @@ impl ControlServer {
             }
         };
         let mut rest = [0; 1];
-        // A watch ends when the client disconnects or sends more.
+        // Stop streaming updates when the client disconnects or sends any more data.
         let left = async move { drop(reader.read(&mut rest).await) };
         match request {
             Request::Status => {
@@ -209,7 +209,7 @@ impl ControlServer {
     }
 }
 
-/// Confirms a command only once it would survive a power loss.
+/// Builds the reply to an accepted command. Reports success only once the command is on stable storage.
 async fn confirm(kept: Kept, end: Instant) -> Reply {
     let trouble = match timeout_at(end, kept).await {
         Ok(Ok(Ok(()))) => return Reply::Done,

@@ -41,10 +41,10 @@ pub enum News {
     Killed,
 }
 
-/// Carries events with the group's number and the [`Crew::life`] in which they occurred.
+/// Sends resource events, each tagged with its group's index and its generation number ([`Crew::life`]).
 pub type Teller = UnboundedSender<(usize, u32, News)>;
 
-/// Tells the monitors whether the group's I/O is flowing.
+/// Whether the group's I/O is paused. Resource tasks use this to ignore `monitor` failures during a pause.
 #[derive(Clone, Copy, Debug)]
 struct IoState {
     /// When the target last confirmed the claim; `None` while I/O is paused.
@@ -62,9 +62,9 @@ pub struct Crew {
     teller: Teller,
     environment: Vec<(String, String)>,
     guard: Option<Guard>,
-    /// Cancelled when all earlier guards are gone and their resources stopped.
+    /// Cancelled once all earlier guard processes have exited and their resources have stopped.
     ended: Option<CancellationToken>,
-    /// The directory of stop records. Without it nothing is stopped after a kill.
+    /// The directory that records how to stop each resource. If `None`, no `stop` command runs after a kill.
     records: Option<PathBuf>,
     /// Whether the current guard may have resources to stop.
     has_records: bool,
@@ -74,7 +74,7 @@ pub struct Crew {
     /// The earliest time at which `rest` may start another idle guard process.
     rests_from: Moment,
     life: u32,
-    /// Asks each resource's task to stop it.
+    /// By resource index: a token that is cancelled to stop the resource.
     stops: HashMap<usize, CancellationToken>,
     tasks: Vec<AbortHandle>,
     /// See [`Crew::has_failed_permanently`].
@@ -120,7 +120,7 @@ impl Crew {
         self.report_killed(ended);
     }
 
-    /// The outcome of a clean-up. It is available before the [`News::Killed`] that follows.
+    /// Takes the results of a finished clean-up. They are available before [`News::Killed`] is sent.
     pub(super) fn poll_cleaned(&mut self) -> Option<Vec<Cleaned>> {
         self.cleaned.1.try_recv().ok()
     }
@@ -146,8 +146,8 @@ impl Crew {
         })
     }
 
-    /// Whether the agent of a resource has said, since its last start, that a retry on this node cannot
-    /// succeed.
+    /// Whether the resource has had a permanent failure since its last start, meaning that a retry on this
+    /// node cannot succeed.
     pub(super) fn has_failed_permanently(&self, resource: usize) -> bool {
         self.permanent_failure.get(&resource).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
@@ -158,12 +158,13 @@ impl Crew {
         self.life
     }
 
-    /// Sets the environment of commands that start from now on.
+    /// Sets the environment variables for subsequent resource commands.
     pub fn supply(&mut self, environment: Vec<(String, String)>) {
         self.environment = environment;
     }
 
-    /// `confirmed` is when the target last confirmed the claim, or `None` while I/O is paused.
+    /// Updates the I/O state that the resource tasks see. `confirmed` is when the target last confirmed the
+    /// claim, or `None` while I/O is paused.
     pub(super) fn observe_claim(&self, now: Moment, confirmed: Option<Moment>) {
         self.io.send_if_modified(|io| {
             if io.confirmed.is_none() {
@@ -193,7 +194,7 @@ impl Crew {
         }
     }
 
-    /// Starts a guard, if there is none, in parallel with the claim.
+    /// Starts the guard process if there is none, so that its startup overlaps with claiming the LUNs.
     pub fn prepare(&mut self) {
         // Ignore an error here. It is reported later, when a resource needs the guard.
         drop(self.guard());
@@ -241,7 +242,7 @@ impl Crew {
         self.tasks.push(tokio::spawn(task.run(resource, stop, tell)).abort_handle());
     }
 
-    /// Stops a resource, also one that is being started.
+    /// Stops a resource, even if it is still starting.
     pub fn stop(&mut self, resource: usize) {
         match self.stops.get(&resource) {
             Some(stop) => stop.cancel(),
@@ -263,7 +264,8 @@ impl Crew {
         });
     }
 
-    /// Kills and stops everything. The future completes when this and all earlier kills have finished.
+    /// Kills the group's processes and stops its resources. The future completes when this and all earlier
+    /// kills have finished.
     pub fn end(&mut self) -> impl Future<Output = ()> + Send + 'static {
         let request = CleanupRequest { assume_started: true, ..CleanupRequest::default() };
         let cleanup = self.cleanup(&self.environment, request).filter(|_| self.has_records);
@@ -412,7 +414,8 @@ impl ResourceTask {
         }
     }
 
-    /// Waits for the first successful `monitor` of a process.
+    /// Repeats the `monitor` command of a `run` resource until it succeeds. Fails if the resource's process
+    /// exits first.
     async fn ready(&mut self) -> Result<(), String> {
         let Some(words) = self.spec.monitor.clone() else { return Ok(()) };
         let mut process = self.process.clone();

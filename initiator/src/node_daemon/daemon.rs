@@ -62,7 +62,7 @@ pub enum EndError {
          one again. To add this machine as a new node, give it its own [[node]] and an empty state directory"
     )]
     Usurped {
-        /// The incarnation that the other nodes know.
+        /// The incarnation number that the other nodes have recorded for this node.
         known: Incarnation,
     },
     /// A second signal arrived before all groups had stopped.
@@ -108,7 +108,7 @@ struct Slot {
     crew: Crew,
     /// `None` if this node may not run the group.
     storage: Option<Storage>,
-    /// The disks that [`storage::StorageEvent::Disk`] has reported.
+    /// The identity checksums of the group's disks, from [`storage::StorageEvent::Disk`].
     disks: BTreeSet<u32>,
 }
 
@@ -153,7 +153,8 @@ pub(crate) async fn serve(
     let at =
         |path: &Path, error: &dyn std::fmt::Display| EndError::Local(format!("{}: {error}", path.display()));
     std::fs::create_dir_all(&folder).map_err(|error| at(&folder, &error))?;
-    // Take the lock first: another daemon of this node may be running even if its socket was removed.
+    // Lock the membership state file first: another daemon of this node may be running even if its socket was
+    // removed.
     let memory = Memory::open(&membership_memory(&folder), node)?;
     let loading = spawn_blocking(move || {
         ocf::load_timeouts(&mut cluster, node);
@@ -189,7 +190,7 @@ pub(crate) async fn serve(
     // Check first that no other daemon runs as this node. A duplicate would close the original's sessions
     // and, on the same host, kill the processes in the original's cgroups.
     member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
-    // Kills the processes that an earlier daemon has left, before anything starts.
+    // `Cgroups::open` kills any processes left by an earlier daemon, so call it before starting resources.
     let cgroups = Cgroups::open(&folder);
     let kept = match &cgroups {
         Ok(_) => "a cgroup for each group".to_owned(),
@@ -282,8 +283,8 @@ pub(crate) async fn serve(
 }
 
 impl Daemon {
-    /// Runs until the node is to exit. The guards are still running then, and after an error so are their
-    /// resources.
+    /// Handles events until the daemon must exit. On return the guard processes are still running. After an
+    /// error, their resources are still running too.
     async fn event_loop(
         &mut self,
         ends: &mut mpsc::Receiver<()>,
@@ -338,9 +339,9 @@ impl Daemon {
         }
     }
 
-    /// Whether another node that is shutting down is still stopping a group. A failed stop there blocks the
-    /// group. This node must stay up to store that fact, or it would start the group after a restart of the
-    /// cluster.
+    /// Whether another node that is shutting down is still stopping a group. If that stop fails, the group
+    /// becomes blocked. This node must stay up to store the blocked state, or it would start the group after
+    /// a cluster restart.
     fn may_miss_block(&self, waited: Moment) -> bool {
         let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
         let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
@@ -430,8 +431,8 @@ impl Daemon {
             }
             let mut report = Report::of(&state.payload);
             if let Some(report) = &mut report {
-                // Prune before merging, or a node with a different configuration would bring back the entries
-                // that this node has pruned.
+                // Drop entries for unconfigured groups and nodes before merging. Otherwise a node with a
+                // different configuration would reintroduce them.
                 report.wishes.prune(&self.cluster);
             }
             let name = self.cluster.name_of(node);
@@ -511,7 +512,7 @@ impl Daemon {
         }
     }
 
-    /// Collects the input of the policy.
+    /// Collects the cluster state on which placement decisions are based.
     fn situation(&mut self, now: Moment) -> Situation {
         let members = match &self.view {
             Some(view) => view.members.clone(),

@@ -64,7 +64,7 @@ type Subscriber = Box<dyn Fn(Entry) -> bool + Send>;
 /// The `tracing` target of events.
 pub(crate) const LOG_TARGET: &str = "lunkeep_initiator::events";
 
-/// Approximate bytes of records that may wait for the file.
+/// Approximate limit, in bytes, on the events that are queued for writing to the log file.
 const BACKLOG_MAX: usize = 4 << 20;
 
 /// Approximate size of a record without its detail.
@@ -176,7 +176,7 @@ impl Journal {
             make_room(&mut inner.recent);
         }
         inner.recent.push_back(record.clone());
-        // Under the lock, so that a new subscriber gets each event exactly once.
+        // Notify subscribers while holding the lock, so that a new subscriber gets each event exactly once.
         inner.subscribers.retain(|subscriber| subscriber(record.clone()));
     }
 
@@ -200,7 +200,7 @@ impl Journal {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).counts.get(&key).copied().unwrap_or(0)
     }
 
-    /// Waits until the file has every record, unless it has stalled.
+    /// Waits until all queued events are written to the log file, or until writing stalls.
     fn flush(&self) {
         self.file.flush();
     }
@@ -256,8 +256,8 @@ pub(super) fn event_name(event: EventKind) -> String {
     serde_json::to_value(event).unwrap_or_default().as_str().unwrap_or_default().to_owned()
 }
 
-/// Logs `database/server: failed: DETAIL`. Failures are warnings, and the steps before a result are debug
-/// output.
+/// Logs an event in the form `GROUP/RESOURCE: EVENT: DETAIL`. Failures are logged as warnings, and progress
+/// events and repeats at debug level.
 fn log(record: &Entry, is_repeat: bool) {
     let subject = [record.group.as_deref(), record.resource.as_deref()].into_iter().flatten();
     let (subject, event) = (subject.collect::<Vec<_>>().join("/"), event_name(record.event));
@@ -283,8 +283,8 @@ fn log(record: &Entry, is_repeat: bool) {
     }
 }
 
-/// Drops the oldest record. Output may fill only half of the buffer, so that it does not displace other
-/// events.
+/// Evicts the oldest event. If program output fills more than half of the buffer, evicts the oldest output
+/// line instead, so that output does not displace other events.
 fn make_room(recent: &mut VecDeque<Entry>) {
     let is_output = |record: &Entry| record.event == EventKind::Output;
     let lines = recent.iter().filter(|record| is_output(record)).count();
@@ -292,7 +292,7 @@ fn make_room(recent: &mut VecDeque<Entry>) {
     recent.remove(oldest.unwrap_or(0));
 }
 
-/// Whether a file ends within a line.
+/// Whether the file's last line is incomplete.
 fn is_torn(path: &Path) -> bool {
     let mut last = [b'\n'];
     let read = File::open(path).and_then(|mut file| {
@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newer_event_kinds_are_stored_as_subtypes() {
+    fn event_kinds_added_after_0_1_1_use_the_subtype_field() {
         for (event, fields) in [
             (EventKind::Lost, r#""event":"lost""#),
             (EventKind::WritesLost, r#""event":"lost","subtype":"writes_lost""#),
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_refusal_with_unchanged_reason_counts_as_a_repeat() {
+    fn repeated_claim_refusal_with_same_reason_is_detected() {
         let mut inner = Inner::default();
         let (refused, claimed) = (EventKind::Refused, EventKind::Claimed);
         let events = [(refused, "x"), (refused, "x"), (refused, "y"), (claimed, ""), (refused, "y")];
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_file_is_recreated_at_rotation() {
+    fn deleted_log_file_is_recreated_at_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events.jsonl");
         File::create(&path).unwrap().set_len(JOURNAL_LEN_MAX + 1).unwrap();
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_line_does_not_corrupt_the_next() {
+    fn incomplete_last_line_does_not_corrupt_later_events() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events.jsonl");
         let cut = r#"{"time":1,"node":"a","eve"#;

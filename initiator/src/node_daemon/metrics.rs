@@ -63,7 +63,7 @@ impl Exporter {
         Ok(Self(Some(listener)))
     }
 
-    /// Serves until the result is dropped.
+    /// Serves the metrics in the background until the returned `JoinSet` is dropped.
     pub(super) fn start(self, control: &ControlServer) -> JoinSet<()> {
         let metrics = Metrics { status: control.status.clone(), journal: Arc::clone(&control.journal) };
         self.0.map(|listener| metrics.serve(listener)).into_iter().collect()
@@ -96,7 +96,8 @@ impl Metrics {
         }
     }
 
-    /// One request for each connection, so that a single timeout covers both a slow sender and a slow reader.
+    /// Serves one request and closes the connection, so that a single timeout covers clients that are slow to
+    /// send or to read.
     async fn connection(self, stream: TcpStream) {
         let service = service_fn(move |request| ready(Ok::<_, Infallible>(self.respond(&request))));
         let mut http = http1::Builder::new();

@@ -35,8 +35,8 @@ pub(crate) fn check(
     Socket::fits(&control_socket(folder))?;
     driver::look(&membership_memory(folder), node)?;
     StateFolder::find(&initiator_folder(folder))?;
-    // A blocked group that is missing from the configuration may have been renamed. It would then start while
-    // the resource that could not be stopped is still active.
+    // Refuse to start if a blocked group is missing from the configuration. If the group was renamed, it
+    // would start under its new name while the resource that failed to stop is still active.
     if let Some((group, blocker)) = wishes::read(folder)?.orphaned_block(cluster) {
         return Err(EndError::Wrong(format!(
             "group {group} is blocked on {} by a failed stop, but is not in the configuration; restore the group, \
@@ -58,7 +58,7 @@ pub(crate) fn check(
             .and_then(|_| if helps { TcpListener::bind(address).map(drop) } else { Ok(()) });
         match bound {
             Err(error) if error.kind() == ErrorKind::AddrInUse => in_use.push(*address),
-            // The address and the state directory belong to another machine.
+            // The node runs on another machine, so skip the remaining address and state directory checks.
             Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => return Ok(in_use),
             Err(error) => return Err(EndError::Local(explained(*address, &error))),
             Ok(()) => {}

@@ -1,4 +1,5 @@
-//! Queries OCF agents outside a group's watchdog: `meta-data` and `validate-all`. All functions block.
+//! Runs the `meta-data` and `validate-all` actions of OCF agents directly, without a group's guard process.
+//! All functions block.
 
 use std::collections::HashMap;
 use std::io::{self, Read as _, Seek as _};

@@ -7,7 +7,8 @@ use super::policy::{Absent, Block, Phase, Place, Report, Share, Situation, Stand
 use super::settings::{ClusterSettings, GroupSettings};
 use crate::cluster::keys::NodeId;
 
-/// The state of a group that may be on a node that is unreachable, or has not yet received a command.
+/// The state shown for a group that may be running on an unreachable node, or on a node that has not yet
+/// received the latest operator command.
 pub const UNKNOWN: &str = "unknown";
 
 /// The state of a group that cannot start anywhere because a resource could not be stopped. Also shown for
@@ -56,14 +57,14 @@ pub struct GroupStatus {
     /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` after `cluster stop`, or
     /// [`UNKNOWN`].
     pub state: String,
-    /// The node that holds or blocks the group. If there are several, it is the one in the most advanced
-    /// phase; [`GroupStatus::holders`] lists all.
+    /// The node that holds or blocks the group. Of several such nodes, the node in the most advanced phase is
+    /// shown; [`GroupStatus::holders`] lists all holders.
     pub node: Option<String>,
     /// The node through which `node` reaches the LUNs, if it does not reach them directly.
     pub through: Option<String>,
     /// Epoch of the claim.
     pub epoch: Option<u32>,
-    /// The node that an operator moved it to.
+    /// The node to which an operator has moved the group.
     pub moved_to: Option<String>,
     /// Its resources, in the order in which they start.
     pub resources: Vec<ResourceStatus>,

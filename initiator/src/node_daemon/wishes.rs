@@ -1,5 +1,5 @@
-//! Stores operators' commands and blocks in `wishes.json`, so that they survive a restart of the whole
-//! cluster.
+//! Stores operators' commands and the list of blocked groups in `wishes.json`, so that they survive a restart
+//! of the whole cluster.
 //!
 //! A separate task writes the file, so a hung disk delays confirmations but not the daemon.
 
@@ -51,7 +51,7 @@ fn file(folder: &Path) -> PathBuf {
     folder.join("wishes.json")
 }
 
-/// Reads the file in a node's state directory. A missing file is empty.
+/// Reads `wishes.json` from a node's state directory. A missing file is treated as empty.
 ///
 /// # Errors
 /// Fails if the file is unreadable: treating it as empty would start stopped groups.
@@ -68,7 +68,7 @@ pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
              another node is running, which has a copy; otherwise those groups start again",
             path.display()
         );
-        // Invalid JSON is permanent, while an I/O error may be temporary.
+        // Treat invalid JSON as a permanent error, and an I/O error as possibly temporary.
         EndError::of(&told, matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof))
     })
 }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn failed_write_is_retried() {
+    async fn failed_write_of_state_file_is_retried() {
         for finishes in [false, true] {
             let root = tempfile::tempdir().unwrap();
             let folder = root.path().join("missing");

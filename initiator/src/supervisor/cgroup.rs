@@ -1,8 +1,10 @@
-//! Version 2 cgroups, which let the kernel kill a whole tree at once, however fast it forks and whichever users it
-//! runs as (Linux, Documentation/admin-guide/cgroup-v2.rst). The node daemon gives each watchdog process one.
+//! Version 2 cgroups, which let the kernel kill a whole process tree at once, however fast it forks and
+//! whichever users it runs as (Linux, Documentation/admin-guide/cgroup-v2.rst). The node daemon creates a
+//! cgroup for each watchdog process.
 //!
-//! They are children of the daemon's cgroup, which must be writable: by root, or through `Delegate=yes`. Those of
-//! one run of the daemon share a name prefix, and the next run kills them first.
+//! These cgroups are children of the daemon's cgroup, which must be writable: run as root, or with
+//! `Delegate=yes`. All cgroups of one daemon instance share a name prefix, which the next instance uses to
+//! kill them at startup.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
@@ -19,7 +21,7 @@ use rustix::process::Pid;
 
 use super::tree::reap;
 
-/// The file in a node's state directory that holds the name prefix of its last run.
+/// The file in a node's state directory that holds the cgroup name prefix of the latest daemon instance.
 const MEMO: &str = "cgroups";
 
 /// Creates the cgroups of one daemon's watchdog processes.
@@ -123,7 +125,7 @@ impl Cgroup {
         fs::write(self.path.join("cgroup.procs"), "0")
     }
 
-    /// Moves this process to the cgroup above.
+    /// Moves this process to the parent cgroup.
     pub(crate) fn leave(&self) -> io::Result<()> {
         let above = self.path.parent().ok_or(io::ErrorKind::NotFound)?;
         fs::write(above.join("cgroup.procs"), "0")

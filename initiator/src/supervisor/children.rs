@@ -17,10 +17,10 @@ fn known() -> MutexGuard<'static, Vec<Pid>> {
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Makes this process a subreaper. Its existing children, such as those of a shell that it replaced, do not
-/// count as orphans.
+/// Makes this process a subreaper. Its existing children, for example children inherited from a shell through
+/// `exec`, do not count as orphans.
 pub(crate) fn adopt_orphans() -> io::Result<()> {
-    // Most processes have no children, and need not search /proc.
+    // Scan /proc only if this process already has children, which is rare.
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok() {
         let mut known = known();
         let present = tree::below(getpid(), &known)?;
@@ -31,7 +31,7 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
 
 /// Starts a child. It and its descendants do not count as orphans until [`forget`] is called.
 pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
-    // Locked first, so that a concurrent search cannot find the child before it is listed.
+    // Lock the list before spawning, so that a concurrent scan cannot mistake the new child for an orphan.
     let mut known = known();
     let child = command.spawn()?;
     known.push(Pid::from_child(&child));
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn starting_child_is_not_treated_as_orphan() {
+    fn child_being_spawned_is_not_mistaken_for_an_orphan() {
         let done = AtomicBool::new(false);
         let (mut started, found) = std::thread::scope(|scope| {
             let search = scope.spawn(|| {

@@ -30,7 +30,7 @@ const RESUME_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct Program {
     pub(crate) name: OsString,
     pub(crate) arguments: Vec<OsString>,
-    /// Added to the owner's environment.
+    /// Variables to add to the environment that the program inherits.
     pub(crate) environment: Vec<(String, OsString)>,
     /// Whether to stay in the owner's process group, so that the program can read the terminal and gets its
     /// signals.
@@ -97,7 +97,7 @@ pub(crate) struct Supervised {
     supervisor: Pid,
     requests: mpsc::UnboundedSender<Request>,
     replies: Lines<BufReader<OwnedReadHalf>>,
-    /// Kills the tree after the supervisor's death.
+    /// The task that kills the remaining process tree after the supervisor has died.
     cleanup: Option<JoinHandle<()>>,
     backstop: Option<Backstop>,
 }
@@ -139,7 +139,7 @@ impl Supervised {
         self.resume();
     }
 
-    /// Continues the supervisor in case it was stopped.
+    /// Sends SIGCONT to the supervisor, in case a signal has stopped it.
     fn resume(&self) {
         // The supervisor is not reaped before the cleanup, so its PID cannot have been reused.
         if self.cleanup.is_none() {

@@ -16,7 +16,8 @@ use tokio::time::sleep;
 use super::protocol::{Lease, Reply, Request, Start, Status, now, send, standard_input};
 use super::tree;
 
-/// Timers stop while the machine is suspended and leases do not, so the clock is read at least this often.
+/// Maximum sleep between lease checks. Timers stop during a system suspend, but the lease clock keeps
+/// running.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// How long leftover descendants may finish undisturbed, such as a compressor that reads the program's output.
 const LINGER: Duration = Duration::from_secs(1);
@@ -124,7 +125,8 @@ enum Action {
     Kill,
 }
 
-/// Decides when the tree is signalled. A stop that has begun can be hastened, but not postponed.
+/// Decides when the process tree gets SIGTERM and SIGKILL. Once termination has begun, these deadlines can
+/// only move earlier.
 #[derive(Debug)]
 struct Schedule {
     lease: Lease,
@@ -209,7 +211,7 @@ mod tests {
         Lease { terminate_at: at(terminate), kill_at: at(kill) }
     }
 
-    /// The actions from second `from` up to the first SIGKILL, or for a minute.
+    /// Simulates up to 60 seconds, starting at time `from`, and returns the actions up to the first SIGKILL.
     fn actions(schedule: &mut Schedule, from: u64) -> Vec<(u64, Action)> {
         let mut actions = Vec::new();
         for second in from..from + 60 {
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_continues_after_program_exits() {
+    fn program_exit_does_not_shorten_grace_period_of_descendants() {
         let mut schedule = Schedule::new(Lease::UNLIMITED);
         schedule.request(at(1), Request::Terminate { grace: Duration::MAX });
         schedule.program_exited(at(1), Duration::ZERO);

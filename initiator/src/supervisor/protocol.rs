@@ -20,7 +20,7 @@ pub(crate) struct Start<P> {
     pub(crate) lease: Lease,
 }
 
-/// The owner's further messages.
+/// A message that the owning process sends to the supervisor after `Start`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Replaces the lease, unless it has expired.
@@ -63,7 +63,8 @@ pub(crate) enum Status {
     Signal(i32),
 }
 
-/// The clock of leases. All processes share it, and it advances while the machine is suspended.
+/// Reads the clock used for lease deadlines. All processes share it, and it advances while the machine is
+/// suspended.
 pub(crate) fn now() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }

@@ -25,7 +25,7 @@ pub(super) fn terminate(program: Pid) {
     let in_group = |process: &Found| process.group == program.as_raw_nonzero().get();
     let has_group = found.as_ref().map_or(true, |found| found.iter().any(in_group));
     for signal in [Signal::TERM, Signal::CONT] {
-        // A signal to the group also reaches members that were forked during the search.
+        // Signal the whole process group, so that processes forked during the /proc scan get the signal too.
         if has_group {
             let _ = kill_process_group(program, signal);
         }

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Attempts to skip after a call that lasted exactly the time limit. A longer call skips proportionally more.
+/// The number of attempts that are skipped after a call that took exactly the time limit. A slower call
+/// causes proportionally more skips.
 const SKIPS_PER_LIMIT: u32 = 16;
 const SKIPS_MAX: u32 = 1024;
 
@@ -34,7 +35,7 @@ impl Backoff {
         Self { limit, skips: Skips::default() }
     }
 
-    /// Makes the call, unless a recent one exceeded the limit.
+    /// Runs `call`, or returns `None` if a recent call exceeded the time limit.
     pub(super) fn attempt<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
         if self.skips.take() {
             return None;
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slower_call_causes_more_attempts_to_be_skipped() {
+    fn backoff_grows_with_call_duration() {
         let backoff = Backoff::new(Duration::from_secs(60));
         for (seconds, skips) in [(59, 0), (60, 16), (600, 160), (1 << 40, 1024)] {
             backoff.record(Duration::from_secs(seconds));

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn wakeups_wait_for_outermost_batch() {
+    fn wakeups_are_deferred_until_outermost_batch_ends() {
         let count = Arc::new(Count::default());
         let woken = || count.0.load(Ordering::SeqCst);
         wake(count.clone().into());

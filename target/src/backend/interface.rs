@@ -63,7 +63,8 @@ pub trait Backend: Send + Sync + Debug {
         fua: bool,
     ) -> Request<Option<u64>>;
 
-    /// The status at `offset` and the number of bytes that share it: at least one block, at most `len`.
+    /// The allocation status at `offset`, and the length in bytes of the run with that status: at least one
+    /// block, at most `len`.
     fn block_status(&self, offset: u64, len: u64) -> Request<(BlockStatus, u64)>;
 
     /// Changes the size. [`Backend::geometry`] reports it after completion.

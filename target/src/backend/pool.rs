@@ -51,7 +51,8 @@ struct Queue {
 }
 
 impl Pool {
-    /// A queue for I/O. It counts as a separate storage device until [`Pool::set_storage`] is called.
+    /// Creates a queue for data I/O. Until [`Pool::set_storage`] is called, the queue is scheduled as if it
+    /// had a storage device to itself.
     pub(crate) fn new() -> Self {
         Self::of_class(Class::Data, Storage::default())
     }
@@ -76,7 +77,8 @@ impl Pool {
         Self(Arc::new(Queue { id, class, storage, runtime: Handle::try_current().ok() }))
     }
 
-    /// Groups the queue with the others on `storage`, if that is known.
+    /// Makes this queue share a thread limit with the other queues for `storage`. Does nothing if `storage`
+    /// has no ID.
     pub(super) fn set_storage(&self, storage: Storage) {
         if let Some(id) = storage.id.map(u64::from).filter(|id| *id != self.storage()) {
             self.0.storage.store(id, Ordering::Relaxed);
@@ -118,7 +120,8 @@ impl Pool {
     }
 }
 
-/// Keeps enough threads running that jobs never depend on starting one.
+/// A guard that keeps a minimum number of pool threads alive, so that jobs run even if no new thread can be
+/// started.
 #[derive(Debug)]
 pub(crate) struct ReservedThreads(());
 
@@ -158,7 +161,7 @@ struct State {
     waking: bool,
     /// Number of [`ReservedThreads`].
     reservations: usize,
-    /// When a thread last failed to start, and the number of threads to shrink to.
+    /// The time of the last failure to start a thread, and the reduced pool size that applies afterwards.
     shortage: Option<(Instant, usize)>,
     logged_at: Option<Instant>,
 }
@@ -224,8 +227,8 @@ impl Workers {
         if state.threads > 0 {
             return self.work.notify_one();
         }
-        // Run the jobs on the calling thread. A server would have reserved threads, so the caller is an
-        // offline tool and may block.
+        // The pool has no threads, so run the jobs on the calling thread. A server always reserves threads,
+        // so the caller must be an offline tool, which may block.
         state.threads += 1;
         drop(state);
         self.work(Duration::ZERO);

@@ -37,7 +37,7 @@ enum State<T> {
 pub struct Completer<T>(oneshot::Sender<Result<T, DiskError>>);
 
 impl<T> Request<T> {
-    /// A request that completed inline.
+    /// Creates a request that has already completed with `result`.
     pub const fn ready(result: Result<T, DiskError>) -> Self {
         Self(State::Ready(Some(result)), None)
     }

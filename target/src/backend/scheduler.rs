@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn other_devices_and_state_jobs_get_threads_while_a_device_hangs() {
+    fn hung_device_does_not_starve_other_devices_or_lun_state_io() {
         let (scheduler, state) = (&mut Scheduler::default(), Group { class: Class::State, storage: 1 });
         assert_eq!(hang(scheduler, 10, data(1), 0..50, 4), 6);
         let others: usize = (2..9).map(|id| hang(scheduler, 10, data(id), 100 + id..101 + id, 4)).sum();

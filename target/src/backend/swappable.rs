@@ -66,7 +66,7 @@ struct State {
     cache_id: Option<NonZeroU128>,
     /// Number of operations in progress.
     users: usize,
-    /// An exchange is in progress or waiting.
+    /// A disk swap is in progress, or is waiting for I/O to drain.
     exchanging: bool,
 }
 
@@ -146,7 +146,8 @@ impl SwappableDisk {
         self.direct_io.load(Ordering::Relaxed)
     }
 
-    /// Calls `work` if the disk is an NBD export, unless it is being exchanged. Does not block.
+    /// Calls `work` with the disk's NBD backend. Returns `None` if the disk is not an NBD export or is being
+    /// swapped. Does not block.
     pub(crate) fn with_nbd<T>(&self, work: impl FnOnce(&NbdBackend) -> T) -> Option<T> {
         if !self.is_nbd.load(Ordering::Relaxed) {
             return None;
@@ -301,7 +302,7 @@ impl Drop for ResumeGuard<'_> {
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Disk for SwappableDisk {
-    /// The geometry of the current or last disk. It changes only in an exchange.
+    /// The geometry of the current disk, or of the last disk if none is open.
     fn geometry(&self) -> Geometry {
         let state = self.lock();
         // A disk that wraps a backend can be resized without a swap, so ask the backend for its geometry.

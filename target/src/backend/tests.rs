@@ -216,7 +216,7 @@ fn short_transfer_is_an_error() {
 }
 
 #[test]
-fn block_is_not_deallocated_while_its_extent_is_in_use() {
+fn image_block_is_not_deallocated_while_mapped_for_io() {
     for (format, in_use) in
         [(Format::Vhd, true), (Format::Vhd, false), (Format::Vhdx, true), (Format::Vhdx, false)]
     {

@@ -86,7 +86,8 @@ impl<T> Uring<T> {
         self.slots.len() - self.free_slots.len()
     }
 
-    /// Whether [`Uring::push`] takes another request. One entry stays free for the doorbell.
+    /// Whether [`Uring::push`] can accept another request. One entry is reserved for polling the wake-up
+    /// eventfd.
     pub(super) fn has_room(&self) -> bool {
         self.in_flight() + 1 < ENTRIES as usize
     }

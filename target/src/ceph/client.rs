@@ -35,8 +35,8 @@ pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     // An acknowledged write must be on the OSDs when another gateway takes over.
     ("rbd_cache", "false"),
     ("rbd_persistent_cache_mode", "disabled"),
-    // Keep librbd from blocklisting the old lock owner. Its entry would expire after an hour, and Ceph does
-    // not extend an existing entry.
+    // Keep librbd from blocklisting the old lock owner. librbd's blocklist entry would expire after an hour,
+    // and Ceph does not extend an existing entry.
     ("rbd_blocklist_on_break_lock", "false"),
     // Submitting a request must not block, because it happens on an event loop.
     ("rbd_non_blocking_aio", "true"),
@@ -51,8 +51,8 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
     // Disable OSD timeouts, because a write that timed out could still land after a fence.
     ("rados_osd_op_timeout", "0"),
     ("rados_mon_op_timeout", "5"),
-    // Make librados give up after `connect` has timed out and stopped waiting. librados makes up to ten
-    // attempts.
+    // Limit each connection attempt, so that librados eventually stops trying after our `connect` has timed
+    // out. librados makes up to ten attempts.
     ("client_mount_timeout", "5"),
     // Disable librados's throttle, since the server limits its own requests. The throttle would make accesses
     // to the gateways' shared state queue behind data requests that wait for one slow OSD.
@@ -228,7 +228,7 @@ impl Client {
         })
     }
 
-    /// The result is short at the end of the object.
+    /// Reads `len` bytes at `offset`, or fewer if the object ends first.
     pub(crate) fn read(&self, object: &str, offset: u64, len: usize) -> Result<Vec<u8>> {
         self.io.read(object, offset, len).map_err(|errno| self.failed(errno, "read", object))
     }

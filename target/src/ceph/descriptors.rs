@@ -13,7 +13,7 @@ const SPARE: u64 = 24;
 
 static STARTING: AtomicU64 = AtomicU64::new(0);
 
-/// Descriptors that are counted as used while a client starts.
+/// A guard that reserves file descriptors for a RADOS client while the client starts.
 pub(super) struct Reservation(());
 
 impl Reservation {

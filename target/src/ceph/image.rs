@@ -187,10 +187,10 @@ impl Image {
         }
     }
 
-    /// Takes the lock and refuses to hand it to other clients.
+    /// Acquires the RBD exclusive lock. Other clients' requests for the lock are then refused.
     ///
     /// If another client has the lock, librbd waits for that client's reply. Once that client's watch has
-    /// expired, librbd breaks the lock without blocklisting it.
+    /// expired, librbd breaks the lock without blocklisting the client.
     pub(crate) fn acquire_lock(&self) -> Result<()> {
         self.rbd.acquire_lock().map_err(|errno| match errno.0 {
             libc::EROFS | libc::EBUSY if !self.geometry.read_only => {

@@ -64,7 +64,8 @@ impl Probe {
         std::iter::once(first).chain(rest.chunks(len(unit.get()))).all(has_data)
     }
 
-    /// Whether to send the probe together with a read, because the read's result will need confirming.
+    /// Whether to send the fencing probe concurrently with each read, because every read will need a probe
+    /// anyway.
     pub(crate) fn accompanies_reads(&self) -> bool {
         self.locked && self.image.uncached_stripe_unit().is_none()
     }
@@ -87,8 +88,8 @@ impl Probe {
             request.await
         };
         if self.unprotected || !result.as_ref().is_ok_and(is_proven) {
-            // Without the lock, require a probe sent after the request completed, because the image could
-            // have been removed since an earlier probe.
+            // If this client does not hold the exclusive lock, require a probe sent after the request
+            // completed, because the image could have been removed since an earlier probe.
             self.pass_after(if self.locked { before } else { self.sent.load(SeqCst) }).await?;
         }
         Ok(result)

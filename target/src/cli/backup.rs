@@ -65,14 +65,15 @@ enum Command {
     Restore(RestoreArgs),
 }
 
-/// Save all LUNs at one instant, with their identities and the configuration. Later runs copy only what has changed
+/// Back up all LUNs at a single point in time, with their identities and the server's configuration. Later
+/// runs copy only what has changed
 #[derive(Debug, Args)]
 struct CreateArgs {
     /// The backup directory, which is created if necessary
     dir: PathBuf,
     #[command(flatten)]
     place: Place,
-    /// Save only this target or LUN; repeatable
+    /// Back up only this target or LUN; repeatable
     #[arg(long, value_name = "TARGET|LUN")]
     only: Vec<String>,
     /// Leave out this target or LUN; repeatable
@@ -83,7 +84,7 @@ struct CreateArgs {
     full: bool,
 }
 
-/// Remove backups. Those that stay and were based on them are made complete first
+/// Remove backups. Any remaining backup that depends on them first receives the data that it needs
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("choice").required(true))]
 struct PruneArgs {
@@ -100,7 +101,7 @@ struct PruneArgs {
     check: bool,
 }
 
-/// Write the images of a backup and a lab.toml that serves them
+/// Restore the images of a backup, and write a configuration file (lab.toml) to serve them
 #[derive(Debug, Args)]
 struct RestoreArgs {
     /// The backup directory
@@ -114,13 +115,14 @@ struct RestoreArgs {
     /// Give the LUNs new identities and the targets new names, for a copy that runs beside the original
     #[arg(long, conflicts_with_all = ["clear_reservations", "force"])]
     new_identities: bool,
-    /// Start without reservations instead of reporting them as lost. Nodes that were fenced can then write again
+    /// Restore the LUNs with no reservations, instead of reporting their reservations as lost. Fenced nodes
+    /// can then write again
     #[arg(long)]
     clear_reservations: bool,
     /// Listen on this address instead of the saved portals
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen)]
     listen: Option<SocketAddr>,
-    /// Restore the identities of LUNs that are still being served
+    /// Restore the LUNs with their original identities even if the originals are still being served
     #[arg(long)]
     force: bool,
 }

@@ -9,7 +9,7 @@ use clap_complete::Shell;
 
 use super::{Exit, output};
 
-/// What is to be made.
+/// The arguments of `generate`.
 #[derive(Debug, Args)]
 pub struct GenerateArgs {
     #[command(subcommand)]

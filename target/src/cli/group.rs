@@ -8,7 +8,8 @@ use super::ceph_flags::CephFlags;
 use super::{Exit, output};
 use crate::manager::membership::Group;
 
-/// Repair the configuration that gateways share. `ctl group` changes it through a running gateway
+/// Repair the shared configuration of a gateway group. For normal changes through a running gateway, use
+/// `ctl group`
 #[derive(Debug, Parser)]
 #[command(name = "group")]
 pub(super) struct GroupArgs {
@@ -25,7 +26,7 @@ enum Command {
         /// Accept CHAP secrets of fewer than 12 bytes
         #[arg(long)]
         allow_short_secrets: bool,
-        /// Accept a file without targets, which removes them all
+        /// Accept a file that defines no targets. This removes all of the group's targets
         #[arg(long)]
         force: bool,
         /// Print the new version as JSON

@@ -1,7 +1,7 @@
 //! The public module paths of releases 0.1.0 and 0.1.1, which the crate root exports as `daemon`.
 //!
-//! Unchanged items are re-exported. A type that had to grow has a frozen copy here, with a conversion. No other
-//! module may use this one.
+//! Unchanged items are re-exported. If a type has been extended since, its released definition is kept here,
+//! with a conversion. No other module may depend on `compat`.
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "forwarders to documented items")]
 

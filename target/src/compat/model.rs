@@ -10,7 +10,7 @@ pub use crate::manager::model::*;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AddLun {
-    /// The target; may be absent where there is only one.
+    /// The target; optional if only one is served.
     pub target: Option<String>,
     /// The LUN to add.
     #[serde(flatten)]
@@ -53,11 +53,11 @@ pub struct AddTarget {
     pub alias: Option<String>,
     /// Its LUNs.
     pub luns: Vec<NewLun>,
-    /// Initiators log in with this user, by CHAP.
+    /// The CHAP user name that initiators log in with.
     pub chap_user: Option<String>,
-    /// File with the secret of that user, absolute.
+    /// Absolute path of the file containing the CHAP secret.
     pub chap_secret_file: Option<PathBuf>,
-    /// Initiators that may log in; empty: every one.
+    /// The initiators that may log in. If the list is empty, any initiator may.
     pub initiators: Vec<String>,
     /// Portal groups that expose the target; empty: all.
     pub portal_groups: Vec<u16>,

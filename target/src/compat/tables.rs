@@ -69,11 +69,11 @@ pub struct Discovery {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
-    /// Sessions at one time.
+    /// Maximum number of concurrent sessions.
     pub sessions: Option<At<u32>>,
     /// Commands outstanding in one session.
     pub queue_depth: Option<At<u32>>,
-    /// Bytes of data held for one session.
+    /// Limit on the read buffers of one session, in bytes.
     pub session_memory: Option<At<String>>,
     /// MaxConnections that is offered.
     pub max_connections: Option<At<u32>>,
@@ -81,7 +81,7 @@ pub struct Limits {
     pub error_recovery_level: Option<At<u32>>,
     /// Time allowed for a login.
     pub login_timeout: Option<At<u32>>,
-    /// Quiet time before a NOP-In.
+    /// Idle time after which the target sends a NOP-In.
     pub ping_interval: Option<At<u32>>,
     /// Time allowed for the reply to a NOP-In.
     pub ping_timeout: Option<At<u32>>,
@@ -100,12 +100,12 @@ pub struct Target {
     /// Logical units.
     #[serde(default)]
     pub lun: Vec<At<Lun>>,
-    /// Users.
+    /// The CHAP users that may log in.
     #[serde(default)]
     pub chap: Vec<At<Chap>>,
     /// The target's mutual CHAP credential.
     pub mutual_chap: Option<At<Chap>>,
-    /// Allowed initiators; without any, all are.
+    /// The initiators that may log in. If the list is empty, any initiator may.
     #[serde(default)]
     pub initiator: Vec<Initiator>,
     /// Portal groups that expose the target; by default all.
@@ -120,7 +120,7 @@ pub struct Target {
 pub struct Initiator {
     /// iSCSI name.
     pub name: At<String>,
-    /// The LUNs visible to it; by default all.
+    /// The LUNs visible to this initiator; by default all.
     pub luns: Option<At<LunMap>>,
 }
 

@@ -31,7 +31,8 @@ fn rank(asc: Asc) -> u8 {
 struct Pending {
     nexus: NexusKey,
     queue: Vec<Asc>,
-    /// The condition reported for the last command. Only the next command confirms that it was delivered.
+    /// The unit attention reported for the last command. It counts as delivered only when the next command
+    /// arrives.
     reported: Option<Asc>,
     /// Number of conditions reported, not counting repeats.
     reports: u64,
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn condition_reported_just_before_logout_is_repeated() {
+    fn unit_attention_reported_just_before_logout_is_reported_again() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         for _ in 0..2 {
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_detached_nexus_is_evicted() {
+    fn full_table_evicts_oldest_nexus_without_a_session() {
         let mut attentions = UnitAttentions::default();
         let limit = u32::try_from(NEXUSES_REMEMBERED_MAX).unwrap();
         let slots: Vec<_> = (0..limit).map(|number| attentions.attach(nexus(number))).collect();
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn attached_nexus_is_never_evicted() {
+    fn nexus_with_a_session_is_never_evicted() {
         let mut attentions = UnitAttentions::default();
         let limit = u32::try_from(NEXUSES_REMEMBERED_MAX).unwrap();
         for number in 0..=limit {

@@ -44,8 +44,9 @@ impl Claims {
         self.support(medium).is_some_and(|support| support.metadata_area)
     }
 
-    /// Rejects the commands with which an initiator of release 0.1.0 starts a claim. That release would write
-    /// its claim record into the last MiB, which holds user data on a whole-disk LUN.
+    /// Rejects the PERSISTENT RESERVE OUT commands with which a Lunkeep 0.1.0 initiator starts a claim. That
+    /// version would write its claim record into the disk's last MiB, which holds user data if the LUN has
+    /// the whole-disk layout.
     pub(super) fn check(&self, out: &PrOut) -> Result<(), Sense> {
         let cluster = self.record.and_then(|record| ClaimKey::of(record.key)).map(|key| key.cluster);
         let is_old = |key| {
@@ -156,7 +157,8 @@ impl LogicalUnit {
     /// MiB. A resize would leave that metadata at the wrong offset.
     pub(crate) fn is_last_mib_in_use(&self) -> bool {
         let record = self.reservation_record();
-        // A standby gateway cannot see the owner's sessions, so it assumes that there are some.
+        // On a standby gateway, assume that sessions exist, because the active gateway's sessions are not
+        // visible here.
         (!self.nexuses.is_empty() || self.access_refusal().is_some())
             && record.reservation.is_some()
             && record.registrations.values().any(|own| last_mib_key(own.key).is_some())

@@ -85,7 +85,8 @@ impl Session {
                 self.stream.write_all(&ping).await?;
                 self.stream.read_exact(&mut [0; REPLY_LEN]).await
             });
-            // Count one-second steps, so that a pause of the whole machine counts only once.
+            // Wait in one-second steps, so that a long pause of the whole machine uses up only one second of
+            // the timeout.
             let mut waited = 0;
             while timeout(SECOND, &mut reply).await.is_err() {
                 waited += 1;

@@ -138,7 +138,7 @@ async fn export_selected_by_name() {
 }
 
 #[tokio::test]
-async fn export_name_honours_no_zeroes() {
+async fn export_name_reply_omits_padding_with_no_zeroes_flag() {
     for (flags, name, zeroes) in [(1, "disk", 124), (3, "", 0), (0, "disk", 124), (2, "disk", 0)] {
         let device = MemoryDevice::new(512, 64);
         let mut client = Client::greeted(export(&device), flags).await;
@@ -155,7 +155,7 @@ async fn export_name_honours_no_zeroes() {
 }
 
 #[tokio::test]
-async fn unknown_client_flags_disconnect() {
+async fn client_with_unknown_flags_is_disconnected() {
     let client = Client::greeted(export(&MemoryDevice::new(512, 64)), 4).await;
     assert!(matches!(client.ended().await, Err(ConnectionError::Protocol(_))));
 }

@@ -186,7 +186,7 @@ async fn block_status_reports_holes_in_range() {
 }
 
 #[tokio::test]
-async fn concurrent_requests_complete_once() {
+async fn each_concurrent_request_gets_exactly_one_reply() {
     let device = MemoryDevice::new(512, 4096);
     let mut client = Client::ready(export(&device), false).await;
     device.hold();
@@ -236,7 +236,7 @@ async fn disconnect_keeps_complete_write_and_discards_partial_write() {
 }
 
 #[tokio::test]
-async fn dead_clients_queued_writes_are_dropped() {
+async fn queued_writes_of_a_disconnected_client_are_dropped() {
     let device = MemoryDevice::new(512, 64);
     let mut client = Client::ready(export(&device), false).await;
     let before = device.log().len();

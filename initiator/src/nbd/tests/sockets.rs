@@ -64,7 +64,7 @@ fn overlong_path_is_rejected() {
 }
 
 #[tokio::test]
-async fn server_limits_clients_and_disconnects_them() {
+async fn server_rejects_excess_clients_and_disconnects_all_at_shutdown() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nbd.sock");
     let device = MemoryDevice::new(512, 64);

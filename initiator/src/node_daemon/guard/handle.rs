@@ -34,7 +34,7 @@ pub struct Program {
     pub words: Vec<String>,
     /// Variables that are added to the daemon's environment.
     pub environment: Vec<(String, String)>,
-    /// Whether to kill its remaining descendants when it exits.
+    /// Whether to kill the program's remaining descendants when the program exits.
     pub whole: bool,
 }
 
@@ -122,7 +122,8 @@ impl Guards {
     }
 }
 
-/// A guard process. When the last handle is dropped, it kills everything that it started.
+/// A handle to a group's guard (watchdog) process. When the last handle is dropped, the guard kills all
+/// processes that it started.
 #[derive(Clone)]
 pub struct Guard {
     shared: Arc<Shared>,
@@ -174,7 +175,8 @@ impl Guard {
         self.ask(GuardRequest::Lease(until));
     }
 
-    /// The last lease that the guard has acknowledged. If that expired long ago, the guard is stuck.
+    /// The expiry time of the last lease that the guard has acknowledged. If that time is long past, the
+    /// guard is stuck.
     #[must_use]
     pub fn leased(&self) -> Moment {
         *self.shared.leased.borrow()
@@ -228,7 +230,7 @@ impl Guard {
         self.shared.stops.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Kills everything, and returns when all of it is dead.
+    /// Kills the guard and all its descendants, and waits until they are dead.
     pub async fn kill(self) {
         let shared = Arc::clone(&self.shared);
         let gone = self.watch();
@@ -331,7 +333,8 @@ async fn listen(
         if let Some(known) = runs.get(&run) {
             known.state.send_replace(state);
         }
-        // Output may arrive after the exit, so the names of ended programs are kept for a while.
+        // Forget exited programs only when the table is large, because their names are needed to label late
+        // output.
         if ended && runs.len() > 64 {
             runs.retain(|_, known| !matches!(*known.state.borrow(), State::Ended(_)));
         }

@@ -26,10 +26,10 @@ use crate::supervisor::{ignore_signals, send, standard_input};
 /// Maximum interval between two checks of the lease.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The records of the resources that a guard stops at its exit.
+/// The stop records of the resources that the guard must stop when it exits.
 #[derive(Default)]
 struct Records {
-    /// All record files, each with a copy of its content if this guard started the resource.
+    /// The path of each stop record, with a copy of the record if this guard started the resource.
     all: BTreeMap<PathBuf, Option<Record>>,
     /// The records of resources whose `start` command is still running, by the program's number.
     starting: BTreeMap<u32, PathBuf>,
@@ -57,7 +57,7 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // supervisor that is still starting from being sent a program to run.
     runtime.shutdown_background();
     if let Some(cgroup) = &cgroup {
-        // If this fails the guard is killed too, and the daemon cleans up.
+        // Leave the cgroup before killing it. If leaving fails, the guard dies too and the daemon cleans up.
         let _ = cgroup.leave();
         cgroup.kill();
     }
@@ -80,8 +80,8 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     result
 }
 
-/// Returns when all programs must be killed. It never blocks on a disk or a process, so that the lease
-/// expires on time.
+/// Handles the daemon's requests, and returns when all programs must be killed. Never blocks on a disk or a
+/// process, so that an expired lease is detected on time.
 async fn guard(records: &mut Records) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(standard_input()?);
     let _handlers = ignore_signals()?;
@@ -92,7 +92,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
     let mut asks = BufReader::new(reader).lines();
     let mut programs = HashMap::new();
     let mut wardens = JoinSet::new();
-    // Keep a spare supervisor, since it takes longer to start than most programs.
+    // Start the next supervisor process in advance, because it takes longer to start than most programs.
     let mut next = spawn_blocking(warden::start);
     let mut lease = Moment::MAX;
     loop {

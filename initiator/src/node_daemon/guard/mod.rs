@@ -9,8 +9,8 @@
 //! The guard is a subreaper, so it also inherits the daemons that `start` commands leave behind, and the tree of a
 //! supervisor that is killed. Where possible it runs in a cgroup of its own.
 //!
-//! A lease is a reading of a clock that advances while the machine is suspended. A daemon that is stopped, dead or
-//! hung cannot renew it, and one that has lost its claim must not.
+//! A lease is a deadline on a clock that keeps running while the machine is suspended. A stopped, dead or
+//! hung daemon cannot renew the lease, and a daemon that has lost its claim must not renew it.
 //!
 //! The order of resources is decided in `policy`. Processes that this user may not signal cannot be killed.
 

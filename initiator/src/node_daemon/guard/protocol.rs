@@ -26,7 +26,7 @@ pub(super) enum GuardRequest {
         /// unless the file has been removed.
         record: Option<Box<(PathBuf, Record)>>,
     },
-    /// Stop the resources with these records, and exit.
+    /// Stop the resources described by these stop record files, and exit.
     Adopt(Vec<PathBuf>),
     /// Send SIGTERM to a program and its descendants. The program has ended when all of them have exited.
     Terminate(u32),
@@ -39,7 +39,7 @@ pub(super) enum GuardRequest {
 pub(super) enum Answer {
     /// Acknowledges a lease that lasts until this time.
     Leased(Moment),
-    /// A program runs.
+    /// A program has started.
     Began(u32),
     /// A program has ended, or did not start.
     Ended(u32, Exit),
@@ -52,7 +52,7 @@ pub(super) enum Answer {
 pub(super) enum Report {
     /// A command wrote a line.
     Output { program: String, line: String },
-    /// A resource is gone, or could not be stopped.
+    /// The result of stopping a resource.
     Stopped { resource: String, result: Result<(), String> },
 }
 

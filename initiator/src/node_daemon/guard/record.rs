@@ -30,8 +30,8 @@ pub(crate) struct Record {
     pub(crate) boot: Option<String>,
     pub(crate) stop: Step,
     pub(crate) probe: Option<Step>,
-    /// A command that runs before any `stop` of the group. It fails the requests that the stops would
-    /// otherwise wait for.
+    /// A command that fails outstanding I/O requests. It runs before the group's `stop` commands, which would
+    /// otherwise wait for that I/O.
     #[serde(default)]
     pub(crate) abort: Option<Step>,
 }
@@ -63,8 +63,8 @@ impl Record {
         write().map_err(|error| at(path, &error))
     }
 
-    /// Returns `None` if there is no record. A torn record is removed, because its resource was not started
-    /// or the machine has lost power.
+    /// Reads a stop record, or returns `None` if there is none. A partly written record is removed: either
+    /// its resource was never started, or the machine has lost power since.
     pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
         match fs::read(path).map(|bytes| serde_json::from_slice(&bytes)) {
             Ok(Ok(record)) => Ok(Some(record)),
@@ -110,7 +110,7 @@ mod tests {
         "probe":null}"#;
 
     #[test]
-    fn stored_records_are_read_and_torn_ones_removed() {
+    fn listing_returns_valid_records_and_deletes_truncated_files() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("whole"), FIRST_FORMAT).unwrap();
         fs::write(directory.path().join("torn"), &FIRST_FORMAT[..40]).unwrap();

@@ -89,7 +89,8 @@ async fn relay(
     Ok(())
 }
 
-/// Forwards a program's output by lines. A full queue drops them, so that the program never blocks.
+/// Forwards a program's output line by line. Lines are dropped while the queue is full, so that the program
+/// never blocks.
 async fn listen(run: u32, reader: impl AsyncRead + Unpin, output: mpsc::Sender<Answer>) {
     let mut reader = BufReader::new(reader);
     loop {

@@ -47,7 +47,7 @@ fn check_reports_problems_and_creates_nothing() {
 }
 
 #[test]
-fn unreadable_stored_commands_are_an_error() {
+fn startup_check_fails_if_operator_command_file_is_unreadable() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, node) = cluster("127.0.0.1:7410");
     let told = || check(&cluster, node, folder.path(), false);

@@ -12,8 +12,8 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
 pub struct Absent {
     /// The absent nodes that are known not to run the group.
     without: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The nodes whose last report says that they hold the group, although another node has claimed it since,
-    /// each with the epoch that it reported.
+    /// For each group: the nodes whose last report still lists them as its holder after a takeover, and the
+    /// claim epoch in that report.
     superseded: BTreeMap<String, BTreeMap<NodeId, u32>>,
 }
 
@@ -79,7 +79,8 @@ impl Absent {
         match situation.members.get(&node) {
             // A member may still start the group if it has not received the latest operator command.
             Some(report) => {
-                // Exclude members that do not have the group configured, because they discard its commands.
+                // Exclude members that do not have the group configured, because they discard operator
+                // commands for that group.
                 report.groups.contains_key(group) && !report.wishes.agrees(&situation.wishes, group, node)
             }
             None => !self.without.get(group).is_some_and(|without| without.contains(&node)),

@@ -19,15 +19,15 @@ pub(super) enum Next {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RedirectState {
-    /// The node through which this one reaches the LUNs.
+    /// The helper node that forwards this node's I/O.
     pub(super) through: Option<NodeId>,
     /// When the search for a helper began.
     began: Option<Moment>,
     /// A request to a helper is pending.
     asked: bool,
-    /// Earliest time of the next request.
+    /// The earliest time at which another redirection request may be sent.
     again: Moment,
-    /// The node whose I/O this one forwards.
+    /// The node for which this node forwards I/O.
     pub(super) lent: Option<NodeId>,
     recalled: bool,
 }

@@ -40,7 +40,7 @@ impl Failures {
         Verdict::GiveUp(self.ban(now, group))
     }
 
-    /// Bans the group from this node, and returns until when.
+    /// Bans the group from this node, and returns the time at which the ban expires.
     pub(crate) fn ban(&mut self, now: Moment, group: &GroupSettings) -> Moment {
         let until =
             now + doubled(group.retry_after, self.given_up).min(RETRY_AFTER_MAX.max(group.retry_after));

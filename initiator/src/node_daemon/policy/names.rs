@@ -52,7 +52,7 @@ mod tests {
     use crate::cluster::keys::KeyKind;
 
     #[test]
-    fn only_keys_of_configured_nodes_are_replaced_by_node_names() {
+    fn messages_show_node_names_only_for_known_reservation_keys() {
         let (tag, node) = (NonZeroU16::new(0xabcd).unwrap(), NodeId::new(2).unwrap());
         let names = Names { tag, nodes: [(node, "beta".to_owned())].into() };
         let claim = ClaimKey { cluster: tag, node, kind: KeyKind::Exclusive, epoch: 2 };

@@ -1,4 +1,4 @@
-//! The events of the log.
+//! The event types of the node's event log.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub(crate) enum EventKind {
     /// I/O is paused until the target confirms the claim.
     Suspended,
     Resumed,
-    /// I/O goes through another node, or directly again.
+    /// I/O has switched to a helper node, or back to the direct path.
     Redirected,
     /// A resource is starting.
     Starting,
@@ -40,13 +40,13 @@ pub(crate) enum EventKind {
     /// A node could not stop a resource, so no other node starts the group.
     Blocked,
     Unblocked,
-    /// A resource wrote a line.
+    /// A resource printed a line of output.
     Output,
     NodeStarted,
     NodeLeaves,
     /// Another node's heartbeats have stopped.
     Silent,
-    /// The node has quorum in a new view.
+    /// The node has quorum in a new membership view.
     View,
     /// The node has lost quorum.
     NoView,

@@ -25,7 +25,7 @@ pub struct Report {
     /// offers an unused claim for preemption (`Share::disowns`).
     #[serde(rename = "g")]
     pub groups: BTreeMap<String, Share>,
-    /// The node's copy of the replicated state.
+    /// The node's copy of the state that all nodes replicate, such as operators' commands.
     #[serde(rename = "w")]
     pub wishes: Wishes,
 }
@@ -65,7 +65,7 @@ pub enum Standing {
     Leaving,
 }
 
-/// A node's state of one group.
+/// The state of one resource group on one node, as that node reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     /// The group's phase on the node.
@@ -80,7 +80,8 @@ pub struct Share {
     /// The existing claim on a LUN that prevents the node from claiming the group.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub wants: Option<Held>,
-    /// A claim that this node no longer uses, published in response to another node's `wants`.
+    /// A claim that the node no longer uses and that other nodes may preempt. It is published in response to
+    /// another node's `wants`.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub disowns: Option<Held>,
     /// The state of each resource, while the claim is held.
@@ -127,7 +128,7 @@ impl Held {
 /// The phase of a group on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Not on this node.
+    /// The group is not on this node.
     #[default]
     #[serde(rename = "-")]
     Away,

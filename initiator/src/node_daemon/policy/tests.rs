@@ -64,7 +64,7 @@ fn situation(nodes: &str) -> Situation {
 }
 
 #[test]
-fn short_report_omits_error_texts() {
+fn shortened_node_report_omits_error_messages() {
     let failed = Share { fitness: Fitness::Failed, epoch: Some(7), trouble: None, ..Share::default() };
     let explained = Share { trouble: Some("x".repeat(1 << 20)), ..failed.clone() };
     let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
@@ -141,7 +141,7 @@ fn planned(cluster: &ClusterSettings, now: Moment) -> Group {
 }
 
 #[test]
-fn shared_group_fences_absent_nodes_once() {
+fn departed_node_is_fenced_from_shared_luns_only_once() {
     let cluster = cluster("nodes_at_once = 3");
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -157,7 +157,7 @@ fn shared_group_fences_absent_nodes_once() {
 }
 
 #[test]
-fn shared_claim_without_quorum_is_released() {
+fn node_without_quorum_releases_newly_claimed_shared_luns() {
     let cluster = cluster("nodes_at_once = 3\nresource = [{ name = \"server\", run = \"x\" }]");
     let now = Duration::from_secs(5);
     for (is_member, expected) in [(true, Action::Start { resource: 0 }), (false, Action::Release)] {
@@ -169,7 +169,7 @@ fn shared_claim_without_quorum_is_released() {
 }
 
 #[test]
-fn latest_command_wins_in_any_merge_order() {
+fn latest_operator_command_wins_regardless_of_merge_order() {
     let (mut a, mut b) = (Wishes::default(), Wishes::default());
     a.set_place("g", Place::On(1), node(1));
     b.set_place("g", Place::On(2), node(2));
@@ -187,7 +187,7 @@ fn latest_command_wins_in_any_merge_order() {
 }
 
 #[test]
-fn majority_command_overrides_commands_of_an_isolated_node() {
+fn command_accepted_by_majority_overrides_isolated_nodes_commands() {
     let [before, after] = [7, 8].map(|round| (round << 12) | 1);
     let mut others = Wishes::default();
     others.set_place("g", Place::On(1), Voice { node: node(1), view: before });
@@ -205,7 +205,7 @@ fn majority_command_overrides_commands_of_an_isolated_node() {
 }
 
 #[test]
-fn commands_for_unconfigured_groups_and_nodes_are_pruned() {
+fn operator_commands_for_unconfigured_groups_and_nodes_are_pruned() {
     let (mut wishes, mut kept) = (Wishes::default(), Wishes::default());
     for (group, number) in [("g", 3), ("removed", 9)] {
         wishes.set_place(group, Place::Nowhere, node(1));
@@ -247,7 +247,7 @@ fn retry_delay_of_a_repeatedly_failing_group_doubles() {
 }
 
 #[test]
-fn largest_report_fits_the_peer_state_size_limit() {
+fn largest_node_report_fits_the_membership_payload_limit() {
     let held = Some(Held { key: u64::MAX, disk: u32::MAX });
     let share = Share {
         phase: Phase::Starting,
@@ -336,7 +336,7 @@ fn resources_follow_dependency_order() {
 }
 
 #[test]
-fn failed_dependency_cancels_a_start() {
+fn resource_start_is_cancelled_if_its_dependency_fails() {
     let cluster = cluster(
         r#"resource = [{ name = "files", start = "x" }, { name = "server", run = "x", after = ["files"] }]"#,
     );
@@ -368,7 +368,7 @@ fn killed_to_start_again(now: Duration) -> Group {
 }
 
 #[test]
-fn group_moves_if_its_lun_is_unreachable_during_a_kill() {
+fn group_being_killed_moves_if_its_lun_is_unreachable() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     group.suspended();
@@ -379,7 +379,7 @@ fn group_moves_if_its_lun_is_unreachable_during_a_kill() {
 }
 
 #[test]
-fn stopping_a_group_while_it_is_being_killed_cancels_its_restart() {
+fn operator_stop_cancels_restart_of_a_group_being_killed() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     let mut stopped = situation("o..");
@@ -424,11 +424,13 @@ fn claim_is_preempted_only_if_its_node_left_or_gave_it_up() {
     let mut group = planned(&cluster, now);
     group.refused(now, &Refusal::Held(held(theirs)));
     assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
-    // The key's node is a member and has not disowned the claim, so retry later without preempting.
+    // The node that holds the claim is still a member and has not offered it for preemption, so do not
+    // preempt it.
     group.plan(now, &situation("..."));
     assert_eq!(actions(&mut group), []);
     assert_eq!(group.share(now).wants, Some(held(theirs)));
-    // The key may be preempted only if its node disowns it for this disk (7), not for another disk (8).
+    // The key may be preempted only if its node has given up the claim on this disk (7), not on another disk
+    // (8).
     for (disk, expected) in [(8, None), (7, Some(Action::Claim { over: Some(theirs) }))] {
         let mut answered = situation("...");
         let share = answered.members.get_mut(&node(2)).unwrap().groups.get_mut("g").unwrap();
@@ -475,7 +477,7 @@ fn node_allows_preemption_of_its_claim_only_if_the_disk_is_unused() {
 }
 
 #[test]
-fn status_shows_the_higher_epoch_if_two_nodes_report_a_group() {
+fn status_shows_node_with_newer_claim_if_two_nodes_hold_a_group() {
     let cluster = cluster("");
     let mut situation = situation("oo.");
     for (number, epoch) in [(1, 3), (2, 4)] {
@@ -487,7 +489,7 @@ fn status_shows_the_higher_epoch_if_two_nodes_report_a_group() {
 }
 
 #[test]
-fn resource_failure_caused_by_claim_loss_is_not_counted() {
+fn resource_failure_caused_by_claim_loss_does_not_ban_the_node() {
     let cluster = cluster("restarts = 0\nresource = [{ name = \"server\", run = \"x\" }]");
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -525,7 +527,7 @@ fn repeated_claim_failure_bans_the_group_from_the_node() {
 }
 
 #[test]
-fn new_node_waits_for_preferred_nodes() {
+fn newly_started_node_waits_for_preferred_nodes_before_claiming() {
     let mut cluster = cluster("");
     cluster.join_wait = Duration::from_secs(5);
     let now = Duration::from_secs(5);
@@ -580,7 +582,7 @@ fn group_status_is_unknown_while_an_absent_node_may_run_it() {
 }
 
 #[test]
-fn status_is_unknown_if_a_report_predates_a_takeover() {
+fn group_status_is_unknown_if_holders_report_predates_a_takeover() {
     let cluster = cluster("");
     let with_epochs = |nodes, epochs: [Option<u32>; 3]| {
         let mut situation = situation(nodes);

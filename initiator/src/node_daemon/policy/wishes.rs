@@ -1,5 +1,6 @@
-//! The state that every node stores and gossips: operators' commands, the nodes' initiator ports, and blocks
-//! after failed stops. Of two versions of an entry the later wins. Earlier releases ignore unknown fields.
+//! The state that every node stores and gossips: operators' commands, the nodes' initiator ports, and which
+//! groups are blocked by a failed stop. On a conflict, the entry with the higher version wins. Earlier
+//! releases ignore unknown fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ pub enum Place {
     Nowhere,
 }
 
-/// Whether a node's failed stop keeps a group off the other nodes.
+/// Whether a node's failure to stop a resource prevents other nodes from starting the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Block {
     #[serde(rename = "c")]
@@ -89,7 +90,7 @@ struct BlockEntry {
     boot: Option<u32>,
 }
 
-/// The replicated state.
+/// The state that all nodes replicate: operators' commands, initiator ports and blocked groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Wishes {
@@ -97,7 +98,7 @@ pub struct Wishes {
     places: BTreeMap<String, Versioned<Place>>,
     #[serde(rename = "d", skip_serializing_if = "BTreeMap::is_empty")]
     drained: BTreeMap<u16, Versioned<bool>>,
-    /// How often the group's failures were cleared.
+    /// The number of times that each group's failures have been cleared.
     #[serde(rename = "r", skip_serializing_if = "BTreeMap::is_empty")]
     pardons: BTreeMap<String, u32>,
     /// The initiator port from which each node claims LUNs.
@@ -106,7 +107,7 @@ pub struct Wishes {
     /// Whether a failed stop blocks a group, by group name and node number.
     #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
     blocks: BTreeMap<String, BTreeMap<u16, BlockEntry>>,
-    /// The identifiers of each node's earlier installations, with their versions.
+    /// The initiator ports that each node used before it was reinstalled, each with its entry's version.
     #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
     former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
 }
@@ -124,7 +125,7 @@ impl Wishes {
         self.drained.get(&node.number()).is_some_and(|entry| entry.value)
     }
 
-    /// How often the group's failures were cleared.
+    /// The number of times that the group's failures have been cleared.
     #[must_use]
     pub fn pardons(&self, group: &str) -> u32 {
         self.pardons.get(group).copied().unwrap_or(0)

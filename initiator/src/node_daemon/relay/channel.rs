@@ -51,7 +51,7 @@ enum Cipher {
 }
 
 impl Cipher {
-    /// The most data in one frame, and the bytes that a frame adds to it.
+    /// The maximum payload of a frame and the overhead per frame, in bytes.
     const fn limits(&self) -> (usize, usize) {
         match self {
             Self::Noise(_) => (NOISE_MESSAGE_LEN_MAX - NOISE_TAG_LEN, NOISE_TAG_LEN),
@@ -77,7 +77,8 @@ impl Cipher {
     }
 }
 
-/// Runs the handshake and returns the plaintext stream. It ends at the first frame that fails authentication.
+/// Runs the handshake and returns the plaintext stream. The stream ends at the first frame that fails
+/// authentication.
 ///
 /// # Errors
 /// Fails if the connection does, or if the peer has another protocol or secret. The caller limits the time.
@@ -97,8 +98,8 @@ pub(super) async fn secure(mut stream: TcpStream, secret: &Secret, side: Side) -
     let cipher = if theirs.starts_with(NOISE_MARK) {
         Cipher::Noise(handshake(&mut stream, secret, side, &[owner, helper].concat()).await?)
     } else if side == Side::Owner {
-        // An old helper would neither replay lost writes nor report a revert, so reads could return stale
-        // data.
+        // Refuse a helper of an older release. It would neither replay lost writes nor report a snapshot
+        // revert, so reads could return stale data.
         return Err(io::Error::other("it runs release 0.1.1 or older, which cannot forward safely"));
     } else {
         Cipher::Legacy(Box::new(legacy::Keys::new(secret, side, &owner, &helper)))

@@ -46,7 +46,7 @@ pub struct Plea {
 /// The helper's response to a [`Plea`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// The helper holds the LUN, and NBD follows.
+    /// The helper has claimed the LUN. The connection now switches to the NBD protocol.
     Granted {
         /// The key of the helper's claim.
         key: u64,
@@ -128,7 +128,8 @@ pub(crate) async fn ask(
         Ok(Ok(Reply::Granted { key, quiet, content_id: found })) => {
             let remote = timeout(HELP_SILENCE, Remote::connect(stream, geometry)).await;
             let remote = remote.map_err(|error| unheard(&error))?.map_err(|error| unheard(&error))?;
-            // Check only after the handshake, so that the helper sees a clean disconnect and parks the LUN.
+            // Check the content identifier only after the NBD handshake. On a mismatch, the helper then sees
+            // a clean disconnect and releases the LUN.
             check_content(content_id, found)?;
             Ok((Continued { key: Key(key), quiet: Duration::from_millis(quiet) }, Arc::new(remote)))
         }
@@ -150,7 +151,7 @@ pub(super) fn check_content(expected: Option<u64>, found: Option<u64>) -> Result
     }
 }
 
-/// Accepts connections from owners, and passes each request to its group's task.
+/// Accepts redirection requests from other nodes, and passes each request to its group's storage task.
 pub async fn listen(
     listener: TcpListener,
     secret: Secret,

@@ -191,7 +191,7 @@ fn resource_options(resource: &ResourceSettings) -> Option<String> {
     ))
 }
 
-/// The keys that were added after release 0.1.1, where they differ from their defaults.
+/// Formats the settings that were added after release 0.1.1, omitting settings with default values.
 fn later_keys(group: &GroupSettings) -> Vec<String> {
     let moving = group.resources.iter().filter(|resource| resource.on_stop_failure == StopFailure::Move);
     moving.map(|resource| format!(" {}/{} on_stop_failure=move", group.name, resource.name)).collect()
@@ -250,7 +250,7 @@ mod tests {
     const KEYS_0_1_0: &str = include_str!("../../../testdata/keys-0.1.0.toml");
     const KEYS_0_1_1: &str = include_str!("../../../testdata/keys-0.1.1.toml");
 
-    /// The values are from the heartbeats of release 0.1.1.
+    /// The expected checksums were taken from heartbeat messages sent by release 0.1.1.
     #[test]
     fn checksums_equal_those_of_release_0_1_1() {
         assert_eq!(checksum(KEYS_0_1_0), 3_910_054_708);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_shared_settings_change_the_checksum() {
+    fn only_cluster_wide_settings_affect_the_checksum() {
         for (from, to, differs) in [
             ("port = 80", "port = 81", true),
             ("\"6s\"", "\"7s\"", true),

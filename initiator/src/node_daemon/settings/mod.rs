@@ -32,7 +32,7 @@ pub enum LoadError {
     /// The file is invalid, or has no node of the given name.
     #[error("{0}")]
     Wrong(ConfigError),
-    /// Something else is missing that may appear later, such as the host name or a secret file.
+    /// A prerequisite, such as the host name or a secret file, is missing but may become available later.
     #[error("{0}")]
     Missing(ConfigError),
 }
@@ -63,7 +63,7 @@ pub(crate) fn read(path: &Path) -> Result<String, LoadError> {
     lunkeep_common::config::encoding::decode(&bytes).map_err(unreadable)
 }
 
-/// Parses `text` without reading any file. Errors call it `name`.
+/// Parses `text` without reading any file. `name` is the file name for error messages.
 pub(crate) fn parse(name: &str, text: &str, directory: &Path) -> Result<ClusterSettings, ConfigError> {
     resolve(&deserialize(name, text)?, directory).map_err(|problems| ConfigError::new(name, text, problems))
 }

@@ -29,9 +29,9 @@ pub(crate) struct ClusterSettings {
     /// Parent of the nodes' state directories; `None` selects the user's default.
     pub(crate) state: Option<PathBuf>,
     pub(crate) heartbeat: Duration,
-    /// Heartbeats that may be missed.
+    /// The number of missed heartbeats after which a node is considered failed.
     pub(crate) misses: u32,
-    /// Time without a lease after which resources are killed.
+    /// How long a group's resources may run without a lease renewal before they are killed.
     pub(crate) self_fence: Duration,
     /// How long a newly started node waits for preferred nodes.
     pub(crate) join_wait: Duration,
@@ -39,7 +39,7 @@ pub(crate) struct ClusterSettings {
     pub(crate) portals: Portals,
     /// The watchdog device.
     pub(crate) watchdog: Option<PathBuf>,
-    /// Bytes of unflushed writes that each exclusive claim keeps.
+    /// Maximum bytes of unflushed writes that each exclusive claim buffers for replay after a target crash.
     pub(crate) replay_buffer: u64,
     pub(crate) nodes: BTreeMap<NodeId, NodeSettings>,
     /// LUNs that act as quorum tie-breakers.
@@ -74,7 +74,7 @@ pub(crate) struct NodeSettings {
     /// The node's heartbeat addresses, one for each network.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) votes: u16,
-    /// `None` selects the generated name in the state directory.
+    /// The initiator name. `None` selects the generated name that is stored in the state directory.
     pub(crate) initiator: Option<IscsiName>,
     pub(crate) metrics: Option<SocketAddr>,
 }
@@ -85,11 +85,11 @@ pub(crate) struct GroupSettings {
     pub(crate) name: String,
     /// The allowed nodes, in order of preference.
     pub(crate) nodes: Vec<NodeId>,
-    /// With more than one, the nodes share the LUNs.
+    /// The number of nodes that run the group at the same time. If it exceeds one, they share the LUNs.
     pub(crate) nodes_at_once: u32,
     pub(crate) failback: Failback,
     pub(crate) isolated: Isolated,
-    /// Failures within `restart_window` that are retried on the same node.
+    /// Maximum number of restarts on the same node within `restart_window`.
     pub(crate) restarts: u32,
     pub(crate) restart_window: Duration,
     /// Initial delay before the group is retried on a node where it has failed.
@@ -124,7 +124,8 @@ pub enum Failback {
 pub enum Isolated {
     /// The node keeps the group running while the target confirms the claim.
     Run,
-    /// The node stops the group. The next owner delays its takeover until the group must have stopped.
+    /// The node stops the group. The next owner delays its takeover long enough for the group to have
+    /// stopped.
     Stop,
 }
 
@@ -167,7 +168,7 @@ pub(crate) struct ResourceSettings {
     pub(crate) needs_quorum: bool,
     pub(crate) user: Option<String>,
     pub(crate) directory: Option<PathBuf>,
-    /// `env`, and the variables of an OCF agent.
+    /// The environment variables from the `env` key, plus the variables that an OCF agent expects.
     pub(crate) environment: Vec<(String, String)>,
     /// The configured timeout, if any. [`ResourceSettings::timeout`] applies the defaults.
     pub(crate) start_timeout: Option<Duration>,
@@ -219,7 +220,8 @@ impl ResourceSettings {
             }
             Operation::Stop => self.stop_timeout.unwrap_or(STOP_TIMEOUT.max(self.advertised.stop)),
             _ if self.agent == Agent::Commands => self.interval,
-            // Agents are slow shell scripts, so a short interval must not make them fail.
+            // Apply a minimum timeout, because agents are slow shell scripts that may outlast a short
+            // `interval`.
             _ => self.interval.max(AGENT_TIMEOUT_MIN).max(self.advertised.monitor),
         }
     }

@@ -229,7 +229,7 @@ fn portals_must_be_valid_and_for_a_configured_target() {
 }
 
 #[test]
-fn parser_accepts_and_suggests_every_listed_config_key() {
+fn all_config_keys_are_recognized_and_listed_in_unknown_key_error() {
     for (table, keys) in tables::KEYS {
         let header = match table {
             "" => String::new(),
@@ -267,7 +267,7 @@ fn every_key_is_documented() {
 }
 
 #[test]
-fn misuse_of_metrics_and_needs_quorum_is_rejected() {
+fn invalid_metrics_address_or_quorum_setting_is_rejected() {
     for (from, to, message) in [
         ("10.0.0.1:9261", "9261", "invalid listen address"),
         ("10.0.0.1:9261", "10.0.0.1:0", "invalid listen address"),

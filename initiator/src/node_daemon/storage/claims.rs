@@ -81,8 +81,8 @@ impl Task {
             Ok(Err(ClaimError::Failed(Failure::Busy { holder: None }))) if self.shared => Err(Refusal::Raced),
             Ok(Err(error)) => Err(refusal(error, disk)),
             Err(_) => {
-                // An attempt cannot be cancelled, so reopen the LUN. The next attempt adopts any reservation
-                // that this one has won.
+                // A claim attempt cannot be cancelled, so reopen the LUN. If the timed-out attempt did
+                // acquire the reservation, the next attempt adopts it.
                 self.open(number, Duration::ZERO);
                 Err(Refusal::Unreachable(format!("no claim within {} s", CLAIM_LIMIT.as_secs())))
             }
@@ -102,7 +102,8 @@ impl Task {
         steps.collect::<Vec<_>>().join(", ")
     }
 
-    /// Reports all of a node's keys on shared LUNs to their lock managers, which fence them.
+    /// Fences `node` from the shared LUNs by reporting each of its reservation keys to the LUN's lock
+    /// manager.
     pub(super) async fn fence(&mut self, node: NodeId, evidence: &Evidence) {
         for unit in &self.units {
             let (Some(claimed), Some(locks)) = (&unit.claimed, &unit.locks) else { continue };
@@ -120,7 +121,8 @@ impl Task {
     }
 }
 
-/// Claims a LUN directly from the holder of `over`. Fails with `Taken` if another node has held it since.
+/// Takes over a LUN from the claim with reservation key `over`. Fails with `Taken` if another node has held
+/// the LUN after that claim.
 pub(super) async fn continue_claim(claimed: &Claimed, over: Key, reason: &str) -> Result<u32, Interrupted> {
     let mut last = Interrupted::Unreachable(String::new());
     for _ in 0..CONTINUE_TRIES {
@@ -148,7 +150,8 @@ fn refusal(error: ClaimError, disk: u32) -> Refusal {
         ClaimError::Failed(Failure::Busy { holder: Some(key) }) => Refusal::Held(Held { key: key.0, disk }),
         ClaimError::Failed(failure @ Failure::Namesake(_)) => Refusal::Namesake(failure.to_string()),
         ClaimError::Failed(Failure::InformationLost) => Refusal::Forgotten,
-        // A phase error means that this node still holds the LUN for an owner that no longer needs it.
+        // `ClaimError::Phase` means that this node still holds the LUN on behalf of another node, which no
+        // longer needs its I/O forwarded.
         ClaimError::Failed(Failure::LostRace { .. }) | ClaimError::Phase(_) => Refusal::Raced,
         ClaimError::Failed(Failure::Command { reason }) => Refusal::Failed(reason),
         error

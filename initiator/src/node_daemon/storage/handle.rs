@@ -22,11 +22,11 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
 pub(crate) enum StorageEvent {
     /// `Ok` if every LUN has a session, or else the reason why one has none.
     Path(Result<(), String>),
-    /// The checksum of the identity of one of the group's disks.
+    /// Identifies one of the group's disks by a checksum of its identity.
     Disk(u32),
     /// All LUNs are claimed.
     Claimed {
-        /// The first LUN's epoch.
+        /// The epoch of the claim on the group's first LUN.
         epoch: u32,
         /// Environment variables for the group's resources.
         environment: Vec<(String, String)>,
@@ -57,7 +57,8 @@ pub(crate) enum StorageEvent {
     /// Fencing failed because the target did not respond. The given node may still be registered on a shared
     /// LUN.
     NotFenced(NodeId),
-    /// The node on whose behalf this one holds a LUN, or `None` if it no longer holds any.
+    /// This node now holds a LUN on behalf of the given node. `None` means that it no longer holds a LUN for
+    /// another node.
     Lent(Option<NodeId>),
 }
 
@@ -80,8 +81,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Starts the task, which logs in to each LUN using the path slots from `slot` on. Events go to
-    /// `reports`, tagged with `group`.
+    /// Starts the storage task, which logs in to each LUN. The sessions use consecutive path slots (which
+    /// determine their ISIDs), starting at `slot`. Events go to `reports`, tagged with `group`.
     pub(crate) fn spawn(
         context: StorageContext,
         group: usize,

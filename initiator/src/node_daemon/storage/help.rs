@@ -21,15 +21,14 @@ use crate::limits::CLAIM_LIMIT;
 use crate::nbd::{Export, serve_connection};
 use crate::node_daemon::relay::{Asked, Plea, Reply, say};
 
-/// A LUN that this node holds on behalf of another.
+/// A claim that this node holds in order to forward another node's I/O.
 pub(super) struct ProxyClaim {
-    /// The owner.
+    /// The node that runs the group, and whose I/O is forwarded.
     to: NodeId,
-    /// `over` is the key of the owner's previous claim, and `key` that of this node's claim, which replaces
-    /// it.
+    /// The reservation keys of the owner's previous claim (`over`) and of this node's claim (`key`).
     over: Key,
     key: Key,
-    /// Distinguishes this redirection from later ones.
+    /// The sequence number of this redirection.
     number: u64,
     pub(super) end: CancellationToken,
     pub(super) server: JoinHandle<()>,

@@ -16,7 +16,7 @@ use crate::iscsi::engine::{Config, chap, secret};
 use crate::iscsi::session::Timing;
 use crate::node_daemon::settings::LunSettings;
 
-/// Takes a path slot, and builds the login settings for a LUN.
+/// Reserves a path slot, which determines the ISID, and builds the login settings for a LUN.
 ///
 /// # Errors
 /// Fails if the slot cannot be taken or the CHAP secret cannot be read. The message names the target or the

@@ -59,15 +59,15 @@ use login::{listen, open};
 struct Unit {
     slot: u16,
     spec: LunSettings,
-    /// The URL's portal comes first.
+    /// The target's portals, starting with the portal in the LUN's URL.
     portals: Vec<TargetAddress>,
     claimed: Option<Claimed>,
     /// The disk's identity at the first login. Nodes use it to check that they refer to the same disk.
     identity: Option<String>,
-    /// The designator that later logins must find, since a different disk at the same address may belong to
-    /// another group.
+    /// The disk's SCSI designator. Later logins must find the same designator, because a different disk at
+    /// this address may belong to another group.
     designator: Option<String>,
-    /// The content identifier of the claim under which the group started.
+    /// The LUN's content identifier when the group started, used to detect a later revert or restore.
     content_id: Option<u64>,
     history: witnessed::WriteHistory,
     /// The LUN has a session.
@@ -163,14 +163,16 @@ enum UnitEvent {
     Device(DeviceEvent),
     /// The redirection state machine requests an action.
     Wanted(Action),
-    /// A helper's response to the request to take over the claim with this key.
+    /// A helper node's response to a redirection request. The key identifies the claim that the helper was
+    /// asked to take over.
     Answered(Key, Result<(Continued, Arc<dyn BlockDevice>), Refusal>),
     Reclaimed(Key, Result<u32, Refusal>),
-    /// Time to check whether the direct path is back. The helper, if any, is responsive.
+    /// A periodic check of the direct path to the target is due. The helper node, if any, is responsive.
     Look,
     /// The helper is unresponsive.
     Abandoned,
-    /// The owner has disconnected cleanly from the redirection with this number.
+    /// The node whose I/O this node was forwarding has disconnected cleanly. The value is the redirection's
+    /// sequence number.
     Returned(u64),
     /// The LUN's NBD export has stopped, because acknowledged writes were lost.
     WritesLost,
@@ -205,7 +207,7 @@ impl Task {
         for unit in 0..self.units.len() {
             self.open(unit, Duration::ZERO);
         }
-        // Completes when nothing uses the LUNs any more. Until then they keep serving requests and handling
+        // `free` completes when the LUNs can be released. Until then the loop keeps handling requests and
         // events.
         let mut free: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(pending());
         loop {
@@ -339,7 +341,8 @@ impl Task {
                     _ => {}
                 }
             }
-            // The owner has reclaimed the LUN, or another node has taken it.
+            // Stop forwarding I/O, because the group's owner has reclaimed the LUN or a third node has taken
+            // it.
             UnitEvent::Claim(Event::Lost(_)) if unit.loan.is_some() => self.end_loan(number).await,
             UnitEvent::Claim(_) => {}
             UnitEvent::Wanted(action) => self.perform(number, action),
@@ -347,7 +350,7 @@ impl Task {
             UnitEvent::Reclaimed(over, result) => self.reclaimed(number, over, result),
             UnitEvent::WritesLost if self.holds && unit.server.is_some() => {
                 let reason = format!("{name} LUN {} has lost unflushed writes", unit.spec.url.lun);
-                // The group's other LUNs stop too, as they would in a power failure.
+                // Fail I/O to the group's other LUNs too, as a power failure would.
                 self.end.cancel();
                 self.report(StorageEvent::WritesLost(reason));
             }

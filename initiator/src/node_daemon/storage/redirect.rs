@@ -58,7 +58,8 @@ impl Task {
             Action::Claim { over } => {
                 // This drops the monitor's connection to the helper.
                 unit.set_monitor(None);
-                // Without a path the attempt would block, so fail it and let a helper continue instead.
+                // Fail at once if the target is still unreachable, so that a helper node can forward the I/O.
+                // A claim attempt would block.
                 let claimed = unit.claimed.clone().filter(is_back);
                 tokio::spawn(async move {
                     let result = match claimed {
@@ -116,8 +117,8 @@ impl Task {
         let Some(unit) = self.units.get_mut(number) else { return };
         let quiet = unit.quiet();
         let Some(device) = unit.device.clone() else { return };
-        // The session may have been replaced in the meantime. That must be reported to the device as a
-        // failure too.
+        // If the session was replaced during the attempt, report the attempt to the `Redirected` device as
+        // failed.
         let claimed = unit.claimed.clone().ok_or_else(|| Refusal::Unreachable("no session".into()));
         let key =
             |epoch| ClaimKey::of(over).map(|last| ClaimKey { node, kind: KeyKind::Exclusive, epoch, ..last });
@@ -211,7 +212,8 @@ impl Task {
     }
 }
 
-/// Whether the helper still serves reads. The target allows them only while its claim is valid.
+/// Whether the helper node still serves reads. The target allows these reads only while the helper's claim is
+/// valid.
 async fn answers(way: &dyn BlockDevice) -> bool {
     let read = way.submit(Io::Read { offset: 0, len: way.geometry().block_len.into() });
     let gone = |error: IoError| matches!(error.cause, Cause::Lost(_) | Cause::ClaimLost(_) | Cause::Closed);
@@ -224,10 +226,10 @@ fn is_back(claimed: &Claimed) -> bool {
     claimed.lun().session().is_some() && matches!(phase, Phase::Idle | Phase::Lost)
 }
 
-/// Reclaims a LUN from its helper, and flushes the writes that were acknowledged through it.
+/// Takes a LUN back from the helper node, and flushes the writes that the helper acknowledged.
 ///
-/// There is no timeout: an attempt cannot be cancelled, and once it has won, no helper can take over the
-/// previous claim.
+/// There is no timeout, because a claim attempt cannot be cancelled. Once the attempt has succeeded, no
+/// helper can take over the previous claim.
 async fn reclaim(
     claimed: Claimed,
     over: Key,

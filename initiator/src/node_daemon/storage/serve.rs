@@ -81,8 +81,8 @@ impl Task {
         self.report(StorageEvent::Released(trouble));
     }
 
-    /// Fails all requests if programs are being killed and a LUN is unreachable. A process blocked on it in
-    /// the kernel dies only once its I/O ends.
+    /// Fails all requests if the group's programs are being killed while a LUN is unreachable. A process that
+    /// is blocked on that LUN cannot die until its I/O completes.
     pub(super) fn fail_io_if_dying(&self) {
         if self.dying && self.units.iter().any(|unit| unit.suspended && !unit.up) {
             self.end.cancel();
@@ -93,7 +93,7 @@ impl Task {
     pub(super) async fn leave(&mut self) -> String {
         self.holds = false;
         let mut trouble = self.leave_units(1..self.units.len()).await;
-        // Park the first LUN last, because it decides which node has the group.
+        // Release the first LUN last, because the node that claims the first LUN takes over the whole group.
         trouble.extend(self.leave_units(0..1).await);
         trouble.join("; ")
     }

@@ -1,7 +1,8 @@
-//! Detects a LUN that was restored while its I/O moved to another route.
+//! Detects that a LUN's content was replaced, for example by a restore, while its I/O was switching routes. A
+//! route is either the direct path or a helper node.
 //!
-//! Each route has its own claim, whose [`Witnesses`] end with that claim. The witnesses in this module span
-//! all routes.
+//! The check reads back recently flushed writes ([`Witnesses`]). Each route has its own claim, which tracks
+//! only its own writes, so this module tracks the writes of all routes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +22,8 @@ pub(super) struct WriteHistory(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     witnesses: Witnesses,
-    /// Counts the changes that were submitted and the writes that have completed.
+    /// A logical clock that advances when a modifying request is submitted and when a completed write is
+    /// recorded.
     position: u64,
     /// The ranges of each modifying request in flight, and whether it has overlapped another request. After
     /// an overlap, the resulting data is unknown.
@@ -33,7 +35,7 @@ impl WriteHistory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks that a new route leads to the data that was flushed over earlier ones.
+    /// Reads recently flushed blocks back through `route`, and fails if their content has changed.
     pub(super) async fn verify(&self, route: &dyn BlockDevice) -> Result<(), Refusal> {
         self.lock().witnesses.suspect();
         let requests: Vec<Io> = self.lock().witnesses.requests().collect();

@@ -31,7 +31,8 @@ pub(crate) struct Call<T> {
 }
 
 impl<T: Send + 'static> Call<T> {
-    /// Starts `work` on `path`. It may outlive its caller, so a late effect must be harmless.
+    /// Runs `work` on `path` in the background. `work` may continue after the caller has timed out, so any
+    /// late side effects must be harmless.
     pub(crate) fn start(
         path: &Path,
         storage: Storage,

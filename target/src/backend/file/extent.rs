@@ -24,7 +24,7 @@ pub(crate) struct Extent {
     pub(crate) base: String,
     /// The range that this extent occupies in `base`.
     pub(crate) bytes: Range<u64>,
-    /// The path of the base, if that is a file.
+    /// The path of the underlying file; `None` if `base` is not a file.
     pub(crate) file: Option<PathBuf>,
 }
 

@@ -22,12 +22,12 @@ use crate::image::qemu::{extent_names, vdi_identifiers};
 use crate::image::{BlockFile, DiskFormat, Format, Link, OpenErrorKind, QemuFormat};
 use crate::store::replace::probe;
 
-/// Prefix of a parent's extended attributes, each of which names another directory in which a child was
-/// created.
+/// Name prefix of the extended attributes on a parent image that list the directories of its children, one
+/// directory per attribute.
 const CHILD_FOLDER: &str = "user.lunkeep.children-1.";
 
-/// The images in the directory of `path` that refer to `file` by that name, sorted by name. Unreadable files
-/// are skipped.
+/// Lists, in sorted order, the images next to `path` whose parent reference has the file name of `path` and
+/// the identity of `file`. Unreadable files are skipped.
 #[must_use]
 pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<PathBuf> {
     let (Some(name), Ok(id)) = (path.file_name(), format.identity(file)) else {
@@ -47,7 +47,7 @@ fn unlocked(path: &Path) -> io::Result<Arc<dyn BlockFile>> {
     Ok(Arc::new(HostFile::unlocked(probe(path)?, path)))
 }
 
-/// The identity that children record for the image at `path`.
+/// The UUID by which child images refer to the image at `path`.
 pub(crate) fn identity_at(path: &Path, format: Format) -> io::Result<Uuid> {
     format.identity(&unlocked(path)?).map_err(io::Error::other)
 }
@@ -89,8 +89,8 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
 /// needed if the parent is moved on its own. Does nothing without extended attributes.
 pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
-    // Record the directory if it is not the parent's own, or if the parent has several hard links. It would
-    // not be searched otherwise.
+    // Record `folder` only if a search for children could miss it: if it differs from the parent's directory,
+    // or if the parent has several hard links.
     if folder_of(&parent) != folder || parent.metadata().is_ok_and(|found| found.nlink() > 1) {
         let value = folder.as_os_str().as_bytes();
         let name = format!("{CHILD_FOLDER}{:08x}", crc32c::crc32c(value));

@@ -44,7 +44,7 @@ const MAX_BUFFERS: usize = 1024;
 /// Proxmox has seen it hang on LVM and krbd.
 const WITHOUT_RING: [i128; 3] = [0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
-/// Timeout and polling interval for a lock whose process has exited.
+/// How long to wait, and how often to poll, for the release of a file lock whose holder has exited.
 const ORPHANED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const ORPHANED_LOCK_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a killed target's QEMU process to release its lock. QEMU syncs the image before it
@@ -72,7 +72,7 @@ pub enum HostFileError {
         /// The process that holds the lock, if it can be identified.
         holder: Option<String>,
     },
-    /// The path was given to another file while it was being opened.
+    /// The file at this path was replaced while it was being opened.
     #[error("{} was replaced while it was being opened; try again", path.display())]
     Replaced {
         /// The path.
@@ -122,11 +122,12 @@ pub struct HostFile {
     path: PathBuf,
     /// The device and inode. Cached, because the file system may stop responding.
     key: OnceLock<FileKey>,
-    /// `None` unless the file is locked.
+    /// The file's inode number and birth time; `None` unless the file is locked.
     id: Option<ImageId>,
-    /// `None` for a regular file.
+    /// The properties of a block device; `None` for a regular file.
     device: Option<Device>,
-    /// The number of the block device or of the file system; zero unless the file is locked.
+    /// The device number of the block device, or of a regular file's file system. Zero unless the file is
+    /// locked.
     device_number: u64,
     is_ramfs: OnceLock<bool>,
     cannot_read_without_waiting: AtomicBool,
@@ -134,7 +135,7 @@ pub struct HostFile {
     cannot_zero: AtomicBool,
     /// Whether the file may have a sidecar.
     has_companion: AtomicBool,
-    /// The sidecar's path, if it is not named after this file.
+    /// The path of a sidecar file that was adopted for this image, and so is not named after its inode.
     adopted: Mutex<Option<PathBuf>>,
     /// Whether asynchronous I/O is safe. A request can outlive a killed process, and the next process must
     /// not complete a fence while that request is in flight. Only the file lock ensures this, because the

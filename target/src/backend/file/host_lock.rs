@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_writers_block_readers() {
+    fn read_only_lock_conflicts_only_with_locks_of_writers() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let other = file.reopen().unwrap();
         for (bytes, is_free) in [
@@ -190,7 +190,7 @@ mod tests {
             ((FlockType::ReadLock, USED, 1), true),
             ((FlockType::ReadLock, USED + WRITE, 1), false),
             ((FlockType::ReadLock, USED + RESIZE, 1), false),
-            // A loop device at an offset.
+            // Locks held for a loop device that starts at a non-zero offset in the file.
             ((FlockType::ReadLock, 1 << 20, 512), true),
             ((FlockType::WriteLock, 1 << 20, 512), false),
         ] {

@@ -58,7 +58,8 @@ impl ParentFolders {
         Ok(Arc::new(Self { folders, ..Self::default() }))
     }
 
-    /// Allows `golden` as a parent wherever it is, and its own parents in its directory.
+    /// Allows the golden image `golden` as a parent regardless of its location. Its own parents may be in the
+    /// same directory as `golden`.
     pub(crate) fn allow_golden(&self, golden: &Path) {
         let golden = golden.canonicalize();
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
@@ -80,7 +81,7 @@ impl ParentFolders {
         ancestors.into_iter().find(|path| goldens.contains(path))
     }
 
-    /// The lineage of the open file `child`.
+    /// Creates the `Lineage` through which the parent images of `child` are opened.
     ///
     /// # Errors
     /// Fails if the child's path or inode cannot be determined.
@@ -88,7 +89,7 @@ impl ParentFolders {
         Ok(Lineage::new(Arc::new(self.of(child)?)))
     }
 
-    /// Finds the files that the open file `child` names.
+    /// Creates the resolver for the files that the image `child` refers to.
     pub(crate) fn of(self: &Arc<Self>, child: &HostFile) -> io::Result<HostParents> {
         let path = child.path().canonicalize()?;
         let folder = path.parent().unwrap_or(Path::new("/")).to_owned();
@@ -161,13 +162,13 @@ pub fn record(parent: &Path, child_folder: &Path, id: Uuid) -> io::Result<Parent
     Ok(ParentRecord { id, relative, absolute: text(&parent)?, modified })
 }
 
-/// The parents of one file.
+/// Resolves the parent references of one image file.
 #[derive(Debug)]
 pub(crate) struct HostParents {
     child: FileKey,
     /// The child's directory.
     folder: PathBuf,
-    /// The directory of the name by which the child was reached, which may be a symbolic link.
+    /// The directory of the path by which the child was opened, before resolving symbolic links.
     named_folder: PathBuf,
     /// The directories that may contain parents.
     allowed: Arc<Vec<PathBuf>>,
@@ -232,7 +233,7 @@ pub(crate) fn candidates<'a>(
 }
 
 impl HostParents {
-    /// As [`ParentSource::find_exact`]. Also returns the source of the file's own parents.
+    /// Like [`ParentSource::find_exact`], but also returns a resolver for the opened file's own parents.
     pub(crate) fn open_exact(
         &self,
         name: &str,
@@ -279,7 +280,7 @@ impl HostParents {
                 path.display()
             ));
         }
-        // Check before opening, because the top child may be locked for writing.
+        // Check for a cycle before opening the file, because the topmost image may be locked for writing.
         if path.metadata().is_ok_and(|found| below.contains(&key_of(&found))) {
             return Err(own_ancestor(path.display()));
         }
@@ -315,7 +316,8 @@ impl ParentSource for HostParents {
         let goldens = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner);
         let moved: Vec<_> = goldens.iter().filter(|golden| golden.ends_with(last)).cloned().map(Ok).collect();
         drop(goldens);
-        // The search ends at a directory that hangs: a later one may hold a stale copy of the parent.
+        // Stop searching at the first directory that hangs, because a later directory may hold a stale copy
+        // of the parent.
         Box::new(files.chain(moved).scan(false, move |has_ended, file| {
             let had_ended = *has_ended;
             *has_ended |= file.is_err();

@@ -186,8 +186,8 @@ fn backup_name(path: &Path, old: FileKey) -> PathBuf {
         1 => path.with_file_name(format!("{stem}{BACKUP}")),
         _ => path.with_file_name(format!("{stem}{BACKUP}-{number}")),
     };
-    // Reuse an existing name only if it is a hard link to the image, as left by an interrupted replacement.
-    // Any other file may still be needed.
+    // Reuse an existing backup name only if it is a hard link to the image, as left by an interrupted
+    // replacement. Any other file may still be needed.
     let reclaim =
         |name: &Path| leads_to(name, old) && leads_to(path, old) && std::fs::remove_file(name).is_ok();
     (1..).map(numbered).find(|name| !name.exists() || reclaim(name)).unwrap_or_default()
@@ -270,8 +270,8 @@ pub(crate) fn remove_abandoned(folder: &Path) {
         let written = entry.metadata().and_then(|found| found.modified());
         let is_old =
             written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > Duration::from_secs(60)));
-        // A file in use is locked; without lock support, nothing is removed. On NFS an exclusive lock needs
-        // the file open for writing (flock(2)).
+        // Remove a file only if it can be locked, which shows that it is unused. Without lock support,
+        // nothing is removed. Open it for writing, as an exclusive lock on NFS requires (flock(2)).
         let open = || File::options().write(true).open(entry.path());
         let free = || open().is_ok_and(|file| file.try_lock().is_ok());
         if is_old && free() {

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_only_for_deep_queues_of_short_requests() {
+    fn replies_are_delayed_only_for_deep_queues_of_short_requests() {
         assert_eq!(pause(30, 4096, 32), Some(240));
         assert_eq!(pause(100, 4096, 32), Some(300));
         assert_eq!(pause(30, 4096, 1), None);

@@ -62,7 +62,8 @@ struct State {
     /// The value of `changes` after the latest change that may exist only in the server's memory.
     last_volatile: u64,
     allocated: AllocatedClusters,
-    /// Writes are no longer safe. After a failed sync, the next may succeed although data is gone (fsync(2)).
+    /// Whether writes are no longer safe. After a failed sync, a later sync may succeed although data was
+    /// lost (fsync(2)).
     is_poisoned: bool,
     /// The pending disconnect request. It completes once the server can no longer write.
     closing: Option<Completer<()>>,
@@ -91,8 +92,8 @@ impl State {
     }
 
     /// Counts a change that has completed without FUA, and records whether it may exist only in the server's
-    /// memory. An overwrite of allocated qcow2 clusters cannot: QEMU caches only the image's tables, and
-    /// writes data to the page cache before it replies.
+    /// memory. An overwrite of allocated qcow2 clusters is never volatile in this way: QEMU caches only the
+    /// image's tables, and writes data to the page cache before it replies.
     fn count_change(&mut self, job: &Job, export: &Export) {
         self.changes += 1;
         let is_volatile = match (job.clusters(export), &job.action) {
@@ -159,7 +160,7 @@ impl Connection {
         self.lock().is_poisoned
     }
 
-    /// Why the connection has ended, once the server is known to have stopped.
+    /// The reason why the connection ended. `None` until the server is known to have stopped.
     pub(super) fn failure(&self) -> Option<String> {
         let state = self.lock();
         state.end.clone().filter(|_| state.is_over)
@@ -391,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn background_flush_is_deferred_only_for_overwrites() {
+    fn background_flush_is_deferred_only_after_writes_to_allocated_clusters() {
         let mut export = Export {
             size: 1 << 30,
             flags: 0,

@@ -227,7 +227,7 @@ impl NbdBackend {
         let job = Job::new(offset, len, action(done));
         match job.action {
             Action::Read { .. } | Action::Status { .. } => self.connection.submit(job),
-            // A server need not accept a flush on a read-only export.
+            // Complete the flush locally, because a server may reject flushes on a read-only export.
             Action::Flush { .. } if self.geometry.read_only => job.skip(),
             _ if self.geometry.read_only => job.fail_with(DiskError::ReadOnly),
             _ => self.connection.submit(job),

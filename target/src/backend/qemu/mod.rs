@@ -1,8 +1,8 @@
-//! qcow2, VMDK and VDI images, read and written by a `qemu-nbd` process of their own.
+//! qcow2, VMDK and VDI images, each accessed through a dedicated `qemu-nbd` process.
 //!
-//! The process inherits our open files, and with them the image's lock. So no other target can open the image,
-//! let alone answer a fence, before the process has exited. If this process dies, QEMU gets SIGHUP, writes
-//! out its cached metadata and exits.
+//! QEMU inherits our open files, and with them the image's lock. No other target can therefore open the image
+//! or complete a fence until QEMU has exited. If our process dies, QEMU gets SIGHUP, writes out its cached
+//! metadata and exits.
 
 mod chain;
 mod process;

@@ -21,7 +21,7 @@ fn first_byte(medium: &SwappableDisk) -> u8 {
 }
 
 #[test]
-fn exchange_replaces_disk_and_geometry() {
+fn swap_replaces_the_disk_and_updates_geometry() {
     let medium = SwappableDisk::new(disk(1 << 20));
     medium.write_at(&[IoSlice::new(&[1; 512])], 0).unwrap();
     let kept = medium.exchange(TIMEOUT, |old| {
@@ -57,7 +57,7 @@ fn read_during_disk_swap_waits_and_uses_new_disk() {
 }
 
 #[test]
-fn timed_out_exchange_changes_nothing() {
+fn swap_times_out_on_stalled_io_and_keeps_the_old_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let stalled = medium.enter();
     let refused = medium.exchange(Duration::from_millis(20), |old| (Some(old), Ok::<_, ()>(())));
@@ -68,7 +68,7 @@ fn timed_out_exchange_changes_nothing() {
 }
 
 #[test]
-fn exchange_waits_until_mapped_extents_are_dropped() {
+fn swap_waits_until_no_range_is_mapped_for_io() {
     let folder = tempfile::tempdir().unwrap();
     let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let file = HostFile::create_new(&folder.path().join("disk")).unwrap();
@@ -87,7 +87,7 @@ fn exchange_waits_until_mapped_extents_are_dropped() {
 }
 
 #[test]
-fn failed_swap_can_keep_serving_the_old_disk() {
+fn old_disk_stays_in_use_if_failed_swap_returns_it() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let failed = medium.exchange(TIMEOUT, |old| (Some(old), Err::<(), _>("no")));
     assert!(matches!(failed, Err(ExchangeError::Work("no"))));

@@ -116,13 +116,13 @@ impl OpenImage {
             closer: Closer { io, raw, handle_dropped, updates, update_watch: None },
         };
         let (counter, mut watch) = (Arc::as_ptr(&image.closer.updates).cast_mut().cast(), 0);
-        // SAFETY: the image is open, and the closer keeps the counter until it has removed the watch.
+        // SAFETY: the image is open, and `Closer` keeps the counter alive until it has removed the watch.
         check(unsafe { (api.rbd_update_watch)(raw.0, &raw mut watch, count_update, counter) })?;
         image.closer.update_watch = Some(watch);
         Ok(image)
     }
 
-    /// How often librbd has learnt that the image's header or its pool's settings have changed.
+    /// The number of updates to the image's header or its pool's settings that librbd has reported.
     pub(in super::super) fn updates(&self) -> u64 {
         self.closer.updates.load(Ordering::SeqCst)
     }
@@ -534,7 +534,8 @@ impl Handle {
         }
         let (len, old, new) = (data.len(), expected.as_ptr().cast(), data.as_ptr().cast());
         let done = |result, _| done(result);
-        // SAFETY: both buffers have `len` bytes and are lent, as is the place for the offset of a mismatch.
+        // SAFETY: both buffers have `len` bytes. They and the mismatch offset are part of `lent`, which lives
+        // until the request completes.
         unsafe {
             self.submit((0_u64, expected, data), done, |lent, completion| {
                 let mismatch = &raw mut (*lent).0;

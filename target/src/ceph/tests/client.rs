@@ -24,7 +24,7 @@ fn rbd_image_names_are_parsed_and_printed() {
 }
 
 #[test]
-fn flags_override_ceph_args() {
+fn command_line_flags_override_ceph_args_variable() {
     let early = |config: &ClientConfig, ceph_args| {
         let EarlyArguments { cluster, name, conf } = EarlyArguments::new(config, ceph_args);
         format!("{cluster} {name} {}", conf.unwrap_or_default().display())
@@ -78,7 +78,7 @@ fn concurrent_compare_and_swaps_do_not_lose_updates() {
 }
 
 #[test]
-fn watch_is_notified_until_dropped() {
+fn object_watch_receives_notifications_until_dropped() {
     let Some(lab) = Lab::shared() else { return };
     let (client, (sender, notified)) = (lab.client(), mpsc::channel());
     assert!(client.watch("o", || ()).unwrap_err().is_not_found());

@@ -174,7 +174,7 @@ fn snapshots_are_listed_and_image_grows_but_cannot_shrink() {
 }
 
 #[test]
-fn read_skips_fencing_probe_only_if_every_stripe_unit_is_nonzero() {
+fn read_skips_fencing_check_only_if_each_stripe_unit_has_nonzero_data() {
     let Some(lab) = Lab::shared() else { return };
     let probe = |name| {
         let client = lab.client();

@@ -20,16 +20,17 @@ pub(super) struct AccessArgs {
     /// The target [default: the only one]
     #[arg(long, value_name = "NAME", global = true)]
     target: Option<String>,
-    /// Discovery sessions instead of a target
+    /// Apply the command to discovery sessions instead of a target
     #[arg(long, global = true, conflicts_with = "target")]
     discovery: bool,
-    /// End the sessions whose access has changed [default: they keep it until they log in again]
+    /// Close the sessions whose access has changed [default: they keep their old access until the next login]
     #[arg(long, global = true)]
     end_sessions: bool,
-    /// Seconds to wait for their initiators to log out [default: 2]
+    /// Seconds to wait for initiators to log out before their sessions are dropped [default: 2]
     #[arg(long, value_name = "SECONDS", global = true)]
     within: Option<u16>,
-    /// Remove the last CHAP user or an entry's restrictions, or show another disk under a number that a logged-in initiator has seen
+    /// Allow removing the last CHAP user or an entry's restrictions, or mapping a different disk to a LUN
+    /// number that a logged-in initiator has seen
     #[arg(long, global = true)]
     force: bool,
     #[command(subcommand)]
@@ -41,14 +42,14 @@ enum Command {
     /// Show who may log in
     Show,
     Allow(AllowArgs),
-    /// Remove the entry with this name and these networks
+    /// Remove the access list entry with the given initiator name and networks
     Revoke(SelectorArgs),
-    /// Set what initiators get that match no entry
+    /// Set the access for initiators that match no access list entry
     Others {
         /// allow, read-only or deny
         access: Others,
     },
-    /// Set the networks from which all logins must come
+    /// Restrict all logins to the given source networks
     From {
         /// Addresses or networks
         #[arg(value_name = "ADDR[/BITS]", required_unless_present = "any")]
@@ -61,7 +62,8 @@ enum Command {
     SetChap {
         /// CHAP name
         user: String,
-        /// File containing the secret, which the server reads; `-` sends a line of standard input
+        /// File containing the CHAP secret; read by the server. With `-`, the secret is read from standard
+        /// input
         #[arg(long, value_name = "FILE")]
         secret_file: PathBuf,
         /// Set the target's own credential, for mutual CHAP
@@ -73,7 +75,7 @@ enum Command {
         /// CHAP name
         #[arg(required_unless_present = "mutual")]
         user: Option<String>,
-        /// Remove the target's own credential
+        /// Remove the target's mutual CHAP credential
         #[arg(long)]
         mutual: bool,
     },
@@ -84,36 +86,39 @@ enum Command {
 struct SelectorArgs {
     /// Name of the initiator [default: any]
     name: Option<String>,
-    /// Address or network that it logs in from; may be repeated [default: any]
+    /// Source address or network of the initiator; may be repeated [default: any]
     #[arg(long, value_name = "ADDR[/BITS]")]
     from: Vec<Network>,
 }
 
-/// Add an entry, or replace the one with this name and these networks
+/// Add an access list entry, replacing any entry with the same initiator name and networks
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("protection").args(["read_only", "read_only_lun"]))]
 struct AllowArgs {
     #[command(flatten)]
     selector: SelectorArgs,
-    /// Show this LUN, as NUMBER or as SEEN=NUMBER; may be repeated [default: all]
+    /// Make LUN NUMBER visible to the initiator, optionally renumbered as SEEN; may be repeated [default:
+    /// all]
     #[arg(long, value_name = "[SEEN=]NUMBER", value_parser = mapped_lun)]
     lun: Vec<(u16, u16)>,
     /// Write-protect all LUNs
     #[arg(long)]
     read_only: bool,
-    /// Write-protect the LUN that it sees under this number; may be repeated
+    /// Write-protect this LUN, numbered as the initiator sees it; may be repeated
     #[arg(long, value_name = "SEEN")]
     read_only_lun: Vec<u16>,
-    /// CHAP user name that it logs in with, instead of the target's users
+    /// CHAP user name for this initiator; overrides the target's CHAP users
     #[arg(long, value_name = "NAME", requires = "chap_secret_file")]
     chap_user: Option<String>,
-    /// File containing that secret, which the server reads; `-` sends a line of standard input
+    /// File containing the initiator's CHAP secret; read by the server. With `-`, the secret is read from
+    /// standard input
     #[arg(long, value_name = "FILE", requires = "chap_user")]
     chap_secret_file: Option<PathBuf>,
-    /// The target's own name towards it, for mutual CHAP
+    /// User name that the target presents to this initiator for mutual CHAP
     #[arg(long, value_name = "NAME", requires_all = ["chap_user", "mutual_secret_file"])]
     mutual_user: Option<String>,
-    /// File containing the target's secret; `-` sends the next line of standard input
+    /// File containing the target's mutual CHAP secret. With `-`, the secret is the next line of standard
+    /// input
     #[arg(long, value_name = "FILE", requires = "mutual_user")]
     mutual_secret_file: Option<PathBuf>,
 }

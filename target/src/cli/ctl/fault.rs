@@ -12,7 +12,7 @@ use crate::manager::model;
 pub(super) enum Command {
     /// List injected faults and how many commands each has affected
     List,
-    /// Delay I/O operations. A fence waits for delayed operations as for any other
+    /// Delay I/O operations. Fencing waits for delayed operations to complete, as it does for all I/O
     Delay {
         /// Delay in milliseconds
         #[arg(value_parser = clap::value_parser!(u64).range(1..=FAULT_SECONDS_MAX * 1000))]
@@ -65,7 +65,7 @@ pub(super) enum Command {
     },
 }
 
-/// Which commands meet a fault: all by default.
+/// Selects the commands that a fault affects; all by default.
 #[derive(Debug, Args)]
 pub(super) struct Scope {
     /// Only commands for this LUN: TARGET/NUMBER, or NUMBER if only one target is served

@@ -10,7 +10,7 @@ use crate::manager::gateways::{DrainGateway, Gateway, Gateways, MoveLun};
 pub(super) enum Command {
     /// Show the gateways and the LUNs that they own
     List,
-    /// Move a LUN to another gateway. It stays there for as long as initiators reach that gateway
+    /// Move a LUN to another gateway. The LUN stays there as long as initiators can reach that gateway
     Move {
         /// TARGET/NUMBER, or NUMBER if only one target is served
         lun: String,
@@ -21,7 +21,7 @@ pub(super) enum Command {
     Drain {
         /// Name of the gateway
         gateway: String,
-        /// Allow LUNs on it again
+        /// Stop draining: allow LUNs on the gateway again
         #[arg(long)]
         off: bool,
     },

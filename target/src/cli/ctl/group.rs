@@ -16,14 +16,14 @@ use crate::settings::paths::absolute;
 pub(super) enum Command {
     /// Print the group's configuration, without secrets, and the version that each gateway has applied
     Show,
-    /// Make the targets, [discovery] and single_path of a file the configuration of all gateways
+    /// Apply the targets, [discovery] and single_path settings from a file to all gateways
     Apply {
         /// A configuration file that the server can read, such as the edited output of `group show`
         file: PathBuf,
         /// Only show what would change
         #[arg(long)]
         check: bool,
-        /// Reuse LUN numbers although logged-in initiators have seen other disks under them
+        /// Reuse LUN numbers even if logged-in initiators have seen different disks at those numbers
         #[arg(long)]
         force: bool,
     },

@@ -29,7 +29,7 @@ use crate::settings::spec::LunAddress;
 pub(super) enum Command {
     /// List LUNs with the space that they use, and golden images with their clones
     List {
-        /// Only those of this target
+        /// List only the LUNs of this target
         #[arg(long, value_name = "NAME")]
         target: Option<String>,
     },
@@ -62,16 +62,16 @@ pub(super) struct AddArgs {
     /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, break_children, optional
     #[arg(value_name = "PATH[,OPTIONS]")]
     disk: Option<LunSettings>,
-    /// Export the LUN of another target
+    /// Share an existing LUN of another target
     #[arg(long, value_name = "TARGET/NUMBER")]
     same_as: Option<LunAddress>,
     /// The target; optional if only one is served
     #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     target: Option<IscsiName>,
-    /// LUN number [default: the lowest under which no logged-in initiator has seen another disk]
+    /// LUN number [default: the lowest free number at which no logged-in initiator has seen a different disk]
     #[arg(long, value_name = "N")]
     number: Option<u16>,
-    /// Use the number although a logged-in initiator has seen another disk under it
+    /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number
     #[arg(long)]
     force: bool,
 }
@@ -79,7 +79,8 @@ pub(super) struct AddArgs {
 /// Create an image from a golden image and serve it as a new LUN. A VHDX or VHD clone of the same format is a differencing disk
 #[derive(Debug, Args)]
 pub(super) struct CloneArgs {
-    /// The golden image, which must not be open for writing; or a LUN as TARGET/NUMBER or NUMBER. A writable LUN first gets a snapshot
+    /// The source: a golden image that is not open for writing, or a LUN as TARGET/NUMBER or NUMBER. A
+    /// writable LUN is snapshotted first
     golden: PathBuf,
     /// The image to create, with the options of `serve --disk`
     #[arg(value_name = "PATH[,OPTIONS]")]
@@ -93,10 +94,10 @@ pub(super) struct CloneArgs {
     /// The target; optional if only one is served
     #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     target: Option<IscsiName>,
-    /// LUN number [default: the lowest under which no logged-in initiator has seen another disk]
+    /// LUN number [default: the lowest free number at which no logged-in initiator has seen a different disk]
     #[arg(long, value_name = "N")]
     number: Option<u16>,
-    /// Use the number although a logged-in initiator has seen another disk under it
+    /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number
     #[arg(long)]
     force: bool,
 }
@@ -125,7 +126,8 @@ impl CloneArgs {
         Ok(disk)
     }
 
-    /// The first argument, if it is a LUN number or address and no file has that name.
+    /// Returns `golden` if it names a LUN, that is, if it parses as a LUN number or address and no file has
+    /// that name.
     fn origin(&self) -> Option<&str> {
         let is_lun = |text: &&str| text.parse::<u16>().is_ok() || text.parse::<LunAddress>().is_ok();
         self.golden.to_str().filter(is_lun).filter(|_| !self.golden.exists())
@@ -248,7 +250,8 @@ fn zero_if_off(limit: Option<NonZeroU64>) -> u64 {
     limit.map_or(0, u64::from)
 }
 
-/// Change the options of a LUN that was added and is not saved yet, while it is served
+/// Change a LUN's options online. Works only for LUNs added at run time and not yet saved to the
+/// configuration file
 #[derive(Debug, Args)]
 pub(super) struct UpdateArgs {
     /// TARGET/NUMBER, or NUMBER if only one target is served

@@ -78,7 +78,7 @@ pub(super) struct Place {
     #[arg(long, value_name = "DIR", global = true, conflicts_with = "image")]
     state: Option<PathBuf>,
 
-    /// First image given to `serve`, if it has no state directory
+    /// First image given to `serve`; locates a server that has no state directory
     #[arg(long, value_name = "IMAGE", global = true)]
     image: Option<PathBuf>,
 }
@@ -155,7 +155,7 @@ struct ReloadArgs {
     /// Show changes without applying them
     #[arg(long)]
     check: bool,
-    /// Give a LUN number to another disk although a logged-in initiator has seen it
+    /// Reuse LUN numbers even if logged-in initiators have seen different disks at those numbers
     #[arg(long)]
     force: bool,
 }
@@ -366,7 +366,8 @@ pub fn run(args: &CtlArgs) -> Exit {
     match done {
         Ok(()) => Exit::Success,
         Err(failure) => {
-            // A reload can fail for several reasons, one per line; the server has escaped each.
+            // Keep the line breaks for commands that can report several errors, one per line. The server has
+            // already escaped each line.
             match args.command {
                 Command::Reload(_) | Command::Save | Command::Group(_) => output::error_lines(&failure),
                 _ if args.save => output::error_lines(&failure),

@@ -27,7 +27,7 @@ pub(super) enum Command {
     Kick {
         /// Session number from `session list`
         session: u16,
-        /// Close only this connection, from `session connections`
+        /// Close only the connection with this ID, as listed by `session connections`
         #[arg(long, value_name = "CID")]
         connection: Option<u16>,
     },

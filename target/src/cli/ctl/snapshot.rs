@@ -20,7 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct SnapshotArgs {
-    /// The target [default: the only one; for list, all]
+    /// The target; optional if only one is served. `list` shows all targets by default
     #[arg(long, value_name = "NAME", global = true)]
     target: Option<String>,
     #[command(subcommand)]
@@ -36,14 +36,15 @@ enum Command {
     },
     /// List snapshots as a tree
     List,
-    /// Discard the current data of all LUNs and return to a snapshot. Other snapshots and reservations are kept; claims end
+    /// Revert all LUNs of a target to a snapshot, discarding their current data. Reservations and other
+    /// snapshots are kept, but initiators lose their claims
     Revert {
         /// Snapshot name [default: the current snapshot]
         name: Option<String>,
         /// Revert even if a LUN is reserved
         #[arg(long)]
         force: bool,
-        /// Accept a partial snapshot, and revert the LUNs that have it
+        /// Accept a snapshot that covers only some of the target's LUNs, and revert those LUNs
         #[arg(long)]
         partial: bool,
     },

@@ -23,11 +23,12 @@ pub(super) enum Command {
     /// List targets with the space that they use
     List,
     Add(AddArgs),
-    /// Show or change the login keys that a target offers. Sessions keep those that they have
+    /// Show or change the login keys that a target offers. Existing sessions keep their negotiated values
     Login {
         /// iSCSI name of the target
         name: String,
-        /// Such as preset=tgt,header_digest=require; a preset resets the other keys. See docs/serve.md
+        /// Login keys to set, such as preset=tgt,header_digest=require; a preset resets the other keys. See
+        /// docs/serve.md
         #[arg(value_name = "KEY=VALUE,...")]
         keys: Option<LoginKeys>,
     },
@@ -35,7 +36,8 @@ pub(super) enum Command {
     Remove(RemoveArgs),
 }
 
-/// Redirect logins to a target to another portal. Existing sessions continue; end them with `session logout --target`
+/// Redirect a target's logins to another portal. Existing sessions continue; end them with
+/// `session logout --target`
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("where").args(["to", "off"]).required(true))]
 pub(super) struct RedirectArgs {
@@ -77,7 +79,8 @@ pub(super) struct AddArgs {
     /// Address or network from which initiators may log in; may be repeated [default: any]
     #[arg(long, value_name = "ADDR[/BITS]")]
     allow_from: Vec<Network>,
-    /// What initiators get that --allow-initiator does not name: allow, read-only or deny [default: deny if it names any]
+    /// Access for initiators not listed with --allow-initiator: allow, read-only or deny [default: deny if
+    /// any are listed]
     #[arg(long, value_name = "ACCESS")]
     others: Option<Others>,
     /// Login keys to offer, as for `target login`

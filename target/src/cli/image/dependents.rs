@@ -13,10 +13,10 @@ use crate::image::{Format, decide};
 use crate::store::replace::probe;
 use crate::volume::dependents::{self, Dependents, DependentsError};
 
-/// What a command does with an image that others are based on.
+/// The option for modifying an image that has child images.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct ChildrenArgs {
-    /// Proceed although other images are based on the file that is changed. They will no longer open
+    /// Modify the file even if it has child images. The children can then no longer be opened
     #[arg(long)]
     break_children: bool,
 }
@@ -47,12 +47,13 @@ pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
         .map_err(|error| format!("{}: {error}", opened.host.path().display()))
 }
 
-/// Forget the recorded children of an image that cannot be found, so that it can be changed again
+/// Remove missing children from a parent image's list of children, so that the parent can be modified again
 #[derive(Clone, Debug, Args)]
 pub(super) struct ForgetArgs {
     /// The parent image. It may be in use
     path: PathBuf,
-    /// Instead, forget the recorded size and time of a qcow2 image's backing files
+    /// Forget the recorded sizes and modification times of a qcow2 image's backing files, instead of missing
+    /// children
     #[arg(long)]
     backing: bool,
     #[command(flatten)]

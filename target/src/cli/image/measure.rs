@@ -20,7 +20,7 @@ pub(super) struct MeasureArgs {
     /// Input format [default: detected from name and content]
     #[arg(short = 'f', long, value_name = "FORMAT")]
     input_format: Option<DiskFormat>,
-    /// Size of a new, empty image instead, such as 10G
+    /// Measure a new, empty image of this size, such as 10G
     #[arg(long, value_parser = size::parse, conflicts_with = "path")]
     size: Option<u64>,
     #[command(flatten)]

@@ -101,7 +101,8 @@ impl OutputArgs {
         if self.json {
             return output::json(document);
         }
-        // `text` may have several lines, so escape only the names in it, which are the strings of `document`.
+        // Escaping all of `text` would also escape its line breaks. Escape only the names in it, which are
+        // the string values of `document`.
         let values = document.as_object().into_iter().flat_map(serde_json::Map::values);
         let values =
             values.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
@@ -132,7 +133,7 @@ struct NewImageArgs {
 }
 
 impl NewImageArgs {
-    /// The requested format, or else that of the extension.
+    /// The format given with `--format`, or else the format implied by the file extension.
     fn format(&self, path: &Path) -> Result<Format, String> {
         self.format.or_else(|| Format::of_extension(path)).ok_or_else(|| {
             format!(

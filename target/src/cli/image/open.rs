@@ -18,7 +18,7 @@ use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::volume::images;
 use crate::volume::source::{Request, Source};
 
-/// Where parents of differencing disks may be.
+/// The directories that may contain parents of differencing disks.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct ParentArgs {
     /// Directory that may contain parent images, in addition to the image's own; may be repeated
@@ -66,7 +66,7 @@ pub(super) struct Refused {
 pub(super) struct SourceArgs {
     #[command(flatten)]
     pub(super) parents: ParentArgs,
-    /// Most data to unpack from a compressed image or an OVA [default: 1T]
+    /// Maximum amount of data to unpack from a compressed image or an OVA [default: 1T]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     max_unpacked: Option<u64>,
 }
@@ -113,7 +113,8 @@ fn refuse_rbd(path: &Path) -> Result<(), String> {
     Err(format!("{name}: only `image info` and `image convert` accept RBD images; use Ceph's `rbd` tool"))
 }
 
-/// Warns if a killed server has acknowledged writes that reading `file` does not show.
+/// Warns if a killed server left acknowledged but unflushed writes, which are not visible when reading
+/// `file`.
 fn note_unflushed(file: &Arc<HostFile>, format: Format) {
     // Also warn if the check fails, for example for lack of permission, since there may be unflushed writes.
     if images::take_up(file, format, Access::ReadOnly).unwrap_or(true) {

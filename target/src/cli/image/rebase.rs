@@ -25,7 +25,8 @@ pub(super) struct RebaseArgs {
     /// The new parent
     #[arg(long, value_name = "IMAGE")]
     parent: PathBuf,
-    /// Only record the new parent. The old parent is not read and may be missing; the disk's content may change
+    /// Change the parent reference without copying data. The old parent is not read and may be missing; the
+    /// disk's content may change
     #[arg(long = "unsafe")]
     unchecked: bool,
     #[command(flatten)]

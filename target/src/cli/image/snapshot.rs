@@ -18,9 +18,9 @@ use crate::settings::paths::real_name;
 use crate::volume::child::{Current, may_have_child, parent_has_moved, snapshot_path};
 use crate::volume::dependents::{self, Dependents};
 
-/// Snapshot an image: its file is renamed to the snapshot's name, and a new differencing disk takes its place. If the command
-/// fails, the image keeps its name. With --break-children, existing children are listed with the command that rebases
-/// them
+/// Snapshot an image: its file is renamed to the snapshot's name, and a new differencing disk takes its
+/// place. If the command fails, the image keeps its name. With --break-children, also prints the existing
+/// children and how to rebase them
 #[derive(Clone, Debug, Args)]
 pub(super) struct SnapshotArgs {
     #[command(flatten)]
@@ -40,7 +40,8 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     let path = image.real()?;
     let base = snapshot_path(&path, args.name.as_deref())?;
     args.children.allow_change(&opened.host, opened.format)?;
-    // Replay any log left by a crash now: a parent is never written.
+    // Open and close the disk to replay any log left by a crash. The image cannot be written once it is a
+    // parent.
     let format = opened.format;
     let disk = opened.disk(Access::ReadWrite).map_err(|e| image.failed(e))?;
     disk.close().map_err(|e| image.failed(e))?;
@@ -103,8 +104,8 @@ pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
 pub(super) struct MergeArgs {
     #[command(flatten)]
     image: ImageArg,
-    /// Rename the merged parent to the image's name, so that it replaces the image, also as a parent. Otherwise both files are
-    /// kept
+    /// After merging, rename the parent over the image. The image's own children stay valid. Without this
+    /// flag, both files are kept
     #[arg(long)]
     replace: bool,
     #[command(flatten)]

@@ -19,7 +19,8 @@ use crate::store::lun_folder::transfer::transfer;
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
 const FILE_LEN_MAX: u64 = 64 << 20;
 
-/// Move the identity and reservations of a file or device; export, restore or remove those of RBD images
+/// Manage LUN state (identity and reservations): move it between files or devices, or export, restore or
+/// remove it for RBD images
 #[derive(Debug, Args)]
 pub(super) struct StateArgs {
     #[command(subcommand)]
@@ -36,11 +37,13 @@ struct Common {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Give a file or block device the identity and reservations of another, as after a conversion or a rename
+    /// Move a LUN's identity and reservations to another file or block device, for example after a conversion
+    /// or a rename
     Move {
-        /// The other's state directory, such as OLD.lunkeep
+        /// The state directory of the old image, such as OLD.lunkeep
         from: PathBuf,
-        /// The file or device, by the name under which it will be served. Its present state is kept as old-*
+        /// The destination file or device, given as the path that will be served. Its existing state is kept
+        /// as old-*
         image: PathBuf,
         /// The server's state directory, if it has one
         #[arg(long, value_name = "DIR")]
@@ -63,20 +66,21 @@ enum Command {
         image: ImageName,
         /// A file written by `image state export`
         file: PathBuf,
-        /// Replace a state that is intact
+        /// Overwrite the image's existing state even if it is intact
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         common: Common,
     },
-    /// Give a migrated image the identity and reservations of its original
+    /// After an RBD migration, give the image the identity and reservations of the source image
     Adopt {
         /// rbd:POOL/[NAMESPACE/]IMAGE
         image: ImageName,
         #[command(flatten)]
         common: Common,
     },
-    /// Let other disks have the LUN numbers of an image. First stop the initiators that use it
+    /// Allow an image's LUN numbers to be reused for other disks. First stop the initiators that use the
+    /// image
     Release {
         /// rbd:POOL/[NAMESPACE/]IMAGE, as it was served. It need not exist any more
         image: ImageName,
@@ -86,14 +90,15 @@ enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Let servers outside its gateway group serve an image. They lack the group's access rules
+    /// Allow an image to be served outside its gateway group. The group's access rules do not apply on other
+    /// servers
     Ungroup {
         /// rbd:POOL/[NAMESPACE/]IMAGE
         image: ImageName,
         #[command(flatten)]
         common: Common,
     },
-    /// Remove the state of deleted images, but not of those that are in the trash or being migrated
+    /// Remove the state of deleted RBD images. Images in the trash or being migrated keep their state
     Prune {
         /// rbd:POOL[/NAMESPACE]
         #[arg(value_parser = pool)]

@@ -167,7 +167,7 @@ fn write(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn snapshot_and_merge_keep_data_and_reset_discards_changes() {
+fn data_survives_snapshot_and_merge_but_reset_discards_changes() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -411,7 +411,7 @@ fn merge_grows_smaller_parent() {
 }
 
 #[test]
-fn resetting_an_enlarged_child_keeps_its_size() {
+fn reset_does_not_shrink_a_child_larger_than_its_parent() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let larger = folder.path().join("larger.raw");
@@ -444,7 +444,7 @@ fn merge_invalidates_other_children_of_the_parent() {
 }
 
 #[test]
-fn merge_with_replace_keeps_children_valid() {
+fn children_stay_valid_after_merge_with_replace_flag() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -573,7 +573,7 @@ fn unsafe_rebase_keeps_unflushed_writes_of_killed_server() {
 /// A shrink writes the new footer before it truncates the file, so a kill leaves that footer inside the old
 /// disk's data.
 #[test]
-fn killed_vhd_shrink_can_be_retried() {
+fn interrupted_vhd_shrink_can_be_retried() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("fixed.vhd");
     execute(&["create", "--size=4M", "--fixed"], &[&path]).unwrap();

@@ -175,7 +175,7 @@ pub(super) struct ResizeArgs {
     /// The new size, such as 20G, or +5G to add to the current size
     #[arg(long, value_parser = NewSize::parse)]
     size: NewSize,
-    /// Allow a smaller size if only zeros are removed
+    /// Allow shrinking, provided that the removed range contains only zeros
     #[arg(long)]
     shrink: bool,
     #[command(flatten)]

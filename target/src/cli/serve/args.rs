@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn chap_and_initiator_flags_apply() {
+    fn chap_and_allow_initiator_flags_configure_target_access() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("secret");
         std::fs::write(&file, "correct horse battery\n").unwrap();

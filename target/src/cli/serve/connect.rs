@@ -10,7 +10,8 @@ use crate::image::advice::shell;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::{Access, Authentication, LunView};
 
-/// Commands by initiator, each a line for a shell (PowerShell for Windows).
+/// The shell commands that connect each kind of initiator to a target. The Windows commands are for
+/// PowerShell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Connect {
     /// Linux's open-iscsi.
@@ -194,7 +195,8 @@ fn powershell(word: &str) -> String {
     if !word.is_empty() && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:".contains(&b)) {
         word.to_owned()
     } else {
-        // PowerShell takes the typographic single quotes for `'` (Language Specification 3.0 §2.3.5.2).
+        // Escape typographic single quotes too, because PowerShell treats them as `'` (Language Specification
+        // 3.0 §2.3.5.2).
         let is_quote = |c: char| matches!(c, '\'' | '\u{2018}'..='\u{201b}');
         let doubled = word.chars().flat_map(|c| std::iter::repeat_n(c, if is_quote(c) { 2 } else { 1 }));
         format!("'{}'", doubled.collect::<String>())

@@ -47,7 +47,7 @@ pub struct PortalFacts {
     pub listen: SocketAddr,
     /// Portal group tag.
     pub group: u16,
-    /// `HOST:PORT`s under which initiators reach it, the most useful first.
+    /// The `HOST:PORT` addresses at which initiators can reach the portal, the most useful first.
     pub addresses: Vec<String>,
 }
 
@@ -91,7 +91,7 @@ pub struct LunFacts<F = DiskFormat> {
     pub thin: bool,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// Whether this start created the image.
+    /// Whether the server created the image during this startup.
     pub created: bool,
     /// Serial number.
     pub serial: String,

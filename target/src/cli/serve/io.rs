@@ -34,7 +34,8 @@ pub(crate) struct IoArgs {
     #[arg(long, value_name = "ADDR[/BITS]", conflicts_with = "config")]
     allow_from: Vec<Network>,
 
-    /// What initiators get that --allow-initiator does not name: allow, read-only or deny [default: deny if it names any]
+    /// Access for initiators not listed with --allow-initiator: allow, read-only or deny [default: deny if
+    /// any are listed]
     #[arg(long, value_name = "ACCESS", conflicts_with = "config")]
     others: Option<Others>,
 
@@ -50,7 +51,7 @@ pub(crate) struct IoArgs {
     #[arg(long)]
     pub(super) allow_short_secrets: bool,
 
-    /// File containing a second token for --web, which allows no changes: for Prometheus and the status page
+    /// File containing a second, read-only token for --web, for Prometheus and the status page
     #[arg(long, value_name = "FILE", requires = "web")]
     web_read_token_file: Option<PathBuf>,
 
@@ -62,15 +63,18 @@ pub(crate) struct IoArgs {
     #[arg(long, value_name = "SIZE", value_parser = io::memory_budget)]
     memory_budget: Option<u64>,
 
-    /// Join the other gateways that serve the same RBD images and target name; each needs its own NAME
+    /// Run as one of several gateways that serve the same RBD images and target name. NAME must be unique
+    /// among them
     #[arg(long, value_name = "NAME", help_heading = "Ceph")]
     gateway: Option<String>,
 
-    /// Share the targets with the other gateways, in Ceph. Those given here are used only if the group has none yet
+    /// Store the target configuration in Ceph, shared with the other gateways. Locally configured targets are
+    /// used only if the group has no targets yet
     #[arg(long, value_name = "rbd:POOL/NAME", help_heading = "Ceph", value_parser = group_name)]
     group: Option<ImageName>,
 
-    /// Initiator without multipath, whose logins go to the gateway that owns its LUNs; may end in * and be repeated
+    /// Initiator without multipath: redirect its logins to the gateway that owns its LUNs. NAME may end in *;
+    /// may be repeated
     #[arg(long, value_name = "NAME", help_heading = "Ceph", conflicts_with = "config")]
     single_path: Vec<NamePattern>,
 

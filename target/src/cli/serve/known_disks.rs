@@ -15,21 +15,22 @@ use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
 
-/// The interval between background saves. A change that a login waits for is saved at once.
+/// The interval between background saves. A change is saved immediately if a login is waiting for it.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stored record of which disk each initiator has seen under each LUN number. There is one copy per
 /// portal, so that the record is still found after a portal is removed from the configuration.
 pub(super) struct Record {
-    /// The state directory and the runtime directory. Empty if no portal has a fixed port.
+    /// Where the copies are stored: the state directory and the runtime directory. Empty if no portal has a
+    /// fixed port.
     folders: Vec<PathBuf>,
     portals: Vec<SocketAddr>,
     pub(super) saved: KnownDisks,
 }
 
 impl Record {
-    /// Loads the newest intact copy of the record. Errors are only logged, since the disks can be served
-    /// without it.
+    /// Loads the newest intact copy of the known-disks file. Errors are only logged, since the disks can be
+    /// served without that file.
     pub(super) fn load(spec: &ServeSpec) -> Self {
         let portals: Vec<_> =
             spec.portals.iter().map(|portal| portal.listen).filter(|at| at.port() != 0).collect();

@@ -144,8 +144,8 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     Ok(spec)
 }
 
-/// Opens the LUNs. If the gateway group's configuration changes meanwhile, replaces `spec` and opens them
-/// again, because the change may have completed without waiting for this gateway to apply it.
+/// Opens the LUNs. If the gateway group's configuration changes meanwhile, replaces `spec` and reopens the
+/// LUNs, because the change may have completed without waiting for this gateway to apply it.
 async fn open(
     spec: &mut Arc<ServeSpec>,
     group: Option<&Group>,
@@ -314,7 +314,8 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
     exit
 }
 
-/// Feeds the service manager's watchdog as long as tasks run and the inventory can be locked.
+/// Pings the service manager's watchdog as long as the runtime schedules tasks and the LUN list can be
+/// locked.
 async fn stay_alive(service: Arc<ServiceManager>, manager: Arc<Manager>) {
     let Some(pace) = service.pace() else { return };
     loop {
@@ -481,7 +482,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn uninterrupted_shutdown_does_not_override_exit_code() {
+    async fn shutdown_without_second_signal_does_not_override_exit_code() {
         for complete in [true, false] {
             assert_eq!(stop(ready(ShutdownReport { sessions: 1, complete }), pending()).await, None);
         }

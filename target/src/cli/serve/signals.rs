@@ -1,5 +1,5 @@
-//! Signal handling. SIGINT and SIGTERM stop the server. SIGHUP reloads the configuration file, or without one
-//! also stops it.
+//! Signal handling. SIGINT and SIGTERM stop the server. SIGHUP reloads the configuration file, or stops the
+//! server if there is no configuration file.
 
 use std::io;
 use std::time::{Duration, Instant};

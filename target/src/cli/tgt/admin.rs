@@ -22,7 +22,8 @@ use super::wire::Reply;
 use crate::manager::health;
 use crate::store::files::descriptors;
 
-/// The only address that may log in to an offline target. No TCP connection comes from it.
+/// The only allowed source address of an offline target. It blocks all logins, because no TCP connection can
+/// come from the broadcast address.
 const NO_ADDRESS: &str = "255.255.255.255";
 
 const READ_ONLY: &str = "readonly=1";
@@ -143,7 +144,8 @@ impl Admin {
         QueueGuard(self, queue)
     }
 
-    /// Locks the records and drops the targets that are no longer served. Also returns the server's status.
+    /// Locks `Records` and removes the entries of targets that are no longer served. Also returns the
+    /// server's status.
     fn current(&self) -> Result<(MutexGuard<'_, Records>, health::Status)> {
         let mut records = self.records();
         if records.stopping {

@@ -112,7 +112,7 @@ pub(super) struct Backing {
     pub(super) kind: Option<String>,
     pub(super) flags: Option<String>,
     pub(super) read_only: bool,
-    /// Use the number although a logged-in initiator has seen another disk under it.
+    /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number.
     pub(super) force: bool,
 }
 

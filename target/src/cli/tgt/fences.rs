@@ -28,7 +28,7 @@ use crate::volume::tgtd_index::{Disk, Holder, Index, Name, set_link};
 /// Maximum number of bytes read from a block device to check whether it is blank.
 const BLANK_DEVICE_MAX: u64 = 4 << 30;
 
-/// A backing store and its state.
+/// A LUN's backing file or block device, and the location of its state directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Store {
     /// tgtd's state directory.
@@ -134,8 +134,9 @@ impl Store {
 
     /// The other disks that the index lists under `name`. Their reservations would not apply to this store.
     fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
-        // Exclude an entry with this store's NAA, because it refers to this store's state before a move. Do
-        // so only if the store has registrations, since state without registrations may be an old copy.
+        // Exclude an index entry with this store's NAA, because it refers to the former location of this
+        // store's own state. Do so only if the store has registrations, since state without registrations may
+        // be an old copy.
         let moved = LunFolder::registered_in(&self.folder).and_then(|_| self.naa());
         let mut holders = self.index(name).holders()?;
         holders
@@ -143,17 +144,18 @@ impl Store {
         Ok(holders)
     }
 
-    /// Whether this store is known to differ from the other disks served as `name`, and not to be a copy of
-    /// one. That is the case if it contains only zeros, or if it passed this check before and no other disk
-    /// has had the name since. The store's own registrations prove nothing, since they may be outdated.
+    /// Whether this backing store is known to be neither another disk that was served as `name` nor a copy of
+    /// such a disk. That is the case if it contains only zeros, or if it passed this check before and no
+    /// other disk has had the name since. The store's own registrations prove nothing, since they may be
+    /// outdated.
     fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
         let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
         Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.disk.key, naa))
             || self.disk.is_identified && replaced::is_blank(&self.path, limit)?)
     }
 
-    /// Checks that this store shares no bytes with a disk that is served, or that has registrations in
-    /// another state directory.
+    /// Checks that this backing store does not overlap another disk that is either being served or has
+    /// registrations in another state directory.
     pub(super) fn check_extent(&self) -> io::Result<()> {
         // Also look for the file's state directories directly, because the index does not cover files served
         // by `serve` or on another host.

@@ -39,7 +39,7 @@ const KEYS: &[(&str, Key)] = &[
     ("MaxQueueCmd", Key::Fixed("128")),
 ];
 
-/// Sets a parameter for the logins that follow.
+/// Sets an iSCSI parameter of `target`. It applies to future logins.
 pub(super) fn update(api: &Api, target: &str, name: &str, text: &str) -> Result<()> {
     let key = KEYS.iter().find(|(own, _)| own.eq_ignore_ascii_case(name));
     let (_, key) = key.ok_or_else(|| Error::unsupported(format_args!("the target parameter {name}")))?;

@@ -59,8 +59,8 @@ impl Unit {
         settings.block_size = match &backing.block_size {
             Some(text) => lun::block_size(&self::number::<u32>(text).unwrap_or(0).to_string())
                 .map_err(Error::unsupported)?,
-            // The default is 512 even for a device with larger sectors, or a file that was served with larger
-            // blocks before.
+            // Default to 512-byte blocks, even for a device with larger sectors or a file previously served
+            // with larger blocks.
             None => Some(512),
         };
         match backing.kind.as_deref() {
@@ -199,7 +199,8 @@ impl Unit {
         Ok(())
     }
 
-    /// Removes the backing store's links. Call once the LUN is no longer served.
+    /// Removes the backing store's symbolic links from tgtd's state directory. Call this after the LUN has
+    /// stopped being served.
     pub(super) fn forget(&self) {
         self.store.forget(&self.names);
     }

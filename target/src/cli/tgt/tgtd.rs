@@ -34,7 +34,7 @@ const POLL: Duration = Duration::from_millis(5);
 /// Time allowed for `tgtadm` to send its request or to take its reply.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Start a server that is configured with tgtadm, as tgt's tgtd is
+/// Start a tgtd-compatible server, to be configured with tgtadm
 #[derive(Debug, Parser)]
 #[command(name = "tgtd", version = lunkeep_console::LONG_VERSION, infer_long_args = true, args_override_self = true)]
 #[command(after_help = "See docs/from-tgt.md.")]
@@ -55,11 +55,11 @@ struct Args {
     #[arg(short, long, value_name = "FILE")]
     pid_file: Option<PathBuf>,
 
-    /// 1 logs at the debug level
+    /// Set to 1 to enable debug logging
     #[arg(short, long, value_name = "0|1", default_value = "0", value_parser = clap::value_parser!(u8).range(0..=1))]
     debug: u8,
 
-    /// This is the background process.
+    /// Internal: marks the child process that runs in the background.
     #[arg(long, hide = true)]
     background: bool,
 }
@@ -206,7 +206,8 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
     Ok(exit.into())
 }
 
-/// Binds the socket for `tgtadm`, in place of a killed daemon's. Call with the lock held.
+/// Binds the socket for `tgtadm`, replacing any stale socket of a killed daemon. The caller must hold the run
+/// directory's lock.
 fn listen(directory: &RunDirectory) -> io::Result<UnixListener> {
     let path = directory.admin_socket();
     drop(fs::remove_file(&path));

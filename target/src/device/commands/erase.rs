@@ -41,7 +41,8 @@ pub(super) fn sanitize(config: &LogicalUnitConfig, state: &State, cdb: Sanitize)
                 let op = MediaOp::Save(Box::new(saved.clone()));
                 Ok(Next::Media { op, then: Continuation::Saved(Change::ClearEraseFailure(Box::new(saved))) })
             }
-            // Only a successful SANITIZE clears a restricted failure (SBC-3 §4.11.4).
+            // If the failed operation did not allow an unrestricted exit, only a successful SANITIZE clears
+            // the failure (SBC-3 §4.11.4).
             EraseState::Failed(_) => Err(Sense::invalid_field_in_cdb(1, Some(4))),
             EraseState::Idle | EraseState::Running { .. } => Ok(Next::Done(Completion::good())),
         },

@@ -24,7 +24,7 @@ pub(super) const PAGES: &[(u8, Body)] = &[
     // The page is empty, because the logical unit has no management address to report.
     (vpd::MANAGEMENT_NETWORK_ADDRESSES, |_| Vec::new()),
     (vpd::EXTENDED_INQUIRY, |_| EXTENDED_INQUIRY.encode().to_vec()),
-    // Every page and subpage is shared by all initiators.
+    // Every mode page and subpage is shared by all initiators.
     (vpd::MODE_PAGE_POLICY, |_| vec![ALL_PAGES, ALL_SUBPAGES, 0, 0]),
     (vpd::SCSI_PORTS, |context| context.ports.iter().flat_map(scsi_port).collect()),
     (vpd::THIRD_PARTY_COPY, |context| third_party_copy::page(&context.config.medium)),

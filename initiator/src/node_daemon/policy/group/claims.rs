@@ -23,8 +23,8 @@ impl Group {
             && placement.owner == Some(self.me)
             && placement.holder.is_none()
             && self.detour.lent.is_none()
-            // Wait until an absent previous owner counts as gone. It may still be running the group, even if
-            // a helper node held the claim on its behalf.
+            // If the previous owner has left the cluster, wait until `is_gone` allows a takeover. That node
+            // may still be running the group, even if a helper node held the claim on its behalf.
             && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
             && !self.expects_better(now, situation);
         if !due {

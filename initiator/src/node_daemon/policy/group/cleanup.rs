@@ -58,8 +58,8 @@ impl Cleaned {
 pub(crate) struct CleanupRequest {
     /// Resources whose `stop` is not retried if it fails once more.
     pub(crate) abandon: BTreeSet<String>,
-    /// If there is no stop record at all, assume that every resource whose failed stop can block the group is
-    /// active.
+    /// Applies if the group has no stop records at all: assume that each resource is active if `can_block` is
+    /// true for it.
     pub(crate) assume_started: bool,
 }
 
@@ -209,8 +209,8 @@ impl Group {
         !self.leftovers.owns_block && wishes.block_boot(&self.spec.name, self.me) == Some(self.leftovers.boot)
     }
 
-    /// Requests a clean-up if an earlier daemon on this node blocked the group. Such a block may be cleared
-    /// only after a clean-up.
+    /// Requests a clean-up if a failed stop under an earlier daemon on this node still blocks the group. This
+    /// daemon may unblock the group only after a clean-up.
     fn plan_inherited_block(&mut self, wishes: &Wishes) {
         if self.leftovers.retrying || self.leftovers.has_blocking_failure() {
             self.leftovers.owns_block = true;
@@ -266,7 +266,7 @@ impl Group {
     /// Whether the node must be reset to stop a resource, because its `stop` has failed or killing the group
     /// has exceeded all timeouts.
     pub(crate) fn needs_reset(&self, now: Moment) -> bool {
-        // Each `stop` can be tried twice, with a `monitor` after it.
+        // Allow time for two attempts at each `stop`, each followed by a `monitor`.
         let limits = self.spec.resources.iter().map(|resource| {
             resource.timeout(Operation::Stop) + resource.timeout(Operation::Monitor).max(AGENT_TIMEOUT_MIN)
         });
@@ -312,12 +312,12 @@ mod tests {
     }
 
     #[test]
-    fn clearing_a_failed_stop_does_not_apply_to_a_later_failure() {
+    fn clearing_failures_does_not_trigger_retry_of_a_later_failed_stop() {
         let (mut group, now) = (group(), Moment::ZERO);
         let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
         group.cleaned(now, &failure);
         group.leftovers.pardon();
-        // A retry of the stop that was already running succeeds. Then a later stop fails.
+        // A retry that was already in progress stops the resource. Then a later stop fails.
         group.cleaned(now, &[]);
         group.cleaned(now, &failure);
         assert!(group.plan_cleanup(now));

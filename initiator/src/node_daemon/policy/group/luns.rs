@@ -20,8 +20,8 @@ impl Group {
         self.no_path = path.err();
     }
 
-    /// The LUNs are claimed; `epoch` is that of the first. `is_member` says whether this node had quorum
-    /// afterwards.
+    /// Records that the LUNs have been claimed. `epoch` is the first LUN's claim epoch, and `is_member` is
+    /// whether this node had quorum after claiming.
     ///
     /// Without quorum a shared group is released again. The other nodes list an absent node's keys only once,
     /// when they fence it, so a key that this node registered later would escape the fence.
@@ -147,8 +147,7 @@ impl Group {
         self.fenced.remove(&node);
     }
 
-    /// Records that this node holds the LUNs on behalf of another node, or with `None` that it no longer
-    /// does.
+    /// Records that this node holds the LUNs on behalf of node `to`. `None` clears that state.
     pub(crate) fn lent(&mut self, to: Option<NodeId>) {
         self.detour.lent(to);
     }

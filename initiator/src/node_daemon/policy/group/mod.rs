@@ -50,7 +50,7 @@ pub enum Action {
     /// Claim the LUNs, preempting the key `over` if it holds them. Answered by `Group::claimed` or
     /// `Group::refused`.
     Claim {
-        /// The key of a node that no longer uses its claim.
+        /// The reservation key to preempt. Its node no longer uses the claim.
         over: Option<Key>,
     },
     /// Start a resource, and report the result to `Group::started`.
@@ -89,9 +89,9 @@ pub enum Action {
 /// Why the LUNs were not claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Another key holds one of the LUNs.
+    /// One of the LUNs is reserved under another reservation key.
     Held(Held),
-    /// Another cluster with the same tag holds one of the LUNs.
+    /// One of the LUNs is held by another cluster that uses the same tag (reservation key prefix).
     Namesake(String),
     /// The target has lost the reservations of one of the LUNs.
     Forgotten,
@@ -118,7 +118,7 @@ enum Stage {
     Releasing,
 }
 
-/// A group on a node.
+/// The state machine of one resource group on this node.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     spec: Arc<GroupSettings>,
@@ -144,7 +144,7 @@ pub(crate) struct Group {
     /// Why there is no session.
     no_path: Option<String>,
     suspended: bool,
-    /// Since when I/O has been suspended while another node has a path.
+    /// The time since which this node's I/O has been suspended although another node can reach the LUNs.
     stuck: Option<Moment>,
     detour: RedirectState,
     /// When the target last confirmed the claim.
@@ -159,7 +159,7 @@ pub(crate) struct Group {
     /// The existing claim on a LUN that prevents this node from claiming the group. It is published so that
     /// its holder can disown it.
     wants: Option<Held>,
-    /// An unused claim of this node that another node is waiting for, and may preempt.
+    /// An unused claim that this node offers for preemption, because another node is waiting for it.
     disowns: Option<Held>,
     /// The reservation key of the last other node that reported holding the group.
     seen: Option<Key>,
@@ -250,8 +250,8 @@ impl Group {
             // A node that holds the group stays eligible even without a path to the LUNs. `handle_lost_path`
             // decides when it gives up the group.
             () if !self.path && !phase.holds() => Fitness::NoPath,
-            // Report this node as ineligible during a clean-up, so that a healthy node does not hand the
-            // group over: a stop may still fail and block the group.
+            // Report this node as ineligible during a clean-up, so that the group does not move here from a
+            // healthy node. A stop may still fail and block the group.
             () if self.leftovers.cleaning => Fitness::NoPath,
             () => Fitness::Able,
         };

@@ -87,10 +87,11 @@ impl Group {
         }
     }
 
-    /// Disowns an unused claim of this node that another node is waiting for, even if the group may no longer
-    /// run here.
+    /// Offers an unused claim of this node for preemption if another node is waiting for it. This applies
+    /// even if the group is no longer allowed on this node.
     ///
-    /// The disk must be unused too: the LUN's address may lead to the disk of another group that runs here.
+    /// The claim is not offered if any group on this node uses the disk, because the LUN's address may refer
+    /// to another group's disk.
     pub(crate) fn answer(&mut self, situation: &Situation) {
         let unused = |held: &Held| {
             held.claim().is_some_and(|claim| claim.node == self.me) && !situation.in_use.contains(&held.disk)
@@ -158,8 +159,8 @@ impl Group {
     fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Fitness::Failed, ..Share::default() };
         let other = self.suspended.then(|| {
-            // Exclude holders of a shared group whose I/O is paused too. They report themselves as eligible
-            // although they have no path.
+            // Exclude nodes that hold this shared group but have paused their own I/O. They report themselves
+            // as eligible although they cannot reach the LUNs.
             let mut situation = situation.clone();
             situation
                 .members

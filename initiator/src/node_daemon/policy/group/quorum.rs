@@ -27,8 +27,8 @@ const KEEPALIVE_MIN: Duration = TICK.saturating_mul(5);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QuorumTimes {
-    /// How long the guard waits for a silent daemon while a `needs_quorum` resource runs. This is about as
-    /// long as the other nodes wait before they drop this node.
+    /// How long the guard process waits for a lease renewal while a `needs_quorum` resource runs. This
+    /// roughly equals the heartbeat timeout after which the other nodes evict this node.
     keepalive: Duration,
     /// How long a node must have been absent before a `needs_quorum` resource starts elsewhere.
     delay: Duration,
@@ -38,8 +38,8 @@ impl QuorumTimes {
     pub(super) fn of(cluster: &ClusterSettings) -> Self {
         let view_lease = cluster.heartbeat * cluster.misses.saturating_sub(1);
         let keepalive = view_lease.max(KEEPALIVE_MIN);
-        // Add one heartbeat interval: the other nodes time this node out from its last heartbeat, which may
-        // be that much older than the last renewal of the guard's lease.
+        // Add one heartbeat interval. The other nodes measure their timeout from this node's last heartbeat,
+        // which may precede the last renewal of the guard's lease by one interval.
         let lag = keepalive - view_lease + cluster.heartbeat;
         Self { keepalive, delay: lag.max(GRACE) + FENCE_SLACK }
     }

@@ -9,7 +9,7 @@ fn failure() -> [Cleaned; 1] {
     [Cleaned { resource: Some("r".into()), result: Err("busy".into()), consequence: Consequence::Reset }]
 }
 
-/// Replans the group as the daemon does, and returns whether node a blocks it.
+/// Replans the group as the daemon does, and returns whether a failed stop on node `a` blocks it.
 fn step(group: &mut Group, wishes: &mut Wishes) -> Block {
     group.plan(NOW, &Situation { wishes: wishes.clone(), ..situation("...") });
     group.publish_block(wishes);
@@ -65,7 +65,7 @@ fn first_failed_stop_blocks_group_until_a_retry_succeeds() {
 }
 
 #[test]
-fn failed_stop_prevents_failover_unless_on_stop_failure_is_move() {
+fn failed_stop_prevents_failover_unless_configured_to_move() {
     let moving = RESOURCE.replace(" }", r#", on_stop_failure = "move" }"#);
     for (resource, claims) in [(RESOURCE, false), (&moving, true)] {
         let (group, wishes) = failed(resource);
@@ -105,7 +105,7 @@ fn group_stays_blocked_after_daemon_restart_until_cleanup_succeeds() {
 }
 
 #[test]
-fn cleanup_or_reboot_unblocks_group_blocked_by_previous_daemon() {
+fn group_blocked_before_daemon_restart_is_unblocked_by_cleanup_or_reboot() {
     let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
     raised.raise_block("g", node(1), crc32c::crc32c(b"first"));
     for (boot, expected) in [("first", Block::Active), ("second", Block::Cleared)] {
@@ -119,7 +119,7 @@ fn cleanup_or_reboot_unblocks_group_blocked_by_previous_daemon() {
 }
 
 #[test]
-fn failed_stop_is_retried_until_operator_unblocks_and_starts_group() {
+fn failed_stop_is_abandoned_only_after_unblock_and_start_commands() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
@@ -142,7 +142,7 @@ fn failed_stop_is_retried_until_operator_unblocks_and_starts_group() {
 }
 
 #[test]
-fn node_is_not_eligible_during_its_clean_up() {
+fn node_cannot_take_a_group_while_cleaning_up_its_resources() {
     let cluster = cluster(RESOURCE);
     let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
     group.path(Ok(()));
@@ -153,7 +153,7 @@ fn node_is_not_eligible_during_its_clean_up() {
 }
 
 #[test]
-fn delayed_unblock_does_not_override_a_later_failed_stop() {
+fn stale_unblock_command_does_not_override_a_newer_stop_failure() {
     let mut own = failed(RESOURCE).1;
     let mut remote = own.clone();
     own.set_block("g", node(1), Block::Cleared, node(1));
@@ -165,8 +165,8 @@ fn delayed_unblock_does_not_override_a_later_failed_stop() {
 }
 
 #[test]
-fn blocked_group_keeps_running_but_starts_on_no_new_node() {
-    // Node a blocks the group, and an operator has moved it to c.
+fn blocked_group_stays_on_its_nodes_and_does_not_fail_over() {
+    // A failed stop on node `a` blocks the group, and an operator has requested a move to node `c`.
     for (keys, nodes, expected) in [
         ("", "-..", ""),
         ("", "-o.", "b"),

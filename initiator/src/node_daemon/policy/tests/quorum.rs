@@ -67,7 +67,7 @@ fn resource_starts_only_after_other_member_has_stopped_it() {
 }
 
 #[test]
-fn resource_survives_view_change_but_not_quorum_loss() {
+fn resource_survives_membership_change_but_stops_on_quorum_loss() {
     let mut group = online();
     assert_eq!(step(&mut group, 100, &isolated()), []);
     assert_eq!(step(&mut group, 110, &situation("o.-")), []);
@@ -78,7 +78,7 @@ fn resource_survives_view_change_but_not_quorum_loss() {
 }
 
 #[test]
-fn watchdog_lease_is_shorter_while_a_quorum_resource_runs() {
+fn watchdog_lease_is_shorter_while_a_resource_requires_quorum() {
     assert_eq!(claimed("...").lease(), ms(3000));
     assert_eq!(online().lease(), ms(800));
 }

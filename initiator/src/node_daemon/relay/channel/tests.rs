@@ -66,7 +66,7 @@ fn contains_text(wire: &Mutex<Vec<u8>>) -> bool {
 }
 
 #[tokio::test]
-async fn traffic_is_encrypted_unless_a_peer_is_old() {
+async fn traffic_is_encrypted_unless_a_peer_runs_an_old_release() {
     let (secret, data) = (secret(), TEXT.repeat(2 * RELAY_FRAME_LEN / TEXT.len()));
     for old in [None, Some(Side::Owner), Some(Side::Helper)] {
         let (owner, helper, wire) = tapped([None, None]).await;

@@ -75,7 +75,8 @@ fn resource(lun: &LunSettings, link: &Path) -> ResourceSettings {
     }
 }
 
-/// For a device: the command that fails the requests that were in flight when it was killed.
+/// The command that fails the I/O left in flight when a device resource is killed. `None` for other
+/// resources.
 pub(in crate::node_daemon) fn abort(resource: &ResourceSettings) -> Option<Vec<String>> {
     let mut words = resource.stop.clone().filter(|_| resource.name.starts_with(PREFIX))?;
     *words.get_mut(2)? = "abort".into();
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_come_before_all_other_resources() {
+    fn all_other_resources_depend_on_the_block_devices() {
         let cluster = with(["true", "\"links/log\""]).unwrap();
         let resources = &cluster.groups[0].resources;
         let order: Vec<_> =

@@ -28,7 +28,7 @@ use crate::limits::{
 const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns the settings, or every problem found. Relative paths start at `directory`.
+/// Returns the settings, or every problem found. Relative paths are resolved against `directory`.
 pub(crate) fn resolve(file: &File, directory: &Path) -> Result<ClusterSettings, Vec<Problem>> {
     let mut resolver = Resolver { directory, device_links: BTreeSet::new(), problems: Vec::new() };
     let spec = resolver.file(file);
@@ -470,7 +470,8 @@ impl Resolver<'_> {
     }
 }
 
-/// Derives the default tag from the name, because clusters that share a target need different tags.
+/// Derives the default tag (reservation key prefix) from the cluster name, because clusters that share a
+/// target need different tags.
 fn tag_of(name: &str) -> NonZeroU16 {
     let [a, b, c, d] = crc32c::crc32c(name.as_bytes()).to_be_bytes();
     NonZeroU16::new(u16::from_be_bytes([a ^ c, b ^ d])).unwrap_or(NonZeroU16::MIN)

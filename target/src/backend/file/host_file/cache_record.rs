@@ -47,10 +47,11 @@ const RECORD_LEN: usize = 42;
 
 /// Milliseconds between renewals while the image is written.
 const RENEWAL_MS: u64 = 100;
-/// Milliseconds for which a record is valid. The excess over [`RENEWAL_MS`] is for writes that are queued
-/// when the process is killed.
+/// How long a cache record stays valid, in ms. This exceeds [`RENEWAL_MS`] to allow for writes that are still
+/// queued when the process is killed.
 const VALIDITY_MS: u64 = 400;
-/// Milliseconds after the expiry in which a change may be the killed process's own write to a slow disk.
+/// Grace period after a cache record expires, in ms. A file change within it may be a delayed write of the
+/// killed process to a slow disk.
 const LATE_WRITE_MS: u64 = 1600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +92,7 @@ impl Record {
         change_time(file) < self.expiry
     }
 
-    /// Whether `file` last changed too late for the change to come from the process that wrote this record.
+    /// Whether the ctime of `file` is too recent to have been caused by the process that wrote this record.
     fn excludes(&self, file: &Metadata) -> bool {
         // Allow for a delayed write only if mtime equals ctime, as it does after a write. They differ after
         // `cp -a`, which restores an old mtime together with an old record.
@@ -113,11 +114,12 @@ pub(super) struct CacheState {
     is_tracked: AtomicBool,
     /// See [`HostFile::was_changed_elsewhere`].
     changed_elsewhere: AtomicBool,
-    /// Set if the file can have a record.
+    /// A hash of the boot, mount and inode. Unset if the file cannot have a cache record.
     identity: OnceLock<[u8; 16]>,
     /// The cache identifier. This mutex is never held during I/O.
     id: Mutex<Option<NonZeroU128>>,
-    /// When the record was last renewed for writing; 0 if there is no such record.
+    /// When the cache record was last renewed, in ms since 1970. Zero if it was never renewed, or is marked
+    /// closed.
     renewed: AtomicU64,
     /// Held while the record is written or removed.
     writing: Mutex<()>,
@@ -166,8 +168,8 @@ impl HostFile {
         }
     }
 
-    /// Marks this file as changed by another process if `other`, its extent or backing file, changed too late
-    /// for this file's cache record. Call this before [`Self::track_cache`].
+    /// Marks this image as changed by another process if `other`, one of its VMDK extent files or backing
+    /// files, changed well after the image's cache record expired. Call this before [`Self::track_cache`].
     pub(crate) fn compare_with_record(&self, other: &Self) {
         let found = Record::read(&self.file).zip(other.file.metadata().ok());
         if found.is_some_and(|(record, other)| record.excludes(&other)) {
@@ -242,13 +244,13 @@ impl HostFile {
         record.is_some_and(|record| self.file.metadata().is_ok_and(|file| record.covers(&file)))
     }
 
-    /// Whether the record must be renewed before the file is changed. Does not block.
+    /// Whether the cache record must be renewed before the file is changed. Does not block.
     pub(crate) fn is_cache_record_due(&self) -> bool {
         self.cache.identity.get().is_some()
             && now().wrapping_sub(self.cache.renewed.load(Ordering::Acquire)) >= RENEWAL_MS
     }
 
-    /// Renews the record if it is due. Call this before changing the file.
+    /// Renews the cache record if it is due. Call this before changing the file.
     pub(crate) fn renew_cache_record(&self) {
         if self.is_cache_record_due() {
             let _writing = lock(&self.cache.writing);
@@ -260,7 +262,8 @@ impl HostFile {
         }
     }
 
-    /// Renews the record of a file that has been written, to cover writes that the disk delayed.
+    /// Renews the cache record if the file has been written, so that writes delayed by a slow disk do not
+    /// look like changes by another process.
     pub(crate) fn extend_cache_record(&self) {
         if self.cache.renewed.load(Ordering::Acquire) != 0 {
             self.renew_cache_record();
@@ -274,8 +277,8 @@ impl HostFile {
         if self.cache.renewed.load(Ordering::Acquire) == 0 {
             return;
         }
-        // Retry with longer validity periods until the record covers its own write, which updates the file's
-        // ctime and may have to wait for the file system's journal.
+        // Writing the record updates the file's ctime, possibly after a wait for the file system's journal.
+        // Retry with longer validity periods until the record's expiry is later than that ctime.
         for validity in [1, 10, 100, VALIDITY_MS] {
             let expiry = self.write_cache_record(true, validity);
             if self.is_record_closed() {
@@ -327,7 +330,7 @@ impl HostFile {
             && let Err(error) = (Record { is_closed, id, identity, expiry }).write(&self.file)
         {
             tracing::debug!(image = %self.path.display(), %error, "cannot write the cache record");
-            // Remove any older record, which could claim that the file is closed.
+            // Remove any older record, which could wrongly indicate a clean close.
             let _ = fremovexattr(&self.file, ATTRIBUTE);
         }
         self.cache.renewed.store(if is_closed { 0 } else { now }, Ordering::Release);

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queue_limits_determine_deallocation() {
+    fn deallocation_method_is_chosen_from_sysfs_queue_limits() {
         let discarding = |granularity| Deallocation::Discarding { granularity };
         for (name, limits, expected) in [
             ("hard disk", [0, 0, 1 << 25, 0], Deallocation::Unsupported),

@@ -14,15 +14,15 @@ use rustix::fs::{AtFlags, StatxFlags, fstatfs, major, minor, statx, syncfs};
 /// How long opening an image waits for its file system to sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The last sync of each mount by this process: when it started, or `None` once one has failed. The kernel
-/// reports an error to one sync only.
+/// The start time of this process's last sync of each mount, or `None` if any sync has failed. A failure must
+/// be remembered, because the kernel reports it only once.
 static SYNCS: Mutex<BTreeMap<Mount, Option<SystemTime>>> = Mutex::new(BTreeMap::new());
 
 /// Identifies a mount of a local file system. The value is the same in every mount namespace, and changes
 /// after an unmount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mount {
-    /// tmpfs. It writes nothing back, and its files end with the mount.
+    /// tmpfs, which has no write-back and loses its files when unmounted.
     Memory,
     /// The inode number of the mount's sysfs directory. kernfs does not reuse these (`__kernfs_new_node` in
     /// Linux).

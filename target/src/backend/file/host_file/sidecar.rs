@@ -81,8 +81,8 @@ impl HostFile {
         if self.noted_sidecar().as_deref() == path {
             return;
         }
-        // Setting an attribute changes the file's ctime. Renew the record, so that this does not look like a
-        // change by another process.
+        // Setting an attribute changes the file's ctime. Renew the cache record, so that this does not look
+        // like a change by another process.
         self.renew_cache_record();
         let _ = match path {
             Some(path) => fsetxattr(&self.file, ATTRIBUTE, path.as_os_str().as_bytes(), XattrFlags::empty()),
@@ -90,7 +90,8 @@ impl HostFile {
         };
     }
 
-    /// Tries the sidecars that belong to no file in the directory, and keeps the first that `matches`.
+    /// Tries each orphaned sidecar in the image's directory, and adopts the first for which `matches` returns
+    /// true.
     pub(crate) fn adopt_sidecar(&self, matches: impl Fn() -> bool) -> io::Result<()> {
         let own = self.companion_path()?;
         let entries = fs::read_dir(own.with_file_name(""))?.collect::<io::Result<Vec<_>>>()?;
@@ -110,8 +111,8 @@ impl HostFile {
         Ok(())
     }
 
-    /// Replaces an adopted sidecar by a copy that the format may change and remove. The original stays, since
-    /// this file may be a copy of an image that still needs it.
+    /// Switches from an adopted sidecar to a private copy, which the image format code may modify and remove.
+    /// The original sidecar is kept, because this file may be a copy of an image that still needs it.
     pub(crate) fn copy_adopted_sidecar(&self) -> io::Result<()> {
         let Some(original) = self.adopted().take() else { return Ok(()) };
         let own = self.companion_path()?;

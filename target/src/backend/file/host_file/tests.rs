@@ -49,7 +49,7 @@ fn zeroing_changes_only_its_range() {
 }
 
 #[test]
-fn emulated_punch_allocates_nothing() {
+fn emulated_hole_punch_zeroes_data_without_allocating_space() {
     let folder = folder();
     let file = HostFile::create_new(&folder.path().join("f")).unwrap();
     file.cannot_punch.store(true, Ordering::Relaxed);
@@ -92,7 +92,7 @@ fn cached_read_returns_correct_data_or_a_miss() {
 }
 
 #[test]
-fn one_writer_or_many_readers() {
+fn file_lock_allows_one_writer_or_many_readers() {
     let folder = folder();
     let path = folder.path().join("shared.vhd");
     drop(HostFile::create_new(&path).unwrap());
@@ -242,7 +242,7 @@ fn keep(remnant: &Remnant, page: u64, byte: u8, before: u8) {
 }
 
 #[test]
-fn sidecar_from_another_session_or_boot_is_ignored() {
+fn sidecar_from_another_image_open_or_host_boot_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
     let remnant = || Remnant::new(file.clone(), 10_000);
@@ -279,7 +279,7 @@ fn sidecar_from_another_session_or_boot_is_ignored() {
 }
 
 #[test]
-fn sidecar_follows_inode_not_name() {
+fn sidecar_is_found_by_image_inode_not_by_path() {
     let folder = folder();
     let path = |name: &str| folder.path().join(name);
     std::fs::create_dir(path("data")).unwrap();
@@ -303,7 +303,7 @@ fn sidecar_follows_inode_not_name() {
 }
 
 #[test]
-fn partly_stale_sidecar_is_ignored() {
+fn sidecar_with_mix_of_old_and_new_pages_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
     file.allow_companion(true);

@@ -40,8 +40,8 @@ fn length(range: &Range<u64>) -> usize {
 }
 
 impl HostFile {
-    /// Calls `fallocate` with `flags`. Returns `Ok(false)` if the flags are unsupported, which `unable`
-    /// remembers.
+    /// Calls `fallocate` with `flags`. If they are unsupported, returns `Ok(false)` and sets `unable`, so
+    /// that later calls skip the attempt.
     pub(super) fn allocate(
         &self,
         unable: &AtomicBool,
@@ -98,7 +98,7 @@ impl HostFile {
         self.write_zeros(range)
     }
 
-    /// See [`BlockFile::punch_hole`]. Not for devices that only discard.
+    /// See [`BlockFile::punch_hole`]. Do not call this for a device that can deallocate only by discard.
     pub(super) fn punch(&self, range: Range<u64>) -> io::Result<()> {
         if range.is_empty() {
             return Ok(());
@@ -181,7 +181,7 @@ impl HostFile {
         Ok(())
     }
 
-    /// The first part of `range`, which lies within the file, that may hold data.
+    /// Returns the first subrange of `range` that may hold data. `range` must lie within the file.
     pub(super) fn data_in(&self, range: Range<u64>) -> io::Result<Option<Range<u64>>> {
         if range.is_empty() || self.device.is_some() {
             return Ok(Some(range).filter(|range| !range.is_empty()));
@@ -192,7 +192,8 @@ impl HostFile {
         let start = match seek(&self.file, SeekFrom::Data(range.start)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return Ok(None),
-            // Reporting data is always safe. On SMB the call fails with EIO when several extents follow.
+            // On other errors, report the whole range as data, which is always safe. On SMB, `SEEK_DATA`
+            // fails with EIO if several extents follow the offset.
             Err(_) => return Ok(Some(range)),
         };
         let end = seek(&self.file, SeekFrom::Hole(start)).unwrap_or(range.end);
