@@ -8,7 +8,8 @@ pub const MAX_CHECK_FINDINGS: usize = 1000;
 /// up one of these threads.
 pub const SIDE_BY_SIDE_MAX: usize = 64;
 
-/// Lock holders named in the error for a locked image. Any others appear on a later attempt.
+/// Maximum number of lock-holding processes that the error for a locked image names. Further holders appear
+/// on a later attempt.
 pub const LOCK_HOLDERS_NAMED_MAX: usize = 4;
 
 /// Maximum size of a state file in bytes. A reservation record with [`REGISTRATIONS_MAX`] maximum-length
@@ -25,7 +26,8 @@ pub const MAX_CHAIN_DEPTH: usize = 64;
 /// Longest configuration file in bytes. Thousands of LUNs fit.
 pub const CONFIG_LEN_MAX: u64 = 4 * 1024 * 1024;
 
-/// Most bytes of a file to import, and of those that it includes. LIO saves about 3 KiB for each LUN.
+/// Maximum size in bytes of a file to import, and maximum total size of its included files. LIO saves about 3
+/// KiB for each LUN.
 pub(crate) const IMPORT_LEN_MAX: u64 = 32 * 1024 * 1024;
 
 /// Deepest nesting of includes or blocks in a `targets.conf`. tgt uses two levels of blocks.
@@ -45,8 +47,8 @@ pub const MAX_VHD_BLOCKS: u32 = 2040 * 2048;
 /// Bytes moved between two syncs during compaction. Large enough to make the cost of the syncs negligible.
 pub const PACK_BATCH_BYTES: u64 = 256 << 20;
 
-/// Blocks that compaction of a VHDX file tracks, at 24 bytes each plus half as much for gaps. Enough for a 16
-/// TiB file with 1 MiB blocks.
+/// Maximum number of blocks tracked while compacting a VHDX file. Each takes 24 bytes of memory, plus 12 for
+/// tracking gaps. Enough for a 16 TiB file with 1 MiB blocks.
 pub const MAX_VHDX_PACKED_BLOCKS: usize = 16 << 20;
 
 /// Free block slots that one VHD disk tracks, at 16 bytes each. Further slots stay unused in the file.
@@ -101,11 +103,12 @@ pub(crate) const OTHER_STORAGE_TIMEOUT: std::time::Duration = std::time::Duratio
 /// The number of busy I/O threads in the process above which a LUN gets only its guaranteed threads.
 pub const SHARED_THREADS: usize = 256;
 
-/// I/O threads guaranteed to each LUN, unless its device has reached the hard maximum of 96.
+/// I/O threads guaranteed to each LUN, unless its backing device already has `GROUP_THREADS_MAX` busy
+/// threads.
 pub const UNIT_THREADS: usize = 2;
 
-/// Two limits on the busy I/O threads of one device: the number above which a LUN gets only its guaranteed
-/// threads, and the hard maximum.
+/// Once a backing device has `GROUP_THREADS_SHARED` busy I/O threads, each of its LUNs gets only
+/// `UNIT_THREADS`. `GROUP_THREADS_MAX` is the hard limit per device.
 pub(crate) const GROUP_THREADS_SHARED: usize = UNIT_OPERATIONS_MAX;
 pub(crate) const GROUP_THREADS_MAX: usize = 96;
 
@@ -119,12 +122,12 @@ pub(crate) const TASKS_NEEDED: u64 = 256;
 /// Default memory budget for data in flight, over all sessions.
 pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
 
-/// Smallest memory budget. An eighth of the budget is reserved for each session's first request to a LUN, and
-/// must hold one command of [`TRANSFER_LEN_MAX`].
+/// Smallest memory budget. One eighth of the budget, shared by all sessions, is reserved for a session's
+/// first request to a LUN. That reserve must fit one command of [`TRANSFER_LEN_MAX`].
 pub const MEMORY_BUDGET_MIN: u64 = 256 << 20;
 
-/// Concurrent WRITE SAME commands of more than 1 MiB per medium. They use no buffer memory, so nothing else
-/// limits how long they delay a fence.
+/// Per-medium limit on concurrent WRITE SAME commands longer than 1 MiB. These commands use no buffer memory,
+/// so nothing else limits how long they delay a fence.
 pub const LONG_WRITES_MAX: usize = 4;
 
 /// Idle read buffers of up to 1 MiB kept for reuse. Enough for eight sessions with a queue depth of 4.
@@ -149,39 +152,44 @@ pub const DISCOVERY_SESSIONS_MAX: usize = 256;
 /// Default for `TaskLimits`: tasks per nexus and LUN; further ones get TASK SET FULL.
 pub const TASKS_PER_NEXUS_MAX: usize = 256;
 
-/// Default for `TaskLimits`: tasks in one logical unit over all nexuses: 64 nodes with 64 tasks each.
+/// Default limit in `TaskLimits` on the tasks of one logical unit, over all nexuses. Enough for 64 nodes with
+/// 64 tasks each.
 pub const TASKS_PER_UNIT_MAX: usize = 4096;
 
-/// Tasks guaranteed to each nexus even when the LUN has [`TASKS_PER_UNIT_MAX`], so that a few nodes with
-/// stalled writes cannot starve the others. The session limit bounds the excess.
+/// Tasks guaranteed to each nexus even when the LUN has reached [`TASKS_PER_UNIT_MAX`], so that a few nodes
+/// with stalled writes cannot starve the others. The limit on the number of sessions bounds these extra
+/// tasks.
 pub const TASKS_PER_NEXUS_SURE: usize = 8;
 
 /// Nexuses, logged in or not, whose unit attentions a LUN keeps. This bounds memory when an initiator keeps
 /// logging in under new names; 64 nodes with 16 paths each fit.
 pub const NEXUSES_REMEMBERED_MAX: usize = 1024;
 
-/// Rejected requests per session whose CmdSN may be reused by a retry. Equals the default command window.
+/// Maximum number of rejected CmdSNs that a session remembers, so that retries can reuse them. Equals the
+/// default command window.
 pub const REJECTED_KEPT_MAX: usize = 128;
 
-/// Transfer tags of aborted R2Ts that a session remembers, so that data still in flight for them is dropped
-/// rather than rejected. Each aborted task has at most MaxOutstandingR2T; data for older tags has long
-/// arrived.
+/// Maximum number of aborted R2Ts whose transfer tags a session remembers, so that late Data-Out is dropped
+/// rather than rejected. Each aborted task adds at most MaxOutstandingR2T tags, so a tag is evicted long
+/// after its data has arrived.
 pub const STALE_TRANSFER_TAGS_MAX: usize = 1024;
 
-/// Outstanding task management, text and logout requests per session, besides one for each of its commands.
+/// Maximum number of outstanding task management, text and logout requests per session. Each outstanding SCSI
+/// command raises this limit by one.
 pub const REQUESTS_PER_SESSION_MAX: usize = 32;
 
-/// Unacknowledged statuses retained per connection (error recovery level 1 and above). Each may retain the
-/// data of one read. Every PDU from the initiator carries an acknowledgement, so a correct one stays far
-/// below this.
+/// Maximum number of unacknowledged statuses retained per connection (error recovery level 1 and above). Each
+/// status may keep the data of one read in memory. Every initiator PDU carries an acknowledgement, so a
+/// conforming initiator stays far below this limit.
 pub const STATUSES_RETAINED_MAX: usize = 512;
 
-/// Responses held back while [`STATUSES_RETAINED_MAX`] statuses are unacknowledged: a full command window
-/// plus a margin. A further request closes the connection. Each may hold a NOP-Out's data.
+/// Maximum number of responses queued behind a response fence, or because [`STATUSES_RETAINED_MAX`] statuses
+/// are unacknowledged. Exceeding it closes the connection, since each queued response may contain echoed
+/// NOP-Out data. Enough for a full command window plus a margin.
 pub const ANSWERS_HELD_BACK_MAX: usize = 256;
 
-/// Responses to non-SCSI requests queued for an initiator that is not reading. At this limit the target stops
-/// reading from it. Each may hold a NOP-Out's data.
+/// Maximum number of responses to non-SCSI requests queued for an initiator that is not reading. At this
+/// limit the target stops reading requests, since each queued response may contain echoed NOP-Out data.
 pub const ANSWERS_UNTAKEN_MAX: usize = 16;
 
 /// Protocol errors logged per session, so that a broken or hostile initiator cannot fill the disk.
@@ -191,17 +199,19 @@ pub const MISTAKES_LOGGED_MAX: u32 = 50;
 /// receive buffer of about 64 KiB, so data occupies at most four times its length.
 pub const DATA_OUT_COPIED_MAX: usize = 16 << 10;
 
-/// Pending SNACK retransmissions per connection. A small request can cause a large response.
+/// Maximum number of pending SNACK retransmissions per connection. Limited because a small SNACK can request
+/// a lot of data.
 pub const REPETITIONS_QUEUED_MAX: usize = 64;
 
 /// Unsolicited Data-Out PDUs buffered for one command that has not started. FirstBurstLength limits their
 /// bytes, and is reached much earlier with 8 KiB segments.
 pub const EARLY_DATA_PDUS_MAX: usize = 2048;
 
-/// Recovery R2Ts without progress after which a command fails.
+/// A command fails after this many recovery R2Ts in a row have brought no data.
 pub const RECOVERIES_MAX: u32 = 32;
 
-/// NOP-In attempts before a connection is dropped, where error recovery lets a connection survive a lost PDU.
+/// Number of unanswered NOP-In pings after which a connection is dropped. Applies only with error recovery,
+/// where a live connection can lose a PDU.
 pub const PINGS_MAX: u32 = 3;
 
 /// Concurrent immediate SCSI commands per session. The command window does not limit them (RFC 7143
@@ -262,8 +272,8 @@ pub const RESERVATION_LIST_LEN_MAX: u32 = 16 << 10;
 /// fences ahead of it, and 64 nodes with 4 paths each fit.
 pub const RESERVATION_COMMANDS_WAITING_MAX: usize = 256;
 
-/// Drain rounds after which later reservation commands may no longer run ahead of a waiting fence. Each
-/// registration that runs ahead can force another round, which could otherwise delay the fence indefinitely.
+/// Once a waiting fence has started this many I/O drains, later reservation commands may no longer overtake
+/// it. Each overtaking registration can force another drain, so without a limit the fence could starve.
 pub const FENCE_ROUNDS_OVERTAKEN_MAX: u32 = 8;
 
 /// Size in bytes at which a LUN's audit log is rotated, keeping one old file. About 20,000 entries.
@@ -286,8 +296,9 @@ pub const COPY_CSCDS_MAX: u16 = 16;
 /// Segments of one EXTENDED COPY. ESXi sends one, others a few.
 pub const COPY_SEGMENTS_MAX: u16 = 64;
 
-/// Bytes of all descriptors of one EXTENDED COPY. More than [`COPY_CSCDS_MAX`] and [`COPY_SEGMENTS_MAX`]
-/// need, so that one descriptor too many gets the specific error.
+/// Maximum total length of the descriptors of one EXTENDED COPY. It leaves room to exceed [`COPY_CSCDS_MAX`]
+/// and [`COPY_SEGMENTS_MAX`], so that an extra descriptor gets a "too many descriptors" error, not a length
+/// error.
 pub const COPY_DESCRIPTORS_LEN_MAX: u32 = 4096;
 
 /// Buffer size of a third-party copy. Aborts and fences are checked between chunks.
@@ -312,7 +323,7 @@ pub const TOKENS_PER_NEXUS_MAX: usize = 128;
 /// Ranges (file fragments) in one token, and in one WRITE USING TOKEN.
 pub const TOKEN_RANGES_MAX: u16 = 64;
 
-/// Bytes that one token represents, and that one WRITE USING TOKEN writes. Limited by initiators' command
+/// Maximum bytes per ROD token, and per WRITE USING TOKEN. Small enough to copy within initiators' command
 /// timeouts.
 pub const TOKEN_TRANSFER_LEN_MAX: u64 = 256 << 20;
 
@@ -370,8 +381,8 @@ pub const LOG_LINES_PER_MINUTE_MAX: u32 = 60;
 /// Active injected faults. Each command is checked against all of them.
 pub const FAULTS_MAX: usize = 64;
 
-/// Commands whose injected delay is tracked until they reach the medium; beyond this the oldest is not
-/// delayed. Covers all outstanding commands of 64 nodes.
+/// Maximum number of commands with an injected delay that have not started their I/O. Beyond this limit, the
+/// oldest command runs without its delay. Enough for all outstanding commands of 64 nodes.
 pub const FAULT_HOLDS_MAX: usize = 4096;
 
 /// Longest duration or delay of an injected fault, in seconds. Removing the fault ends both.
@@ -383,8 +394,8 @@ pub const TRACE_LEN_MAX: usize = 16 << 20;
 /// Sessions that are traced at one time, with [`TRACE_LEN_MAX`] of memory each.
 pub const TRACES_MAX: usize = 8;
 
-/// Bytes of PDUs in one trace response; a longer PDU is returned alone. Their text form is twice as long,
-/// still far below [`CONTROL_ANSWER_LEN_MAX`].
+/// Maximum bytes of PDUs in one trace response; a longer PDU is returned alone. Hex encoding doubles the
+/// size, which is still far below [`CONTROL_ANSWER_LEN_MAX`].
 pub const TRACE_ANSWER_LEN: usize = 4 << 20;
 
 /// Longest long-poll for events, in seconds.
@@ -405,6 +416,7 @@ pub(crate) const DECOMPRESSION_WINDOW_MAX: u32 = 512 << 20;
 #[cfg(feature = "cli")]
 pub(crate) const OVA_METADATA_LEN_MAX: u64 = 8 << 20;
 
-/// Files in an OVA, which are searched for each disk and each line of the manifest.
+/// Maximum number of files in an OVA. Limited because the file list is searched once per disk and once per
+/// manifest line.
 #[cfg(feature = "cli")]
 pub(crate) const OVA_FILES_MAX: usize = 256;

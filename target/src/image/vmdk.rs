@@ -125,7 +125,7 @@ fn check_extents(image: &FormatAccess<ImagoFile>) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens extent files under the rules for parent images.
+/// Opens VMDK extent files through `Lineage`, so that the rules for parent image paths apply to them too.
 struct Extents<'a>(&'a Lineage);
 
 impl ImplicitOpenGate<ImagoFile> for Extents<'_> {

@@ -1,7 +1,8 @@
-//! Who may log in to a target, how they authenticate, and what they get.
+//! Access rules: which initiators may log in to a target, how they authenticate, and which LUNs they may use.
 //!
-//! A login must come from the target's networks. The most specific entry that matches its name and address then
-//! applies, or else the rule for all others. The order of the entries has no meaning.
+//! A login must come from one of the target's allowed networks. The most specific entry that matches the
+//! initiator's name and address then applies. If no entry matches, `others` applies. The order of the entries
+//! has no meaning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -154,7 +155,8 @@ impl<A> Rules<A> {
         Self { sources: Sources::default(), authentication, entries: BTreeMap::new(), others: Others::Allow }
     }
 
-    /// Admits only these initiators, each to the LUNs of its map or to all.
+    /// Builds rules that admit only the initiators in `list`. Each sees the LUNs in its map, or all LUNs if
+    /// it has no map.
     pub(crate) fn only(
         authentication: A,
         list: impl IntoIterator<Item = (IscsiName, Option<LunMap>)>,

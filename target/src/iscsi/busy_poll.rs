@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn polls_only_if_idle_and_no_other_connection_is_active() {
+    fn idle_connection_polls_only_if_no_other_is_active() {
         let now = Instant::now();
         let (activity, mut one, mut other) = (Activity::new(2), BusyPoll::default(), BusyPoll::default());
         assert_eq!(one.next(&activity, false, now), Next::Sleep);

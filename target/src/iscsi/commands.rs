@@ -255,7 +255,8 @@ impl Transport for Sessions {
             (None, step @ (Step::Fence(_) | Step::Record(_))) => {
                 reservations::resume(unit, Resumed { nexus, task, step }, waits);
             }
-            // I/O and copy tasks were aborted when their session ended, so finish them without running them.
+            // The session has ended, which aborted its I/O and copy tasks. Mark them as done without running
+            // them.
             (None, Step::Media(_)) => {
                 let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));
                 unit.step(task, end, |_, _| unit.left_medium(task));

@@ -60,7 +60,7 @@ pub enum PortalGroups {
     /// All portal groups of the server.
     #[default]
     All,
-    /// Only these. At other portals the target is not found.
+    /// Only these portal groups. Logins through other portals get "target not found".
     Only(BTreeSet<PortalGroupTag>),
 }
 
@@ -94,8 +94,8 @@ pub struct LunConfig {
     pub unit: Arc<UnitConfig>,
 }
 
-/// Who may send TARGET COLD RESET. It acts as a power-on, which drops non-persistent reservations, so a
-/// fenced initiator could use it to regain access.
+/// Which initiators may send TARGET COLD RESET. Like a power cycle, the reset drops non-persistent
+/// reservations, so a fenced initiator could use it to regain access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ColdResetPolicy {
     /// Any initiator.

@@ -201,8 +201,8 @@ impl Connection {
     async fn respond(&mut self) -> Result<ControlFlow<()>, ConnectionError> {
         let Self { shared, session, link, wire, timer, busy_poll } = self;
         let cid = link.cid;
-        // Consume any pending wake-up. Its work is already in the queue or the events, which are checked
-        // next.
+        // Discard any pending wake-up, because the send queue and the session's events are checked next
+        // anyway.
         tokio::select! { biased; () = link.wake.notified() => {} () = ready(()) => {} }
         let (more, has_events, reads, finished, busy, deadline) = {
             let mut machine = session.lock();
@@ -234,8 +234,8 @@ impl Connection {
                 None => {}
             }
         }
-        // Reset only to an earlier deadline: a spurious expiry costs less than moving the timer with every
-        // command.
+        // Reset a running timer only if the new deadline is earlier: a spurious expiry costs less than a
+        // reset for every command.
         let deadline = deadline.unwrap_or_else(|| Instant::now() + FLUSH_TIME).into();
         if timer.is_elapsed() || deadline < timer.deadline() {
             timer.as_mut().reset(deadline);

@@ -26,7 +26,8 @@ pub(super) struct ConnectionDirectory {
 
 impl Directory for ConnectionDirectory {
     fn send_targets(&self, which: SendTargets<'_>) -> Vec<DiscoveredTarget> {
-        // Check again, because a reload does not close discovery sessions.
+        // Recheck the source address, because a discovery session stays open when a reload changes the
+        // allowed networks.
         if self.own.is_none() && !self.shared.admits_discovery(self.peer) {
             return Vec::new();
         }

@@ -76,7 +76,8 @@ pub enum StartError {
         /// The cause.
         source: LunStateError,
     },
-    /// A reservation change from before the LUN's removal is still in progress.
+    /// The LUN cannot be added again yet, because a reservation change that began before its removal is still
+    /// in progress.
     #[error(
         "target {name}, LUN {number}: a reservation change from before its removal is still in progress; try again later"
     )]

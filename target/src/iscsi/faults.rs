@@ -319,7 +319,8 @@ impl Faults {
             FaultEffect::Answer(completion) => Some(Injected::Answered(completion.clone())),
             FaultEffect::Drop => Some(Injected::Dropped),
             FaultEffect::Delay(delay) => {
-                // A command that ends before its I/O leaks its entry, so bound the map.
+                // Bound the map, because an entry is never removed if its command ends without starting any
+                // I/O.
                 if holds.len() >= FAULT_HOLDS_MAX {
                     holds.pop_first();
                 }
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn full_table_evicts_expired_rule() {
+    fn new_rule_evicts_expired_rule_at_the_rule_limit() {
         let (faults, stop) = (Faults::default(), CancellationToken::new());
         assert!(!faults.are_armed());
         let over = faults.add(fault(Some(Duration::ZERO)), None, &stop).unwrap();

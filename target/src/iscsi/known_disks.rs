@@ -21,7 +21,7 @@ use crate::store::known_disks::Disks;
 /// How long a login or a shutdown waits for the known disks to be saved, since the file system may hang.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of save requests that queue up for a hung saver thread.
+/// Capacity of each saver thread's request queue, which fills if the thread hangs.
 const REQUESTS_MAX: usize = 4096;
 
 pub(super) fn disk_of(unit: &Unit) -> u64 {
@@ -106,7 +106,7 @@ impl AbsentNexuses {
     }
 }
 
-/// A request to save the known disks now. Dropping it reports a failure.
+/// A request to save the known disks now. Dropping it without calling `done` signals that the save failed.
 #[derive(Debug)]
 pub(crate) struct SaveRequest(mpsc::Sender<()>);
 
@@ -150,9 +150,9 @@ impl Savers {
     }
 }
 
-/// Counts a session's completed LUN scans. The session's I/O waits until the known disks have been saved with
-/// the scan results. Otherwise, after a kill, the record would still name a disk that the initiator no longer
-/// uses.
+/// Counts a session's completed LUN scans. The session's I/O waits until the scan results have been saved in
+/// `KnownDisks`. Otherwise, if the server were killed, the saved record would still name a disk that the
+/// initiator no longer uses.
 #[derive(Debug)]
 pub(super) struct Scans {
     savers: Arc<Savers>,

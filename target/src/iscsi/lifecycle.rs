@@ -105,8 +105,8 @@ fn end_tasks(
     task_management::drop_gone(shared, ended)
 }
 
-/// Frees the nexus of a cancelled session for a new login. The old session closes when its writes have
-/// drained. Until then, the new session's commands to the affected LUNs wait.
+/// Releases a cancelled session's I_T nexus, so that a new login can use it. The old session closes when its
+/// writes have drained. Until then, the new session's commands to the affected LUNs wait.
 pub(super) fn supersede(session: &SessionHandle, shared: &Arc<Shared>) {
     let _paused = session.pumping();
     session.lock().end();

@@ -46,7 +46,7 @@ impl Logins {
         self.enter_as(CancellationToken::new())
     }
 
-    /// Takes a slot whose eviction cancels `displaced`.
+    /// Like `enter`, but cancels the caller's token `displaced` if this connection is evicted.
     pub(crate) fn enter_as(self: &Arc<Self>, displaced: CancellationToken) -> LoginPlace {
         let mut places = self.places();
         let number = places.next;

@@ -27,7 +27,7 @@ const PROBE_LEN: u8 = 36;
 pub(super) enum Scan {
     #[default]
     Pending,
-    /// Linux has begun to create a device.
+    /// A Linux initiator has sent the probing INQUIRY with which it starts to create a new SCSI device.
     Probed,
     /// Linux has sent a command through the device that it created for the old disk. Only a new session can
     /// attach the LUN.

@@ -54,8 +54,8 @@ pub(crate) struct SessionHandle {
     grant: Mutex<Grant>,
     /// The distinct credentials that its connections logged in with. `None` means unauthenticated.
     credentials: Mutex<Vec<Option<ChapCredentials>>>,
-    /// The source addresses of its current and joining connections. Unlike `links`, this may be locked while
-    /// holding the topology lock.
+    /// The source addresses of the session's connections, including those still logging in. Unlike `links`,
+    /// this field may be locked while holding the topology lock.
     peers: Mutex<Vec<Weak<Peer>>>,
     machine: Mutex<Session>,
     links: Mutex<Vec<Arc<Link>>>,
@@ -334,8 +334,8 @@ impl SessionHandle {
         self.wake();
     }
 
-    /// Drops an aborted task, or ends it with the status that the device gave (TASK ABORTED, when TAS is
-    /// one).
+    /// Removes an aborted task without a response, or completes it with `aborted.status` if that is set (TASK
+    /// ABORTED, with TAS = 1).
     pub(super) fn drop_task(&self, aborted: &AbortedTask) {
         let handle = TaskHandle(aborted.task.0);
         match aborted.status {

@@ -79,8 +79,8 @@ fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
     }
 }
 
-/// Finds where a session's LUNs can be used. If this gateway owns none, the login is redirected to the first
-/// known owner. LUNs with another owner move there once no initiator uses that other gateway.
+/// Finds the gateway through which a session can use its LUNs. If this gateway owns none of them, returns the
+/// first known owner. The remaining LUNs move to that gateway once no initiator uses their current owners.
 pub(super) fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
     let all: Vec<_> = units.values().map(|unit| locate_unit(unit, own, route)).collect();
     if all.contains(&Location::Here) || all.is_empty() {
@@ -89,7 +89,8 @@ pub(super) fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Loca
     all.into_iter().find(|it| *it != Location::Unknown).unwrap_or(Location::Unknown)
 }
 
-/// The portal whose address shares the longest prefix with the initiator's, or else one with a host name.
+/// The portal whose IP address shares the longest prefix with the initiator's address. Falls back to a portal
+/// given by host name.
 fn nearest(portals: &[String], peer: IpAddr, local: SocketAddr) -> Option<TargetAddress> {
     let peer = peer.to_canonical();
     let rank = |portal: &TargetAddress| {
@@ -107,7 +108,8 @@ fn nearest(portals: &[String], peer: IpAddr, local: SocketAddr) -> Option<Target
     ranked.max_by_key(|(rank, _)| *rank).map(|(_, portal)| TargetAddress { portal_group: None, ..portal })
 }
 
-/// Decides on the login of a single-path initiator that would see `units`.
+/// Accepts, redirects or refuses the login of a single-path initiator, depending on which gateway owns
+/// `units`.
 pub(super) fn admit(units: &LunView, own: PortalGroupTag, route: Route) -> Result<(), LoginRefusal> {
     match locate(units, own, route) {
         Location::Here | Location::Split => Ok(()),
@@ -146,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nearest_portal_is_chosen() {
+    fn redirect_picks_portal_with_longest_common_address_prefix() {
         let portals = ["127.0.0.1:3260", "0.0.0.0:3260", "192.0.2.2:3260", "198.51.100.2:3260", "gw-b:3260"]
             .map(String::from);
         for (peer, local, host) in [

@@ -46,7 +46,7 @@ impl std::fmt::Display for Network {
     }
 }
 
-/// The networks from which logins are accepted; none means any.
+/// The networks from which logins are accepted. An empty list accepts any address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sources(pub(crate) Vec<Network>);
 

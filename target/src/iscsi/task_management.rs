@@ -182,7 +182,8 @@ pub(super) async fn drained_fully(shared: &Arc<Shared>, draining: Draining) {
     }
 }
 
-/// A successful TARGET COLD RESET closes all sessions of the target (RFC 7143 §11.5.1).
+/// The sessions to close after `function`: all sessions of the target after a successful TARGET COLD RESET
+/// (RFC 7143 §11.5.1), and otherwise none.
 fn sessions_to_close(
     shared: &Shared,
     session: &SessionHandle,

@@ -143,7 +143,8 @@ impl Topology {
         Ok(LoadPlan { exports, departures: self.departures, events: self.context.events.clone() })
     }
 
-    /// Whether `stored` may be used. If not, it must be planned and loaded again.
+    /// Whether the loaded state `stored` is still valid. If not, the caller must load it again with a new
+    /// `LoadPlan`.
     pub(crate) const fn is_current(&self, stored: &Stored) -> bool {
         stored.departures == self.departures
     }
@@ -289,7 +290,8 @@ impl Topology {
         self.units().map(|unit| (Arc::as_ptr(&unit.config), unit.clone())).collect()
     }
 
-    /// Builds the units of `stored` that are not served yet. Returns them together with the served ones.
+    /// Creates the logical units in `stored` that are not served yet. Returns both the new and the already
+    /// served units.
     fn build(
         &mut self,
         stored: Stored,

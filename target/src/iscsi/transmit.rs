@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_write_keeps_remainder() {
+    fn unsent_bytes_stay_queued_after_partial_socket_write() {
         let mut buffer = TransmitBuffer::default();
         buffer.push(pdu(Bytes::from_static(b"abcd")));
         buffer.push(pdu(Bytes::new()));

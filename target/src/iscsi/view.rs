@@ -81,7 +81,7 @@ impl ViewState {
         self.resolve(lun).into_iter().chain(leaving.map(|(_, unit)| unit))
     }
 
-    /// Every unit that the nexus may be attached to.
+    /// All of the session's logical units, including removed units that are still draining.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Unit>> {
         self.units.values().chain(self.leaving.iter().map(|(_, unit)| unit))
     }
@@ -106,7 +106,7 @@ impl View {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the nexus may be attached to this unit.
+    /// Whether the session sees `unit`, or is still draining it after its removal.
     pub(crate) fn has(&self, unit: &Arc<Unit>) -> bool {
         self.now().all().any(|other| Arc::ptr_eq(other, unit))
     }
@@ -136,8 +136,9 @@ impl View {
         let (mut former, mut scans, mut removed) =
             (seen.former.clone(), seen.scans.clone(), seen.removed.clone());
         removed.extend(leaving.iter().map(|(number, unit)| (*number, disk_of(unit))));
-        // A gateway's LUN number may have been reused with `--force` through another gateway, which could not
-        // warn about this session. So the initiator must attach the new disk, as after a new login.
+        // The LUN number may have been reused with `--force` through another gateway, which could not warn
+        // the operator about this session. So make the initiator rescan the LUN before it uses the new disk,
+        // as after a new login.
         for (&number, unit) in units.iter().filter(|(_, unit)| unit.config.reservations.store.is_shared()) {
             if let Some(old) = removed.remove(&number).filter(|old| *old != disk_of(unit)) {
                 former.entry(number).or_insert(old);
@@ -163,7 +164,8 @@ impl View {
         });
     }
 
-    /// Applies [`Scan::advance`] to `lun`, and forgets its former disk once the scan is done.
+    /// Tracks the initiator's rescan of `lun` with [`Scan::advance`]. Once the rescan is done, forgets the
+    /// disk that had this LUN number before.
     pub(super) fn scan(&self, lun: Lun, isid: Isid, cdb: &[u8]) -> (Scan, bool) {
         let number = lun.number().unwrap_or_default();
         let before = self.hold().scans.get(&number).copied().unwrap_or_default();

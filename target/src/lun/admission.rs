@@ -147,7 +147,8 @@ async fn unless_cancelled<T>(
     while_wanted(unit, task, LogicalUnit::may_begin, wait).await
 }
 
-/// Awaits `wait` for a command that has already begun, which only an abort cancels.
+/// Awaits `wait`, unless the command is aborted first. For commands whose I/O has begun, which a fence does
+/// not cancel.
 pub(super) async fn unless_aborted<T>(
     unit: &Unit,
     task: Option<TaskId>,
@@ -190,8 +191,8 @@ fn charged_bytes(op: &MediaOp) -> Option<u64> {
     }
 }
 
-/// The memory needed for the data that `op` reads. Writes that also read need none: their own data, which is
-/// at least as long, is already accounted for.
+/// The memory to reserve for the data that `op` reads. Operations that both read and write reserve none,
+/// because their write data is at least as long and is already charged to the budget.
 fn read_memory(op: &MediaOp) -> Option<usize> {
     match op {
         MediaOp::Read { len, .. } => Some(allocated_len(*len as usize)),

@@ -37,7 +37,8 @@ struct Backlog {
     dropped: u64,
     /// When the current backlog began. `None` while the writer is not running.
     since: Option<Instant>,
-    /// A channel that closes when the last entry is written, and the deadline for that.
+    /// A channel that closes when the newest entry has been written, and the time at which `written` stops
+    /// waiting for it.
     last: Option<(watch::Receiver<()>, Instant)>,
 }
 

@@ -112,8 +112,8 @@ impl Manager {
         self.finish(|unit| unit.copy_done(self.task, self.totals, result));
     }
 
-    /// Ends the command with the step `last`, wakes any drain that waits for it, and sends its response, if
-    /// it has one.
+    /// Runs `last`, the command's final state machine step. Then notifies any fence or abort that is waiting
+    /// for the command, and sends the response, if any.
     fn finish(&self, last: impl FnOnce(&mut LogicalUnit) -> Step) {
         self.unit.with(last, |step| {
             self.unit.left_medium(self.task);
@@ -131,7 +131,7 @@ impl Manager {
         for (number, planned) in plan {
             if let Some((from, to, piece)) = planned {
                 let copied = self.copy(&from, &to, piece, None).await;
-                // The standard has one code for any source or destination failure (SPC-4 §5.16.7.4).
+                // Report every source or destination failure as THIRD PARTY DEVICE FAILURE (SPC-4 §5.16.7.4).
                 copied.map_err(|stop| {
                     self.log(&stop);
                     copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, number)
@@ -266,7 +266,7 @@ impl Manager {
         }
     }
 
-    /// Logs the cause, since the initiator may only learn that the copy failed.
+    /// Logs why the copy stopped, since the response to the initiator may not give the cause.
     fn log(&self, stop: &Stop) {
         let initiator = &self.origin.initiator;
         let (who, completion) = match stop {
@@ -296,7 +296,8 @@ impl Manager {
 
     /// Performs a write leg, unless the command was aborted or fenced.
     async fn write(&mut self, to: &Operand, leg: Leg) -> Result<(), Stop> {
-        // Throttle first: once the command counts as writing, a fence must wait for it.
+        // Wait for the rate limit before marking the command as writing, because from then on a fence must
+        // wait for the command.
         let bytes = if let Leg::Write { data, .. } = &leg { data.len() as u64 } else { 0 };
         self.throttle(to, bytes).await?;
         let goes_on = self.unit.lock().copy_writes(self.task);
@@ -358,7 +359,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Reads the first run of data or hole in a range. Its length is a multiple of `granule`.
+    /// Reads the run of data, or the hole, at the start of a range. The result's length is a multiple of
+    /// `granule`.
     async fn read(&self, from: &Operand, offset: u64, len: u64, granule: u64) -> Result<ReadResult, Stop> {
         let granule = u32::try_from(granule).unwrap_or(COPY_CHUNK);
         self.throttle(from, len.min(COPY_CHUNK.into())).await?;

@@ -11,13 +11,13 @@ use crate::device::TaskId;
 #[derive(Debug, Default)]
 pub(super) struct Drains {
     waiting: Mutex<Vec<(TaskId, oneshot::Sender<()>)>>,
-    /// Whether there are any waiters. Every operation checks this.
+    /// Whether `waiting` is non-empty. An atomic, because every I/O operation checks it.
     any: AtomicBool,
 }
 
 impl Drains {
     /// Returns a receiver that resolves when the I/O of `task` ends. Call this with the logical unit locked,
-    /// so that it cannot end in between.
+    /// so that the task cannot end before the waiter is registered.
     pub(super) fn wait_for(&self, task: TaskId) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);

@@ -122,8 +122,8 @@ impl Erasure {
         if !geometry.thin {
             return Ok(());
         }
-        // Zeroed ranges that keep their space may look like holes, so everything is deallocated, in whole
-        // allocation units.
+        // Unmap the entire medium in whole allocation units. Do not skip holes, because a zeroed range may be
+        // reported as a hole and still occupy space.
         let step = u64::from(geometry.allocation_unit).max(DEALLOCATED_MIN);
         for at in (0..size.div_ceil(step)).map(|index| index * step) {
             self.check(progress)?;

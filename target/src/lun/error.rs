@@ -24,7 +24,7 @@ pub(crate) enum RequestError {
     Cancelled,
 }
 
-/// The text of an error, without its reference to the image.
+/// Describes a `DiskError` without mentioning the image, for errors that concern the LUN's state.
 fn cause(error: &DiskError) -> String {
     match error {
         DiskError::Read(error) | DiskError::Write(error) => error.to_string(),

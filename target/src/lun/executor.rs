@@ -1,8 +1,8 @@
 //! Runs the requests of one session.
 //!
-//! They share one task on the event loop of the session's first connection, and are first polled in order of
-//! arrival. That task handles all ready completions before the connection sends the responses. It outlives the
-//! connections, so a request always runs to completion.
+//! All requests run in one async task on the event loop of the session's first connection, and start in order
+//! of arrival. The task handles all ready completions before the connection sends the responses. The task
+//! outlives the connections, so a request always runs to completion.
 
 use std::pin::Pin;
 use std::sync::OnceLock;

@@ -14,7 +14,7 @@ use super::unit::{Ended, Finishing, Unit};
 use crate::device::{AccessState, LogicalUnit, NexusId, PortGroup, Reset, Resumed};
 use crate::store::{Abort, Confirm, Follower, GatewayUnit, Notice};
 
-/// How long [`GatewayUnit::reload`] waits for requests from the last time that this gateway owned the unit.
+/// How long [`GatewayUnit::reload`] waits for I/O that was started when this gateway last owned the unit.
 const OLD_REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A nexus ID that no session has, for actions on behalf of another gateway.
@@ -125,8 +125,9 @@ impl GatewayUnit for Member {
 }
 
 impl Member {
-    /// Ends the requests left from this gateway's previous ownership. A write that is still waiting must not
-    /// run: the initiator may have retried it through another owner and then written newer data. Blocks.
+    /// Fails or drains the requests that were started when this gateway last owned the unit. A queued write
+    /// must not run: the initiator may have retried it through another gateway and then written newer data.
+    /// Blocks.
     fn end_old_requests(&self, unit: &Arc<Unit>) -> Result<(), String> {
         let _context = self.runtime.enter();
         let Finishing { refused, finishing, resumed, answer } = unit

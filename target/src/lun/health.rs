@@ -23,8 +23,8 @@ use crate::image::DiskError;
 /// A request or file check that has been running for this long makes the unit stalled.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(3);
 
-/// An error stays visible at least this long, so that a poller sees it and a flaky disk does not flood the
-/// events.
+/// Minimum time for which an I/O error stays in the health report, so that polling clients see it and a flaky
+/// disk does not flood the event log.
 const ERROR_HOLD: Duration = Duration::from_secs(10);
 
 /// Number of in-flight counters. Requests that start between the same two health samples share a counter,
@@ -38,9 +38,10 @@ pub(crate) enum Io {
     /// Anything that changes data, UNMAP included.
     Write,
     Flush,
-    /// Stores a reservation change. `Record` and `Claim` are observed, but never counted as in flight.
+    /// Stores a reservation change. Failures of `Record` and `Claim` requests affect the health, but these
+    /// requests are never counted as in flight.
     Record,
-    /// Writes the metadata area.
+    /// Writes the claim metadata area.
     Claim,
 }
 
@@ -141,7 +142,7 @@ pub(crate) struct Health {
     blocked: AtomicU8,
     /// The kinds of request whose last result was an error.
     failing: AtomicU8,
-    /// The slot in which new requests are counted.
+    /// Index of the `in_flight` counters that new requests increment.
     slot: AtomicUsize,
     in_flight: [[AtomicU32; Io::ALL.len()]; SLOTS],
     /// Writes and flushes admitted so far.
@@ -164,7 +165,7 @@ struct Inner {
     report: Report,
 }
 
-/// A run of errors of one kind of request.
+/// A series of errors for one `Io` kind.
 #[derive(Debug)]
 struct SeenError {
     /// The first error's message, since later errors are usually its consequence.
@@ -262,8 +263,8 @@ impl Health {
         }
     }
 
-    /// Records whether the LUN's state could be stored. No node can take the LUN over while its state cannot
-    /// be stored.
+    /// Records whether a write of the LUN's reservation or claim state succeeded. A failure marks the LUN as
+    /// failed, because no cluster node can take it over without such a write.
     pub(crate) fn observe_state(&self, io: Io, is_stored: bool) {
         if is_stored {
             self.observe(io, Ok(()));
@@ -316,7 +317,8 @@ impl Health {
         (inner.maintaining == 0).then_some(inner.generation)
     }
 
-    /// If two calls return the same `Some`, the data path did not change the image between them.
+    /// A counter of writes and flushes, or `None` while any is in flight. If two calls return the same
+    /// `Some`, the data path did not change the image between them.
     pub(crate) fn write_version(&self) -> Option<u64> {
         let version = self.changes.load(SeqCst);
         let mut writing = self.in_flight.iter().flat_map(|slot| &slot[Io::Write as usize..]);
@@ -369,8 +371,8 @@ impl Health {
         }
         let error =
             inner.errors.iter().flatten().max_by_key(|seen| (seen.state, std::cmp::Reverse(seen.first)));
-        // If states are equally severe, the last one wins. That is the monitor's finding, which explains the
-        // other errors.
+        // Put the health monitor's finding last, so that `max_by_key` prefers it in a tie: it gives the cause
+        // of the other errors.
         let (state, reason) = (stalled.as_ref().map(|reason| (State::Stalled, reason)).into_iter())
             .chain(error.map(|seen| (seen.state, &seen.reason)))
             .chain([(inner.finding.state, &inner.finding.reason)])
@@ -450,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn stall_is_still_reported_when_all_counters_are_in_use() {
+    fn stall_is_reported_while_hung_requests_keep_accumulating() {
         let (health, mut clock) = Clock::new();
         let hung: Vec<_> = (0..3 * SLOTS).map(|_| (health.admit(Io::Flush), clock.after(1))).collect();
         assert!(hung[3..].iter().all(|(_, state)| *state == State::Stalled));
@@ -471,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn no_space_error_is_reported_as_temporary_low_space() {
+    fn enospc_sets_low_space_state_that_expires() {
         let (health, mut clock) = Clock::new();
         health.observe(Io::Write, Err(&DiskError::NoSpace));
         assert_eq!(clock.after(1), State::LowSpace);
@@ -479,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_that_blocks_all_io_persists_until_reset() {
+    fn failure_that_blocks_all_io_persists_until_health_is_reset() {
         let health = Arc::<Health>::default();
         let allowed = || [Io::Read, Io::Write, Io::Flush].map(|io| health.admit(io).is_ok());
         health.set_finding(0, failed(Block::Writes));
@@ -505,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_change_write_version() {
+    fn write_version_changes_on_writes_but_not_on_reads() {
         let health = Arc::<Health>::default();
         let before = health.write_version();
         let _read = health.admit(Io::Read).unwrap();

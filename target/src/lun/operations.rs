@@ -17,7 +17,8 @@ use crate::limits::COPY_CHUNK;
 /// Maximum backend requests for one GET LBA STATUS, which then returns a partial result.
 const STATUS_REQUESTS_MAX: usize = 64 << 10;
 
-/// Length to which the pattern of WRITE SAME is expanded. A chunk refers to it repeatedly.
+/// Size of the buffer that is filled with copies of a WRITE SAME block. Longer writes reference this buffer
+/// several times.
 const PATTERN_LEN: usize = 64 << 10;
 
 type Reply = Result<MediaReply, RequestError>;
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn verify_pattern_repeats_across_chunks() {
+    fn expected_data_for_verify_repeats_across_read_chunks() {
         let parts = [Bytes::from_static(b"a"), Bytes::new(), Bytes::from_static(b"bc")];
         let mut expected = Expected::new(&parts);
         assert_eq!(expected.first_difference(b"abcab"), None);

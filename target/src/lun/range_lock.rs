@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_share_and_writes_exclude() {
+    fn read_locks_are_shared_and_write_locks_are_exclusive() {
         let lock = RangeLock::default();
         assert_eq!(free(&enqueue(&lock, &[(0..8, Read), (4..12, Read)])), [true, true]);
         assert_eq!(free(&enqueue(&lock, &[(0..8, Read), (4..12, Write)])), [true, false]);

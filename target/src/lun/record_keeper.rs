@@ -30,7 +30,7 @@ pub(crate) struct RecordKeeper {
     pub(super) notices: Notices,
     /// The most recent fence, and its deadline.
     pub(super) fence: Mutex<Option<(TaskId, Instant)>>,
-    /// Tracks writes in progress: each holds a receiver.
+    /// Tracks writes of the reservation record. Each write in progress holds a receiver of this channel.
     pub(super) writes: watch::Sender<()>,
     /// Set once another `RecordKeeper` has taken over the reservation record.
     retired: AtomicBool,
@@ -57,8 +57,8 @@ impl RecordKeeper {
         match self.config.store.load() {
             Ok((record, ticket)) => {
                 *self.stored() = (ticket, record.clone());
-                // Mark this version as pending, since other gateways may not enforce it yet. The status shows
-                // it meanwhile, because no earlier record is known.
+                // Mark this version as pending, since other gateways may not enforce it yet. Status queries
+                // still return the loaded record, because no earlier record is known.
                 self.reports.show_until(ticket, Arc::new(record.clone()));
                 Ok(record)
             }
@@ -85,7 +85,8 @@ impl RecordKeeper {
         self.writes.closed().await;
     }
 
-    /// The deadline for persisting the record of `task`. Time spent draining for its fence counts against it.
+    /// The deadline for persisting the reservation change of `task`. If the task first had to drain I/O for a
+    /// fence, that time counts towards `limit`.
     pub(super) fn record_deadline(&self, task: TaskId, limit: Duration) -> Instant {
         let fence = *self.fence.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -93,7 +94,7 @@ impl RecordKeeper {
         deadline.max(now + RECORD_TIME_MIN)
     }
 
-    /// Whether the record still has the version that `earlier` last loaded or wrote.
+    /// Whether `self` has the same version of the reservation record that `earlier` last loaded or wrote.
     pub(crate) fn follows(&self, earlier: &Self) -> bool {
         self.ticket() == earlier.ticket()
     }
@@ -177,8 +178,9 @@ impl RecordKeeper {
 
     /// Restores `previous` after a write of the record finished past its command's deadline. Blocks.
     fn undo(&self, late: (SwapTicket, Record), previous: Record, event: ReservationEvent) {
-        // Do not restore a record that was lost: it would be stored as an empty one and admit all initiators.
-        // Keep the record from REPLACE LOST RESERVATION, which admits only that command's sender.
+        // Skip the undo if `previous` is marked as lost: it would be stored as an empty record, which admits
+        // all initiators. Keep the record written by REPLACE LOST RESERVATION, which admits only that
+        // command's sender.
         if previous.lost {
             return;
         }
@@ -224,7 +226,7 @@ mod tests {
     use crate::device::Nexus;
 
     #[test]
-    fn closed_record_writer_rejects_changes() {
+    fn retired_keeper_rejects_reservation_changes() {
         let config = ReservationConfig::in_memory();
         let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default(), Storage::default());
         let name = |text: &str| format!("iqn.2026-11.org.example:{text}").parse().unwrap();

@@ -15,7 +15,7 @@ use crate::image::Storage;
 use crate::store::{LunStateStore, SwapTicket};
 use crate::telemetry::events::{Event, EventKind, Events};
 
-/// Maximum number of changes that wait for other gateways, per logical unit.
+/// Per-unit limit on reservation changes whose reports are delayed until all gateways enforce them.
 const PENDING_MAX: usize = 256;
 const POLL: Duration = Duration::from_millis(10);
 
@@ -63,19 +63,19 @@ impl Reports {
         pending
     }
 
-    /// Makes the status show `record` until all gateways enforce `version`.
+    /// Makes status queries return the reservation record `record` until all gateways enforce `version`.
     pub(super) fn show_until(&self, version: SwapTicket, record: Arc<Record>) {
         if version.0 <= self.enforced() {
             return;
         }
         let records = &mut self.pending().records;
-        // If the queue is full, keep showing its last record until `version` is enforced.
+        // If the queue is full, extend its last entry to `version` instead of adding an entry.
         let last = if records.len() == PENDING_MAX { records.pop_back() } else { None };
         records.push_back((version, last.map_or(record, |(_, last)| last)));
     }
 
-    /// The record to show in place of the device's, if a change is not enforced everywhere. Call it after
-    /// reading the device's record.
+    /// The reservation record that status queries must return while some gateway may not yet enforce the
+    /// latest change. Call this after reading the unit's current record.
     pub(crate) fn earlier_record(&self) -> Option<Arc<Record>> {
         self.pending().records.front().map(|(_, record)| record.clone())
     }
@@ -104,7 +104,8 @@ impl Reports {
         self.flush().await;
     }
 
-    /// Reports the changes that are due, and waits briefly for the audit trail.
+    /// Reports the changes that all gateways now enforce, and waits briefly for their audit entries to be
+    /// written.
     pub(crate) async fn flush(&self) {
         drop(self.pending());
         if let Some(audit) = &self.audit {

@@ -20,10 +20,11 @@ use crate::telemetry::counters::Operation;
 /// Delay before a background flush of writes that a process kill would lose.
 const BACKGROUND_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs one operation of `task`, which has been waiting since `since`. Data that it reads is counted in
+/// Runs one media operation of `task`. Latency is measured from `since`, and read buffers are charged to
 /// `account`.
 ///
-/// The caller must poll it to its end, because it holds the range lock for the backend.
+/// The caller must poll the future to completion, because it holds the range lock while the backend performs
+/// the I/O.
 pub(crate) async fn run(
     unit: &Arc<Unit>,
     task: Option<TaskId>,
@@ -65,8 +66,8 @@ pub(crate) async fn run(
     if matches!(result, Err(RequestError::Cancelled)) {
         return Ok(MediaReply::GivenUp);
     }
-    // A request that this gateway no longer serves is not counted, because the initiator retries it on the
-    // new owner.
+    // Skip the I/O counters if this gateway no longer owns the LUN, because the initiator retries the request
+    // on the new owner.
     if !matches!(result, Err(RequestError::NotServed(_))) {
         unit.counters.ended(counted, result.is_ok(), since.elapsed());
     }
@@ -124,7 +125,7 @@ fn schedule_background_flush(unit: &Arc<Unit>) {
             // Flush again, since more writes completed during this flush.
             Ok(()) if is_volatile().await => schedule_background_flush(&unit),
             Ok(()) => {}
-            // Logging is enough: the initiator's next flush fails too.
+            // Only log the error. The initiator sees the failure on its own next flush.
             Err(error) => {
                 if let Some(left_out) = unit.failures.admit(Instant::now()) {
                     tracing::error!(%error, lun = %unit.health.label(), left_out, "background flush failed");

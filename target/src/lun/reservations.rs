@@ -69,7 +69,8 @@ impl Recording {
     /// Applies or abandons the change, according to `outcome`.
     fn end(self, outcome: Result<(), FenceFailure>) {
         let Self { unit, task, .. } = &self;
-        // Update the version first, because the next change needs it.
+        // If the change came from another gateway, update the cached record version before resuming other
+        // tasks, because the next change needs that version.
         if let Some((ticket, record)) = unit.keeper.notices.of(*task).filter(|_| outcome.is_ok()) {
             unit.keeper.followed(ticket, Record::clone(&record));
         }
@@ -121,7 +122,8 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         if is_reported(outcome) {
             log_change(&unit.keeper.place, &change.event, outcome);
         }
-        // Spawned to avoid recursion: the caller may be completing another change.
+        // Finish in a new tokio task to avoid recursion: the caller may be completing another reservation
+        // change.
         tokio::spawn(async move { recording.end(outcome) });
         return;
     }
@@ -230,7 +232,8 @@ async fn drain(unit: &Unit, waits: FenceWaits, deadline: Option<Instant>) -> Res
                 continue;
             }
         }
-        // Drop the task when its I/O ends, even though the fence has failed.
+        // The fence has failed, but the aborted task must still be removed from its session once its I/O
+        // ends.
         unit.drop_later(task, left);
     }
     if failure == Some(FenceFailure::DrainTimeout) {
@@ -242,8 +245,7 @@ async fn drain(unit: &Unit, waits: FenceWaits, deadline: Option<Instant>) -> Res
     failure.map_or(Ok(()), Err)
 }
 
-/// Continues a task after a reservation change. It may belong to another session than the one that made the
-/// change.
+/// Continues a task after a reservation change. The task need not belong to the session that made the change.
 pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, waits: Waits) {
     match step {
         Step::Fence(fence) => return start_fence(unit, task, *fence, waits),

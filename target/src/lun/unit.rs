@@ -76,7 +76,7 @@ pub(crate) struct Unit {
     pub(crate) counters: Arc<UnitCounters>,
     /// Rate limit for logging failed requests.
     pub(crate) failures: LogLimit,
-    /// Rate limit for logging rejected claims from release 0.1.0.
+    /// Rate limit for the warning that a claim by a node running Lunkeep 0.1.0 was rejected.
     old_nodes: LogLimit,
 }
 
@@ -196,7 +196,7 @@ impl Unit {
         Owner { lun, storage: self.config.disk.storage().id.map_or(lun, u64::from) }
     }
 
-    /// Sends the response to a task of any session.
+    /// Sends a task's response through the session that `nexus` identifies.
     pub(crate) fn complete(&self, nexus: NexusId, task: TaskId, completion: Completion) {
         if let Some(transport) = self.transport.upgrade() {
             transport.complete(nexus, task, completion);
@@ -230,8 +230,9 @@ impl Unit {
         unit
     }
 
-    /// Hands the reservations over to the unit that will replace this one; they can then no longer be changed
-    /// here. Returns false if a change is in progress, since its initiator must first get the result.
+    /// Stops this unit from changing its reservations, so that a replacement unit can load them. Does nothing
+    /// and returns false while a reservation change is in progress, since that command must get its response
+    /// first.
     pub(crate) fn give_way(&self) -> bool {
         let unit = self.lock();
         let settled = !unit.is_changing_reservations();
@@ -241,8 +242,8 @@ impl Unit {
         settled
     }
 
-    /// Runs `change` under the lock, then `then` with its result. Tasks that `change` unblocked are resumed
-    /// only afterwards, so that responses leave in task order.
+    /// Runs `change` under the lock, unlocks, and passes the result to `then`. Tasks that `change` unblocked
+    /// are resumed only afterwards, so that responses are sent in task order.
     pub(crate) fn with<T, R>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut LogicalUnit) -> T,
@@ -271,8 +272,8 @@ impl Unit {
         result
     }
 
-    /// Resumes unblocked tasks. This is spawned, because a long queue of tasks that each end at once would
-    /// otherwise recurse.
+    /// Resumes unblocked SCSI tasks from a new tokio task. Resuming them inline would recurse deeply if many
+    /// queued tasks complete immediately.
     fn resume(self: &Arc<Self>, resumed: Vec<(Resumed, Waits)>) {
         let Some(transport) = self.transport.upgrade().filter(|_| !resumed.is_empty()) else { return };
         let unit = self.clone();
@@ -298,7 +299,8 @@ impl Unit {
         Ended { gone, draining, resumed }
     }
 
-    /// Runs `interrupt` and, under the same lock, registers the drains for the commands that may finish.
+    /// Runs `interrupt` and, under the same lock, registers a waiter for each command that is allowed to
+    /// finish its I/O.
     pub(crate) fn interrupt(
         self: &Arc<Self>,
         interrupt: impl FnOnce(&mut LogicalUnit) -> Result<Interrupted, ChangeRefusal>,
@@ -376,8 +378,8 @@ impl Unit {
         }
     }
 
-    /// Whether a task may submit a request. The device is consulted only while a drain is pending; a request
-    /// that races with the start of a drain is drained too.
+    /// Whether a task may submit a backend request. Locks the state machine only while a drain is pending.
+    /// This is safe because a drain that starts concurrently waits for this request too.
     pub(crate) fn may_begin(&self, task: TaskId) -> bool {
         !self.drains.any() || self.lock().may_begin(task)
     }
@@ -398,8 +400,8 @@ impl Unit {
     }
 }
 
-/// Drops a task from its session once its I/O has ended, even if nothing waits for that any more. Until then
-/// it keeps its tag and its place in the command window.
+/// Removes an aborted task from its session once its I/O has ended, even if the caller has stopped waiting.
+/// Until then, the task keeps its tag and its command window slot.
 pub(crate) fn drop_later(
     transport: Weak<dyn Transport>,
     task: AbortedTask,

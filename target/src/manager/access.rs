@@ -28,13 +28,13 @@ use crate::settings::spec::{Authentication, Credential};
 use crate::volume::server_config::{authentication, login_policy};
 
 impl Manager {
-    /// The settings of a target that are in force, without its LUNs.
+    /// A target's current settings, without its LUNs.
     pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, Refusal> {
         let spec = self.inventory().get(name).map(ServedTarget::spec);
         spec.ok_or_else(|| Refusal::absent(format!("there is no target {name}")))
     }
 
-    /// The access rules of a target, or with `None` of discovery.
+    /// The access rules of `target`, or of discovery sessions if `target` is `None`.
     pub(super) fn access(&self, target: Option<&IscsiName>) -> Result<AccessRules, Refusal> {
         target.map_or_else(|| Ok(self.discovery().clone()), |name| Ok(self.target_spec(name)?.access))
     }

@@ -1,7 +1,8 @@
 //! Mutual exclusion for administrative changes.
 //!
 //! Changes with disjoint scopes run concurrently, so a hung disk blocks only changes to its own LUN. A
-//! conflicting change is rejected rather than queued, because its requester did not know of the first.
+//! conflicting change is rejected rather than queued, because its requester was unaware of the change in
+//! progress.
 
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};
@@ -109,7 +110,7 @@ struct UnderWay {
     id: u64,
     touches: Vec<Scope>,
     since: Instant,
-    /// Set when a removal has overridden this change: the scope that was removed.
+    /// The scope whose removal has invalidated this change, if any.
     taken: Option<Scope>,
     progress: Option<(Job, Arc<Progress>)>,
 }
@@ -317,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn lun_removal_invalidates_stuck_change_to_same_lun() {
+    fn removing_a_lun_invalidates_hung_admin_change_on_it() {
         let changes = Changes::default();
         let (touched, other) = (Scope::Lun(lun("a", 1)), Scope::Lun(lun("b", 1)));
         let hangs = changes.begin(vec![touched.clone()]).unwrap();

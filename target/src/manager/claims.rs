@@ -44,7 +44,7 @@ impl Claims {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the records of those LUNs that have claims.
+    /// Refreshes the cached claim records of the LUNs that keep a claim in their last MiB.
     pub(crate) async fn look(
         self: &Arc<Self>,
         luns: impl IntoIterator<Item = (Arc<PreparedLun>, Arc<Record>)>,
@@ -78,7 +78,7 @@ impl Claims {
         let _ = tokio::time::timeout(TIMEOUT, all).await;
     }
 
-    /// The claim on a LUN, as it was read last.
+    /// The claim on a LUN, according to the most recently read claim record.
     pub(crate) fn of(&self, naa: Naa, reservations: &Record) -> Option<model::Claim> {
         let keys: Vec<_> =
             reservations.registrations.values().filter_map(|own| ClaimKey::of(own.key)).collect();

@@ -89,7 +89,7 @@ impl std::fmt::Debug for Configuration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
     pub(crate) targets: BTreeSet<IscsiName>,
-    /// Targets for which the next save must write `others = "deny"`, even if the file would imply it.
+    /// Targets for which the next save must write `others = "deny"` explicitly, even if that is the default.
     pub(crate) denials: BTreeSet<IscsiName>,
     /// The added LUNs with their settings, which are `None` for a `same_as` LUN.
     pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
@@ -119,7 +119,7 @@ impl Additions {
         self.luns.retain(|lun, _| lun.target != *name);
     }
 
-    /// Drops the additions that a reloaded configuration now defines.
+    /// Stops tracking added LUNs and targets as unsaved once the reloaded configuration defines them.
     pub(crate) fn adopt(&mut self, plan: &Plan) {
         plan.added_targets.iter().for_each(|(name, _)| self.forget_target(name));
         plan.added_luns.iter().for_each(|(lun, _)| drop(self.luns.remove(lun)));

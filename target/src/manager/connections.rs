@@ -13,7 +13,7 @@ use super::state::Manager;
 #[derive(Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Connections {
-    /// In the order of their sessions.
+    /// The connections, ordered by session.
     pub(crate) connections: Vec<Connection>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Connection {
 pub(crate) struct CloseConnection {
     /// The session's handle (TSIH).
     pub(crate) session: u16,
-    /// The CID; absent: the whole session.
+    /// CID of the connection to close. Omit it to close the whole session.
     pub(crate) connection: Option<u16>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct CloseConnection {
 #[derive(Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ConnectionsClosed {
-    /// Their number.
+    /// Number of connections closed.
     pub(crate) connections: usize,
 }
 

@@ -16,7 +16,7 @@ use crate::volume::recovery::settle;
 use crate::volume::snapshots::Volume;
 use crate::volume::{detach, media};
 
-/// A clone to make independent.
+/// Makes a cloned LUN independent of its golden image.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -14,11 +14,11 @@ use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
 
-/// The gateways that share a LUN with this server, including itself.
+/// This server and the gateways that share a LUN with it.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Gateways {
-    /// In the order of their names.
+    /// The gateways, sorted by name.
     pub(crate) gateways: Vec<Gateway>,
 }
 
@@ -30,50 +30,50 @@ pub(crate) struct Gateway {
     pub(crate) name: String,
     /// Its portal group tag and ALUA target port group.
     pub(crate) portal_group: u16,
-    /// Its addresses.
+    /// The gateway's portal addresses.
     pub(crate) portals: Vec<String>,
-    /// Whether it is a member of the group of every LUN that knows it.
+    /// Whether the gateway is up for every LUN that it shares with this server.
     pub(crate) up: bool,
-    /// Whether LUNs are kept off it.
+    /// Whether the gateway is drained, so that LUNs are not assigned to it.
     pub(crate) drained: bool,
-    /// The LUNs that it owns.
+    /// The LUNs that the gateway owns.
     pub(crate) luns: Vec<String>,
 }
 
-/// The place of a LUN in its gateway group.
+/// The ownership and path state of a LUN that gateways share.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LunGateway {
-    /// The gateway that serves it; null during a move, or without contact to Ceph.
+    /// The gateway that owns the LUN; null while the LUN is moving or Ceph is unreachable.
     pub(crate) owner: Option<String>,
     /// The state of the path through this server: `active`, `standby` or `unavailable`.
     pub(crate) access: String,
-    /// How often this server has fenced another gateway to serve the LUN.
+    /// Number of times that this server has fenced another gateway to take over the LUN.
     pub(crate) takeovers: u64,
-    /// Whether a reservation change is not yet known to be enforced by all gateways.
+    /// Whether any gateway has yet to confirm that it enforces the latest reservation change.
     #[serde(default)]
     pub(crate) reservations_pending: bool,
 }
 
-/// Which LUN to move where.
+/// Moves a LUN to another gateway.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MoveLun {
     /// TARGET/NUMBER, or NUMBER if only one target is served.
     pub(crate) lun: String,
-    /// The new owner.
+    /// Name of the destination gateway.
     pub(crate) gateway: String,
 }
 
-/// Which gateway to move all LUNs off.
+/// Moves all LUNs off a gateway.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct DrainGateway {
-    /// Its name.
+    /// Gateway name.
     pub(crate) gateway: String,
-    /// Allow LUNs on it again.
+    /// End the drain, so that the gateway may own LUNs again.
     #[serde(default)]
     pub(crate) off: bool,
 }
@@ -142,7 +142,7 @@ impl Manager {
         self.change_groups(luns, move |lun| lun.drain(&request.gateway, !request.off)).await
     }
 
-    /// Applies `change` to every LUN, also if it fails for some.
+    /// Applies `change` to each of `luns`, continuing after errors.
     async fn change_groups(
         &self,
         luns: Vec<(LunAddress, Arc<PreparedLun>)>,

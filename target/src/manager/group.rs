@@ -38,14 +38,16 @@ pub(crate) const STORED: &str = "is stored, and the gateways keep trying to appl
 /// Appended to the error message when a change could neither be stored for the group nor undone locally.
 pub(super) const LOCAL: &str = "the change is in force on this gateway only; repeat it with `ctl save`";
 pub(super) const UNDONE: &str = "the change was undone";
-/// How long a gateway of the group may take to write a report.
+/// A gateway counts as running if it writes a progress report within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A change fails only when every gateway that has not applied it has failed this many more times. Retries
-/// are needed because a replaced LUN can be opened only after the other gateways have closed it.
+/// Number of failed retries on every lagging gateway after which a configuration change is reported as
+/// failed. Retries are needed because a replaced LUN can be opened only after the other gateways have closed
+/// it.
 const RETRIES: u32 = 2;
-/// Applying a version is retried every second, and at longer intervals after this many failures.
+/// Number of one-second retries after failing to apply a configuration version. Later retries are further
+/// apart.
 const QUICK_RETRIES_MAX: u32 = 60;
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -53,23 +55,23 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupConfiguration {
-    /// Grows with each change; 0 if none is stored yet.
+    /// Configuration version, which increases with each change; 0 if no configuration is stored yet.
     pub(crate) version: u64,
-    /// In the syntax of the configuration file, without secrets.
+    /// The configuration as TOML, without secrets.
     pub(crate) text: String,
-    /// The gateways that have followed it, in the order of their names.
+    /// The gateways that have reported their progress in applying the configuration, sorted by name.
     pub(crate) gateways: Vec<GroupMember>,
 }
 
-/// The last report of a gateway.
+/// A gateway's last reported progress in applying the group's configuration.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupMember {
-    /// Its name.
+    /// Gateway name.
     pub(crate) name: String,
-    /// The version that is fully in force there.
+    /// The latest configuration version that the gateway has fully applied.
     pub(crate) version: u64,
-    /// Why a later version is not.
+    /// The error, if the gateway's last attempt to apply the configuration failed.
     pub(crate) error: Option<String>,
 }
 
@@ -83,7 +85,7 @@ pub(crate) struct ApplyGroup {
     /// Only show what would change.
     #[serde(default)]
     pub(crate) check: bool,
-    /// Reuse LUN numbers although logged-in initiators have seen other disks under them.
+    /// Allow reusing LUN numbers under which logged-in initiators have seen different disks.
     #[serde(default)]
     pub(crate) force: bool,
 }
@@ -209,8 +211,8 @@ impl Manager {
         all.filter(|gateway| gateway.up).map(|gateway| gateway.name).collect()
     }
 
-    /// Excludes gateways that do not use the group's configuration from its LUNs. Fails while such a gateway
-    /// is running.
+    /// Restricts the served LUNs to gateways that use the group's configuration. Fails while a gateway
+    /// outside the group is serving them.
     async fn restrict_luns(&self, group: &Group) -> Result<(), Refusal> {
         let mut luns = self.inventoried();
         luns.retain(|(_, lun)| gateway_of(lun).is_some_and(|lun| !lun.is_restricted()));
@@ -249,7 +251,7 @@ impl Manager {
         Ok(GroupConfiguration { version: revision.version, text: revision.text, gateways })
     }
 
-    /// Makes the shared part of a file the group's configuration.
+    /// Replaces the group's configuration with the shared settings from a configuration file.
     pub(crate) async fn apply_group(
         self: Arc<Self>,
         request: ApplyGroup,
@@ -311,8 +313,8 @@ impl Manager {
             .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
     }
 
-    /// Blocklists every gateway that could still write under a configuration older than `version`. LUNs served
-    /// here are fenced by their coordinators.
+    /// Blocklists every gateway that could still write under a configuration older than `version`. For a LUN
+    /// that this gateway serves, the LUN's coordinator does the blocklisting.
     async fn fence_outdated(
         &self,
         reports: &BTreeMap<String, Report>,
@@ -327,13 +329,14 @@ impl Manager {
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
         let current = luns_of(&self.configuration.current());
         let have_all_reported = are_all_updated && !lists.values().any(|list| list.restored);
-        // Check every LUN even if all gateways have reported, since a server outside the group writes no
-        // reports.
+        // Check every LUN even if all gateways have reported the new version, since a server outside the
+        // group writes no progress reports.
         let mut luns = &listed | &current;
         let (served, members) = (self.inventoried(), updated.clone());
         let is_limited = move |lun: &GatewayLun| match have_all_reported {
             true => Ok(!lun.is_fencing()),
-            // Read the stored state, since the cached state may lack a gateway that has just joined.
+            // Read the LUN's gateway list from Ceph, since the cached list may lack a gateway that has just
+            // joined.
             false => lun.is_limited_to(&members),
         };
         let check = move |(at, lun): (LunAddress, Arc<PreparedLun>)| {
@@ -363,7 +366,8 @@ impl Manager {
                          gateway that can open this LUN, or remove the LUN"
                     )))
                 }
-                // Every gateway has reported the LUN closed, and an unusable LUN must stay removable.
+                // Ignore the error, so that a broken LUN can still be removed. This is safe because every
+                // gateway has reported that it closed the LUN.
                 Err(error) if error.is_permanent() && are_all_updated => Ok(Fencing::Done),
                 result => result.map(|is_done| if is_done { Fencing::Done } else { Fencing::Pending }),
             }
@@ -380,7 +384,8 @@ impl Manager {
             .await
     }
 
-    /// Waits until the gateways that are up have applied `version`. Returns a note for each other gateway.
+    /// Waits until all running gateways have applied `version`. Returns a warning for each gateway that is
+    /// down or paused and has not applied it.
     async fn await_gateways(&self, group: &Group, version: u64) -> Result<Vec<String>, Refusal> {
         let incomplete = |causes: String| Refusal::failed(format!("version {version} {STORED}: {causes}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
@@ -399,8 +404,8 @@ impl Manager {
             };
             let behind = reports.iter().filter(|(_, report)| report.applied < version);
             let (waiting, down): (Vec<_>, Vec<_>) = behind.partition(|(name, _)| is_up(name));
-            // Allow time for progress reports to arrive: they are the only sign that a gateway without an
-            // open LUN is up.
+            // Wait a few polls before treating a gateway as down. A running gateway with no open LUN can be
+            // detected only by its progress reports.
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the change
                 // is reported as complete.
@@ -469,8 +474,9 @@ impl Manager {
         Ok((changes.iter().map(ToString::to_string).collect(), notes))
     }
 
-    /// In a group, stores a change that exposes new disks, since a redirected initiator must find the same
-    /// disks on every gateway. If storing fails, runs `undo`, whose result is appended to the error message.
+    /// If this server belongs to a gateway group, saves `change` to the group's configuration in Ceph. Used
+    /// for changes that expose new disks, since a redirected initiator must find the same disks on every
+    /// gateway. If the change cannot be saved, runs `undo` and appends its result to the error message.
     pub(super) async fn share(
         &self,
         change: Temporary,
@@ -487,9 +493,9 @@ impl Manager {
         }
     }
 
-    /// Stores a target's rules, and waits until every gateway has applied them. This gateway also applies
-    /// them only from the stored version, so a refused change has no effect. `locks` are released once the
-    /// rules are stored.
+    /// Saves a target's access rules to the group's configuration, and waits until every gateway has applied
+    /// them. Even this gateway applies them only after they are saved, so a refused change has no effect.
+    /// `locks` are released once the rules are saved.
     pub(super) async fn share_access(
         &self,
         name: &IscsiName,
@@ -499,7 +505,8 @@ impl Manager {
         let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
         let (own, mut version) = (self.configuration.current(), current.version);
-        // Start from the stored version, so that a LUN which cannot be added here does not block a revocation.
+        // Edit the configuration stored in Ceph, not the active one, so that access can be revoked even if
+        // this gateway has failed to add a LUN.
         let mut new = settings_of(&stored_of(&current)?, version, own.clone())?;
         let old = new.access(Some(name));
         if old != own.access(Some(name)) {
@@ -523,7 +530,7 @@ impl Manager {
         self.await_gateways(group, current.version).await.map(drop)
     }
 
-    /// Writes a temporary change into `spec`.
+    /// Applies an unsaved `ctl` change to `spec`.
     fn record(&self, change: &Temporary, spec: &mut ServeSpec) -> Result<(), Refusal> {
         match change {
             Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {
@@ -586,7 +593,7 @@ fn has_reported(name: &str, before: &BTreeMap<String, Report>, now: &BTreeMap<St
     before.get(name).map(|report| report.count) != now.get(name).map(|report| report.count)
 }
 
-/// The version that a file was made from, if `ctl group show` wrote it.
+/// Reads the configuration version from the first line of `file`, where `ctl group show` prints it.
 fn base_version(file: &Path) -> Option<u64> {
     let mut line = String::new();
     std::io::BufReader::new(std::fs::File::open(file).ok()?.take(100)).read_line(&mut line).ok()?;

@@ -17,18 +17,19 @@ use crate::settings::spec::LunAddress;
 use crate::store::audit::timestamp;
 use crate::volume::lun::PreparedLun;
 
-/// How to report a problem.
+/// Options of the health check.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct HealthAsked {
-    /// Answer 503 if a LUN is stalled or failed, or the group's configuration has failed.
+    /// Return HTTP 503 if a LUN is stalled or failed, or if this gateway could not apply its group's
+    /// configuration.
     strict: bool,
 }
 
 /// Whether the server is up and its LUNs are healthy.
 ///
-/// The answer of `/health`. It needs no token, so it names no LUN.
+/// Response of `/health`. It omits LUN names, because the route requires no token.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Health"))]
 pub(crate) struct ServerHealth {
@@ -57,14 +58,15 @@ pub(crate) struct Status {
     pub(crate) draining: bool,
     /// Listen addresses.
     pub(crate) portals: Vec<String>,
-    /// In the order of their names.
+    /// The targets, sorted by name.
     pub(crate) targets: Vec<Target>,
     /// The memory budget.
     pub(crate) memory: Option<Memory>,
-    /// Changes that are not in the configuration file, and end with the server.
+    /// Changes that are not saved in the configuration file, and are lost when the server stops.
     #[serde(default)]
     pub(crate) temporary: Vec<String>,
-    /// Initiator ports whose session was replaced from another address in the last hour.
+    /// Warnings about initiator ports whose session was replaced by a login from another address in the last
+    /// hour.
     #[serde(default)]
     pub(crate) warnings: Vec<String>,
 }
@@ -87,7 +89,7 @@ pub(crate) struct Target {
     pub(crate) redirect: Option<model::Redirect>,
     /// Number of sessions.
     pub(crate) sessions: usize,
-    /// In the order of their numbers.
+    /// The LUNs, sorted by number.
     pub(crate) luns: Vec<Lun>,
     /// Its optional LUNs that could not be opened.
     #[serde(default)]
@@ -98,11 +100,11 @@ pub(crate) struct Target {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct FailedLun {
-    /// Its number.
+    /// LUN number.
     pub(crate) number: u16,
     /// The image.
     pub(crate) path: std::path::PathBuf,
-    /// Why.
+    /// Why the LUN could not be opened.
     pub(crate) reason: String,
 }
 
@@ -117,9 +119,9 @@ pub(crate) struct Lun {
     // The fields below are optional, since `ctl` may query an older server that omits them.
     /// Its health.
     pub(crate) health: Option<LunHealth>,
-    /// How it performs I/O.
+    /// The LUN's I/O engine, cache mode and limits.
     pub(crate) io: Option<LunIoStatus>,
-    /// Its owner; null unless it is in a gateway group.
+    /// The LUN's owner and path state; null unless the LUN is in a gateway group.
     pub(crate) gateway: Option<LunGateway>,
 }
 
@@ -129,9 +131,9 @@ pub(crate) struct Lun {
 pub(crate) struct LunHealth {
     /// `ok`, `low_space`, `stalled` or `failed`.
     pub(crate) state: String,
-    /// Why; with `ok`, a warning or null.
+    /// The reason for `state`. If the state is `ok`, this is a warning or null.
     pub(crate) reason: Option<String>,
-    /// When the LUN entered this state, in UTC; null with `ok`.
+    /// When the LUN entered this state, in UTC; null if the state is `ok`.
     pub(crate) since: Option<String>,
     /// Whether reads are refused because the image or a parent was overwritten.
     pub(crate) reads_refused: bool,

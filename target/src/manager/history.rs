@@ -33,7 +33,7 @@ impl Manager {
     }
 
     /// Reads which disks the initiators of `target` may have seen under each LUN number. `paths` are the
-    /// images about to be added, and `view` has their numbers.
+    /// images about to be added, and `view` gives the LUN numbers under which initiators will see them.
     async fn read_history(
         &self,
         target: &IscsiName,
@@ -46,8 +46,8 @@ impl Manager {
         blocking(move || view.read(&config, history)).await.map_err(|refusal| unavailable(target, refusal))
     }
 
-    /// Finds a disk in the history whose LUN number would pass to one of `luns` under the rules `access`.
-    /// Returns the old disk's binding and the new LUN's image.
+    /// Searches the LUN number history for a different disk whose number one of `luns` would reuse, given the
+    /// rules `access`. Returns the old disk's history entry and the new LUN's image path.
     async fn replaced_disk(
         &self,
         target: &IscsiName,
@@ -101,8 +101,8 @@ impl Manager {
         Ok(earlier.into_keys().collect())
     }
 
-    /// Whether `access` could show a served LUN of `target` to an initiator under a new number. If not, the
-    /// history is left alone, so that a revocation does not wait for it.
+    /// Whether `access` could show a served LUN of `target` to an initiator under a new number. If not,
+    /// callers skip the LUN number history, so that revoking access does not wait for Ceph.
     pub(super) fn extends_view(&self, target: &IscsiName, access: &AccessRules) -> bool {
         let view = |access: &AccessRules| View::new(access, self.served_luns(target).into_keys());
         self.access(Some(target)).is_ok_and(|old| view(access).extends(&view(&old)))
@@ -138,7 +138,7 @@ impl Manager {
         }
     }
 
-    /// Records the numbers of all served LUNs, in the configuration `config`.
+    /// Calls `record_numbers` for every served target.
     pub(super) async fn record_all(&self, config: &ServeSpec) -> Result<(), Refusal> {
         let targets: Vec<_> = self.inventory().values().cloned().collect();
         for target in targets {

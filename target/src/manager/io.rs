@@ -20,9 +20,11 @@ use crate::volume::lun::PreparedLun;
 pub(crate) struct LunLimits {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub(crate) lun: String,
-    /// Requests per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit.
+    /// I/O operations per second. Send 0 to remove the limit, or omit the field to keep it. In a response,
+    /// null means no limit.
     pub(crate) iops: Option<u64>,
-    /// Bytes per second. In a request 0 removes the limit and absent keeps it; in a response null is no limit.
+    /// Bytes per second. Send 0 to remove the limit, or omit the field to keep it. In a response, null means
+    /// no limit.
     pub(crate) bandwidth: Option<u64>,
 }
 
@@ -44,9 +46,9 @@ pub(crate) struct LunIoStatus {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Memory {
-    /// The budget.
+    /// The memory budget in bytes.
     pub(crate) budget: u64,
-    /// The part in use.
+    /// Bytes in use.
     pub(crate) used: u64,
 }
 

@@ -66,8 +66,8 @@ impl KnownRecords {
             while let Some(targets) =
                 manager.upgrade().map(|it| Vec::from_iter(it.inventory().keys().cloned()))
             {
-                // Save requests only wake this thread. Drop them without reporting success, since only a copy
-                // on this host counts as saved.
+                // Use each `SaveRequest` only as a wake-up. Drop it without reporting success, because the
+                // requester is waiting for a local save, and this thread writes to Ceph.
                 drop(logins.recv_timeout(INTERVAL));
                 logins.try_iter().for_each(drop);
                 for target in targets {

@@ -59,9 +59,9 @@ impl Leaving {
         )))
     }
 
-    /// Closes the LUN's image and releases its state directory in the background, once `remaining` has
-    /// drained. The result goes to the returned receiver, or to the log if that was dropped. If the disk
-    /// cannot be flushed, `on_loss` gets its designator before the image can be opened again.
+    /// Closes the LUN's image and unlocks its state directory in the background, once `remaining` has
+    /// drained. The result is sent to the returned receiver, or logged if the receiver was dropped. If the
+    /// flush fails, calls `on_loss` with the LUN's NAA designator before the image can be opened again.
     pub(crate) fn close(
         &self,
         lun: Arc<PreparedLun>,
@@ -72,8 +72,8 @@ impl Leaving {
         let (told, closing) = oneshot::channel();
         let (leaving, runtime) = (self.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
-            // A fence may still be writing its record. Releasing the state earlier would let the next owner
-            // miss the fence.
+            // Wait before unlocking the state directory. A fence may still be writing the reservation record,
+            // and the next server to open the LUN would miss that fence.
             runtime.block_on(remaining.ended());
             // Retry until I/O has drained: closing with I/O in flight could lose acknowledged writes.
             let disk = loop {
@@ -90,13 +90,13 @@ impl Leaving {
             while gateway_of(&lun).is_some_and(GatewayLun::has_abandoned_writes) {
                 std::thread::sleep(SHUTDOWN_INTERVAL);
             }
-            // Release explicitly: a change stuck on another disk may hold a reference to the LUN
-            // indefinitely.
+            // Unlock the state directory explicitly instead of on drop, because a change stuck on another
+            // disk may hold a reference to this LUN indefinitely.
             lun.folder.let_go();
             let closed = if let Err(ExchangeError::Work(error)) = disk { Err(error.into()) } else { file };
             let path = lun.image().spec.path.clone();
             leaving.lock().retain(|other| !Arc::ptr_eq(other, &lun));
-            // Drop before reporting, so that the image can be reopened as soon as it is reported closed.
+            // Drop the LUN before sending the result, so that the receiver can reopen the image immediately.
             drop(lun);
             match told.send(closed) {
                 Ok(()) => {}
@@ -120,7 +120,7 @@ mod tests {
     use crate::volume::prepare::OpenLun;
 
     #[test]
-    fn image_closes_after_pending_io() {
+    fn image_of_removed_lun_closes_after_pending_io_completes() {
         let folder = tempfile::tempdir().unwrap();
         let DiskFlag(spec) = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
         let parents = ParentFolders::new(&[]).unwrap();

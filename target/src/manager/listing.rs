@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LunsAsked {
-    /// Only those of this target.
+    /// List only this target's LUNs.
     pub(crate) target: Option<String>,
 }
 
@@ -35,9 +35,9 @@ pub(crate) struct LunsAsked {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LunList {
-    /// By target and number.
+    /// The LUNs, sorted by target and number.
     pub(crate) luns: Vec<ListedLun>,
-    /// The images that those LUNs are clones of.
+    /// The images from which the listed LUNs were cloned.
     pub(crate) golden_images: Vec<GoldenImage>,
 }
 
@@ -47,37 +47,39 @@ pub(crate) struct LunList {
 pub(crate) struct ListedLun {
     /// The target.
     pub(crate) target: String,
-    /// Its number.
+    /// LUN number.
     pub(crate) number: u16,
     /// The image.
     pub(crate) path: PathBuf,
     /// `ok`, `low_space`, `stalled` or `failed`.
     pub(crate) state: String,
-    /// Whether it rejects writes.
+    /// Whether the LUN rejects writes.
     pub(crate) read_only: bool,
-    /// Its size; null if it could not be opened.
+    /// Size in bytes; null if the LUN could not be opened.
     pub(crate) size: Option<u64>,
-    /// Its option `physical_block`, if that is set.
+    /// The LUN's `physical_block` option, if set.
     pub(crate) physical_block: Option<u32>,
-    /// Bytes that the image takes on the host; null for a block device, an RBD image, or storage that does not respond.
+    /// Host disk space used by the image, in bytes; null for a block device, an RBD image, or unresponsive
+    /// storage.
     pub(crate) disk_usage: Option<u64>,
-    /// Bytes that its snapshots take; null as for `disk_usage`.
+    /// Host disk space used by the LUN's snapshots, in bytes; null in the same cases as `disk_usage`.
     pub(crate) snapshot_usage: Option<u64>,
-    /// Of a read-only LUN: a name that no longer leads to the image, backing file or extent that it has open.
+    /// For read-only LUNs: the path of an image, backing file or extent file that was moved, deleted or
+    /// replaced while open.
     pub(crate) stale_name: Option<PathBuf>,
-    /// The image that it is a clone of.
+    /// The image from which the LUN was cloned.
     pub(crate) golden: Option<PathBuf>,
-    /// How far a running detach is, from 0 to 1.
+    /// Progress of a running `ctl lun detach`, from 0 to 1.
     pub(crate) progress: Option<f64>,
 }
 
-/// An image that served LUNs are clones of.
+/// An image from which served LUNs were cloned.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GoldenImage {
     /// The file.
     pub(crate) path: PathBuf,
-    /// Each as `TARGET/NUMBER`.
+    /// The LUNs cloned from this image, as `TARGET/NUMBER`.
     pub(crate) clones: Vec<String>,
 }
 
@@ -85,7 +87,7 @@ pub(crate) struct GoldenImage {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TargetList {
-    /// In the order of their names.
+    /// The targets, sorted by name.
     pub(crate) targets: Vec<ListedTarget>,
 }
 
@@ -101,9 +103,10 @@ pub(crate) struct ListedTarget {
     pub(crate) sessions: usize,
     /// Number of LUNs.
     pub(crate) luns: usize,
-    /// Their size.
+    /// Total size of the LUNs in bytes.
     pub(crate) size: u64,
-    /// Bytes that their images and snapshots take on the host, as far as that is known.
+    /// Host disk space used by the LUNs' images and snapshots, in bytes. Files with unknown usage are not
+    /// counted.
     pub(crate) disk_usage: u64,
 }
 
@@ -114,7 +117,8 @@ fn disk_usage(path: &Path) -> Option<u64> {
     Some(found.stx_blocks.saturating_mul(512))
 }
 
-/// The space that an image and its snapshots use. `parents` may be snapshots that no catalog lists.
+/// The disk space used by an image, and by its snapshots. The files in `parents` count as snapshots even if
+/// the snapshot catalog omits them.
 fn usage(image: &Path, parents: Vec<PathBuf>) -> (Option<u64>, Option<u64>) {
     let listed = Catalog::load(image).ok().flatten().unwrap_or_default().snapshots;
     let files: BTreeSet<_> = listed.iter().map(|entry| file_of(image, &entry.name)).chain(parents).collect();

@@ -210,8 +210,8 @@ impl Manager {
         }
     }
 
-    /// Begins the addition of a LUN, under the requested number or the lowest one that is not used, being
-    /// added or retired.
+    /// Begins a `Change` that adds a LUN, and returns the LUN's number. The default is the lowest free number
+    /// that is neither taken by a concurrent addition nor in `retired_numbers`.
     async fn begin_addition(
         &self,
         target: &IscsiName,
@@ -242,7 +242,8 @@ impl Manager {
         }
     }
 
-    /// The scope of a new LUN's source: an image, which another change may be opening, or a served LUN.
+    /// The `Scope` to lock for a new LUN's storage: its image, which another change may be opening, or the
+    /// logical unit that `same_as` names.
     pub(super) fn source(&self, new: &model::NewLun) -> Option<Scope> {
         match (&new.path, &new.same_as) {
             (Some(path), _) => Some(Scope::image(path)),
@@ -290,7 +291,7 @@ impl Manager {
         }
     }
 
-    /// Records the number and the chosen designator under which `lun` is about to be served.
+    /// Persists the LUN number and the configured designator with which `lun` is about to be served.
     pub(super) fn record_export(
         &self,
         target: &IscsiName,
@@ -301,9 +302,10 @@ impl Manager {
         Ok(designator::record(lun, &lun.properties().identity, self.fallback_state.is_some())?)
     }
 
-    /// The server's setup for `lun`. When the server runs as `tgtd`, initiators know a LUN by its target and
-    /// LUN numbers, not by its stored identity. So a marker outside the state directory records that the LUN
-    /// has registrations, and another image file that inherits the LUN's state counts as a different disk.
+    /// Builds the `LunSetup` for `lun`. When the server runs as `tgtd`, initiators identify a LUN by target
+    /// ID and LUN number, not by its stored identity. In that mode, a marker outside the state directory
+    /// records that the LUN has registrations, and a new image file counts as a different disk even if it
+    /// inherits the LUN's state.
     fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunSetup {
         let setup = lun.setup(number);
         let Some(root) = &self.fallback_state else { return setup };

@@ -27,8 +27,8 @@ const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Group {
     store: GroupStore,
     pub(super) gateway: String,
-    /// Two versions of the shared settings: this server's own at startup, and those last applied to the group
-    /// through this server.
+    /// Two copies of the shared settings: this server's local settings at startup, and the settings last
+    /// applied to the group through this server.
     pub(super) own: Mutex<[Stored; 2]>,
     pub(super) report: Mutex<Report>,
 }
@@ -90,7 +90,7 @@ fn has_shared_part(spec: &ServeSpec) -> bool {
     Stored::of(spec) != Stored::of(&empty)
 }
 
-/// Refuses a LUN of `target` that would take the number of another disk. Blocks.
+/// Fails if a LUN of `target` would reuse a LUN number that belonged to a different disk. Blocks.
 fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), String> {
     let mut predecessors = numbers::predecessors(spec, target).map_err(|error| error.to_string())?;
     for (number, image) in target.images() {
@@ -103,7 +103,8 @@ fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// Writes the `report` of `gateway`, and returns the group's version. Blocks.
+/// Writes the progress `report` of `gateway` to Ceph, and returns the current version of the group's
+/// configuration. Blocks.
 fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<Head, GatewayError> {
     let (head, reports) = store.poll()?;
     let count = reports.get(gateway).map_or(0, |last| last.count.wrapping_add(1));
@@ -163,7 +164,8 @@ impl Group {
         let store = GroupStore::connect(&client, &name).map_err(|error| error.to_string())?;
         let current = store.read().ok();
         let stored = current.as_ref().and_then(|revision| stored_of(revision).ok()).unwrap_or_default();
-        // The file has loaded with placeholders above, so only a stored secret can be missing.
+        // Attribute any error to a missing stored secret, because the file loaded successfully with
+        // placeholder secrets above.
         let advise = |error| {
             format!("{error}\nthe group's stored secret is unavailable; put a `secret_file` in its place")
         };
@@ -212,8 +214,9 @@ impl Group {
         reading.await.map_err(|it: Refusal| format!("cannot read the group's configuration: {}", it.reason))
     }
 
-    /// Writes this gateway's progress report, so that later configuration changes wait for this gateway. In a
-    /// new group, first stores this server's settings as version 1. Call it once the LUNs have been admitted.
+    /// Writes this gateway's progress report, so that later configuration changes wait for this gateway. If
+    /// the group is new, first stores this server's settings as version 1. Call it after the LUNs have opened
+    /// successfully.
     pub(crate) async fn enrol(&self, spec: &ServeSpec) -> Result<(), String> {
         if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
@@ -263,7 +266,7 @@ impl Group {
     pub(super) async fn watch(self: Arc<Self>, versions: watch::Sender<Head>) {
         loop {
             let group = self.clone();
-            // No timeout, so that hung calls do not accumulate.
+            // Wait without a timeout, because retrying a hung Ceph call would accumulate blocked threads.
             let round = tokio::task::spawn_blocking(move || {
                 let report = lock(&group.report).clone();
                 send_report(&group.store, &group.gateway, report)

@@ -57,8 +57,8 @@ impl Manager {
         self.monitor.wake();
     }
 
-    /// Runs one round. Units are keyed by the address of their `Health`, so one that two targets export is
-    /// checked once.
+    /// Checks the health of every logical unit. Units are keyed by their `Health` pointer, so a unit exported
+    /// by two targets is checked only once.
     fn check_luns(
         self: &Arc<Self>,
         mut before: HashMap<*const Health, Watched>,
@@ -176,7 +176,7 @@ impl Manager {
         }
     }
 
-    /// The image of a LUN and then its parents; nothing if it is closed.
+    /// Creates a `Watch` for each of a LUN's open files: the image, then its parents, then its extent files.
     fn watch(&self, lun: &PreparedLun, health: &Arc<Health>) -> Vec<Arc<Watch>> {
         let (geometry, depth) = (lun.disk.geometry(), lun.disk.chain_depth());
         let image = lun.image();
@@ -217,7 +217,8 @@ impl Manager {
     }
 }
 
-/// The state of the NBD server behind a LUN. A backend that has lost its server refuses requests by itself.
+/// Reports the health of a LUN's NBD server. Losing the server needs no `Block`, because the backend then
+/// rejects requests itself.
 fn server_finding(backend: &NbdBackend) -> Finding {
     let Some(failure) = backend.failure() else {
         let reason = "a write or flush has failed, and writes are rejected until it is reopened".into();

@@ -114,7 +114,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Checks that `disk` may be added under `number`.
+    /// Fails if initiators may still associate the LUN `number` with a disk other than `disk`.
     pub(super) async fn refuse_number(
         &self,
         target: &IscsiName,
@@ -165,7 +165,7 @@ impl Manager {
         if is_rbd(&new.path) {
             new.naa = self.peek_rbd(&new.path).await?;
         }
-        // Compare RBD images by identity, since another image may have taken the name.
+        // Compare RBD images by NAA designator, since the image name may now belong to a different image.
         let is_same = |old: &DiskId| match is_rbd(&new.path) {
             true => old.is(&new),
             false => old.path == new.path && old.may_be_in(new.file),
@@ -225,7 +225,8 @@ impl Manager {
         config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))).map(of_target).collect()
     }
 
-    /// Checks the numbers and masks that the targets have after `plan`.
+    /// Fails if applying `plan` would show an initiator a different disk under a LUN number that it has
+    /// already seen.
     pub(super) async fn refuse_renumbering(
         self: &Arc<Self>,
         plan: &Plan,

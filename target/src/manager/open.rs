@@ -27,8 +27,8 @@ impl Manager {
         found.ok_or_else(|| Refusal::absent(format!("there is no target {target}")))
     }
 
-    /// Opens LUN `number` of `target`. `others` are opened but not yet served, and are checked for duplicates
-    /// too.
+    /// Opens LUN `number` of `target`. The duplicate check also covers `others`, the LUNs that are already
+    /// open but not yet served.
     pub(crate) async fn open(
         &self,
         (target, logins): (&IscsiName, &Logins),

@@ -29,14 +29,14 @@ use crate::volume::rbd::{self, Export, Logins};
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for `confirm_reservations`. Long enough for an unresponsive gateway to be evicted.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a standby waits to see a new size.
+/// How long a standby gateway waits for a LUN's owner to publish the new size after a resize.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for opening an RBD LUN. Longer than the timeout for joining the LUN's gateway group, which gives a
 /// more specific error.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(35);
 
 impl Named {
-    /// Refuses a command that works on files only.
+    /// Fails if this is an RBD LUN. For commands that support only image files.
     pub(crate) fn refuse_rbd(&self, advice: &str) -> Result<(), Refusal> {
         let refusal = |_| Err(Refusal::conflict(format!("{} is an RBD LUN: {advice}", self.name())));
         gateway_of(&self.lun).map_or(Ok(()), refusal)
@@ -78,8 +78,8 @@ impl Manager {
             }
             Ok(OpenLun::New(Arc::new(lun), None))
         });
-        // Limit the wait, since it blocks later changes to the group. A LUN that opens after the timeout is
-        // closed again.
+        // Time out, because a hung open would block later changes to the group's configuration. A LUN that
+        // opens after the timeout is closed again.
         let Ok(opened) = tokio::time::timeout(OPEN_TIMEOUT, opening).await else {
             return Err(Refusal::failed(format!("{place}: Ceph or the state directory does not respond")));
         };
@@ -116,8 +116,8 @@ impl Manager {
             // Refuse while any LUN of the target is not open, since that LUN may have the snapshot too.
             self.unopened(&first.target).next().map_or(Ok(()), Err)?;
         }
-        // The LUNs before an interrupted one were already reverted and may have been written since, so skip
-        // them.
+        // If an earlier revert was interrupted, resume at the LUN where it stopped. The preceding LUNs are
+        // already reverted, and may have received new writes.
         let is_interrupted =
             |named: &Named| gateway_of(&named.lun).and_then(GatewayLun::reverting).as_deref() == Some(name);
         let done = having.iter().position(is_interrupted).unwrap_or(0);
@@ -157,7 +157,8 @@ impl Manager {
         };
         let event = format!("reverted to snapshot {name}");
         let reverted = self.change(named, MediumChange::Replaced { force }, &event, work).await;
-        // Release the snapshots only after I/O has resumed, since doing so may wait for unrelated pools.
+        // Unprotect the RBD snapshots only after I/O has resumed, since unprotecting may wait for unrelated
+        // pools.
         let release = |lun: &GatewayLun| lun.release_snapshots().map_err(|error| error.to_string());
         if let Err(Refusal { reason, .. }) = maintain(named.lun.clone(), release).await {
             tracing::warn!(lun = named.name(), reason, "snapshot {name} is still protected");
@@ -165,8 +166,9 @@ impl Manager {
         reverted
     }
 
-    /// Rejects changes to the CHAP users, initiators or LUN masks of a target shared with other gateways. The
-    /// group would still record the old ones, and refuse this gateway at its next start.
+    /// Rejects changes to a target's CHAP users, initiators or LUN masks if gateways share the target without
+    /// the `group` setting. Ceph would still hold the old rules, so this gateway would be refused at its next
+    /// start.
     pub(crate) fn check_group_logins(
         &self,
         plan: &Plan,
@@ -208,7 +210,7 @@ async fn maintain<T: Send + 'static>(
     done.map_err(|error| Refusal::failed(error.to_string()))?
 }
 
-/// Fails unless this gateway has every completed reservation change of a LUN, and all gateways enforce the
+/// Fails unless this gateway's copy of a LUN's reservations is up to date, and all gateways enforce the
 /// latest change.
 pub(super) async fn confirm_reservations(named: Named) -> Result<(), Refusal> {
     let Some(confirmation) = named.lun.unit.reservations.ownership.confirmation() else { return Ok(()) };
@@ -266,7 +268,7 @@ pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<
     Ok(numbers)
 }
 
-/// Creates an RBD snapshot, by default under the first free number.
+/// Creates an RBD snapshot. The default name is the lowest unused number.
 pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<model::Snapshot, Refusal> {
     let (lun, path) = (named.lun.clone(), named.lun.image().spec.path.clone());
     let is_invalid =

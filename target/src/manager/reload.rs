@@ -265,7 +265,8 @@ impl Manager {
                 if request.force {
                     return Ok(broken);
                 }
-                // A group's LUN that cannot be opened has no identity to compare yet. `open_failed` checks it later.
+                // If this server is in a gateway group, skip the renumbering check for LUNs that cannot be
+                // opened, since their identity is unknown. `open_failed` checks them later.
                 broken.keys().filter(|_| new.ceph.group.is_some()).for_each(|lun| drop(plan.leave_out(lun)));
                 let numbers = manager.refuse_renumbering(&plan, &new).await;
                 numbers.map(|()| broken).map_err(|refusal| Refusal::conflict(escape(refusal.reason)))
@@ -281,11 +282,12 @@ impl Manager {
             broken.extend(plan.leave_out(&lun).into_iter().map(|lun| (lun, failed.clone())));
         }
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
-        // Check these users against the running server too: targets that `ctl` added stay, and their users
-        // are not in the file.
+        // Also check these CHAP secrets against the running server's, because targets added by `ctl` survive
+        // the reload but are not in the file.
         let users: Vec<_> = users.map(|(name, spec)| (Some(name), &spec.access)).collect();
         let discovery = self.discovery().updated(&old.discovery_access(), &new.discovery_access());
-        // The lock is held across disk I/O below, so take it only if users change.
+        // Take the `users` lock only if CHAP users may change, because it stays held across the disk I/O
+        // below.
         let are_same = users.is_empty() && old.discovery == new.discovery;
         let _users = if are_same { None } else { Some(self.users.lock().await) };
         self.check_own_secrets(users.into_iter().chain([(None, &discovery)]), &plan.removed_targets)
@@ -362,7 +364,8 @@ impl Manager {
                 // Skip the check, since `ctl` has already added the LUN and its image stays open.
                 Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
                 Ok(None | Some(Use::State)) => {
-                    // Never replace a working LUN with an optional one that fails to open.
+                    // Ignore `optional` when replacing a served LUN, so that a working LUN is never replaced
+                    // by an image that fails to open.
                     let optional = image.optional && self.named(&place).is_err();
                     new.push((own, LunSettings { optional, ..image.clone() }));
                 }
@@ -430,7 +433,7 @@ impl Manager {
         added.filter_map(named).collect()
     }
 
-    /// Opens the images that are not in use yet.
+    /// Opens the plan's new images, except those that a served LUN still uses.
     async fn open_all(&self, plan: &Plan) -> Result<Opened, Refusal> {
         let mut opened = Opened::new();
         match self.open_into(plan, &mut opened).await {
@@ -462,10 +465,11 @@ impl Manager {
         Ok(())
     }
 
-    /// Finds a LUN that uses the image: `to` itself, or one that the plan removes first.
+    /// Finds how the image of `wanted` is currently used, either by the LUN at address `to` or by a LUN that
+    /// the plan removes.
     ///
     /// # Errors
-    /// Fails if another LUN uses the image and stays.
+    /// Fails if the image is used by another LUN that the plan keeps.
     fn in_use(
         &self,
         wanted: &LunSettings,
@@ -480,7 +484,8 @@ impl Manager {
         };
         let to = LunAddress { target: to.0.clone(), number: to.1 };
         let mut luns: Vec<_> = inventory.iter().flat_map(luns_of).collect();
-        // Check `to` first: it may already serve the image, shared with other targets.
+        // Check the LUN at `to` first, because it may already serve the image and share it with other
+        // targets.
         luns.sort_by_key(|(own, _)| *own != to);
         let mut user = None;
         for (own, lun) in luns {
@@ -507,7 +512,7 @@ impl Manager {
         Ok(user)
     }
 
-    /// Whether the LUN was opened with the image that `config` names, or has that image loaded.
+    /// Whether the image that `config` specifies for `lun` is the LUN's original image or its current medium.
     fn has(&self, lun: &LunAddress, config: &ServeSpec) -> bool {
         let (Ok(named), Some(wanted)) = (self.named(&lun.to_string()), config.image(lun)) else {
             return false;
@@ -538,8 +543,8 @@ impl Manager {
             let (was, comes_again) = (self.has(lun, old), self.has(lun, &wanted));
             if fails(lun, self.end_lun(named).await.map(drop)) {
                 let stays = self.named(&lun.to_string()).is_ok();
-                // After a failed removal, a different image can take the LUN's place. The same image cannot,
-                // because it is still open or may lack the last writes.
+                // The removal failed, so skip the replacement if the old LUN is still served or had the same
+                // image. That image is still open, or may lack the last writes.
                 if stays || comes_again {
                     plan.added_luns.retain(|(added, _)| added != lun);
                     new.put_lun(lun, old.lun(lun).filter(|_| stays).cloned());
@@ -616,7 +621,8 @@ impl Manager {
     fn keep_temporary(&self, plan: &mut Plan, old: &ServeSpec) {
         let inventory = self.inventory();
         if old.ceph.group.is_some() {
-            // A target that was removed from this gateway alone must not hold up the group's changes.
+            // Skip changes to targets that were removed only on this gateway, so that the rest of the group's
+            // configuration can still be applied.
             let is_removed = |name: &IscsiName| old.target(name).is_some() && !inventory.contains_key(name);
             plan.changed_targets.retain(|(name, _)| !is_removed(name));
             plan.added_luns.retain(|(lun, _)| !is_removed(&lun.target));
@@ -703,7 +709,8 @@ fn unchanged(reason: String) -> Refusal {
     Refusal::conflict(format!("{reason}\nnothing was changed"))
 }
 
-/// Whether a LUN matches what a restart with `wanted` would serve.
+/// Whether `lun` already has the image and options that it would get from the settings `wanted` after a
+/// restart.
 fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let now = lun.image().spec.clone();
     let path = real_name(&wanted.path);

@@ -50,13 +50,15 @@ impl Manager {
                 named.lun.image().spec.path = path;
                 let record =
                     move || gateway_of(&named.lun).zip(name).map(|(lun, name)| lun.record_name(name));
-                // Ignore a failure: it only keeps the old name from being reused for this LUN number.
+                // Ignore a failure. Its only effect is that the old image name cannot be reused for this LUN
+                // number.
                 drop(tokio::task::spawn_blocking(record).await);
             }
         }
     }
 
-    /// Refuses a `golden` snapshot that is given by the outdated name of a served image.
+    /// Fails if the clone source `golden`, an RBD snapshot, uses the old name of a served image that has been
+    /// renamed.
     pub(super) async fn refuse_old_name(&self, golden: &Path) -> Result<(), Refusal> {
         let Some((image, _)) = snapshot_of(golden) else { return Ok(()) };
         let path = PathBuf::from(image.to_string());

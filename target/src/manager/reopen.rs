@@ -96,8 +96,8 @@ impl Manager {
 
 struct Plan {
     spec: LunSpec,
-    /// The file that has taken the image's name. It is opened first, so that a failure leaves the old one
-    /// readable.
+    /// The new file at the image's path, if the image was replaced. It is opened before the old file is
+    /// closed, so that a failure leaves the old file readable.
     other: Option<OpenImage>,
     /// The size that the LUN will have, where that is known.
     size: Option<u64>,
@@ -137,12 +137,12 @@ fn plan(
         }
     }
     let replaced = if has_identity { None } else { stale_name(lun, parents) };
-    // Finish an interrupted snapshot operation first: a restart could otherwise set this file aside, and lose
-    // later writes.
+    // Finish any interrupted snapshot operation first. Otherwise recovery at the next start could replace
+    // this file, losing the writes made after the reopen.
     settle(path).map_err(VolumeError::from)?;
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
-    // Check the files for damage now: the health monitor may not have detected it yet, or QEMU may have died
-    // first.
+    // Check the files for damage now, because the health monitor may not have detected it yet, or QEMU may
+    // have died before the monitor's check.
     let damage =
         lun.disk.with_nbd(NbdBackend::check_files).and_then(Result::err).map(|error| error.to_string());
     let damage =
@@ -232,8 +232,8 @@ impl Plan {
     }
 }
 
-/// Opens the image as it is on the disk. After a failed writeback Linux keeps the pages cached and marks them
-/// clean, so they would be read back as if they were durable.
+/// Opens the image, first dropping its page cache if it is writable. After a failed writeback Linux keeps the
+/// pages cached and marks them clean, so they would be read back as if they were durable.
 fn open_uncached(spec: &LunSpec, parents: &Arc<ParentFolders>) -> Result<OpenImage, VolumeError> {
     let access = images::access_of(spec);
     let file = Arc::new(HostFile::open(&spec.path, access)?);

@@ -31,34 +31,34 @@ use crate::settings::paths::{absolute, real_name};
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
 
-/// How long a save waits for other saves, a reload, or a change to what it saves.
+/// How long a save waits for another save, a reload, or a running change to the same LUN or target.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Which temporary changes to write to the configuration file: all, or those of one LUN or target.
+/// Selects the unsaved run-time changes to write to the configuration file. The default is all changes.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Save {
-    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
+    /// Save only the changes to this LUN: `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub(crate) lun: Option<String>,
-    /// The addition, removal or settings of this target.
+    /// Save only the addition, removal or changed settings of this target.
     pub(crate) target: Option<String>,
-    /// The access rules of discovery.
+    /// Save only the access rules for discovery sessions.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) discovery: bool,
     /// Only check that the file is valid and writable.
     pub(crate) check: bool,
 }
 
-/// What was written to the configuration file.
+/// The result of saving changes to the configuration file.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Saved {
-    /// The file.
+    /// Path of the configuration file.
     pub(crate) file: PathBuf,
-    /// The changes.
+    /// The changes that were saved.
     pub(crate) saved: Vec<String>,
-    /// The gateways of a group that have not applied them yet.
+    /// Warnings about gateways of the group that have not applied the changes yet.
     pub(crate) notes: Vec<String>,
 }
 
@@ -103,7 +103,7 @@ impl From<SaveError> for Refusal {
 }
 
 impl Manager {
-    /// Lets `ctl` save to the file from which the configuration was read.
+    /// Sets the configuration file that `ctl save` writes to.
     pub(crate) fn saving_to(mut self, file: Option<PathBuf>) -> Self {
         self.configuration.file = file;
         self
@@ -307,7 +307,7 @@ impl Manager {
         Ok(table([number, ("path", Some(editor.path_value(&settings.path)))].into_iter().chain(options)))
     }
 
-    /// `settings` with the limits that are in force.
+    /// Returns `settings` with the LUN's current IOPS and bandwidth limits.
     fn with_limits(&self, lun: &LunAddress, settings: LunSettings) -> Result<LunSettings, SaveError> {
         let limits = self
             .server
@@ -348,8 +348,8 @@ impl Manager {
         Ok(real)
     }
 
-    /// Refuses a save after which the next start would fail or serve a different disk, because the saved
-    /// `changes` depend on one that is not saved.
+    /// Refuses to save `changes` if they depend on another unsaved change, without which a restarted server
+    /// would fail or serve a different disk.
     fn check_images(
         &self,
         changes: &[Temporary],
@@ -396,7 +396,7 @@ impl Manager {
         let named: BTreeSet<_> = spec.images().filter_map(|lun| lun.from.as_deref().map(real)).collect();
         for lun in chains {
             let clone = lun.image().spec.path.clone();
-            // The files whose directories may hold parents.
+            // A parent image may be in the directory of any file in `roots`.
             let mut roots = vec![clone.clone()];
             for parent in lun.files(&self.parents).iter().skip(1).map(|file| file.path().to_owned()) {
                 if written.contains(&parent) {
@@ -412,8 +412,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Copies the saved part of the file into the active configuration, so that a reload finds no difference
-    /// there.
+    /// Copies the settings affected by `change` from `saved` into the active configuration, so that the next
+    /// reload does not see them as changed.
     pub(super) fn adopt(&self, change: &Temporary, saved: &ServeSpec) {
         let mut spec = self.configuration.current();
         match change {

@@ -1,4 +1,5 @@
-//! `ctl snapshot`, which changes all writable LUNs of a target, and `lun snapshot` and `lun reset`, which change one.
+//! Snapshot commands. `ctl snapshot` acts on all writable LUNs of a target, while `ctl lun snapshot` and
+//! `ctl lun reset` act on one LUN.
 
 mod backup;
 pub(crate) mod model;
@@ -83,7 +84,7 @@ impl Member {
     }
 }
 
-/// A LUN whose I/O is paused together with the members of a snapshot transaction, but whose files are not
+/// A LUN whose I/O is paused during a snapshot transaction. Unlike a `Member`, it does not have its files
 /// replaced.
 struct Guest {
     named: Named,
@@ -96,7 +97,7 @@ type GuestWork = dyn FnOnce(&PreparedLun, Voter) -> Result<(), VolumeError> + Se
 struct Group {
     target: IscsiName,
     members: Vec<Member>,
-    /// Why each remaining writable LUN cannot have snapshots.
+    /// One error for each writable LUN that cannot have snapshots, and so is not in `members`.
     excluded: Vec<Refusal>,
     hung: Hung,
 }
@@ -137,8 +138,8 @@ impl Group {
         }
     }
 
-    /// Keeps only the members that have the snapshot, and checks that it was not taken of another disk with
-    /// the same file name.
+    /// Keeps only the LUNs that have the snapshot `name`. Fails if the snapshot belongs to a different disk
+    /// that had the same file name.
     fn select(&mut self, name: &str) -> Result<(), Refusal> {
         if !self.has_all_of(name) {
             self.refuse_hung()?;

@@ -43,7 +43,7 @@ pub struct Manager {
     pub(super) fallback_state: Option<std::path::PathBuf>,
     pub(crate) changes: Changes,
     inventory: Mutex<BTreeMap<IscsiName, ServedTarget>>,
-    /// The access rules of discovery that are in force.
+    /// The current access rules for discovery sessions.
     discovery: Mutex<AccessRules>,
     failed: Mutex<FailedLuns>,
     /// Serializes the duplicate-identity check with the addition of a LUN.
@@ -346,7 +346,7 @@ impl BusyImages {
     }
 }
 
-/// The disk behind a LUN number.
+/// Identifies a disk, to detect that a LUN number is reused for a different disk.
 #[derive(Clone, Debug)]
 pub(super) struct DiskId {
     pub(super) path: PathBuf,

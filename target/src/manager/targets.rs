@@ -23,8 +23,8 @@ use crate::volume::lun::PreparedLun;
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{Logins, hand_over};
 
-/// Part of the error message for a change that is in force, but has not ended all sessions. `ctl` matches on
-/// this text.
+/// Part of the error message for a change that was applied, but whose affected sessions have not all closed.
+/// `ctl` matches on this text.
 pub(crate) const NOT_ENDED: &str = "sessions have not ended: they are waiting for I/O";
 
 impl Manager {

@@ -11,13 +11,14 @@ use super::state::Manager;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
 
-/// One temporary change. An addition may replace a configured LUN or target.
+/// A change made through `ctl` that is not saved to the configuration. An added LUN or target may replace a
+/// configured one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Temporary {
     TargetAdded(IscsiName),
     TargetRemoved(IscsiName),
     Redirect(IscsiName),
-    /// The access rules of a target, or with `None` of discovery.
+    /// Changed access rules of the given target, or of discovery sessions if `None`.
     Access(Option<IscsiName>),
     Login(IscsiName),
     LunAdded(LunAddress),

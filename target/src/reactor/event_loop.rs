@@ -88,7 +88,7 @@ impl Shared {
     pub(super) fn new(runtime: Handle) -> io::Result<Arc<Self>> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let doorbell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        // Edge-triggered, so the counter need not be read.
+        // Register the eventfd as edge-triggered, so that it never has to be read.
         let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
         epoll::add(&epoll, &doorbell, epoll::EventData::new_u64(DOORBELL), flags)?;
         let (sockets, incoming, is_stopped) = Default::default();
@@ -140,7 +140,8 @@ impl EventLoop {
         })
     }
 
-    /// Waits for work if there is none, and polls the woken tasks. Returns false when the loop has ended.
+    /// Runs one iteration: waits for events if idle, then polls the woken tasks. Returns false when the loop
+    /// has ended.
     pub(super) fn turn(&mut self) -> bool {
         self.poll_sockets();
         if self.shared.state.swap(RUNNING, Ordering::AcqRel) == NOTIFIED {

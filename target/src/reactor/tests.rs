@@ -50,7 +50,7 @@ async fn eventually_makes(reactor: &Reactor, storage: u64) -> bool {
 }
 
 #[tokio::test]
-async fn calls_to_other_storage_run_inline_while_one_call_hangs() {
+async fn hung_call_does_not_stop_inline_calls_to_other_storage() {
     let reactor = Reactor::start(Handle::current()).unwrap();
     let (release, released) = mpsc::channel::<()>();
     assert!(makes(&reactor, 1, move || assert!(released.recv().is_err())).await);
@@ -69,7 +69,7 @@ async fn panics_leave_the_loop_running() {
 }
 
 #[tokio::test]
-async fn dropping_handles_cancels_tasks_and_ends_threads() {
+async fn drop_cancels_task_and_stops_reactor_threads() {
     let reactor = Reactor::start(Handle::current()).unwrap();
     let (shared, (held, dropped)) = (Arc::downgrade(reactor.shared()), mpsc::channel::<()>());
     drop(reactor.run(async move {

@@ -38,7 +38,8 @@ enum Standby {
 struct State {
     /// While the leader makes a call: the parked event loop, and the call's storage ID.
     slot: Option<(Box<EventLoop>, u64)>,
-    /// Changes with every call and takeover.
+    /// A counter that advances with every blocking call and takeover, so that the standby can detect a stuck
+    /// leader.
     sequence: u64,
     standby: Standby,
     /// The storage ID of each call that is still running after the standby took over the loop.
@@ -152,7 +153,8 @@ impl Watchdog {
         Err(is_standby)
     }
 
-    /// Waits until a call hangs, and takes the loop. Returns `None` when the loop has ended.
+    /// Waits until the leader thread hangs in a call, then takes over its event loop. Returns `None` when the
+    /// loop has ended.
     fn watch(&self) -> Option<Box<EventLoop>> {
         let mut state = self.lock();
         loop {

@@ -104,7 +104,7 @@ pub enum ChangeError {
         /// The time waited.
         waited: Duration,
     },
-    /// The target was removed, but some of its sessions or a medium change have not ended.
+    /// The target was removed, but some of its sessions are still open or a medium change is still running.
     #[error("target {target}: logins are refused, but {}; its images stay open until then", rest(*sessions))]
     SessionsRemain {
         /// The target.
@@ -205,8 +205,8 @@ impl ServerHandle {
         self.shared.topology().ports_in(target, groups)
     }
 
-    /// Redirects new logins to a target, or stops redirecting with `None`. Existing sessions continue;
-    /// [`ServerHandle::request_logout`] ends them.
+    /// Sets the address to which a target redirects new logins; `None` stops redirecting. Existing sessions
+    /// continue; [`ServerHandle::request_logout`] ends them.
     ///
     /// # Errors
     /// Fails if the target does not exist.
@@ -309,8 +309,8 @@ impl ServerHandle {
                 let Some(port) = &session.target else { continue };
                 let nexus = topology.nexus(&session.initiator, port);
                 if let Ok(target) = topology.target(target) {
-                    // Update the grant, so that a session whose access was revoked does not see the next LUN
-                    // added under this number.
+                    // Re-evaluate the session's access, so that a session whose access was revoked does not
+                    // see the next LUN added under this number.
                     settings::readmit(session, target);
                     session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
                 }

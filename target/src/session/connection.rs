@@ -31,7 +31,8 @@ pub(super) struct PendingLogout {
     /// The request's tag, to recognise a retry.
     pub(super) itt: InitiatorTaskTag,
     pub(super) reason: LogoutReason,
-    /// The logout arrived on this connection, so any later request here was sent after it.
+    /// Whether the Logout Request arrived on this connection. If so, requests that follow it here cannot
+    /// predate the logout.
     pub(super) arrived_here: bool,
 }
 

@@ -14,7 +14,8 @@ pub(super) struct DataInPiece {
     pub(super) is_final: bool,
     /// Nothing follows this piece.
     pub(super) is_last: bool,
-    /// A bit: the tag with which the initiator must acknowledge all data up to here.
+    /// If set, the PDU has the A (acknowledge) bit, and the initiator must use this tag to acknowledge all
+    /// data so far.
     pub(super) acknowledge: Option<TargetTransferTag>,
 }
 
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn rewind_resegments_unacknowledged_data() {
+    fn unacknowledged_data_can_be_resent_with_new_segment_length() {
         let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100).into(), 100);
         transfer.keep_history();
         while transfer.next_piece(30, 40, || TAG).is_some() {}

@@ -170,7 +170,8 @@ impl DataOutTransfer {
         self.wanted = Some(u32::try_from(wanted).unwrap_or(u32::MAX).min(self.expected));
     }
 
-    /// Whether no data is outstanding. Until then, the data is not delivered and no status is sent.
+    /// Whether no more Data-Out PDUs are expected. The task's data is delivered, and its status sent, only
+    /// once this is true.
     pub(super) fn is_idle(&self) -> bool {
         !self.unsolicited_open && self.outstanding.is_empty()
     }
@@ -264,8 +265,8 @@ impl DataOutTransfer {
         self.broken.then_some(if header.is_final { Taken::SequenceLost } else { Taken::Dropped })
     }
 
-    /// Starts recovery after a gap or a timeout. This may cancel the outstanding R2Ts, so save
-    /// [`DataOutTransfer::outstanding_tags`] first.
+    /// Starts recovery after a DataSN gap or a timeout. This may cancel the outstanding R2Ts, so the caller
+    /// must read [`DataOutTransfer::outstanding_tags`] first.
     pub(super) fn recover(&mut self, timed_out: bool) -> Option<Recovery> {
         if self.is_idle() {
             return None;
@@ -414,7 +415,7 @@ impl DataOutTransfer {
         self.handed_over.then(|| std::mem::take(&mut self.segments))
     }
 
-    /// Returns the data taken by `hand_over`.
+    /// Puts back the data that `hand_over` took.
     pub(super) fn put_back(&mut self, data: Vec<Bytes>) {
         self.handed_over = false;
         if !self.abandoned {

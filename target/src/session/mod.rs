@@ -174,7 +174,7 @@ pub struct Session {
     /// Tasks that wait for quota under `solicited_bytes_max`.
     waiting_for_quota: VecDeque<TaskHandle>,
     solicited_bytes: u64,
-    /// `None`: there is no server-wide limit.
+    /// The session's account in the server-wide memory budget, if there is a budget.
     memory: Option<Memory>,
     /// Tasks whose response was sent and is not acknowledged; only above error recovery level 0.
     answered: FxHashMap<TaskHandle, Box<Task>>,
@@ -409,7 +409,8 @@ impl Session {
         }
     }
 
-    /// The device server needs `wanted` bytes for a task. Sends R2Ts for the part that has not arrived.
+    /// Records that the device server needs `wanted` bytes for a task, and sends R2Ts for the part that has
+    /// not arrived.
     pub fn solicit(&mut self, handle: TaskHandle, wanted: u64) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.out.want(wanted);
@@ -625,8 +626,8 @@ impl Session {
     fn progress(&mut self, handle: TaskHandle) {
         let Some(task) = self.tasks.get_mut(&handle) else { return };
         if task.has_result() {
-            // RFC 7143 §4.2.5.2 allows an early response, but waiting for outstanding data makes the tag safe
-            // to reuse.
+            // Respond only after all outstanding Data-Out has arrived, so that the task tag is safe to reuse.
+            // RFC 7143 §4.2.5.2 would allow an earlier response.
             if task.out.is_idle() && !task.answering && task.suspended_until.is_none() {
                 task.answering = true;
                 let (cid, solicited) = (task.cid, std::mem::take(&mut task.solicited));

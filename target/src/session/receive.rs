@@ -91,7 +91,7 @@ impl Session {
                 Ok(())
             }
             Arrival::Duplicate if self.take_rejected(cmd_sn) => self.replace_rejected(cid, cmd_sn, bhs, pdu),
-            // RFC 7143 §4.2.2.1: silently ignored.
+            // Silently ignore a duplicate or out-of-window CmdSN (RFC 7143 §4.2.2.1).
             Arrival::Duplicate | Arrival::OutOfWindow => Ok(()),
         }
     }
@@ -120,8 +120,8 @@ impl Session {
     }
 
     /// Remembers a rejected CmdSN. By RFC 7143 §7.3 the request counts as not received, and the initiator
-    /// should reuse the number. Few do, so the session does not wait for a replacement, but executes one if
-    /// it arrives.
+    /// should reuse its CmdSN. Few initiators do, so the session accepts a retry with this CmdSN but does not
+    /// wait for it.
     fn keep_rejected(&mut self, cmd_sn: CmdSn) {
         if self.rejected.len() == limits::REJECTED_KEPT_MAX {
             self.rejected.pop_front();

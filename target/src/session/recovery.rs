@@ -114,7 +114,7 @@ impl Session {
         let tasks = self.tasks.values_mut().chain(self.answered.values_mut());
         let mut transfers = tasks.filter_map(|task| task.answer.as_mut()).map(|answer| &mut answer.data_in);
         let transfer = transfers.find(|data| data.awaits_acknowledgment(snack.ttt));
-        // The task may have ended since, leaving nothing to acknowledge.
+        // Accept a DataACK that matches no transfer, because its task may already have ended.
         let plausible = transfer.is_none_or(|transfer| transfer.acknowledge(DataSn(snack.beg_run)));
         plausible.then_some(()).ok_or(RejectReason::InvalidDataAck)
     }

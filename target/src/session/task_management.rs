@@ -117,7 +117,7 @@ impl Session {
         }
     }
 
-    /// Whether this command was aborted by a function that overtook it.
+    /// Whether this command was aborted by a task management function that was sent after it but ran first.
     pub(super) fn is_cut_off(&self, header: &InitiatorHeader) -> bool {
         self.cutoffs.iter().any(|cutoff| cutoff.ends(header))
     }
@@ -152,7 +152,8 @@ impl Session {
     ) -> Result<ManagementScope, TaskManagementResult> {
         let handle = self.by_itt.get(&request.referenced_task_tag);
         let Some(task) = handle.and_then(|handle| self.tasks.get(handle)) else {
-            // An earlier command that has not been delivered yet counts as received and aborted.
+            // If RefCmdSN names an earlier command that has not been delivered yet, treat that command as
+            // received and aborted.
             let missing = request.ref_cmd_sn;
             let due = missing >= self.window.exp_cmd_sn() && missing < request.cmd_sn;
             if due && self.window.arrive(missing, false) != Arrival::OutOfWindow {

@@ -339,7 +339,7 @@ fn response_to_failed_write_waits_for_outstanding_data_out() {
 }
 
 #[test]
-fn oversized_write_is_truncated() {
+fn excess_write_data_is_dropped_and_reported_as_underflow() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 1000, &[9; 1000], true);
     peer.session.solicit(task, 512);
@@ -496,7 +496,7 @@ fn immediate_commands_have_own_limit() {
 }
 
 #[test]
-fn aborted_task_drops_response_and_data() {
+fn aborted_task_gets_no_response_and_late_data_out_is_ignored() {
     let mut peer = Peer::normal();
     let task = peer.write(1, 2048, &[], true);
     peer.session.solicit(task, 2048);
@@ -762,7 +762,7 @@ fn too_many_unacknowledged_responses_close_connection() {
 }
 
 #[test]
-fn connection_loss_ends_its_tasks() {
+fn tasks_of_lost_connection_end_without_response() {
     let mut peer = Peer::normal();
     let (first, second) = (peer.read(1, 512), peer.read(2, 512));
     let lost = peer.session.remove_connection(CID, peer.now);

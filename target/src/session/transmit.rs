@@ -147,7 +147,7 @@ impl Session {
         Some(pdu)
     }
 
-    /// RFC 7143 §11.4.11: if no other PDU carries a new MaxCmdSN, a NOP-In must.
+    /// Builds a NOP-In to advertise a new MaxCmdSN that no other PDU carries (RFC 7143 §11.4.11).
     fn window_update(&mut self, cid: Cid) -> Option<OutgoingPdu> {
         self.update_window();
         let is_due = self.has_window_update() && !self.connection(cid)?.finished;
@@ -170,7 +170,7 @@ impl Session {
         }
     }
 
-    /// Retains a PDU that consumed a StatSN, above error recovery level 0.
+    /// Keeps `pdu` for retransmission if it consumed a StatSN and the error recovery level is above 0.
     fn retain(&mut self, cid: Cid, stat_sn: StatSn, pdu: &OutgoingPdu) {
         let recovers = self.recovers();
         if let Some(connection) = self.connection_mut(cid)
@@ -301,9 +301,9 @@ impl Session {
         Some(data_in(piece, itt, lun, status, &numbers))
     }
 
-    /// Requeues the rest of a response after a PDU of `sent` bytes. If only long reads are waiting, it stays
-    /// at the front: the read completes sooner, and the initiator fills one buffer at a time instead of
-    /// interleaving all of them.
+    /// Requeues the rest of a read after sending a Data-In PDU of `sent` bytes. If that PDU was long and only
+    /// long reads are queued, this read stays at the front. It then completes sooner, and the initiator fills
+    /// one buffer at a time.
     fn requeue_answer(&mut self, cid: Cid, handle: TaskHandle, sent: usize) {
         let as_long = |item: &Item| {
             let Item::Answer(other) = item else { return false };
@@ -321,7 +321,7 @@ impl Session {
         }
     }
 
-    /// The next piece of a task's data; the inner `None` when all is sent.
+    /// The data for a task's next Data-In PDU, or `Some(None)` once all data is sent.
     fn next_piece(
         &mut self,
         cid: Cid,

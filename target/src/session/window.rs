@@ -25,8 +25,9 @@ const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// Extra slots that open when hung commands have closed the window.
 const SPARE_SLOTS: u32 = 16;
 
-/// Replaces `SPARE_SLOTS` in a session with one LUN, so that reservation commands still get through. These
-/// slots open without reserved memory, and are few because the initiator may fill them with more writes.
+/// Number of extra slots for a session with only one LUN, used instead of `SPARE_SLOTS`. They let reservation
+/// commands through. They have no reserved memory, and are few because the initiator may fill them with more
+/// writes.
 const RESERVATION_SLOTS: u32 = 2;
 
 /// Number of window updates after which the memory reserved for unsolicited data is recalculated, so that it
@@ -43,14 +44,15 @@ const WITHOUT_STORAGE: OpcodeSet = OpcodeSet::of(&[
 
 #[derive(Debug)]
 pub(super) struct FlowControl {
-    /// The effective MaxCmdSN. It never exceeds that of the [`CommandWindow`], which counts only the queue
-    /// depth.
+    /// The MaxCmdSN to advertise. It never exceeds the MaxCmdSN of [`CommandWindow`], which considers the
+    /// queue depth but not the memory budget.
     max_cmd_sn: CmdSn,
     /// The window's ExpCmdSN and MaxCmdSN at the last update.
     updated_for: (CmdSn, CmdSn),
     /// Number of window slots for which the server's memory budget has reserved memory.
     promised: u32,
-    /// Window updates, and unsolicited bytes received, since `promised` was last recalculated.
+    /// Number of window updates since `promised` was last recalculated. `received` counts the unsolicited
+    /// bytes over the same period.
     updates: u32,
     received: u64,
     closed_since: Option<Instant>,
@@ -103,7 +105,7 @@ impl Session {
         if last >= next { last.next().distance_from(next) } else { 0 }
     }
 
-    /// Sets the first window. Call it before any MaxCmdSN has been sent.
+    /// Initialises the command window. Call it before any MaxCmdSN has been sent.
     pub(super) fn open_window(&mut self) {
         self.flow.max_cmd_sn = self.window.exp_cmd_sn();
         self.renew_window();
@@ -114,7 +116,7 @@ impl Session {
         self.flow.updated_for != (self.window.exp_cmd_sn(), self.window.max_cmd_sn())
     }
 
-    /// Whether `cmd_sn` lies beyond MaxCmdSN, even after an update.
+    /// Whether `cmd_sn` exceeds MaxCmdSN, even after advancing the window as far as possible.
     pub(super) fn is_beyond_window(&mut self, cmd_sn: CmdSn) -> bool {
         if cmd_sn > self.flow.max_cmd_sn {
             self.update_window();
@@ -196,7 +198,8 @@ impl Session {
                 task.is_hung = true;
                 *self.flow.hung.entry(task.lun).or_default() += 1;
             }
-            // Open the spare slots by releasing the slots of some hung commands early.
+            // Reopen the window by releasing the slots of up to `SPARE_SLOTS` hung commands before they
+            // complete.
             for task in
                 self.tasks.values_mut().filter(|task| task.holds_window_slot).take(SPARE_SLOTS as usize)
             {

@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_portal_lists_loopback_last() {
+    fn wildcard_portal_expands_to_host_addresses_with_loopback_last() {
         assert_eq!(at("0.0.0.0:3260", None), ["192.168.1.10:3260", "127.0.0.1:3260"]);
         assert_eq!(at("[::]:3261", None), ["[fd00::10]:3261", "[::1]:3261"]);
         assert_eq!(reachable("0.0.0.0:1".parse().unwrap(), None, &[]), ["0.0.0.0:1"]);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_address_takes_precedence() {
+    fn announced_address_overrides_bound_address() {
         assert_eq!(at("127.0.0.1:40001", Some("storage.example")), ["storage.example:40001"]);
         assert_eq!(at("0.0.0.0:40001", Some("10.0.2.2:3260")), ["10.0.2.2:3260"]);
     }

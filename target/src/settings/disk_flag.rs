@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn block_option_is_accepted_without_size_option() {
+    fn block_size_can_be_set_without_disk_size() {
         let lun = parse("a.raw,block=4096").unwrap();
         assert_eq!((lun.create, lun.logical_block), (None, Some(4096)));
     }

@@ -113,8 +113,8 @@ impl Stored {
         Ok(Self { text, secrets: all.into_iter().map(decode).collect::<Result<_, String>>()? })
     }
 
-    /// Replaces the text but keeps the current secrets, for a gateway that cannot read the new version's
-    /// secrets. A new user gets a random secret, and so cannot log in.
+    /// Replaces the configuration text but keeps the current secrets. Used when a gateway cannot read the new
+    /// version's secrets. A new CHAP user gets a random secret, and so cannot log in.
     pub(crate) fn with_text(mut self, text: &str) -> Result<Self, String> {
         for name in text.split('"').filter(|word| word.starts_with(SECRET_PREFIX)) {
             let mut random = Zeroizing::new(vec![0; 32]);
@@ -239,7 +239,7 @@ mod tests {
     "#;
 
     #[test]
-    fn stored_form_round_trips_without_secrets_in_text() {
+    fn group_config_round_trips_with_secrets_stored_separately() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("binary"), b"\x00\xff\x01 hidden bytes").unwrap();
         let parse =

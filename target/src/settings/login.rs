@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_override_preset_and_new_preset_resets_them() {
+    fn explicit_keys_override_preset_until_preset_is_set_again() {
         let keys = |text: &str| text.parse::<LoginKeys>().unwrap();
         let first = keys("preset=tgt,max_burst_length=16K").changed_by(&keys("data_digest=require")).unwrap();
         let offer = first.offer(&Offer::target()).unwrap();

@@ -1,5 +1,5 @@
-//! The settings of a LUN that has an image, and the table by which flags, the configuration file, the control
-//! API and `ctl save` read and write them.
+//! The settings of an image-backed LUN. Flags, the configuration file, the control API and `ctl save` all
+//! access them through one table, `OPTIONS`.
 
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
@@ -133,7 +133,7 @@ pub(crate) enum Kind {
     /// A boolean. In `--disk` it has no value.
     Flag,
     Text,
-    /// Relative to the configuration file, and absolute in JSON.
+    /// A path. In TOML it may be relative to the configuration file; in JSON it must be absolute.
     Path,
     Number,
     /// Bytes: a string such as `"10G"` in TOML, and a number in JSON.
@@ -217,7 +217,7 @@ impl<const MAX: usize> Field for Option<Ascii<MAX>> {
     }
 }
 
-/// The golden image that `from` names.
+/// The image that a LUN is cloned from, as given by the `from` option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Golden {
     pub(crate) path: PathBuf,

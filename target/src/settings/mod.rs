@@ -1,4 +1,4 @@
-//! What `serve` is asked to do, before anything is opened.
+//! The settings of the `serve` command, as parsed before any image is opened.
 //!
 //! Flags ([`disk_flag`]) and the configuration file ([`config`]) both become one [`model::ServeSpec`]. The
 //! options of a LUN are defined once, in [`lun`]. [`plan`] finds the differences between two configurations.

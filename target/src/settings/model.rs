@@ -35,13 +35,14 @@ pub(crate) struct ServeSpec {
     pub(crate) default_portals: bool,
     /// Where LUN identities and reservations are stored.
     pub(crate) state: StateLocation,
-    /// The state directory of images that are added online and cannot have their state beside them.
+    /// The state directory for images that are added at run time, if their state cannot be stored next to the
+    /// image.
     pub(crate) fallback_state: Option<PathBuf>,
     /// Only `tgtadm` may change the targets, their LUNs and their access rules.
     pub(crate) is_tgtd: bool,
     /// Directories, besides the image's own, that may contain parents of differencing disks.
     pub(crate) parent_dirs: Vec<PathBuf>,
-    /// The targets, with different names.
+    /// The targets. Their names are unique.
     pub(crate) targets: Vec<TargetSpec>,
     /// Authentication for discovery sessions.
     pub(crate) discovery: Authentication,
@@ -103,7 +104,7 @@ impl ServeSpec {
         self.targets.iter().find(|target| target.name.as_ref() == Some(name))
     }
 
-    /// The LUNs of all targets that have an image.
+    /// The settings of every LUN in every target, except `same_as` LUNs.
     pub(crate) fn images(&self) -> impl Iterator<Item = &LunSettings> {
         self.targets.iter().flat_map(TargetSpec::images).map(|(_, lun)| lun)
     }
@@ -118,7 +119,7 @@ impl ServeSpec {
         AccessRules { sources: self.discovery_sources.clone(), ..AccessRules::open(self.discovery.clone()) }
     }
 
-    /// The access rules of a target, or with `None` of discovery.
+    /// The access rules of `target`, or of discovery sessions if `target` is `None`.
     pub(crate) fn access(&self, target: Option<&IscsiName>) -> Option<AccessRules> {
         target.map_or_else(|| Some(self.discovery_access()), |name| Some(self.target(name)?.access.clone()))
     }
@@ -134,7 +135,7 @@ impl ServeSpec {
         self.targets.iter_mut().find(|target| target.name.as_ref() == Some(name))
     }
 
-    /// The engine's I/O settings. Fails if io_uring is required and unavailable.
+    /// The server's I/O engine and memory budget. Fails if io_uring is required and unavailable.
     pub(crate) fn io_config(&self) -> Result<IoConfig, String> {
         Ok(IoConfig { engine: self.engine.resolve()?, memory_budget: self.memory_budget })
     }
@@ -244,7 +245,7 @@ impl TargetSpec {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "nearly every LUN is an image")]
 pub(crate) enum LunSource {
-    /// A logical unit of its own.
+    /// A logical unit backed by its own image.
     Image(LunSettings),
     /// A logical unit of another target.
     SameAs(LunAddress),

@@ -62,8 +62,8 @@ impl Plan {
         left_out
     }
 
-    /// The plan from `old` to `new`, in which every target must have a name. `may_update` says whether a LUN
-    /// can take these settings in place.
+    /// Computes the changes that turn `old` into `new`. Every target in both must have a name. `may_update`
+    /// says whether a LUN's new settings can be applied without removing the LUN.
     ///
     /// # Errors
     /// Returns the keys that differ and need a restart.
@@ -129,7 +129,7 @@ impl Plan {
                 }
             }
         }
-        // A `same_as` LUN must be added after its origin.
+        // Add `same_as` LUNs last, because the LUNs that they refer to must exist first.
         plan.added_luns.sort_by_key(|(_, source)| matches!(source, LunSource::SameAs(_)));
         Ok(plan)
     }
@@ -222,7 +222,7 @@ fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
 }
 
 /// The names of the server-wide access settings that differ between `old` and `new`. The new values apply to
-/// subsequent clients.
+/// clients that connect after the reload.
 pub(crate) fn guards_changed(old: &ServeSpec, new: &ServeSpec) -> impl Iterator<Item = &'static str> {
     let same = [
         ("[discovery]", old.discovery == new.discovery && old.discovery_sources == new.discovery_sources),

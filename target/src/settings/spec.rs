@@ -43,7 +43,7 @@ pub enum Control {
     /// LUN's directory is used.
     #[default]
     InState,
-    /// At this path.
+    /// A socket at an explicitly configured path.
     At(PathBuf),
     /// Disabled.
     Absent,
@@ -244,7 +244,7 @@ impl Credential {
 #[derive(Clone)]
 pub struct Secret {
     bytes: Zeroizing<Vec<u8>>,
-    /// The undecoded form, which initiators may use too.
+    /// The secret's raw bytes before text decoding. Initiators may authenticate with either form.
     verbatim: Zeroizing<Vec<u8>>,
     pub(crate) origin: Origin,
 }
@@ -304,7 +304,7 @@ impl Secret {
         Self { origin, ..self }
     }
 
-    /// The bytes, and their undecoded form.
+    /// The decoded secret, and its raw bytes before text decoding.
     pub(crate) fn forms(&self) -> [&[u8]; 2] {
         [&self.bytes, &self.verbatim]
     }

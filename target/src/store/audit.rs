@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_handle_calendar_edges() {
+    fn timestamps_handle_leap_years_and_clamp_to_year_9999() {
         for (seconds, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400, "2000-02-29T00:00:00.000Z"),

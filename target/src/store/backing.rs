@@ -62,8 +62,9 @@ impl BackingFiles {
         }
     }
 
-    /// Whether `now` differs from the recorded backing file of the same name. An unknown name does not count
-    /// as a change, since it comes from a rebase or an external snapshot.
+    /// Whether the backing file `now` differs in length or modification time from the recorded file of the
+    /// same name. An unrecorded name does not count as a change, since it results from a rebase or an
+    /// external snapshot.
     pub(crate) fn has_changed(&self, now: &BackingFile) -> bool {
         // tar and some file systems keep only whole seconds.
         let has_time = |old: i64| [old, old - old.rem_euclid(1000)].contains(&now.modified);

@@ -47,7 +47,8 @@ impl ChildRecord {
         record::save(&HostFiles, &self.file(folder, id), self)
     }
 
-    /// The record files of the parent with the identity `id` in `folder`.
+    /// Lists the `ChildRecord` files of a parent image. `id` is the parent's identity, and `folder` is its
+    /// directory.
     pub(crate) fn files(folder: &Path, id: Uuid) -> Result<Vec<PathBuf>, StoreError> {
         let (folder, prefix) = (folder.join(FOLDER), id.to_string());
         let names = match folder.read_dir() {

@@ -21,7 +21,7 @@ use crate::image::Disk;
 pub(super) const AREA: &str = "metadata.bin";
 pub(super) const CONTENT: &str = "content.json";
 
-/// Stores the state of one logical unit that whole-disk claims need.
+/// Stores a logical unit's metadata area and content identifier, which whole-disk claims rely on.
 pub trait ClaimStore: Debug + Send + Sync {
     /// Opens the metadata area: 1 MiB, initially zero. Writes must be atomic, even across a crash. The server
     /// accesses it only with reads and with COMPARE AND WRITE with FUA. For a
@@ -108,8 +108,8 @@ impl FileClaims {
             renew_content_id(None).and_then(|id| self.save(&Content { id, image: Some(image) }))
         {
             tracing::warn!(%error, "cannot store the content identifier");
-            // Remove the file instead. That works on a full file system, and still changes the identifier (to
-            // zero).
+            // Fall back to removing the identifier's file. Removal works on a full file system, and still
+            // changes the identifier (to zero).
             drop(self.files.remove(&self.folder.join(CONTENT)));
         }
     }

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::record::Record;
 use crate::image::Format;
 
-/// An eight-byte NAA designator (SPC-4 §7.8.6.6): NAA 5h for new LUNs, NAA 3h for those of release 0.1.0.
+/// An eight-byte NAA designator (SPC-4 §7.8.6.6): NAA 5h for new LUNs, NAA 3h for LUNs created by Lunkeep
+/// 0.1.0.
 ///
 /// `scsi_id` prefers any NAA designator to a LUN's other names, while multipath and the udev rules of
 /// sg3-utils rank NAA 3h below them, so only NAA 5h gives one WWID everywhere. NAA 5h begins with an IEEE
@@ -121,8 +122,8 @@ impl Record for ServedImage {
     const VERSION: u32 = 1;
 }
 
-/// The sector size of a raw LUN, stored in `sector-size.json`. If that file is missing, a previously served
-/// LUN uses 512-byte sectors.
+/// The sector size of a raw LUN, stored in `sector-size.json`. A LUN that has been served before but lacks
+/// this file uses 512-byte sectors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SectorSize {
@@ -170,7 +171,8 @@ pub struct Moved {
     /// The LUN's NAA designator, to detect that the directory `to` now holds another LUN's state. Absent in
     /// version 1.
     pub naa: Option<Naa>,
-    /// The number of the LUN's last start, which a stale copy of the state lacks. Absent before version 3.
+    /// The number assigned when the LUN was last started. It is compared with `LunIdentity::starts` to detect
+    /// a stale copy of the state. Absent before version 3.
     #[serde(default)]
     pub start: u64,
 }
@@ -185,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn from_random_gives_naa_3() {
+    fn from_random_returns_naa_type_3_designator() {
         for random in [[0; 8], [0xff; 8], [0x60, 1, 2, 3, 4, 5, 6, 7]] {
             let naa = Naa::from_random(random);
             assert_eq!(naa.to_bytes()[0] >> 4, 3);
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn generate_gives_local_naa_5() {
+    fn generated_designator_is_locally_administered_naa_5() {
         for (random, text) in [([0; 8], "5020000000000000"), ([0xff; 8], "5f2fffffffffffff")] {
             assert_eq!(Naa::generate(random).to_string(), text);
             assert_eq!(text.parse(), Ok(Naa::generate(random)));

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lookup_matches_equal_or_wildcard_address_on_same_port() {
+    fn record_files_are_found_by_overlapping_listen_address() {
         let folder = tempfile::tempdir().unwrap();
         let path = |portal: &str| KnownDisks::path(folder.path(), portal.parse().unwrap());
         for portal in ["127.0.0.1:1", "[::1]:2", "0.0.0.0:3"] {

@@ -47,7 +47,7 @@ const LOCK: &str = "lock";
 const MOVED: &str = "moved.json";
 /// Marker for state that was created for read-only serving.
 const READER: &str = "reader";
-/// Marker for state that `backup restore` has given the identity of another LUN.
+/// Marker file in a state directory that `backup restore` created with the original LUN's identity.
 const RESTORED: &str = "restored";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
@@ -105,7 +105,7 @@ impl StateLocation {
         if real.is_file() && (is_here() || !falls_back()) { self } else { fallback }
     }
 
-    /// The legacy location of the state, from when the hash always covered the absolute path.
+    /// The legacy state directory of `image`, whose name always contains a hash of the image's absolute path.
     fn earlier(&self, image: &Path) -> Option<PathBuf> {
         match self {
             Self::BesideImage => None,
@@ -113,9 +113,9 @@ impl StateLocation {
         }
     }
 
-    /// All LUN directories named after the image, whatever their path hash, which may no longer match once
-    /// the server's state directory was moved. Empty for `BesideImage`, where similar names belong to other
-    /// files.
+    /// All LUN state directories named after the image. The path hash in their names is ignored, because
+    /// moving the server's state directory can change it. Empty for `BesideImage`, where similar names belong
+    /// to other files.
     fn renamed(&self, image: &Path) -> Vec<PathBuf> {
         let Self::Folder(folder) = self else { return Vec::new() };
         let name = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
@@ -233,8 +233,8 @@ impl LunFolder {
         *self.identity_lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Whether this is the authoritative state, with which the image may be written. The state of a read-only
-    /// LUN is not.
+    /// Whether this directory holds the authoritative state, which is required for writing to the image.
+    /// False for a read-only LUN.
     #[must_use]
     pub fn counts(&self) -> bool {
         self.access == Access::ReadWrite
@@ -253,9 +253,8 @@ impl LunFolder {
         Ok(StatePaths::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
     }
 
-    /// Finds the state directory of a LUN that was served from `image`, which no longer exists. State next to
-    /// the image is not reported: it is mounted and unmounted with the image, so it does not show that a file
-    /// system is missing.
+    /// Finds the state directory left by the missing file `image`, which may indicate an unmounted file
+    /// system. State next to the image is ignored, because it would have been unmounted with the image.
     ///
     /// # Errors
     /// As [`LunFolder::peek`].
@@ -272,7 +271,8 @@ impl LunFolder {
         for (place, is_own) in places {
             let Some(lookup) = follow(&HostFiles, &place)? else { continue };
             let served = lookup.image();
-            // If the recorded image exists at another path, the state belongs to that image.
+            // Skip state whose recorded image exists at a different path, because the state belongs to that
+            // image.
             let is_left = served == image || is_own && !served.exists();
             if is_left && lookup.folder != beside {
                 return Ok(Some(lookup.folder));
@@ -542,8 +542,8 @@ impl Settled<'_> {
     /// Takes the [`IdentityLock`], which lasts as long as the directory's lock.
     pub(crate) fn lock_identity(&self) -> Result<(), StoreError> {
         let LunFolder { path, identity, identity_lock, .. } = &self.folder;
-        // Ignore the `restored` marker for a read-only LUN, whose copy of the state merely inherits the
-        // marker.
+        // Ignore the `restored` marker for a read-only LUN, which only copied the marker along with the
+        // writable LUN's state.
         let is_restored = path.join(RESTORED).exists() && self.folder.counts();
         let Some(lock) = IdentityLock::take(identity.naa, is_restored) else {
             let other = if is_restored {
@@ -607,7 +607,8 @@ fn lock(folder: &Path, image: &Path) -> Result<File, StoreError> {
     let key = |found: Metadata| (found.dev(), found.ino());
     let is_there = || file.metadata().ok().map(key) == path.metadata().ok().map(key);
     match file.try_lock() {
-        // The previous holder may have renamed the directory, so check that the lock file is still in place.
+        // Check that the lock file is still at `path`, because the previous lock holder may have renamed the
+        // directory.
         Ok(()) if is_there() => Ok(file),
         Ok(()) | Err(TryLockError::WouldBlock) => Err(StoreError::InUse { image: image.into(), lock: path }),
         Err(TryLockError::Error(error)) => Err(StoreError::host("lock", &path)(error)),

@@ -161,14 +161,15 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
     let piece =
         disk.pieces(offset, len).next().filter(|piece| piece.len == len && disk.in_range(offset, len))?;
     let _held = disk.try_lock_shared(piece.block)?;
-    // Map no write until `disk.started` is set, because the first write must update the VHDX headers.
+    // Refuse writable mappings until `disk.started` is set, because the first write must update the VHDX
+    // headers.
     let writes = access == Access::ReadWrite;
     if !disk.health.allows(access) || writes && !disk.started.load(Ordering::Acquire) {
         return None;
     }
     let mapping = match disk.cached_mapping(piece.block)?.ok()? {
-        // Present sectors stay present while the extent is in use: their bits are cleared only when the block
-        // gets a new slot, and a pinned block keeps its slot.
+        // Sectors that the bitmap marks as present are safe to map. Their bits are cleared only when the
+        // block gets a new slot in the file, which cannot happen while the `Extent` pins the block.
         Mapping::Partial(place) => match disk.cached_runs(piece.block, disk.sectors_of(piece))?[..] {
             [(_, true)] => Mapping::At(place),
             [(_, false)] => Mapping::Parent,
@@ -221,7 +222,7 @@ fn write_piece(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<(), Di
     }
     let _owned = disk.lock_exclusive(piece.block);
     disk.health.writable()?;
-    // Another writer may have allocated the block between the two locks.
+    // Check again, because another writer may have allocated the block while it was unlocked.
     if write_allocated(disk, piece, bufs)? {
         return Ok(());
     }
@@ -311,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cursor_splits_buffers_anywhere() {
+    fn cursor_splits_io_slices_at_any_offset() {
         let bytes: Vec<u8> = (0..=99).collect();
         let bufs = [&bytes[..10], &bytes[10..10], &bytes[10..55], &bytes[55..]].map(IoSlice::new);
         let mut cursor = Cursor { bufs: &bufs, skip: 0 };

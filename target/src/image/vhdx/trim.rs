@@ -90,7 +90,8 @@ impl ContentLayout {
                 let length = if number.is_some() { block } else { MIB };
                 let range = offset..offset.saturating_add(length);
                 let counts = number.map_or(self.shape.is_differencing(), |n| n < self.shape.blocks());
-                // A block that overlaps a metadata structure is rejected when it is accessed.
+                // Report only overlaps between blocks. A block that overlaps a metadata structure is rejected
+                // later, when it is accessed.
                 if !map.take(&range) && counts && reserved.hit(&range).is_none() {
                     shared =
                         Some(format!("entry {index} of its table is at {offset}, overlapping another block"));
@@ -117,7 +118,7 @@ impl ContentLayout {
         if self.bat.end - self.bat.start <= MAX_VHDX_BAT_SCAN {
             return Ok(file_end.max(self.end_of_content(file)?));
         }
-        // A block that starts within the file can extend this far past its end.
+        // The BAT is too large to scan, so assume the worst case: a block that starts in the file's last MiB.
         Ok(file_end + (self.shape.block_size() - MIB))
     }
 }

@@ -68,7 +68,7 @@ fn equal_portal_groups_are_merged() {
 }
 
 #[test]
-fn size_is_imported_only_if_image_file_is_missing() {
+fn lun_size_is_imported_only_if_image_file_is_missing() {
     let setup = Host::new().read(&SAVECONFIG.replace("a.img", "new.img")).unwrap();
     assert_eq!(setup.targets[0].luns.values().map(|lun| lun.size).collect::<Vec<_>>(), [Some(1 << 20), None]);
 }
@@ -106,7 +106,7 @@ proptest! {
     #![proptest_config(seeded(64))]
 
     #[test]
-    fn access_is_never_widened(
+    fn import_never_grants_more_access_than_lio(
         [demo, protected, required, has_secret] in any::<[bool; 4]>(),
         acls in proptest::collection::vec(
             (any::<bool>(), -1..=1i8, mapped_luns()),

@@ -83,14 +83,14 @@ fn include_handling_and_target_ids_match_tgt_admin() {
 }
 
 #[test]
-fn numeric_allow_in_use_option_reserves_that_lun_number() {
+fn lun_numbering_skips_numeric_value_of_allow_in_use_option() {
     let host = Host::new();
     let text = "<target iqn.a>\n<backing-store @DIR@/a.img>\nallow-in-use 1\n</backing-store>\n</target>";
     assert_eq!(naas(&host.read(&host.expand(text)).unwrap()), ["3000000100000002"]);
 }
 
 #[test]
-fn duplicate_chap_user_gets_secret_of_first_target_by_name() {
+fn duplicate_chap_user_gets_secret_of_alphabetically_first_target() {
     let text = "<target iqn.b>\nincominguser u second\n</target>\n<target iqn.a>\nincominguser u 'fir$t\\#'\n</target>";
     let setup = Host::new().read(text).unwrap();
     assert_eq!(setup.targets.iter().map(|it| &*it.chap.users[0].secret).collect::<Vec<_>>(), ["fir$t#"; 2]);
@@ -134,7 +134,8 @@ proptest! {
     ) {
         let (host, mut styles) = (Host::new(), styles.into_iter().cycle());
         let mut line = |key, value: &str| spelled(styles.next().unwrap(), key, value);
-        // Each part is a block of its own, since blocks of one name are merged.
+        // Put each of `parts` in a separate `<target>` block. The parser must merge blocks with the same
+        // name.
         let (mut parts, mut expected, mut unnumbered) = (vec![String::new()], BTreeMap::new(), Vec::new());
         for ((image, number), (is_numbered, read_only)) in images.iter().zip(numbers).zip(stores) {
             let mut options = line("readonly", if read_only { "1" } else { "0" });

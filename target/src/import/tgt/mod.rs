@@ -122,7 +122,7 @@ impl Reader<'_> {
                 format_args!("the driver {} is not supported, only iscsi", driver.value),
             );
         }
-        // In reverse, because the first value of a login key wins.
+        // Iterate in reverse, so that the first value of a repeated login key takes precedence.
         for Setting { place, key, value } in block.options.iter().rev() {
             match key.as_str() {
                 "state" if value == "ready" => {}

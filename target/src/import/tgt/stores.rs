@@ -34,7 +34,8 @@ const PARAMETERS: [&str; 15] = [
 const OTHER_OPTIONS: [&str; 8] =
     ["lun", "params", "write-cache", "device-type", "bs-type", "bsopts", "bsoflags", "allow-in-use"];
 
-/// Whether `key` is an option of a store, which a target may also set for all its stores.
+/// Whether `key` is a backing store option. These options are also valid in a target block, where they apply
+/// to all its stores.
 pub(super) fn is_option(key: &str) -> bool {
     PARAMETERS.contains(&key) || OTHER_OPTIONS.contains(&key)
 }
@@ -114,7 +115,7 @@ impl Stores<'_> {
         )
     }
 
-    /// The store's option, or else the target's.
+    /// Looks up the option `key` in the backing store's block, falling back to the target's block.
     fn option(&mut self, store: &Block, key: &str) -> Option<Setting> {
         let own = single(store, key, self.report);
         own.or(single(self.target, key, self.report)).cloned()

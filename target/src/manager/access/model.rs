@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::manager::model::SessionsEnded;
 use crate::settings::login::LoginKeys;
 
-/// Selects a target, or discovery.
+/// Selects the access rules of a target, or those for discovery sessions.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct AccessAsked {
     /// The target; optional if there is only one.
     pub(crate) target: Option<String>,
-    /// Discovery sessions instead of a target.
+    /// Select the rules for discovery sessions instead of a target's rules.
     pub(crate) discovery: bool,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Account {
 pub(crate) struct MappedLun {
     /// The number that the initiator sees.
     pub(crate) number: u16,
-    /// The target's LUN.
+    /// The LUN's number in the target.
     pub(crate) lun: u16,
 }
 
@@ -49,13 +49,13 @@ pub(crate) struct MappedLun {
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct InitiatorSelector {
-    /// Its `name`, if it has one.
+    /// The entry's initiator name, if it has one.
     pub(crate) name: Option<String>,
-    /// All of its `from`.
+    /// The entry's complete `from` list.
     pub(crate) from: Vec<String>,
 }
 
-/// An entry of the access list. It has `name`, `from` or both, and applies to the logins that match all of them.
+/// An access list entry. Set `name`, `from` or both. If both are set, a login must match both.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -64,15 +64,15 @@ pub(crate) struct Initiator {
     pub(crate) name: Option<String>,
     /// Addresses or networks (CIDR); empty: any.
     pub(crate) from: Vec<String>,
-    /// The LUNs that it sees; absent: all.
+    /// The LUNs visible to the initiator; absent: all.
     pub(crate) luns: Option<Vec<MappedLun>>,
-    /// All LUNs are write-protected for it.
+    /// Write-protect all LUNs for this initiator.
     pub(crate) read_only: bool,
-    /// The LUNs that are write-protected for it, by the numbers that it sees.
+    /// The LUNs to write-protect, numbered as the initiator sees them.
     pub(crate) read_only_luns: Vec<u16>,
-    /// CHAP users that replace the target's `chap` and `mutual_chap`.
+    /// CHAP users for this initiator. If set, the target's `chap` and `mutual_chap` do not apply.
     pub(crate) chap: Vec<Account>,
-    /// The target's own credential towards these users.
+    /// The target's mutual CHAP credential for this entry's users.
     pub(crate) mutual_chap: Option<Account>,
 }
 
@@ -84,13 +84,14 @@ pub(crate) struct AccessRules {
     pub(crate) target: Option<String>,
     /// The networks from which all logins must come; empty: any.
     pub(crate) allow_from: Vec<String>,
-    /// The entries. A name takes precedence over an address, and a longer prefix over a shorter one.
+    /// The access list. A name match takes precedence over an address match, and a longer network prefix over
+    /// a shorter one.
     pub(crate) initiators: Vec<Initiator>,
-    /// What a login gets that matches no entry: `allow`, `read-only` or `deny`.
+    /// Access for initiators that match no entry: `allow`, `read-only` or `deny`.
     pub(crate) others: String,
     /// CHAP users; empty: no authentication.
     pub(crate) chap: Vec<Account>,
-    /// The target's own credential.
+    /// The target's mutual CHAP credential.
     pub(crate) mutual_chap: Option<Account>,
 }
 
@@ -102,9 +103,10 @@ pub(crate) struct AccessRules {
 pub(crate) struct ChangeAccess {
     /// The target; optional if there is only one.
     pub(crate) target: Option<String>,
-    /// Change discovery instead of a target. It has only `allow_from` and CHAP.
+    /// Change the rules for discovery sessions instead of a target's rules. Discovery supports only
+    /// `allow_from` and CHAP.
     pub(crate) discovery: bool,
-    /// What a login gets that matches no entry: `allow`, `read-only` or `deny`; absent: unchanged.
+    /// Access for initiators that match no entry: `allow`, `read-only` or `deny`; absent: unchanged.
     pub(crate) others: Option<String>,
     /// The networks from which all logins must come; empty: any; absent: unchanged.
     pub(crate) allow_from: Option<Vec<String>>,
@@ -114,17 +116,19 @@ pub(crate) struct ChangeAccess {
     pub(crate) set_initiators: Vec<Initiator>,
     /// CHAP users to remove.
     pub(crate) remove_chap: Vec<String>,
-    /// CHAP users to add, or to give a new secret.
+    /// CHAP users to add. For an existing user, replaces the secret.
     pub(crate) set_chap: Vec<Account>,
-    /// Remove the target's own credential.
+    /// Remove the target's mutual CHAP credential.
     pub(crate) remove_mutual_chap: bool,
     /// The target's own credential, for mutual CHAP.
     pub(crate) mutual_chap: Option<Account>,
-    /// Remove the last CHAP user, or show another disk under a number that a logged-in initiator has seen.
+    /// Allow the change even if it removes the last CHAP user, drops a restriction from an existing entry, or
+    /// shows a logged-in initiator a different disk under a LUN number that it has seen.
     pub(crate) force: bool,
-    /// End the sessions that the new rules would refuse, or give other LUNs or write protection.
+    /// End existing sessions if the new rules would refuse them, or would change their LUNs or write
+    /// protection.
     pub(crate) end_sessions: bool,
-    /// Seconds to wait for their initiators to log out; absent: 2.
+    /// With `end_sessions`: seconds to wait for initiators to log out; absent: 2.
     pub(crate) within: Option<u16>,
 }
 
@@ -134,9 +138,9 @@ pub(crate) struct ChangeAccess {
 pub(crate) struct AccessChanged {
     /// The target; null for discovery.
     pub(crate) target: Option<String>,
-    /// How sessions ended.
+    /// Logout results for the affected sessions.
     pub(crate) sessions: SessionsEnded,
-    /// Sessions that go on with their earlier access, because `end_sessions` was not set.
+    /// Number of sessions that keep their previous access because `end_sessions` was not set.
     pub(crate) kept: usize,
     /// Warnings.
     pub(crate) notes: Vec<String>,
@@ -158,6 +162,7 @@ pub(crate) struct LoginAsked {
 pub(crate) struct TargetLogin {
     /// The target; optional in a request if there is only one.
     pub(crate) target: Option<String>,
-    /// In a request the keys to change, where a preset first resets all. In a response every key.
+    /// A request lists the keys to change; setting `preset` resets all keys first. A response lists every
+    /// key.
     pub(crate) login: LoginKeys,
 }

@@ -11,7 +11,7 @@ use super::requests::Redirect;
 use crate::settings::login::LoginKeys;
 use crate::settings::lun::{Kind, LunOption, LunSettings};
 
-/// A LUN to be served: exactly one of `path` and `same_as`.
+/// A LUN to serve. Set exactly one of `path` and `same_as`.
 #[derive(Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct NewLun {
@@ -19,27 +19,28 @@ pub(crate) struct NewLun {
     pub(crate) number: Option<u16>,
     /// Absolute path of the image.
     pub(crate) path: Option<PathBuf>,
-    /// `TARGET/NUMBER`: the LUN of another target.
+    /// Another target's LUN to export here too, as `TARGET/NUMBER`.
     pub(crate) same_as: Option<String>,
     #[serde(flatten)]
     pub(crate) options: Options,
 }
 
-/// A LUN to add: exactly one of `path` and `same_as`.
+/// A LUN to add. Set exactly one of `path` and `same_as`.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct AddLun {
     /// The target; optional if there is only one.
     pub(crate) target: Option<String>,
-    /// Use a number under which a logged-in initiator has seen another disk.
+    /// Allow reusing a LUN number under which a logged-in initiator has seen a different disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) force: bool,
     #[serde(flatten)]
     pub(crate) lun: NewLun,
 }
 
-/// New options for a LUN that was added at run time and not saved. Only `read_only`, `removable`, `write_through`
-/// and the identifiers can change. An absent option stays, and null restores its default.
+/// New options for a LUN that was added through this API and is not saved in the configuration file. Only
+/// `read_only`, `removable`, `write_through` and the identifiers can change. An omitted option keeps its
+/// value, and null restores its default.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct UpdateLun {
@@ -58,7 +59,7 @@ pub(crate) struct AddTarget {
     pub(crate) name: String,
     /// Human-readable alias.
     pub(crate) alias: Option<String>,
-    /// Its LUNs.
+    /// The target's LUNs.
     pub(crate) luns: Vec<NewLun>,
     /// CHAP user name that initiators log in with.
     pub(crate) chap_user: Option<String>,
@@ -69,7 +70,8 @@ pub(crate) struct AddTarget {
     /// Addresses or networks (CIDR) from which initiators may log in; empty: any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) allow_from: Vec<String>,
-    /// What initiators get that are not named: `allow`, `read-only` or `deny`; absent: `deny` if any is named.
+    /// Access for initiators not listed in `initiators`: `allow`, `read-only` or `deny`. Defaults to `deny`
+    /// if that list is not empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) others: Option<String>,
     /// The login keys to offer.
@@ -88,7 +90,7 @@ pub(crate) struct AddTarget {
 pub(crate) struct Reload {
     /// Show changes without applying them.
     pub(crate) check: bool,
-    /// Give a LUN number to another disk although a logged-in initiator has seen it.
+    /// Allow reusing a LUN number under which a logged-in initiator has seen a different disk.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) force: bool,
 }

@@ -30,8 +30,8 @@ pub struct LunName {
 pub struct ForceLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
-    /// Reset or eject despite a reservation or prevented medium removal; reopen even if the LUN has not failed, or its image was
-    /// replaced or overwritten.
+    /// For reset and eject: proceed despite a reservation or prevented medium removal. For reopen: proceed
+    /// even if the LUN has not failed, or if its image was replaced or overwritten.
     #[serde(default)]
     pub force: bool,
 }
@@ -45,7 +45,7 @@ pub struct ForceLun {
 pub struct GrowLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
-    /// Its new size.
+    /// New size in bytes.
     pub size: u64,
 }
 
@@ -58,12 +58,12 @@ pub struct GrowLun {
 pub struct SnapshotLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
-    /// Name of the snapshot; absent: the first free number.
+    /// Snapshot name. Defaults to the lowest unused number.
     #[serde(default)]
     pub name: Option<String>,
 }
 
-/// A medium for a LUN.
+/// A medium to insert into a removable LUN.
 ///
 /// Request of `POST /v1/luns/insert`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub struct SnapshotLun {
 pub struct InsertMedium {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
-    /// Absolute path of the image; absent: the ejected one.
+    /// Absolute path of the image. Omit it to reinsert the ejected image.
     pub path: Option<PathBuf>,
     /// Image format, as for a new LUN.
     pub format: Option<String>,
@@ -82,7 +82,7 @@ pub struct InsertMedium {
     pub read_only: bool,
 }
 
-/// Where logins to a target are redirected.
+/// The portal to which a target redirects logins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -94,7 +94,7 @@ pub struct Redirect {
     pub permanent: bool,
 }
 
-/// Redirects logins to a target.
+/// Sets or removes a target's login redirection.
 ///
 /// Request of `POST /v1/targets/redirect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,7 +103,7 @@ pub struct Redirect {
 pub struct RedirectTarget {
     /// iSCSI name.
     pub name: String,
-    /// The redirection; absent: remove it.
+    /// The new redirection. Omit it to stop redirecting.
     #[serde(default)]
     pub redirect: Option<Redirect>,
 }
@@ -131,10 +131,11 @@ pub struct RemoveTarget {
 pub struct AddFault {
     /// `delay`, `error` or `drop`.
     pub effect: String,
-    /// With `delay`: the delay of I/O operations.
+    /// For the `delay` effect: how long to delay a command's I/O.
     #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX * 1000)))]
     pub milliseconds: Option<u64>,
-    /// With `error`: `KEY/ASC/ASCQ`, `busy`, `task-set-full` or `reservation-conflict`.
+    /// For the `error` effect: the result to return, as `KEY/ASC/ASCQ`, `busy`, `task-set-full` or
+    /// `reservation-conflict`.
     pub answer: Option<String>,
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served; absent: any.
     pub lun: Option<String>,
@@ -142,11 +143,11 @@ pub struct AddFault {
     pub initiator: Option<String>,
     /// `read`, `write`, `flush`, `reservation`, `other`, or an operation code such as `0x2a`; absent: any.
     pub operation: Option<String>,
-    /// Matching commands to skip first.
+    /// Number of matching commands to let through before the fault takes effect.
     pub after: Option<u32>,
     /// Maximum number of commands to affect; absent: no limit.
     pub times: Option<u32>,
-    /// How long it lasts; absent: until it is removed.
+    /// Lifetime of the fault. By default, it lasts until it is removed.
     #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX)))]
     pub seconds: Option<u64>,
 }
@@ -158,11 +159,11 @@ pub struct AddFault {
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RemoveFaults {
-    /// Its number; absent: all.
+    /// ID of the fault to remove. Omit it to remove all faults.
     pub fault: Option<u64>,
 }
 
-/// A unit attention condition.
+/// A unit attention condition to raise.
 ///
 /// Request of `POST /v1/faults/attention`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,7 +179,7 @@ pub struct ForceAttention {
     pub initiator: Option<String>,
 }
 
-/// Exactly one of `session` and `target`.
+/// The sessions to disconnect. Set exactly one of `session` and `target`.
 ///
 /// Request of `POST /v1/faults/disconnect`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -191,7 +192,7 @@ pub struct WhichSessions {
     pub target: Option<String>,
 }
 
-/// Exactly one of `session` and `target`.
+/// The sessions to freeze. Set exactly one of `session` and `target`.
 ///
 /// Request of `POST /v1/faults/freeze`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -223,7 +224,7 @@ pub struct PowerCycle {
     pub only_aptpl: bool,
 }
 
-/// Exactly one of `session` and `target`.
+/// The sessions to log out. Set exactly one of `session` and `target`.
 ///
 /// Request of `POST /v1/sessions/logout`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,10 +248,10 @@ pub struct Logout {
 pub struct TraceAsked {
     /// The session's handle (TSIH).
     pub session: u16,
-    /// Only PDUs with a higher number.
+    /// Return only PDUs whose `number` is greater than this.
     #[serde(default)]
     pub after: Option<u64>,
-    /// Seconds to wait until there is one.
+    /// Seconds to wait for a new PDU if there is none to return.
     #[serde(default)]
     #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_WAIT_MAX)))]
     pub wait: Option<u64>,
@@ -279,7 +280,7 @@ pub struct Drain {
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ReservationsAsked {
-    /// One LUN; absent: every one that has registrations.
+    /// The LUN to report. Defaults to all LUNs that have registrations.
     pub lun: Option<String>,
 }
 
@@ -305,12 +306,12 @@ pub struct HistoryAsked {
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EventsAsked {
-    /// Only those with a higher number.
+    /// Return only events whose `number` is greater than this.
     pub after: Option<u64>,
-    /// Seconds to wait until there is one.
+    /// Seconds to wait for a new event if there is none to return.
     #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_WAIT_MAX)))]
     pub wait: Option<u64>,
-    /// Number of most recent events; absent: all retained.
+    /// Return at most this many of the latest events. Defaults to all retained events.
     #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_KEPT_MAX)))]
     pub limit: Option<usize>,
 }

@@ -10,7 +10,8 @@ use super::Redirect;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Health {
-    /// `draining` while logins are refused, else `degraded` if a LUN is stalled or failed or `group` is `failed`, else `ok`.
+    /// `draining` while logins are refused. Otherwise `degraded` if a LUN is stalled or failed, or if `group`
+    /// is `failed`. Otherwise `ok`.
     pub status: String,
     /// Program version.
     pub version: String,
@@ -29,15 +30,15 @@ pub struct TargetRedirected {
     pub redirect: Option<Redirect>,
 }
 
-/// A claim, according to the LUN's claim record.
+/// A cluster node's claim on a LUN, as stored in the LUN's claim record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Claim {
-    /// The node.
+    /// ID of the node that made the claim.
     pub node: u16,
-    /// Its epoch: later claims have higher ones.
+    /// The claim's epoch. Later claims have higher epochs.
     pub epoch: u32,
-    /// Whether the claim's key is registered now.
+    /// Whether the claim's reservation key is currently registered.
     pub in_force: bool,
 }
 
@@ -49,7 +50,7 @@ pub struct Claim {
 pub struct Faults {
     /// Whether faults may be injected.
     pub allowed: bool,
-    /// In the order of their numbers.
+    /// The faults, sorted by ID.
     pub faults: Vec<Fault>,
 }
 
@@ -57,9 +58,9 @@ pub struct Faults {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Fault {
-    /// Its number.
+    /// ID of the fault.
     pub fault: u64,
-    /// What it does, in words.
+    /// Description of the fault's effect.
     pub effect: String,
     /// The LUN; null: any.
     pub lun: Option<String>,
@@ -67,11 +68,11 @@ pub struct Fault {
     pub initiator: Option<String>,
     /// The kind of command; null: any.
     pub operation: Option<String>,
-    /// Matching commands to skip first.
+    /// Number of matching commands to let through before the fault takes effect.
     pub after: u32,
     /// Maximum number of commands to affect; null: no limit.
     pub times: Option<u32>,
-    /// How long it lasts; null: until it is removed.
+    /// Lifetime of the fault; null if it lasts until it is removed.
     pub seconds: Option<u64>,
     /// Commands affected so far.
     pub met: u32,
@@ -85,11 +86,11 @@ pub struct Fault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FaultsRemoved {
-    /// How many.
+    /// Number of faults removed.
     pub removed: usize,
 }
 
-/// The result of a session fault.
+/// The result of injecting a fault into sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionsHit {
@@ -105,7 +106,7 @@ pub struct LunChanged {
     pub lun: String,
     /// The image that is served now.
     pub path: PathBuf,
-    /// Its size.
+    /// The LUN's size in bytes.
     pub size: u64,
 }
 
@@ -117,7 +118,7 @@ pub struct LunChanged {
 pub struct LunRemoved {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
-    /// Whether its image was closed; not when another target exports the same unit.
+    /// Whether the image was closed. False if another target still exports the logical unit.
     pub closed: bool,
 }
 
@@ -131,14 +132,14 @@ pub struct Snapshot {
     pub lun: String,
     /// The image that is served: now a differencing disk.
     pub path: PathBuf,
-    /// Its parent, which has the state of the snapshot and must not change.
+    /// The new parent image, which holds the snapshot's data and must not be modified.
     pub parent: PathBuf,
     /// Always empty: an image that has children is not served writable.
     #[serde(default)]
     pub children: Vec<PathBuf>,
 }
 
-/// The changes of a reload.
+/// The changes made by a reload.
 ///
 /// Response of `POST /v1/reload`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,22 +151,22 @@ pub struct Reloaded {
     pub added: Vec<String>,
     /// Targets and LUNs that were removed or replaced.
     pub removed: Vec<String>,
-    /// Targets whose users, initiators, alias or redirection changed; LUNs whose cache mode or limits did; `[discovery]` and
-    /// `[web]`, where users or secrets did.
+    /// Targets and LUNs whose settings changed in place. Also lists `[discovery]`, `[web]` and `single_path`
+    /// if they changed.
     pub changed: Vec<String>,
     /// Warnings for the operator.
     pub notes: Vec<String>,
 }
 
-/// How sessions ended.
+/// The number of sessions that were asked to log out, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionsEnded {
-    /// Logged out by their initiators.
+    /// Sessions that their initiators logged out.
     pub obeyed: usize,
-    /// Dropped, because their initiators did not log out.
+    /// Sessions that the target dropped because their initiators did not log out.
     pub dropped: usize,
-    /// Still waiting for I/O.
+    /// Sessions that are still waiting for their I/O to complete.
     pub remaining: usize,
 }
 
@@ -177,7 +178,7 @@ pub struct SessionsEnded {
 pub struct TargetChanged {
     /// iSCSI name.
     pub name: String,
-    /// How its sessions ended.
+    /// Logout results for the target's sessions.
     #[serde(default)]
     pub sessions: SessionsEnded,
 }
@@ -210,7 +211,7 @@ pub struct Target {
     pub redirect: Option<Redirect>,
     /// Number of sessions.
     pub sessions: usize,
-    /// Its LUNs.
+    /// The target's LUNs.
     pub luns: Vec<Lun>,
 }
 
@@ -218,13 +219,13 @@ pub struct Target {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Lun {
-    /// Its number.
+    /// LUN number.
     pub number: u16,
     /// The image.
     pub path: PathBuf,
-    /// Its format.
+    /// Image format.
     pub format: String,
-    /// Size.
+    /// Size in bytes.
     pub size: u64,
     /// Logical block size.
     pub block_size: u32,
@@ -244,9 +245,9 @@ pub struct Lun {
     pub holder: Option<String>,
     /// The claim on the LUN, if it has a claim record.
     pub claim: Option<Claim>,
-    /// Registrations for persistent reservations.
+    /// Number of persistent reservation registrations.
     pub registrations: usize,
-    /// Part of the medium that FORMAT UNIT or SANITIZE has erased; null: none is under way.
+    /// Progress of a running FORMAT UNIT or SANITIZE, from 0 to 1; null if neither is running.
     pub erasing: Option<f64>,
     /// Commands in flight.
     pub tasks: usize,
@@ -288,7 +289,7 @@ pub struct Counted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Sessions {
-    /// In the order of the handles.
+    /// The sessions, sorted by TSIH.
     pub sessions: Vec<Session>,
 }
 
@@ -308,13 +309,13 @@ pub struct Session {
     pub portal_group: Option<u16>,
     /// Address of the initiator.
     pub peer: String,
-    /// When it began, in UTC.
+    /// Login time, in UTC.
     pub since: String,
     /// Connections that are logged in.
     pub connections: usize,
     /// Commands in flight.
     pub tasks: usize,
-    /// LUNs that it sees.
+    /// The LUNs visible to the session.
     pub luns: Vec<u16>,
     /// Completed commands.
     pub commands: u64,
@@ -348,13 +349,13 @@ pub struct Trace {
 pub struct TracedPdu {
     /// Consecutive number; a gap means that entries were discarded.
     pub number: u64,
-    /// When, in UTC.
+    /// Capture time, in UTC.
     pub time: String,
     /// The time in microseconds since 1970.
     pub microseconds: u64,
-    /// Whether the initiator sent it.
+    /// Whether the initiator sent the PDU.
     pub from_initiator: bool,
-    /// Its connection (CID).
+    /// Connection ID (CID).
     pub connection: u16,
     /// The initiator's address.
     pub initiator: String,
@@ -364,9 +365,9 @@ pub struct TracedPdu {
     pub text: String,
     /// Reservation status of the command's sender; null: the LUN has no registrations.
     pub reservation: Option<String>,
-    /// Its length without digests.
+    /// Length of the PDU in bytes, without digests.
     pub length: usize,
-    /// Its bytes without digests in hexadecimal, if `data` was set.
+    /// The PDU in hexadecimal, without digests. Only returned if the request set `data`.
     pub bytes: Option<String>,
 }
 
@@ -378,7 +379,7 @@ pub struct TracedPdu {
 pub struct Drained {
     /// Whether logins are refused.
     pub draining: bool,
-    /// How sessions ended.
+    /// Logout results for the affected sessions.
     pub sessions: SessionsEnded,
 }
 
@@ -408,13 +409,14 @@ pub struct ReservedLun {
     pub kind: Option<u8>,
     /// Name of the reservation type.
     pub type_name: Option<String>,
-    /// Who holds it: an initiator port, or `all registrants`.
+    /// The reservation holder: an initiator port, or `all registrants`.
     pub holder: Option<String>,
     /// The claim on the LUN, if it has a claim record.
     pub claim: Option<Claim>,
-    /// The record is damaged: the medium is refused until REPLACE LOST RESERVATION.
+    /// Whether the stored reservations are damaged. If so, medium access is refused until REPLACE LOST
+    /// RESERVATION.
     pub lost: bool,
-    /// Who is registered.
+    /// The registered I_T nexuses.
     pub registrations: Vec<Registration>,
 }
 
@@ -428,15 +430,15 @@ pub struct Registration {
     pub isid: String,
     /// The target port.
     pub target_port: String,
-    /// Its key, in hexadecimal digits.
+    /// Reservation key, in hexadecimal.
     pub key: String,
-    /// Whether it holds the reservation.
+    /// Whether this I_T nexus holds the reservation.
     pub holds: bool,
-    /// Whether it has a session now.
+    /// Whether this I_T nexus is currently logged in.
     pub logged_in: bool,
 }
 
-/// Changes of the reservations of a LUN, the oldest first.
+/// A LUN's reservation changes, oldest first.
 ///
 /// Response of `GET /v1/reservations/history`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -452,11 +454,11 @@ pub struct History {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct HistoryEntry {
-    /// When, in UTC.
+    /// Time of the change, in UTC.
     pub time: String,
     /// The service action.
     pub action: String,
-    /// `done`, or why it was not.
+    /// `done`, or the reason why the change failed.
     pub outcome: String,
     /// Name of the initiator.
     pub initiator: String,
@@ -466,18 +468,18 @@ pub struct HistoryEntry {
     pub key: String,
     /// SERVICE ACTION RESERVATION KEY.
     pub service_action_key: String,
-    /// PRGENERATION after it.
+    /// PRGENERATION after the change.
     pub generation: u32,
-    /// Registrations after it.
+    /// Number of registrations after the change.
     pub registrations: usize,
-    /// Type of the reservation after it.
+    /// Reservation type after the change.
     #[cfg_attr(test, schemars(range(max = 15)))]
     pub reservation_type: Option<u8>,
-    /// Who holds it after it.
+    /// Reservation holder after the change.
     pub holder: Option<String>,
-    /// Registrations that it removed.
+    /// Number of registrations that the change removed.
     pub removed: usize,
-    /// Commands that it aborted.
+    /// Number of commands that the change aborted.
     pub aborted_commands: usize,
 }
 
@@ -499,7 +501,7 @@ pub struct Events {
 pub struct Event {
     /// Consecutive number; a gap means that entries were discarded.
     pub number: u64,
-    /// When, in UTC.
+    /// Time of the event, in UTC.
     pub time: String,
     /// `session`, `reservation`, `configuration`, `fault` or `health`.
     pub kind: String,
@@ -507,10 +509,10 @@ pub struct Event {
     pub subject: String,
     /// The initiator port, or empty.
     pub initiator: String,
-    /// What happened.
+    /// Description of the event.
     pub text: String,
-    /// Whether `holder` is who holds the LUN's reservation after it.
+    /// Whether `holder` is meaningful for this event.
     pub ownership: bool,
-    /// The reservation holder; null: none.
+    /// The LUN's reservation holder after the event, if `ownership` is true; null if there is no holder.
     pub holder: Option<String>,
 }

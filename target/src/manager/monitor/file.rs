@@ -99,7 +99,8 @@ struct History {
     content: Option<Content>,
     /// The finding that another process modified the file. It stays until the image is reopened.
     modified: Option<Finding>,
-    /// The inode that has taken the file's name, and whether it looks like a copy.
+    /// The inode number of the file that has replaced this one at its path, and whether the new file looks
+    /// like a copy.
     successor: Option<(u64, bool)>,
 }
 
@@ -195,7 +196,7 @@ impl Watch {
         lock(&self.result).as_ref().map(|(_, is_low)| *is_low)
     }
 
-    /// Free and total bytes of the file system, if this process may allocate in it.
+    /// Free and total bytes of the file's file system. `None` unless the file is a writable image.
     pub(super) fn free_space(&self) -> Option<(u64, u64)> {
         let Role::Image { writer: Some(_), .. } = self.role else { return None };
         let space = rustix::fs::fstatvfs(&*self.file.upgrade()?).ok()?;
@@ -295,7 +296,7 @@ impl Watch {
     ) -> bool {
         let [older, newer] = history.lengths.unwrap_or([len; 2]);
         let least = match self.role {
-            // A raw image's last block may be partial, and data beyond the end of the disk does not matter.
+            // A raw file only needs to cover the disk's size, and its last block may be incomplete.
             Role::Image { is_raw: true, size, .. } => older.min(newer).clamp(size.saturating_sub(4095), size),
             _ => older.min(newer),
         };
@@ -341,7 +342,8 @@ impl Watch {
         Ok(())
     }
 
-    /// Checks that the next start would open this file.
+    /// Checks that the path still refers to the open file, so that a restarted server would open the same
+    /// file.
     fn check_name(
         &self,
         file: &File,
@@ -365,8 +367,8 @@ impl Watch {
                 let current = current_path(file).unwrap_or_default();
                 let is_silly = is_silly_name(&current);
                 let is_moved = look_up(&current).is_ok_and(|named| is_same_file(own, &named, file_system));
-                // Reread the link count, since the file may have been deleted meanwhile. On SMB it is
-                // meaningless.
+                // Reread the link count, since the file may have been deleted meanwhile. Skip this on SMB,
+                // where link counts are meaningless.
                 let is_linked =
                     file_system != FileSystem::Smb && stat(file, StatxFlags::NLINK)?.stx_nlink > 0;
                 Ok(Some(match (is_silly, is_moved, is_linked) {
@@ -385,8 +387,8 @@ impl Watch {
         }
     }
 
-    /// Whether a parent was replaced by a file with the same length and headers, as by a restore. Its
-    /// children will accept the replacement when they are reopened.
+    /// Whether this file is a parent image, and its replacement has the same length and headers, as after a
+    /// restore from backup. Child images will accept such a replacement when they are reopened.
     fn is_copy(&self, file: &File, own: &Statx, named: &Statx, history: &mut History) -> bool {
         if !matches!(self.role, Role::Parent) || own.stx_size != named.stx_size {
             return false;
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_remote_attributes_are_tolerated() {
+    fn stale_size_or_mtime_on_network_file_system_is_tolerated() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
         let (_file, watch) = watch(&path, FileSystem::Remote);
@@ -498,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_check_stalls_only_its_file_system() {
+    fn hung_file_system_does_not_delay_checks_on_other_file_systems() {
         let folder = tempfile::tempdir().unwrap();
         let (_hung_file, mut hung) = watch(&folder.path().join("a"), FileSystem::Local);
         hung.key.device += 1;

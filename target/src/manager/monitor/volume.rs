@@ -63,7 +63,7 @@ impl Volumes {
         }
     }
 
-    /// Reports if the file system of `file` does not respond.
+    /// Returns a `Stalled` finding if a check on the file system of `file` is hung.
     pub(super) fn stall(&self, file: &Watch) -> Option<Finding> {
         let since = (*self.0.get(&file.key.device)?.busy.since())?;
         (since.elapsed() + SLACK >= STALL_AFTER).then(|| Finding {

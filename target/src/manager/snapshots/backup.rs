@@ -32,7 +32,7 @@ use crate::volume::parallel::parallel_map;
 use crate::volume::recovery::settle;
 use crate::volume::snapshots::replace;
 
-/// How long a backup waits for other changes to its LUNs, such as another directory's backup.
+/// How long a backup waits for other changes to its LUNs, such as a backup to another directory.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of characters of an image's name that are used in a backup's file names.
@@ -66,7 +66,7 @@ fn refused(lun: &LunAddress, reason: impl std::fmt::Display) -> Refusal {
     ))
 }
 
-/// One LUN for each distinct disk, however many targets export it.
+/// Deduplicates `luns`, so that a logical unit exported by several targets appears once.
 fn units(luns: &[Named]) -> Vec<Named> {
     let mut seen = BTreeSet::new();
     luns.iter().filter(|named| seen.insert(named.lun.naa)).cloned().collect()

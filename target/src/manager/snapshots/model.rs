@@ -9,34 +9,34 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SnapshotsAsked {
-    /// Only those of this target.
+    /// List only this target's snapshots.
     pub(crate) target: Option<String>,
 }
 
-/// A snapshot to take of all writable LUNs of a target.
+/// Takes a snapshot of all writable LUNs of a target.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct CreateSnapshot {
     /// The target; optional if only one is served.
     pub(crate) target: Option<String>,
-    /// Default: the first free number.
+    /// Snapshot name. Defaults to the lowest unused number.
     pub(crate) name: Option<String>,
 }
 
-/// A snapshot to return to.
+/// Reverts a target's LUNs to a snapshot.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct RevertSnapshot {
     /// The target; optional if only one is served.
     pub(crate) target: Option<String>,
-    /// Default: the current snapshot.
+    /// Snapshot name. Defaults to the current snapshot, which is the parent of the served images.
     pub(crate) name: Option<String>,
     /// Revert even if a LUN is reserved.
     #[serde(default)]
     pub(crate) force: bool,
-    /// Accept a partial snapshot, and revert the LUNs that have it.
+    /// Allow a snapshot whose state is `partial`, and revert only the LUNs that it covers.
     #[serde(default)]
     pub(crate) partial: bool,
 }
@@ -48,11 +48,11 @@ pub(crate) struct RevertSnapshot {
 pub(crate) struct DeleteSnapshot {
     /// The target; optional if only one is served.
     pub(crate) target: Option<String>,
-    /// Its name.
+    /// Snapshot name.
     pub(crate) name: String,
 }
 
-/// The result of a create, revert, delete or cancel.
+/// The result of a snapshot operation: create, revert, delete or cancel.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SnapshotChanged {
@@ -60,7 +60,7 @@ pub(crate) struct SnapshotChanged {
     pub(crate) target: String,
     /// The snapshot.
     pub(crate) name: String,
-    /// The numbers of the LUNs that took part.
+    /// The numbers of the affected LUNs.
     pub(crate) luns: Vec<u16>,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct SnapshotChanged {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TargetSnapshots {
-    /// By target, oldest first.
+    /// The snapshots, grouped by target, oldest first.
     pub(crate) snapshots: Vec<TargetSnapshot>,
 }
 
@@ -78,19 +78,20 @@ pub(crate) struct TargetSnapshots {
 pub(crate) struct TargetSnapshot {
     /// The target.
     pub(crate) target: String,
-    /// Its name.
+    /// Snapshot name.
     pub(crate) name: String,
-    /// When it was taken, in seconds since 1970.
+    /// Creation time, in seconds since 1970.
     pub(crate) created: u64,
-    /// The snapshot that it is based on.
+    /// Name of the parent snapshot.
     #[serde(default)]
     pub(crate) parent: Option<String>,
-    /// `complete`; `deleting`; `partial` if it was not taken of exactly the target's writable LUNs at one instant; or `foreign` if it
-    /// was taken of another disk that had an image's name.
+    /// `complete`, `deleting`, `partial` or `foreign`. A partial snapshot does not capture exactly the
+    /// target's writable LUNs at one instant. A foreign snapshot belongs to a different disk that had the
+    /// same file name.
     pub(crate) state: String,
-    /// Whether it is the parent of the served images.
+    /// Whether this snapshot is the parent of the served images.
     pub(crate) current: bool,
-    /// How far a running merge is, from 0 to 1.
+    /// Progress of the merge while the snapshot is being deleted, from 0 to 1.
     pub(crate) progress: Option<f64>,
     /// One file per LUN.
     pub(crate) files: Vec<SnapshotFile>,
@@ -104,6 +105,6 @@ pub(crate) struct SnapshotFile {
     pub(crate) number: u16,
     /// The file.
     pub(crate) path: PathBuf,
-    /// Bytes that it takes on the host.
+    /// Host disk space used by the file, in bytes.
     pub(crate) disk_usage: u64,
 }

@@ -1,4 +1,4 @@
-//! Checks of administrative changes against the claims on a LUN.
+//! Checks whether an administrative change conflicts with the claims that cluster nodes hold on a LUN.
 
 use lunkeep_common::claim_format::ClaimRecord;
 use lunkeep_common::name::IscsiName;

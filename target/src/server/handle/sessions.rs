@@ -44,7 +44,7 @@ pub struct LoggedOut {
 pub struct RemovedTarget {
     /// How its sessions ended.
     pub sessions: LoggedOut,
-    /// Its LUNs that no other target exports. Their media are no longer in use.
+    /// The LUNs that only the removed target exported. Their media are no longer in use.
     pub last: Vec<u16>,
 }
 

@@ -45,9 +45,9 @@ impl ServerHandle {
         *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
     }
 
-    /// Replaces a target's settings. A session is asked to log out, and is otherwise dropped, if its
-    /// initiator or credentials are no longer accepted or its LUN mask has changed. Other sessions are not
-    /// affected. With `again`, this also waits for sessions that an earlier call dropped.
+    /// Replaces a target's settings. A session is asked to log out if its initiator or credentials are no
+    /// longer accepted or its LUN mask has changed, and is dropped if it does not comply. Other sessions are
+    /// not affected. If `again` is set, also waits for sessions that an earlier call dropped.
     ///
     /// # Errors
     /// Fails if the target does not exist.

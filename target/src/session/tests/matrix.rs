@@ -148,8 +148,8 @@ const FUNCTIONS: [TaskManagementFunction; 9] = [
     TaskManagementFunction::Other(14),
 ];
 
-/// Numbers each PDU variant. A new function, kind, reason or PDU breaks this match, and must also be added to
-/// [`events`]; a test compares the two.
+/// Assigns a number to each PDU variant. The match is exhaustive, so a new variant fails to compile until it
+/// is added here. A test checks that [`events`] covers every number.
 fn ordinal(header: &InitiatorHeader) -> (u8, u8) {
     use TaskManagementFunction as F;
     match header {
@@ -520,8 +520,8 @@ fn requests_after_logout_are_rejected() {
     }
 }
 
-/// Requests in transit on another connection predate the logout. They must survive a logout for recovery, and
-/// are not protocol errors in a session logout.
+/// If a logout arrives on one connection, requests in transit on another may predate it. They must survive a
+/// logout for recovery, and must not count as protocol errors after a session logout.
 #[test]
 fn requests_are_not_rejected_after_logout_on_another_connection() {
     for (reason, begins) in [

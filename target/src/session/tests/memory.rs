@@ -19,7 +19,7 @@ fn solicited_data_stays_within_quota() {
 }
 
 #[test]
-fn quota_is_reserved_for_whole_command() {
+fn write_reserves_memory_quota_for_all_its_bursts_at_once() {
     let mut peer = Peer::new(SessionKind::Normal, |session, _, settings| {
         session.max_outstanding_r2t = 1;
         settings.solicited_bytes_max = 8192;
@@ -46,7 +46,7 @@ fn quota_is_reserved_for_whole_command() {
 }
 
 #[test]
-fn delivered_data_still_counts_against_quota() {
+fn write_data_counts_against_quota_until_command_completes() {
     let mut peer = Peer::new(SessionKind::Normal, |_, _, settings| settings.solicited_bytes_max = 2048);
     let tasks: Vec<_> = (0..2).map(|itt| peer.write(itt, 2048, &[], true)).collect();
     tasks.iter().for_each(|&task| peer.session.solicit(task, 2048));
@@ -94,7 +94,7 @@ fn hung_lun_does_not_starve_others() {
 }
 
 #[test]
-fn aborted_command_leaves_quota_queue() {
+fn aborted_write_stops_waiting_for_memory_quota() {
     let mut peer = Peer::new(SessionKind::Normal, |_, _, settings| settings.solicited_bytes_max = 2048);
     let first = peer.write(0, 2048, &[], true);
     peer.session.solicit(first, 2048);

@@ -113,7 +113,7 @@ fn r_data_snack_resegments_and_resends_response() {
 }
 
 #[test]
-fn snack_retransmits_only_sent_r2ts() {
+fn snack_retransmits_r2t_and_is_rejected_for_unsent_r2t() {
     let mut peer = at_level(1);
     let task = peer.write(7, 2048, &[], true);
     peer.session.solicit(task, 2048);
@@ -267,7 +267,7 @@ fn response_fence_orders_responses_across_connections() {
 }
 
 #[test]
-fn fast_abort_announces_terminated_tasks() {
+fn tasks_terminated_message_is_sent_only_with_fast_abort() {
     for (reporting, told) in [(TaskReporting::ResponseFence, false), (TaskReporting::FastAbort, true)] {
         let mut peer = with_two_connections(reporting);
         let task = peer.read(7, 512);
@@ -324,7 +324,7 @@ fn aborting_a_command_not_yet_received_closes_cmd_sn_gap() {
 }
 
 #[test]
-fn second_connection_loss_keeps_retention_deadline() {
+fn losing_connection_again_does_not_extend_task_retention() {
     let mut peer = at_level(2);
     peer.read(7, 512);
     let start = peer.now;

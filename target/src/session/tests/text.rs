@@ -43,7 +43,7 @@ fn only_valid_full_feature_phase_keys_are_accepted() {
 }
 
 #[test]
-fn rejected_negotiation_changes_nothing() {
+fn rejected_text_request_applies_none_of_its_keys() {
     let mut peer = Peer::normal();
     assert_eq!(
         answered(&mut peer, "MaxRecvDataSegmentLength=4096 MaxConnections=2 "),
@@ -85,7 +85,7 @@ fn tag(pdu: &TargetPdu) -> TargetTransferTag {
 }
 
 #[test]
-fn request_can_be_split_anywhere() {
+fn text_request_can_be_split_across_pdus_at_any_byte() {
     let whole = b"X-com.example.first=1\0X-com.example.second=2\0";
     for cut in 1..whole.len() - 1 {
         let mut peer = Peer::normal();

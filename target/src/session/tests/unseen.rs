@@ -34,7 +34,7 @@ fn unit_attention_is_unseen_until_exp_stat_sn_acknowledges_it() {
 }
 
 #[test]
-fn unseen_unit_attention_applies_to_both_lun_encodings() {
+fn unacked_unit_attention_also_applies_to_flat_lun_address() {
     let mut peer = Peer::normal();
     let (first, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
@@ -63,7 +63,7 @@ fn unacked_unit_attention_counts_as_seen_after_queue_depth_commands() {
 }
 
 #[test]
-fn mode_change_unit_attention_needs_no_acknowledgement() {
+fn mode_parameters_changed_counts_as_seen_without_ack() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::MODE_PARAMETERS_CHANGED);
@@ -71,7 +71,7 @@ fn mode_change_unit_attention_needs_no_acknowledgement() {
 }
 
 #[test]
-fn unit_attention_ack_does_not_apply_to_earlier_commands() {
+fn unit_attention_counts_as_unseen_for_commands_sent_before_ack() {
     for cid in [CID, Cid(2)] {
         let mut peer = Peer::normal();
         let (parameters, directory) = (ConnectionParameters::default(), Arc::new(Listing(1)));

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn nop_in_advertises_freed_slot() {
+fn nop_in_advertises_new_max_cmd_sn_after_abort() {
     let mut peer = Peer::normal();
     let tasks: Vec<_> = (1..=4).map(|itt| peer.read(itt, 16)).collect();
     assert!(peer.sent().is_empty());

@@ -113,7 +113,8 @@ impl Editor {
             self.add_target(keys);
             return self.keep_comments(Some(comments));
         }
-        // Append after all tables, or the LUNs that follow would belong to the new target.
+        // Put the new target at the end of the file, because any `[[target.lun]]` table below it would become
+        // one of its LUNs.
         let mut last = 0;
         each_table(self.document.as_table_mut(), &mut |table| last = last.max(table.position().unwrap_or(0)));
         push(self.document.as_table_mut(), "target", keys, Some(last + 1));
@@ -220,7 +221,8 @@ impl Editor {
         entries(self.document.as_table_mut(), "target").into_iter().nth(index)
     }
 
-    /// Keeps the comments above a removed table: they may be about the file, or about the table before it.
+    /// Preserves the comments that preceded a removed table, because they may describe the whole file or the
+    /// previous table.
     fn keep_comments(&mut self, removed: Option<Table>) {
         let Some(removed) = removed else { return };
         let comments = text_of(removed.decor().prefix());
@@ -374,7 +376,7 @@ fn push_inline(values: &mut Array, value: Value) {
     }
 }
 
-/// Removes a table from the array `key`, and returns it if it had a header.
+/// Removes a table from the array `key`. Returns the table, unless it was inline.
 fn remove(parent: &mut dyn TableLike, key: &str, index: usize) -> Option<Table> {
     let item = parent.get_mut(key)?;
     if let Some(tables) = item.as_array_of_tables_mut() {
@@ -431,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn lun_removal_keeps_numbers_and_comments() {
+    fn lun_removal_preserves_comments_and_other_lun_numbers() {
         let text = "[[target]]\nname = 'A'\n# alias = 'x'\n\n[[target.lun]]\npath = 'a'\n\n# data\n[[target.lun]]\npath = 'b' # big\n";
         assert_eq!(
             edited(text, |editor| editor.remove_lun(&lun(0))),
@@ -441,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn inline_arrays_keep_layout() {
+    fn editing_inline_lun_array_preserves_its_formatting() {
         let file = |luns: &str| format!("[[target]]\nname = 'A'\nlun = {luns} # end\n");
         let change = |luns: &str, edit: fn(&mut Editor), expected: &str| {
             assert_eq!(edited(&file(luns), edit), file(expected));

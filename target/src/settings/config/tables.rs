@@ -265,7 +265,7 @@ pub(crate) struct Target {
     pub(crate) chap: Vec<At<Chap>>,
     /// The target's mutual CHAP credential.
     pub(crate) mutual_chap: Option<At<Chap>>,
-    /// Allowed initiators; without any, all are.
+    /// The access list. If it is empty, all initiators are allowed by default.
     #[serde(default)]
     pub(crate) initiator: Vec<At<Initiator>>,
     pub(crate) others: Option<At<String>>,
@@ -386,7 +386,8 @@ pub struct Chap {
     pub secret_env: Option<At<String>>,
 }
 
-/// What an initiator sees: `[0, 2]` keeps the numbers, `{ 0 = 2 }` shows LUN 2 as number 0.
+/// An initiator's LUN mask. `[0, 2]` exposes LUNs 0 and 2 under their own numbers, and `{ 0 = 2 }` exposes
+/// LUN 2 as number 0.
 #[derive(Debug, PartialEq, Eq)]
 pub struct LunMap(pub BTreeMap<u16, u16>);
 

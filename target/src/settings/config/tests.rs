@@ -137,7 +137,7 @@ fn file_with_every_key_is_parsed_correctly() {
 }
 
 #[test]
-fn parser_recognises_every_listed_key() {
+fn parser_accepts_every_key_that_error_messages_suggest() {
     // Parse each key on its own, with a value of an invalid type. The error must not be "unknown key".
     for (table, keys) in tables::KEYS {
         let header = match table {
@@ -187,7 +187,7 @@ fn every_key_is_documented() {
 }
 
 #[test]
-fn errors_hide_inline_secrets() {
+fn error_messages_do_not_reveal_inline_secrets() {
     for file in fixtures("bad").iter().filter(|path| path.to_str().unwrap().contains("/inline_secret")) {
         assert!(!load_fixture(file).unwrap_err().to_string().contains("horse"), "{}", file.display());
     }

@@ -36,7 +36,7 @@ fn told(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn luns_are_updated_in_place_unless_identifiers_swap() {
+fn luns_update_in_place_unless_they_swap_serial_numbers() {
     let with = |a: &str, b: &str| {
         spec(
             &OLD.replace("a0.raw\"", &format!("a0.raw\", {a}"))

@@ -50,8 +50,8 @@ impl FollowedFiles {
         let lock = lock.upgrade()?;
         let now = current_path(&lock).filter(|now| now != opened)?;
         let (folder, key) = (now.parent()?, |found: Metadata| (found.dev(), found.ino()));
-        // Do not follow a rename of the state directory itself: it has been set aside, and the next start
-        // would not load a record from it.
+        // Follow only renames of ancestor directories. If the state directory itself was renamed, a restarted
+        // server would not load records from it.
         let is_same = folder.file_name() == opened.parent()?.file_name()
             && key(now.metadata().ok()?) == key(lock.metadata().ok()?);
         is_same.then(|| folder.into())

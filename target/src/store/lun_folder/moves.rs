@@ -25,7 +25,7 @@ use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
 use crate::store::replace::RECORD_BACKUP;
 
-/// Maximum attempts to copy a record that its owner keeps rewriting.
+/// Maximum attempts to copy a state file that a running server keeps rewriting.
 const COPIES_MAX: usize = 5;
 
 impl StatePaths<'_> {
@@ -53,7 +53,7 @@ impl StatePaths<'_> {
         let held = self.move_foreign_state_aside(files, found.as_ref(), held)?;
         let is_new = found.is_none();
         let identity = match found {
-            // A read-only LUN copies the state instead of moving it, even if its owner is not running.
+            // A read-only LUN copies the state instead of moving it, even if no server is using the original.
             Some(found) if !is_same(&found.folder, &self.folder) && reads => {
                 return Ok((held, self.copy(files, &found, random)?, true));
             }
@@ -80,8 +80,8 @@ impl StatePaths<'_> {
         }
         remove_pointer(files, &self.folder)?;
         let beside = StateLocation::BesideImage.folder_of(&self.image);
-        // LUNs that are opened later inspect this image's `IMAGE.lunkeep`. Call `begin` now if they would
-        // otherwise find that directory outdated or empty.
+        // Call `begin` now if this image's `IMAGE.lunkeep` would otherwise be outdated or empty, because
+        // opening the next LUNs may inspect that directory.
         let is_plain = if is_new {
             !beside.exists()
         } else {
@@ -274,16 +274,16 @@ impl StatePaths<'_> {
         let identity = LunIdentity { starts: [before, start], ..identity.clone() };
         let pointer = pointer_to(&self.folder, &identity);
         let leave = || {
-            // Lock `IMAGE.lunkeep` only if it has no pointer yet. With a pointer, only a read-only LUN can be
-            // using the state in that directory.
+            // Lock `IMAGE.lunkeep` only if it has no `moved.json` yet. Once that file exists, only a
+            // read-only LUN can be using the state in that directory.
             let _lock = if old.is_none() {
                 make_folder(files, &beside)?;
                 Some(lock(&beside, &self.image)?)
             } else {
                 None
             };
-            // Write the identity first. It holds the start numbers of both the old and the new pointer, so a
-            // power cut between the two writes is harmless.
+            // Write `identity.json` first. It matches the start numbers in both the old and the new
+            // `moved.json`, so a power cut between the two writes is harmless.
             write(files, &self.folder, &identity)?;
             record::save(files, &beside.join(MOVED), &pointer)
         };
@@ -304,8 +304,8 @@ impl StatePaths<'_> {
     }
 }
 
-/// Copies a file whose owner may be renaming or overwriting it, retrying if a record is torn. Returns
-/// `Ok(false)` if the file no longer exists.
+/// Copies a state file that a running server may be renaming or overwriting, and retries if the copy is torn.
+/// Returns `Ok(false)` if the file no longer exists.
 fn copy_file(files: &impl Files, from: &Path, to: &Path) -> Result<bool, StoreError> {
     let is_record = from.extension().is_some_and(|extension| extension == "json");
     for _ in 0..COPIES_MAX {

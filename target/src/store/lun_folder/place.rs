@@ -160,8 +160,9 @@ impl<'a> StatePaths<'a> {
         }
     }
 
-    /// The directories to check, in order of precedence. The last writer of the image left its state or a
-    /// pointer in `IMAGE.lunkeep`, if it could.
+    /// The directories in which to look for the state, in order of precedence. `IMAGE.lunkeep` is first,
+    /// because the last server to write the image left the state or a `moved.json` pointer there, if it
+    /// could.
     fn starts(&self) -> Vec<PathBuf> {
         let mut starts = vec![StateLocation::BesideImage.folder_of(&self.image), self.folder.clone()];
         starts.extend(self.location.earlier(&self.image));
@@ -253,8 +254,9 @@ impl<'a> StatePaths<'a> {
         })
     }
 
-    /// Whether the LUN has since been served with another copy of the state. An older pointer does not imply
-    /// this, since it may have been restored from a backup with the image.
+    /// Whether the state `found` is outdated, because the LUN has since been served with another copy. An
+    /// older start number in `moved.json` is accepted, since that file may have been restored from a backup
+    /// with the image.
     pub(super) fn is_stale(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
         let [before, last] = found.starts;
         Ok(self

@@ -77,8 +77,8 @@ impl LunFolder {
         Ok(SavedState { naa: naa.to_string(), serial, parameters, claims: BASE64.encode(&area) })
     }
 
-    /// Whether the LUN `naa` is being served: by this user on this host, or by anyone with the state directory
-    /// `folder`.
+    /// Whether the LUN `naa` is being served, either by one of this user's processes on this host, or by any
+    /// server that uses the state directory `folder`.
     pub(crate) fn is_serving(folder: &Path, naa: Naa) -> bool {
         let identity = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY));
         let is_there = identity.is_ok_and(|found| found.is_some_and(|found| found.naa == naa));

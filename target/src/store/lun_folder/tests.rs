@@ -57,7 +57,7 @@ fn naa(location: &StateLocation, image: &Path, random: [u8; 8]) -> Naa {
 }
 
 #[test]
-fn identity_persists_beside_image_and_in_state_directory() {
+fn identity_survives_reopening_with_either_state_location() {
     let dir = tempfile::tempdir().unwrap();
     for location in [StateLocation::BesideImage, StateLocation::Folder(dir.path().join("a/state"))] {
         let image = image(dir.path(), "disk.raw");
@@ -73,7 +73,7 @@ fn identity_persists_beside_image_and_in_state_directory() {
 }
 
 #[test]
-fn replaced_image_keeps_identity() {
+fn lun_keeps_identity_when_image_file_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = image(dir.path(), "disk.raw");
     let first = naa(&StateLocation::BesideImage, &path, ONE);
@@ -109,7 +109,7 @@ fn identity_moves_with_image() {
 }
 
 #[test]
-fn copied_identity_is_refused() {
+fn copied_identity_file_is_refused_while_original_image_exists() {
     let dir = tempfile::tempdir().unwrap();
     let original = image(dir.path(), "one.raw");
     let first = naa(&StateLocation::BesideImage, &original, ONE);
@@ -144,7 +144,7 @@ fn hard_link_to_image_may_share_its_identity() {
 }
 
 #[test]
-fn similarly_named_state_is_ignored() {
+fn state_lookup_ignores_similarly_named_files_and_directories() {
     let dir = tempfile::tempdir().unwrap();
     let path = image(dir.path(), "disk.img");
     image(dir.path(), "disk.img-backup");
@@ -203,7 +203,7 @@ fn switching_state_directories_keeps_latest_reservations() {
 }
 
 #[test]
-fn copied_pointer_file_is_refused_and_error_names_its_directory() {
+fn image_with_copied_moved_json_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (original, later) = (image(dir.path(), "one.raw"), StateLocation::Folder(dir.path().join("state")));
     naa(&StateLocation::BesideImage, &original, ONE);
@@ -312,7 +312,7 @@ fn state_of_read_only_lun_never_overrides_writable_state() {
 }
 
 #[test]
-fn missing_state_is_an_error() {
+fn writable_open_fails_while_state_directory_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -342,7 +342,7 @@ fn missing_state_is_an_error() {
 }
 
 #[test]
-fn reused_path_gets_new_identity() {
+fn new_image_at_path_of_moved_image_gets_new_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -374,7 +374,7 @@ fn identity_and_record(location: &StateLocation, image: &Path, access: Access) -
 }
 
 #[test]
-fn swapped_images_keep_their_state() {
+fn images_that_swap_paths_keep_identity_and_reservations() {
     for (first, access) in [(0, Access::ReadWrite), (1, Access::ReadWrite), (0, Access::ReadOnly)] {
         let dir = tempfile::tempdir().unwrap();
         let state = StateLocation::Folder(dir.path().join("state"));
@@ -478,7 +478,7 @@ fn identity_survives_renaming_image_and_state_directory() {
 }
 
 #[test]
-fn lost_state_error_advises_deleting_the_stale_copy() {
+fn error_for_deleted_state_directory_says_how_to_recover() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (state, beside) = (dir.path().join("state"), dir.path().join("disk.raw.lunkeep"));
@@ -498,7 +498,7 @@ fn lost_state_error_advises_deleting_the_stale_copy() {
 }
 
 #[test]
-fn path_of_moved_image_is_reusable_after_renaming_its_state() {
+fn renaming_state_directory_frees_old_path_of_moved_image() {
     let dir = tempfile::tempdir().unwrap();
     let old = image(dir.path(), "old.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -517,7 +517,7 @@ fn path_of_moved_image_is_reusable_after_renaming_its_state() {
 }
 
 #[test]
-fn replaced_read_only_image_keeps_identity() {
+fn read_only_lun_keeps_identity_when_image_file_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -569,7 +569,7 @@ fn open_fails_if_state_pointer_file_cannot_be_written() {
 }
 
 #[test]
-fn copied_state_is_detected_after_original_lun_restarts() {
+fn copied_moved_json_is_refused_even_after_original_lun_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let (original, copy) = (image(dir.path(), "one.raw"), image(dir.path(), "two.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -604,7 +604,7 @@ fn older_record_versions_are_read() {
 }
 
 #[test]
-fn image_with_same_name_does_not_get_moved_state() {
+fn moved_state_directory_is_not_used_for_other_image_of_same_name() {
     for is_there in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
@@ -632,7 +632,7 @@ fn image_with_same_name_does_not_get_moved_state() {
 }
 
 #[test]
-fn original_image_keeps_identity_after_conflicting_state_is_renamed() {
+fn renaming_state_directory_resolves_copied_identity_error() {
     let dir = tempfile::tempdir().unwrap();
     let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
     for folder in [&srv, &mnt] {
@@ -653,7 +653,7 @@ fn original_image_keeps_identity_after_conflicting_state_is_renamed() {
 }
 
 #[test]
-fn replaced_image_is_still_detected_after_read_only_open() {
+fn read_only_open_does_not_hide_that_image_file_was_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -700,7 +700,7 @@ fn identity_survives_moving_images_and_state_together() {
 }
 
 #[test]
-fn damaged_identity_is_not_replaced() {
+fn damaged_identity_file_is_reported_and_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     naa(&StateLocation::BesideImage, &image, ONE);
@@ -727,13 +727,13 @@ fn state_directory_is_locked_exclusively() {
 }
 
 #[test]
-fn device_without_state_directory_is_refused() {
+fn device_node_is_refused_unless_state_directory_is_configured() {
     let error = open(&StateLocation::BesideImage, Path::new("/dev/null"), ONE).unwrap_err();
     assert!(matches!(error, StoreError::NeedsStateFolder { .. }), "{error}");
 }
 
 #[test]
-fn device_symlink_keeps_identity_when_nodes_are_swapped() {
+fn identity_follows_symlink_when_devices_are_renumbered() {
     use std::os::unix::fs::symlink;
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));

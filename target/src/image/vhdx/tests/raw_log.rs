@@ -96,7 +96,7 @@ pub(super) fn base() -> Arc<MemoryFile> {
     write(&*disk, 0, &vec![1; 1 << 20]);
     disk.close().unwrap();
     assert_eq!(file.len().unwrap(), 5 * MIB);
-    // Clear the entries that this session logged.
+    // Erase the log entries left by the write above.
     file.punch_hole(RING..RING + RING_LEN).unwrap();
     file
 }
