@@ -189,9 +189,9 @@ impl Negotiation {
 
     /// Returns the keys that this side originates now, and records them as sent. No key is returned twice.
     ///
-    /// An initiator originates every relevant key. A target originates only keys whose default it cannot
-    /// accept and that the initiator did not send, so it calls this method after the initiator has sent all
-    /// its keys.
+    /// An initiator originates every relevant key, but omits `TaskReporting` and `iSCSIProtocolLevel` if it
+    /// accepts their defaults. A target originates only keys whose default it cannot accept and that the
+    /// initiator did not send, so it calls this method after the initiator has sent all its keys.
     pub fn begin(&mut self) -> Pairs {
         let mut pairs = Pairs::new();
         for row in KEYS {

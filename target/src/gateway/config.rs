@@ -12,6 +12,8 @@ use crate::store::rules_version::RulesVersion;
 /// The key of the shared setting that holds the group's name. Gateways of a group compare this setting
 /// instead of their login settings and LUN masks.
 pub(super) const GROUP: &str = "group";
+/// The member name of a server that is not a gateway.
+pub(super) const SINGLE_SERVER: &str = "-";
 const NAME_LEN_MAX: usize = 63;
 
 /// One RBD LUN on this server.
@@ -54,7 +56,7 @@ impl LunConfig {
     /// The name under which this server is a member. Servers without `--gateway` all use the same name, and
     /// so exclude each other.
     pub(super) fn member(&self) -> &str {
-        self.gateway.as_deref().unwrap_or("-")
+        self.gateway.as_deref().unwrap_or(SINGLE_SERVER)
     }
 
     /// Returns a copy in which `settings` contains only the gateway group's name. The login settings are left

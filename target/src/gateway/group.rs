@@ -38,9 +38,6 @@ pub(crate) type LunPlace = (String, u16, String);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LunList {
     pub(crate) luns: BTreeSet<LunPlace>,
-    /// Whether `group restore` wrote this version. If so, the progress reports of paused gateways may have
-    /// been lost, so the remaining reports may not cover every gateway.
-    pub(crate) restored: bool,
 }
 
 /// One version of the configuration.
@@ -214,7 +211,7 @@ impl GroupStore {
         luns: BTreeSet<LunPlace>,
         force: bool,
     ) -> Result<Option<Head>> {
-        self.list_luns(current.version + 1, LunList { luns, restored: false })?;
+        self.list_luns(current.version + 1, LunList { luns })?;
         self.store(current, current.version + 1, (text, secrets), force)
     }
 
@@ -234,7 +231,7 @@ impl GroupStore {
         // Choose a version number above all earlier ones, because a running gateway ignores a version that it
         // has already applied.
         let version = current.version.max(self.marked_version()? + 1) + 1;
-        self.list_luns(version, LunList { luns, restored: true })?;
+        self.list_luns(version, LunList { luns })?;
         self.store(&current, version, (text, secrets), false)
     }
 

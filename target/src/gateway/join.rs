@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::config::{GROUP, LunConfig, portal_group, relative_port};
+use super::config::{GROUP, LunConfig, SINGLE_SERVER, portal_group, relative_port};
 use super::error::{GatewayError, Result};
 use super::link::{Link, StateObject};
 use super::protocol::{self, Applicant};
@@ -102,7 +102,7 @@ _ if self.is_named_by(lun) => Ok(()),
     fn refusal(&self, other: &str, difference: Option<String>) -> GatewayError {
         let name = self.member();
         GatewayError::Refused(match difference {
-            _ if self.gateway.is_none() && other == name => {
+            _ if other == SINGLE_SERVER => {
                 "another server is serving this image; to share it, start each with --gateway NAME".into()
             }
             Some(difference) if other != name => {

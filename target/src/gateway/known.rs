@@ -176,4 +176,10 @@ impl KnownRecord {
         self.taken.clone_from(&self.latest);
         news
     }
+
+    /// The entries that a gateway with this name recorded, as initiator, LUN number and disk.
+    pub(crate) fn own_entries(&self) -> impl Iterator<Item = (&String, u16, u64)> {
+        let own = self.latest.uses().filter(|(.., it)| it.gateway == self.gateway);
+        own.map(|(initiator, number, it)| (initiator, number, it.disk))
+    }
 }

@@ -155,11 +155,6 @@ impl GatewayLun {
         self.shared.local.has_initiators.load(Ordering::Relaxed)
     }
 
-    /// Whether an evicted gateway may still be able to write.
-    pub(crate) fn is_fencing(&self) -> bool {
-        !self.shared.state().to_blocklist.is_empty()
-    }
-
     /// Whether a write that this gateway abandoned may still reach the image. Writes are abandoned when the
     /// gateway loses its membership or leaves the LUN's group.
     pub(crate) fn has_abandoned_writes(&self) -> bool {

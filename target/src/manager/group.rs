@@ -85,7 +85,7 @@ pub(crate) struct ApplyGroup {
     /// Only show what would change.
     #[serde(default)]
     pub(crate) check: bool,
-    /// Allow reusing LUN numbers under which logged-in initiators have seen different disks.
+    /// Allow reusing LUN numbers for different disks, and removing LUNs whose gateways cannot be checked.
     #[serde(default)]
     pub(crate) force: bool,
 }
@@ -292,7 +292,7 @@ impl Manager {
                 self.publish(group, current, &shared, force).await?
             };
             lock(&group.own)[1] = shared;
-            report.notes.extend(self.await_gateways(group, version).await?);
+            report.notes.extend(self.await_gateways(group, version, force).await?);
             report.done = true;
         }
         Ok(report)
@@ -315,33 +315,29 @@ impl Manager {
 
     /// Blocklists every gateway that could still write under a configuration older than `version`. For a LUN
     /// that this gateway serves, the LUN's coordinator does the blocklisting.
+    ///
+    /// `force` skips removed LUNs whose state cannot be read, once all gateways of the group have closed them.
     async fn fence_outdated(
         &self,
         reports: &BTreeMap<String, Report>,
         version: u64,
+        force: bool,
     ) -> Result<Fencing, Refusal> {
         let updated = reports.iter().filter(|(_, report)| report.applied >= version);
         let updated: BTreeSet<_> = updated.map(|(name, _)| name.clone()).collect();
-        let are_all_updated = updated.len() == reports.len();
+        let outdated = reports.keys().find(|name| !updated.contains(*name)).cloned();
         let group = self.own_group()?;
         let mut lists = group.call(GroupStore::lun_lists).await?;
         lists.retain(|(own, _), _| *own <= version);
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
         let current = luns_of(&self.configuration.current());
-        let have_all_reported = are_all_updated && !lists.values().any(|list| list.restored);
         // Check every LUN even if all gateways have reported the new version, since a server outside the
         // group writes no progress reports.
         let mut luns = &listed | &current;
         let (served, members) = (self.inventoried(), updated.clone());
-        let is_limited = move |lun: &GatewayLun| match have_all_reported {
-            true => Ok(!lun.is_fencing()),
-            // Read the LUN's gateway list from Ceph, since the cached list may lack a gateway that has just
-            // joined.
-            false => lun.is_limited_to(&members),
-        };
         let check = move |(at, lun): (LunAddress, Arc<PreparedLun>)| {
             let place = (at.target.to_string(), at.number, lun.path.to_string_lossy().into());
-            (place, gateway_of(&lun).map_or(Ok(true), &is_limited))
+            (place, gateway_of(&lun).map_or(Ok(true), |lun| lun.is_limited_to(&members)))
         };
         for (place, is_limited) in blocking(move || Ok(parallel_map(served, check))).await? {
             match is_limited {
@@ -360,15 +356,20 @@ impl Manager {
                 return Ok(Fencing::Done);
             };
             match offline::shut_out(&client, &place, (&target, lun.1), &updated, name.as_deref()) {
-                Err(error) if error.is_permanent() && current.contains(&lun) => {
+                Err(error) if error.is_permanent() => {
+                    let advice = match &outdated {
+                        Some(name) => format!("start gateway {name}"),
+                        None if force && !current.contains(&lun) => return Ok(Fencing::Done),
+                        None => {
+                            "stop all servers of this image and remove the LUN with `ctl group apply --force`"
+                                .into()
+                        }
+                    };
                     Ok(Fencing::Impossible(format!(
-                        "cannot check which gateways serve {place}: {error}; repeat the command through a \
-                         gateway that can open this LUN, or remove the LUN"
+                        "cannot check which gateways serve {place}: {error}. Repeat the command through a \
+                         gateway that can open it, or {advice}"
                     )))
                 }
-                // Ignore the error, so that a broken LUN can still be removed. This is safe because every
-                // gateway has reported that it closed the LUN.
-                Err(error) if error.is_permanent() && are_all_updated => Ok(Fencing::Done),
                 result => result.map(|is_done| if is_done { Fencing::Done } else { Fencing::Pending }),
             }
         };
@@ -386,7 +387,8 @@ impl Manager {
 
     /// Waits until all running gateways have applied `version`. Returns a warning for each gateway that is
     /// down or paused and has not applied it.
-    async fn await_gateways(&self, group: &Group, version: u64) -> Result<Vec<String>, Refusal> {
+    /// `force` is that of [`Self::fence_outdated`].
+    async fn await_gateways(&self, group: &Group, version: u64, force: bool) -> Result<Vec<String>, Refusal> {
         let incomplete = |causes: String| Refusal::failed(format!("version {version} {STORED}: {causes}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
         let ((_, mut last), since) = (poll().await?, Instant::now());
@@ -409,7 +411,7 @@ impl Manager {
             if waiting.is_empty() && (down.is_empty() && version > 1 || since.elapsed() > POLL * 4) {
                 // A paused gateway keeps its old rules and LUNs, so it must be blocklisted before the change
                 // is reported as complete.
-                match self.fence_outdated(&reports, version).await {
+                match self.fence_outdated(&reports, version, force).await {
                     Ok(Fencing::Done) => {}
                     Ok(Fencing::Impossible(cause)) => return Err(incomplete(cause)),
                     _ if since.elapsed() <= APPLY_TIMEOUT => continue,
@@ -470,7 +472,7 @@ impl Manager {
             self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
         changes.iter().for_each(|change| self.adopt(change, &new));
         drop(under_way);
-        let notes = self.await_gateways(group, version).await?;
+        let notes = self.await_gateways(group, version, false).await?;
         Ok((changes.iter().map(ToString::to_string).collect(), notes))
     }
 
@@ -520,14 +522,14 @@ impl Manager {
                 self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
         }
         drop(locks);
-        self.await_gateways(group, version).await
+        self.await_gateways(group, version, false).await
     }
 
     /// Fails unless the group's latest version is in force on every gateway.
     pub(super) async fn await_group(&self) -> Result<(), Refusal> {
         let Some(group) = &self.configuration.group else { return Ok(()) };
         let current = group.call(GroupStore::read).await?;
-        self.await_gateways(group, current.version).await.map(drop)
+        self.await_gateways(group, current.version, false).await.map(drop)
     }
 
     /// Applies an unsaved `ctl` change to `spec`.

@@ -16,7 +16,7 @@ use crate::settings::model::ServeSpec;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
-use crate::volume::numbers::{self, View};
+use crate::volume::numbers::{self, Recording, View};
 
 type Served = BTreeMap<u16, Arc<PreparedLun>>;
 
@@ -115,12 +115,13 @@ impl Manager {
         config: &ServeSpec,
         (target, access): (&IscsiName, &AccessRules),
         luns: Served,
+        reason: Recording,
     ) -> Result<(), Refusal> {
         if config.ceph.gateway.is_none() {
             return Ok(());
         }
         let (config, name, access) = (config.clone(), target.clone(), access.clone());
-        let recording = blocking(move || numbers::record(&config, (&name, &access), &luns, &[]));
+        let recording = blocking(move || numbers::record(&config, (&name, &access), &luns, reason));
         recording.await.map_err(|refusal| unavailable(target, refusal))
     }
 
@@ -131,8 +132,10 @@ impl Manager {
         let mut removed = luns.iter().filter_map(|lun| gateway_of(served.get(lun)?));
         let is_seen = removed.any(|lun| numbers::may_redirect(&config) || lun.has_initiators());
         let (true, Ok(access)) = (is_seen, self.access(Some(target))) else { return };
-        if let Err(refusal) =
-            blocking(move || numbers::record(&config, (&name, &access), &served, &luns)).await
+        if let Err(refusal) = blocking(move || {
+            numbers::record(&config, (&name, &access), &served, Recording::Refresh { removed: luns })
+        })
+        .await
         {
             tracing::warn!("{}", unavailable(target, refusal).reason);
         }
@@ -142,7 +145,8 @@ impl Manager {
     pub(super) async fn record_all(&self, config: &ServeSpec) -> Result<(), Refusal> {
         let targets: Vec<_> = self.inventory().values().cloned().collect();
         for target in targets {
-            self.record_numbers(config, (&target.name, &target.access), target.luns.clone()).await?;
+            let reason = Recording::Refresh { removed: Vec::new() };
+            self.record_numbers(config, (&target.name, &target.access), target.luns.clone(), reason).await?;
         }
         Ok(())
     }
@@ -154,6 +158,6 @@ impl Manager {
         access: &AccessRules,
         luns: Served,
     ) -> Result<(), Refusal> {
-        self.record_numbers(&self.configuration.active(), (target, access), luns).await
+        self.record_numbers(&self.configuration.active(), (target, access), luns, Recording::Export).await
     }
 }

@@ -13,7 +13,7 @@ use lunkeep_common::name::IscsiName;
 use super::membership::blocking;
 use super::state::Manager;
 use crate::gateway::GatewayError;
-use crate::gateway::known::{KnownRecord, Places};
+use crate::gateway::known::{InitiatorDisks, KnownRecord, Places};
 use crate::iscsi::known_disks::learn;
 use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
@@ -21,6 +21,8 @@ use crate::volume::lun::{Prepared, PreparedLun, gateway_of};
 
 /// How often the known disks are exchanged with other gateways. A login triggers an exchange immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// An identifier that matches no disk.
+const UNKNOWN_DISK: u64 = 0;
 
 /// The shared record of known disks for each of this gateway's targets.
 #[derive(Default)]
@@ -38,18 +40,36 @@ async fn read(spec: &ServeSpec, target: &IscsiName, places: Option<Places>) -> O
     record.inspect_err(|refusal| warn(target, &refusal.reason)).ok()
 }
 
+/// The entries to learn from a `record` that was just read. They include this gateway's own entries where the
+/// `local` record differs, since a reinstallation or a new portal loses the local record.
+fn initial_entries(record: &mut KnownRecord, target: &IscsiName, local: &KnownDisks) -> InitiatorDisks {
+    let mut entries = record.take_news();
+    for (initiator, number, shared) in record.own_entries() {
+        let disk =
+            match local.nexuses.get(&format!("{initiator} {target}")).and_then(|disks| disks.get(&number)) {
+                None => shared,
+                Some(&disk) if disk == shared => continue,
+                // Either record may be the newer one, so make the initiator attach the LUN again.
+                Some(_) => UNKNOWN_DISK,
+            };
+        entries.entry(initiator.clone()).or_default().insert(number, disk);
+    }
+    entries
+}
+
 fn warn(target: &IscsiName, error: &str) {
     tracing::warn!(%target, %error, "cannot share the disks that initiators have with other gateways");
 }
 
 impl KnownRecords {
-    /// Adds to `known` the disks that initiators have used through other gateways. Call before the server
+    /// Adds to `known` the disks that initiators have used through any gateway. Call before the server
     /// accepts logins.
     pub(crate) async fn read(spec: &ServeSpec, prepared: &Prepared, known: &mut KnownDisks) -> Self {
         let mut records = Self::default();
         for target in &prepared.targets {
             if let Some(mut record) = read(spec, &target.name, places(target.luns.values())).await {
-                let changed = learn(known.nexuses.clone().into_iter(), &target.name, &record.take_news());
+                let entries = initial_entries(&mut record, &target.name, known);
+                let changed = learn(known.nexuses.clone().into_iter(), &target.name, &entries);
                 known.nexuses.extend(changed);
                 records.0.insert(target.name.clone(), record);
             }
@@ -106,11 +126,12 @@ impl KnownRecords {
 }
 
 impl Manager {
-    /// Reads the disks that initiators have used through other gateways. Call it before serving `luns` in
+    /// Reads the disks that initiators have used through any gateway. Call it before serving `luns` in
     /// `target`.
     pub(super) async fn read_known_disks(&self, target: &IscsiName, luns: &BTreeMap<u16, Arc<PreparedLun>>) {
         if let Some(mut record) = read(&self.configuration.active(), target, places(luns.values())).await {
-            self.server.learn_disks(target, &record.take_news());
+            self.server
+                .learn_disks(target, &initial_entries(&mut record, target, &self.server.known_disks()));
         }
     }
 }

@@ -93,6 +93,10 @@ impl Manager {
         access: Option<&AccessRules>,
         luns: &Luns,
     ) -> Result<(), String> {
+        // In a gateway group, only the shared history decides, so that all gateways reach the same result.
+        if self.configuration.group.is_some() {
+            return Ok(());
+        }
         let seen = self.seen_numbers();
         for (initiator, peer, own) in self.server.grants(target) {
             let grant = access.map_or(Some(&own), |access| Some(access.admit(&initiator, peer)?.0));

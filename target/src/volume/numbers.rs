@@ -31,7 +31,7 @@ struct Mapping {
 }
 
 /// The LUN numbers under which each initiator of a target sees a set of LUNs.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct View {
     /// The names of all access entries, including those that see none of the LUNs.
     named: BTreeSet<String>,
@@ -134,38 +134,58 @@ pub(crate) fn history<P: AsRef<Path>>(
     (!homes.is_empty()).then(|| History { client: ceph.client.clone(), homes, target: target.clone() })
 }
 
-/// Records in the history that the initiators of `target` now see `luns`, replacing the earlier entries for
-/// those LUN numbers. Blocks.
+/// The reason for a call of [`record`].
+pub(crate) enum Recording {
+    /// The LUNs are about to be exported, and replace the disks that had their numbers.
+    Export,
+    /// The LUNs are already exported, and those in `removed` are about to be removed. Numbers that the history
+    /// gives to other disks are skipped, since they may have been reused while this gateway was paused.
+    Refresh { removed: Vec<u16> },
+}
+
+/// Records in the history that the initiators of `target` see `luns`. Blocks.
 ///
-/// Without redirection, an initiator changes gateways only if an address moves. A gateway that never
-/// redirects therefore adds only the LUNs in `removed`, and only if some gateway has an initiator for them.
+/// Without redirection, an initiator changes gateways only if an IP address moves. A gateway that never
+/// redirects therefore adds only removed LUNs, and only if some gateway has an initiator for them.
 pub(crate) fn record(
     config: &ServeSpec,
     (target, access): (&IscsiName, &AccessRules),
     luns: &BTreeMap<u16, Arc<PreparedLun>>,
-    removed: &[u16],
+    recording: Recording,
 ) -> Result<(), GatewayError> {
     let Some(history) = history(&config.ceph, target, luns.values().map(|lun| &lun.path)) else {
         return Ok(());
     };
     let until_restart = !may_redirect(config);
     let view = View::new(access, luns.keys().copied());
-    let (mut current, mut added) = (HashSet::new(), Vec::new());
-    for Mapping { initiator, number, lun: own } in view.mappings.iter().cloned() {
+    let (mut current, mut added, mut disks) = (HashSet::new(), Vec::new(), BTreeMap::new());
+    for mapping in &view.mappings {
+        let Mapping { initiator, number, lun: own } = mapping.clone();
         let Some((lun, gateway)) = luns.get(&own).and_then(|lun| Some((lun, gateway_of(lun)?))) else {
             continue;
         };
         let (image, block_len) = (lun.image().spec.path.clone(), lun.disk.geometry().logical_block);
         let binding = Binding { initiator, number, image, naa: lun.naa, block_len, until_restart };
-        if !until_restart || removed.contains(&own) && gateway.has_initiators() {
-            added.push(binding.clone());
+        let is_removed = matches!(&recording, Recording::Refresh { removed } if removed.contains(&own));
+        if !until_restart || is_removed && gateway.has_initiators() {
+            added.push((mapping.clone(), binding.clone()));
         }
+        disks.insert(own, (lun.naa, block_len));
         current.extend([Binding { until_restart: false, ..binding.clone() }, binding]);
     }
     let change = move |known: &mut Vec<Binding>, is_home: bool| {
-        view.retire(known, &current);
+        let mut valid = view.clone();
+        if let Recording::Refresh { .. } = recording {
+            for (index, new) in view.successors(known) {
+                if !disks.get(&new.lun).is_some_and(|&(naa, len)| known[index].is(Some(naa), Some(len))) {
+                    valid.mappings.remove(new);
+                }
+            }
+        }
+        valid.retire(known, &current);
         let stored: HashSet<_> = known.iter().cloned().collect();
-        known.extend(added.iter().filter(|new| is_home && !stored.contains(new)).cloned());
+        let added = added.iter().filter(|(mapping, _)| is_home && valid.mappings.contains(mapping));
+        known.extend(added.map(|(_, new)| new).filter(|new| !stored.contains(new)).cloned());
     };
     history.update(change).map(drop)
 }

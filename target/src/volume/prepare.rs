@@ -75,7 +75,8 @@ impl Prepared {
 fn record_numbers(spec: &ServeSpec, targets: &[PreparedTarget]) -> Result<(), PrepareError> {
     let record = |(target, own): (&PreparedTarget, &TargetSpec)| {
         let Some(first) = target.luns.values().find(|lun| is_rbd(&lun.path)) else { return Ok(()) };
-        let recorded = numbers::record(spec, (&target.name, &own.access), &target.luns, &[]);
+        let recorded =
+            numbers::record(spec, (&target.name, &own.access), &target.luns, numbers::Recording::Export);
         recorded.map_err(|error| refused(&first.image().spec, error).into())
     };
     parallel_map(targets.iter().zip(&spec.targets).collect(), record).into_iter().collect()

@@ -23,7 +23,7 @@ pub(super) enum Command {
         /// Only show what would change
         #[arg(long)]
         check: bool,
-        /// Reuse LUN numbers even if logged-in initiators have seen different disks at those numbers
+        /// Allow reusing LUN numbers for different disks, and removing LUNs whose gateways cannot be checked
         #[arg(long)]
         force: bool,
     },

@@ -1,6 +1,7 @@
 //! One configuration for a group of gateways.
 
 mod joining;
+mod reuse;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -622,8 +623,7 @@ fn paused_owner_is_blocklisted_even_if_restored_config_omits_its_lun() {
         let names = rados(&["listxattr", "lunkeep.founded.site"]);
         Vec::from_iter(names.lines().filter(|name| name.starts_with("luns.")).map(String::from))
     };
-    let stored =
-        format!(r#"{{"luns":[["{}",0,"{}"]],"restored":false}}"#, iqn_of(&site.pool), site.pool.image("d0"));
+    let stored = format!(r#"{{"luns":[["{}",0,"{}"]]}}"#, iqn_of(&site.pool), site.pool.image("d0"));
     assert_eq!(rados(&["getxattr", "lunkeep.founded.site", &lists()[0]]).trim(), stored);
     a.stop();
     b.daemon().signal(Signal::STOP);
@@ -688,59 +688,4 @@ fn lun_number_conflict_is_detected_if_gateways_share_only_one_pool() {
     let _a = Target::start(command("a", &own));
     let said = run(&mut command("b", &other), PATIENCE).expect_failure();
     assert!(said.contains("may know LUN 0"), "{said}");
-}
-
-/// Logs in and writes without rescanning, as QEMU does on reconnect. The flag is whether the write succeeded.
-fn resumes(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
-    let mut peer = site.login(gateway, initiator, None).unwrap();
-    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
-    let sense = peer.write16(0, 0, &[7; 512], 512).sense_code();
-    assert!(matches!(sense, None | Some((5, 0x25, 0))), "{sense:?}");
-    (sense.is_none(), peer)
-}
-
-#[test]
-fn reused_lun_number_rejects_writes_until_initiator_rescans() {
-    let Some(site) = Site::new() else { return };
-    let start = |name: &str, image: &str| {
-        let text = site.target("[limits]\nping_interval = 300").replace("/d0", image);
-        Target::start(site.command(PROGRAMS.target, name, &text))
-    };
-    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
-    let record = || site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
-    let a = start("a", "/old");
-    let (has_written, _peer) = resumes(&site, &a, ONE);
-    assert!(has_written);
-    wait_for("a records the initiator", || record().contains(ONE).then_some(()));
-    a.stop();
-
-    let (b, c) = (start("b", "/new"), start("c", "/new"));
-    site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
-    let (has_written, mut peer) = resumes(&site, &b, ONE);
-    assert!(!has_written && site.pool.export("new")[0] == 0);
-    assert!(resumes(&site, &b, TWO).0, "control");
-
-    // After the initiator has sent INQUIRY through one gateway, all gateways let it write to the new disk.
-    assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
-    site.ctl("b", &["gateway", "move", "0", "c"]).expect_success();
-    wait_for("c admits the initiator", || {
-        let (has_written, peer) = resumes(&site, &c, ONE);
-        peer.logout();
-        has_written.then_some(())
-    });
-}
-
-#[test]
-fn initiator_recorded_as_having_seen_another_disk_cannot_write() {
-    let Some(site) = Site::new() else { return };
-    let fixture = foreign::root().join("fixtures/gateway-known-1.json");
-    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
-    site.pool
-        .run("rados", &["-p", site.pool.name(), "put", &object, fixture.to_str().unwrap()])
-        .expect_success();
-    // Add the LUN only after the gateway has started.
-    let a = Target::start(site.command(PROGRAMS.target, "a", ""));
-    let disk = format!("{},size=4M", site.pool.image("d0"));
-    site.ctl("a", &["target", "add", &iqn_of(&site.pool), "--disk", &disk]).expect_success();
-    assert_eq!([ONE, TWO].map(|name| resumes(&site, &a, name).0), [false, true]);
 }

@@ -43,32 +43,33 @@ fn revocation_fails_on_a_gateway_that_cannot_read_a_lun() {
     assert!(site.login(&b, TWO, None).is_none());
     assert!(revoke("b").expect_failure().contains("cannot check"));
     assert!(revoke("a").expect_failure().contains("there is no entry"));
-    site.apply("b", &site.target(&initiators(&[ONE]))).expect_success();
+
+    // Removing the LUN does not skip the check, except with `--force`.
+    assert!(site.apply("b", &site.target(&initiators(&[ONE]))).expect_failure().contains("cannot check"));
+    assert!(revoke("b").expect_failure().contains("cannot check"));
+    site.ctl("b", &["group", "apply", "--force", &site.folder.name("new.toml")]).expect_success();
     assert!(revoke("b").expect_failure().contains("there is no entry"));
 }
 
 #[test]
-fn forced_reuse_of_a_lun_number_rejects_writes_until_initiators_rescan() {
+fn revocation_fails_while_a_gateway_without_group_serves_an_ungrouped_lun() {
+    if !full() {
+        return skip("", "waits for a timeout: tests/run --full");
+    }
     let Some(site) = Site::new() else { return };
-    let limits = "[limits]\nping_interval = 300";
-    let (a, b) = (site.start("a", &site.target(limits)), site.start("b", limits));
-    let ((_, mut staying), (_, leaving)) = (resumes(&site, &a, ONE), resumes(&site, &a, TWO));
-    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
-    let record = || site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
-    wait_for("a records the initiator", || record().contains(TWO).then_some(()));
-    drop(leaving);
-
-    let file = site.folder.write("new.toml", site.target("").replace("/d0", "/new"));
-    site.ctl("b", &["group", "apply", "--force", file.to_str().unwrap()]).expect_success();
-    site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
-    assert!(!resumes(&site, &b, TWO).0);
-    site.ctl("b", &["gateway", "move", "0", "a"]).expect_success();
-    wait_for("the LUN is ready", || staying.is_ready(0).then_some(()));
-    assert_eq!(staying.write16(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
-    assert_eq!(site.pool.export("new")[0], 0);
-
-    assert_eq!(staying.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
-    assert_eq!(staying.write16(0, 0, &[7; 512], 512).status, 0);
+    let mut a = site.start("a", &site.target(&initiators(&[ONE])));
+    site.ctl("a", &["access", "allow", TWO]).expect_success();
+    a.daemon().signal(Signal::STOP);
+    PROGRAMS
+        .target(["image", "state", "ungroup", &site.pool.image("d0"), "--ceph-conf", &site.pool.conf()])
+        .expect_success();
+    let _b = Target::start(site.command(PROGRAMS.target, "b", &site.target(&initiators(&[TWO]))));
+    a.daemon().signal(Signal::CONT);
+    a.wait_for_log("settings have changed");
+    let mut revoke = Command::new(PROGRAMS.target);
+    revoke.args(["ctl", "--state", &site.folder.name("a"), "access", "revoke", TWO]);
+    let said = run(&mut revoke, PATIENCE * 4).expect_failure();
+    assert!(said.contains("lacks `group`"), "{said}");
 }
 
 fn rados(site: &Site, words: &[&str]) -> String {

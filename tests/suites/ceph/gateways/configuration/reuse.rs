@@ -1,0 +1,120 @@
+//! Initiators and gateways that return after a LUN number was given to another disk.
+
+use super::*;
+
+/// The peers answer no pings while the tests run other programs.
+const LIMITS: &str = "[limits]\nping_interval = 300";
+
+/// Waits until the gateways' shared record of used disks names `initiator`.
+fn wait_until_recorded(site: &Site, initiator: &str) {
+    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
+    let record = || site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
+    wait_for("the initiator is recorded", || record().contains(initiator).then_some(()));
+}
+
+/// Logs in and writes without rescanning, as QEMU does on reconnect. The flag is whether the write succeeded.
+fn resumes(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
+    let mut peer = site.login(gateway, initiator, None).unwrap();
+    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
+    let sense = peer.write16(0, 0, &[7; 512], 512).sense_code();
+    assert!(matches!(sense, None | Some((5, 0x25, 0))), "{sense:?}");
+    (sense.is_none(), peer)
+}
+
+#[test]
+fn reused_lun_number_rejects_writes_until_initiator_rescans() {
+    let Some(site) = Site::new() else { return };
+    let start = |name: &str, image: &str| {
+        let text = site.target(LIMITS).replace("/d0", image);
+        Target::start(site.command(PROGRAMS.target, name, &text))
+    };
+    let a = start("a", "/old");
+    let (has_written, _peer) = resumes(&site, &a, ONE);
+    assert!(has_written);
+    wait_until_recorded(&site, ONE);
+    a.stop();
+
+    let (b, c) = (start("b", "/new"), start("c", "/new"));
+    site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
+    let (has_written, mut peer) = resumes(&site, &b, ONE);
+    assert!(!has_written && site.pool.export("new")[0] == 0);
+    assert!(resumes(&site, &b, TWO).0, "control");
+
+    // After the initiator has sent INQUIRY through one gateway, all gateways let it write to the new disk.
+    assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    site.ctl("b", &["gateway", "move", "0", "c"]).expect_success();
+    wait_for("c admits the initiator", || {
+        let (has_written, peer) = resumes(&site, &c, ONE);
+        peer.logout();
+        has_written.then_some(())
+    });
+}
+
+#[test]
+fn initiator_recorded_as_having_seen_another_disk_cannot_write() {
+    let Some(site) = Site::new() else { return };
+    let fixture = foreign::root().join("fixtures/gateway-known-1.json");
+    let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
+    site.pool
+        .run("rados", &["-p", site.pool.name(), "put", &object, fixture.to_str().unwrap()])
+        .expect_success();
+    // Add the LUN only after the gateway has started.
+    let a = Target::start(site.command(PROGRAMS.target, "a", ""));
+    let disk = format!("{},size=4M", site.pool.image("d0"));
+    site.ctl("a", &["target", "add", &iqn_of(&site.pool), "--disk", &disk]).expect_success();
+    assert_eq!([ONE, TWO].map(|name| resumes(&site, &a, name).0), [false, true]);
+}
+
+#[test]
+fn forced_reuse_of_a_lun_number_rejects_writes_until_initiators_rescan() {
+    let Some(site) = Site::new() else { return };
+    let (a, b) = (site.start("a", &site.target(LIMITS)), site.start("b", LIMITS));
+    let ((_, mut staying), (_, leaving)) = (resumes(&site, &a, ONE), resumes(&site, &a, TWO));
+    wait_until_recorded(&site, TWO);
+    drop(leaving);
+
+    let file = site.folder.write("new.toml", site.target("").replace("/d0", "/new"));
+    site.ctl("b", &["group", "apply", "--force", file.to_str().unwrap()]).expect_success();
+    site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
+    assert!(!resumes(&site, &b, TWO).0);
+    site.ctl("b", &["gateway", "move", "0", "a"]).expect_success();
+    wait_for("the LUN is ready", || staying.is_ready(0).then_some(()));
+    assert_eq!(staying.write16(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
+    assert_eq!(site.pool.export("new")[0], 0);
+
+    assert_eq!(staying.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    assert_eq!(staying.write16(0, 0, &[7; 512], 512).status, 0);
+}
+
+#[test]
+fn reinstalled_gateway_rejects_writes_for_the_old_disk() {
+    let Some(site) = Site::new() else { return };
+    let start =
+        |image| Target::start(site.command(PROGRAMS.target, "a", &site.target(LIMITS).replace("/d0", image)));
+    let a = start("/old");
+    let _peer = resumes(&site, &a, ONE);
+    wait_until_recorded(&site, ONE);
+    a.stop();
+    std::fs::remove_dir_all(site.folder.file("a")).unwrap();
+    let a = start("/new");
+    assert_eq!([ONE, TWO].map(|name| resumes(&site, &a, name).0), [false, true]);
+}
+
+#[test]
+fn gateway_paused_during_forced_reuse_serves_the_new_disk() {
+    let Some(site) = Site::new() else { return };
+    let (mut a, b) = (site.start("a", &site.target(LIMITS)), site.start("b", ""));
+    let _peer = resumes(&site, &a, ONE);
+    a.daemon().signal(Signal::STOP);
+    site.ctl("b", &["--save", "lun", "remove", "0"]).expect_success();
+    let new = site.pool.image("new");
+    site.ctl("b", &["lun", "add", "--number", "0", "--force", &format!("{new},size=4M")]).expect_success();
+    a.daemon().signal(Signal::CONT);
+    let is_new =
+        |gateway: &Target| PROGRAMS.ctl(gateway, &["status"])["targets"][0]["luns"][0]["path"] == new;
+    wait_for("a serves the new disk", || is_new(&a).then_some(()));
+
+    // A start would be refused if gateway a had written the old disk back to the history of LUN numbers.
+    b.stop();
+    assert!(is_new(&site.start("b", "")));
+}
