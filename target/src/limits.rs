@@ -126,8 +126,8 @@ pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
 /// first request to a LUN. That reserve must fit one command of [`TRANSFER_LEN_MAX`].
 pub const MEMORY_BUDGET_MIN: u64 = 256 << 20;
 
-/// Per-medium limit on concurrent WRITE SAME commands longer than 1 MiB. These commands use no buffer memory,
-/// so nothing else limits how long they delay a fence.
+/// Per-medium limit on concurrent WRITE SAME commands longer than 1 MiB. A fence waits for all writes in
+/// flight. The memory budget bounds ordinary writes, but not WRITE SAME, which needs almost no buffer.
 pub const LONG_WRITES_MAX: usize = 4;
 
 /// Idle read buffers of up to 1 MiB kept for reuse. Enough for eight sessions with a queue depth of 4.

@@ -14,8 +14,8 @@ use crate::device::{Followed, Nexus, PortGroup, ReservationEvent};
 use crate::store::reservations::{Kept, KeptRegistration};
 use crate::store::{Naa, parameters, record};
 
-/// Number of recent reservation changes kept for their unit attentions. A gateway that falls further behind
-/// misses the older changes' unit attentions and aborts, but still drains the I/O that the new record forbids.
+/// Number of recent reservation changes kept in the state. A gateway that falls further behind raises no unit
+/// attentions and aborts no tasks for the older changes. It still drains the I/O of fenced initiators.
 const CHANGES_MAX: usize = 16;
 
 pub(super) type State = protocol::State<Lun>;

@@ -112,8 +112,8 @@ impl View {
     }
 
     /// Replaces the session's LUNs: attaches the nexus to new units, and raises REPORTED LUNS DATA HAS
-    /// CHANGED on all. The caller has already withdrawn removed units from the nexus; they stay listed until
-    /// [`View::forget`].
+    /// CHANGED on every unit in the view. The caller has already stopped this nexus's access to removed
+    /// units. They stay in `leaving` until [`View::forget`].
     pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, grant: &Grant, served: &LunView) {
         let units = grant.view(served);
         let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);

@@ -40,7 +40,7 @@ use crate::limits::{COPY_CHUNK, WRITE_SAME_LEN_MAX};
 pub(crate) struct Origin {
     pub(crate) nexus: NexusId,
     pub(crate) initiator: InitiatorPort,
-    /// The logical units that it sees.
+    /// The logical units visible to the initiator.
     pub(crate) units: Vec<Arc<Unit>>,
     /// Limits the session's concurrent copies.
     pub(crate) copies: Arc<Semaphore>,

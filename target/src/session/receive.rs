@@ -32,7 +32,7 @@ const OPCODE_MASK: u8 = 0x3f;
 /// I bit of the first byte of a header (RFC 7143 §11.2.1.1).
 const IMMEDIATE: u8 = 0x40;
 
-/// Opcodes of requests without a CmdSN.
+/// Opcodes of requests that do not consume a CmdSN.
 const LOGIN_REQUEST: u8 = 0x03;
 const DATA_OUT: u8 = 0x05;
 const SNACK: u8 = 0x10;

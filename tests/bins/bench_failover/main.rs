@@ -26,13 +26,13 @@ use timeline::Fault;
 const HELP: &str = "\
 Usage: tests/bench-failover [--failovers N] [--parallel N] [--only FAULT]... [--json FILE] [--plot FILE.svg] [--help]
 
-Starts clusters of three nodes as real processes, each with a program that writes tagged records to a LUN all the time. Whoever has the LUN is
-killed (kill), stopped and resumed (freeze), loses its network for a while (cut), or has to hand over (move); another node takes over. After each
-time the image is read: every acknowledged record must be there, and none of an older claim may lie over one of a newer claim.
-Prints how long nobody could write, by step. Half of the clusters have the default timers, half the aggressive ones.
+Starts clusters of three nodes as real processes, each with a program that writes tagged records to a LUN all the time. The LUN's owner is
+killed (kill), paused (freeze), disconnected (cut) or asked to hand over (move), and another node takes over. After each failover the image
+is checked: every acknowledged record must be present, and no former owner may have overwritten a successor's record.
+Prints the duration of each step of the outage. Half of the clusters use the default timers, and half use aggressive timers.
 
-  --failovers N    how many, in all (40)
-  --parallel N     clusters at a time (1). Most of a failover is waiting; but times are worth something with 1 only
+  --failovers N    total number of failovers (40)
+  --parallel N     clusters at a time (1); use 1 for accurate times
   --only FAULT     this fault alone: kill, freeze, cut or move; may be given several times
   --json FILE      write each failover with its steps, in microseconds
   --plot FILE.svg  draw the outages

@@ -50,7 +50,7 @@ fn moved_clone_is_not_created_again() {
 }
 
 #[test]
-fn moved_clone_protects_its_parent_once_served_from_new_path() {
+fn parent_cannot_be_resized_after_its_clone_is_moved_and_served() {
     let folder = Folder::new();
     shell(&folder, "mkdir gold lab");
     run(&folder, "image create --size 8M gold/g.vhdx").expect_success();

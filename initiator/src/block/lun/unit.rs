@@ -27,7 +27,7 @@ pub(super) struct Unit {
     pub(super) core: Delivery,
     /// The content identifier that a Lunkeep target reported last.
     content_id: Option<u64>,
-    /// Whether the unit was opened with a `Policy` callback. Claimed LUNs are opened that way.
+    /// Whether the LUN was opened with a `Policy` callback, as it is by a `Claim`.
     has_policy: bool,
     /// A probe has found the logical unit on the current session.
     pub(super) up: bool,

@@ -17,7 +17,7 @@ const ROUTE: &str = "/v1/save";
 const TEMPORARY: &str = "the change was applied, but it is temporary";
 
 impl CtlContext {
-    /// Changes a LUN or a target. Then saves the change, or tells the user that it is temporary.
+    /// Changes a LUN or a target. Then saves the change, or prints a note that it is temporary.
     pub(super) fn change<A: DeserializeOwned>(
         &self,
         path: &str,

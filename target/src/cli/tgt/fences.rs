@@ -225,7 +225,7 @@ impl Store {
         )))
     }
 
-    /// Tells the user how to move the state directory `other` to this store. `None` means that its location
+    /// Instructions for moving the state directory `other` to this store. `None` means that its location
     /// is unknown.
     fn advise_move(&self, other: Option<&Path>) -> String {
         let command =

@@ -59,7 +59,7 @@ pub(super) struct Lookup {
     start: PathBuf,
     /// Where the state is, or should be.
     pub(super) folder: PathBuf,
-    /// The LUN's NAA designator, if a pointer or the identity record contains it.
+    /// The LUN's NAA designator, from its identity record or from the file that points to its moved state.
     naa: Option<Naa>,
     /// `None` if the state is missing.
     pub(super) identity: Option<LunIdentity>,

@@ -47,7 +47,7 @@ pub(crate) struct Copied {
     pub(crate) stored: u64,
 }
 
-/// Builds the backup request. It tells the server to keep the snapshot of each LUN's newest backup.
+/// Builds the backup request, which asks the server to keep the snapshot of each LUN's newest backup.
 pub(crate) fn request(
     directory: &Directory,
     only: &[String],

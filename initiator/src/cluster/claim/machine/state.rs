@@ -240,7 +240,7 @@ impl Machine {
     }
 
     /// Sets the session's initiator port. Another port's reservation is then never mistaken for ours, even if
-    /// a second node has the same number and so the same key.
+    /// a second node has the same node number, and therefore the same reservation key.
     #[must_use]
     pub fn at(mut self, port: InitiatorPort) -> Self {
         self.port = Some(port);
@@ -539,7 +539,8 @@ impl Machine {
         }
     }
 
-    /// Handles the results of an owner's commands: reservation checks, and the fences of a shared claim.
+    /// Handles the results of the commands with which an owner checks its reservation, or fences another
+    /// node from a shared LUN.
     fn defending(&mut self, step: Step, answer: Answer) {
         match (step, answer) {
             (Step::Abandon, _) | (_, Answer::InformationLost) => self.lose(Loss::ReservationGone),
