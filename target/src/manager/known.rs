@@ -40,18 +40,22 @@ async fn read(spec: &ServeSpec, target: &IscsiName, places: Option<Places>) -> O
     record.inspect_err(|refusal| warn(target, &refusal.reason)).ok()
 }
 
+/// The disk that `initiator` last used under `number`, according to this server's `local` record.
+fn local_disk(local: &KnownDisks, target: &IscsiName, initiator: &str, number: u16) -> Option<u64> {
+    local.nexuses.get(&format!("{initiator} {target}"))?.get(&number).copied()
+}
+
 /// The entries to learn from a `record` that was just read. They include this gateway's own entries where the
 /// `local` record differs, since a reinstallation or a new portal loses the local record.
 fn initial_entries(record: &mut KnownRecord, target: &IscsiName, local: &KnownDisks) -> InitiatorDisks {
     let mut entries = record.take_news();
     for (initiator, number, shared) in record.own_entries() {
-        let disk =
-            match local.nexuses.get(&format!("{initiator} {target}")).and_then(|disks| disks.get(&number)) {
-                None => shared,
-                Some(&disk) if disk == shared => continue,
-                // Either record may be the newer one, so make the initiator attach the LUN again.
-                Some(_) => UNKNOWN_DISK,
-            };
+        let disk = match local_disk(local, target, initiator, number) {
+            None => shared,
+            Some(disk) if disk == shared => continue,
+            // Either record may be the newer one, so make the initiator attach the LUN again.
+            Some(_) => UNKNOWN_DISK,
+        };
         entries.entry(initiator.clone()).or_default().insert(number, disk);
     }
     entries
@@ -90,9 +94,12 @@ impl KnownRecords {
                 // requester is waiting for a local save, and this thread writes to Ceph.
                 drop(logins.recv_timeout(INTERVAL));
                 logins.try_iter().for_each(drop);
+                let Some(local) = manager.upgrade().map(|it| it.server.known_disks()) else { return };
                 for target in targets {
-                    let error =
-                        self.exchange(&manager, &gateway, &target).err().map(|error| error.to_string());
+                    let error = self
+                        .exchange(&manager, &gateway, &target, &local)
+                        .err()
+                        .map(|error| error.to_string());
                     if errors.insert(target.clone(), error.clone()).flatten() != error {
                         error.iter().for_each(|error| warn(&target, error));
                     }
@@ -109,6 +116,7 @@ impl KnownRecords {
         manager: &Weak<Manager>,
         gateway: &str,
         target: &IscsiName,
+        local: &KnownDisks,
     ) -> Result<(), GatewayError> {
         // Keep no reference to a LUN during the Ceph calls, which may hang.
         let found = |manager: Arc<Manager>| {
@@ -119,7 +127,15 @@ impl KnownRecords {
             Entry::Occupied(record) => record.into_mut(),
             Entry::Vacant(new) => new.insert(KnownRecord::read(target, gateway.into(), &places)?),
         };
-        let exchanged = record.exchange(&places, &server.disks_in_use(target));
+        // The local record forgets a session that has logged out, so make this gateway's shared entries follow
+        // it. Otherwise a tool that scans a new disk under a guest's name would admit the guest's writes.
+        let mut using = server.disks_in_use(target);
+        for (initiator, number, shared) in record.own_entries() {
+            if let Some(disk) = local_disk(local, target, initiator, number).filter(|disk| *disk != shared) {
+                using.entry(initiator.clone()).or_default().entry(number).or_insert(disk);
+            }
+        }
+        let exchanged = record.exchange(&places, &using);
         server.learn_disks(target, &record.take_news());
         exchanged
     }

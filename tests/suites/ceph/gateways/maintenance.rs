@@ -104,6 +104,8 @@ fn lun_rejects_io_after_interrupted_revert() {
     group.rados(&["rm", &group.object()]).expect_success();
     group.start(0);
     let mut peer = session(&group, 0);
+    // The LUN has a new identity now, so attach it with INQUIRY.
+    assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
     assert_eq!(read(&mut peer, 0), None);
     assert_ne!(peer.write16(0, 0, &[3; 512], 512).status, 0);
     let ctl = ["ctl", "--state", &group.folder.name("a"), "snapshot", "delete", "before"];

@@ -5,11 +5,16 @@ use super::*;
 /// The peers answer no pings while the tests run other programs.
 const LIMITS: &str = "[limits]\nping_interval = 300";
 
-/// Waits until the gateways' shared record of used disks names `initiator`.
-fn wait_until_recorded(site: &Site, initiator: &str) {
+/// The disk that the gateways' shared record has for LUN 0 of `initiator`.
+fn recorded_disk(site: &Site, initiator: &str) -> Option<u64> {
     let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
-    let record = || site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
-    wait_for("the initiator is recorded", || record().contains(initiator).then_some(()));
+    let text = site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
+    let record: serde_json::Value = serde_json::from_str(text.split_once('\n')?.1).ok()?;
+    record["initiators"][initiator]["0"]["disk"].as_u64()
+}
+
+fn wait_until_recorded(site: &Site, initiator: &str) -> u64 {
+    wait_for("the initiator is recorded", || recorded_disk(site, initiator))
 }
 
 /// Logs in and writes without rescanning, as QEMU does on reconnect. The flag is whether the write succeeded.
@@ -117,4 +122,25 @@ fn gateway_paused_during_forced_reuse_serves_the_new_disk() {
     // A start would be refused if gateway a had written the old disk back to the history of LUN numbers.
     b.stop();
     assert!(is_new(&site.start("b", "")));
+}
+
+#[test]
+fn scan_by_a_session_that_logged_out_admits_no_other_session() {
+    let Some(site) = Site::new() else { return };
+    let start = |name, image| {
+        Target::start(site.command(PROGRAMS.target, name, &site.target(LIMITS).replace("/d0", image)))
+    };
+    let a = start("a", "/old");
+    let _guest = resumes(&site, &a, ONE);
+    let old = wait_until_recorded(&site, ONE);
+    a.stop();
+
+    let b = start("b", "/new");
+    let mut tool = site.login(&b, ONE, None).unwrap();
+    assert_eq!(tool.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    wait_for("the scan is recorded", || recorded_disk(&site, ONE).filter(|disk| *disk != old));
+    tool.logout();
+    wait_for("the scan is forgotten", || recorded_disk(&site, ONE).filter(|disk| *disk == old));
+    b.stop();
+    assert!(!resumes(&site, &start("c", "/new"), ONE).0);
 }
