@@ -4,16 +4,19 @@
 //! initiators arrive that only another gateway has served. This record lets the gateway check them as if they
 //! were reconnecting to the same server.
 //!
-//! Each namespace with an image of the target has a copy, `lunkeep.known.TARGET`. Copies are merged by time. Every
-//! call may block for as long as Ceph does.
+//! Each namespace with an image of the target has a copy, `lunkeep.known.TARGET`. When copies are merged, the
+//! entry with the later timestamp wins.
 
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
+use std::collections::btree_map::Entry;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
 use super::error::{GatewayError, Result};
+use super::sync::spawn;
 use super::{GatewayLun, search};
 use crate::ceph::{Client, ImageName};
 use crate::limits::KNOWN_NEXUSES_MAX;
@@ -21,6 +24,8 @@ use crate::store::known_disks::Disks;
 use crate::store::record::{self, Fault};
 
 const LEN_MAX: usize = 80 << 20;
+/// How long an exchange waits for Ceph. A later exchange collects slower results.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The disks that each initiator last used, keyed by initiator name.
 pub(crate) type InitiatorDisks = BTreeMap<String, Disks>;
@@ -81,8 +86,45 @@ pub(crate) struct KnownRecord {
     latest: Stored,
     /// The entries that [`Self::take_news`] has already returned.
     taken: Stored,
-    /// The version and content of the object in each namespace.
-    copies: BTreeMap<ImageName, (Option<u64>, Stored)>,
+    /// The worker for each namespace.
+    workers: BTreeMap<ImageName, Worker>,
+}
+
+/// A thread that synchronizes the copy in one namespace, so that a stalled pool does not delay other copies.
+#[derive(Debug)]
+struct Worker {
+    requests: Sender<(Client, Stored)>,
+    results: Receiver<(Stored, Result<()>)>,
+    /// When to stop waiting for the request in progress. `None` if the worker is idle.
+    deadline: Option<Instant>,
+}
+
+impl Worker {
+    fn start(object: String) -> Result<Self> {
+        let ((requests, pending), (done, results)) = (channel(), channel());
+        spawn("known-disks", move || {
+            let mut cache = None;
+            for (client, mut entries) in pending {
+                let result = synchronize(&client, &object, &mut cache, &mut entries);
+                drop(done.send((entries, result)));
+            }
+        })?;
+        Ok(Self { requests, results, deadline: None })
+    }
+
+    /// Starts a request, unless one is in progress.
+    fn submit(&mut self, client: &Client, entries: &Stored) {
+        if self.deadline.is_none() && self.requests.send((client.clone(), entries.clone())).is_ok() {
+            self.deadline = Some(Instant::now() + EXCHANGE_TIMEOUT);
+        }
+    }
+
+    fn result(&mut self) -> Option<(Stored, Result<()>)> {
+        let result =
+            self.results.recv_timeout(self.deadline?.saturating_duration_since(Instant::now())).ok()?;
+        self.deadline = None;
+        Some(result)
+    }
 }
 
 /// One RADOS client for each namespace that contains an image of the given LUNs. These are the LUNs' existing
@@ -108,45 +150,73 @@ fn load(client: &Client, object: &str) -> Result<Stored> {
     }
 }
 
+/// Merges the stored copy into `entries`, and writes the result back. `cache` holds the version and content
+/// of the last read. If another gateway writes first, the next call retries. Blocks.
+fn synchronize(
+    client: &Client,
+    object: &str,
+    cache: &mut Option<(Option<u64>, Stored)>,
+    entries: &mut Stored,
+) -> Result<()> {
+    let version = match client.xattrs(object) {
+        Err(error) if error.is_not_found() => None,
+        found => found?.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok()),
+    };
+    let (_, copy) = match cache {
+        Some(cached) if cached.0 == version => cached,
+        _ => cache.insert((version, load(client, object)?)),
+    };
+    entries.merge(copy);
+    if entries != copy {
+        let bytes = record::encode(entries, 0).ok().filter(|bytes| bytes.len() <= LEN_MAX);
+        let bytes = bytes.ok_or_else(|| GatewayError::Refused(format!("the object {object} is full")))?;
+        client.replace(object, version, version.unwrap_or(0).saturating_add(1), &bytes, &[])?;
+    }
+    Ok(())
+}
+
 impl KnownRecord {
+    /// An empty record, which the first exchange fills.
+    pub(crate) fn new(target: &IscsiName, gateway: String) -> Self {
+        let (latest, taken, workers) = Default::default();
+        Self { object: format!("lunkeep.known.{target}"), gateway, latest, taken, workers }
+    }
+
     /// Reads and merges the record's copies from all pools, since an earlier configuration may have used
-    /// different pools.
+    /// different pools. Blocks.
     pub(crate) fn read(target: &IscsiName, gateway: String, places: &Places) -> Result<Self> {
-        let object = format!("lunkeep.known.{target}");
-        let (name, known) = (object.clone(), Vec::from_iter(places.0.keys().cloned()));
+        let mut record = Self::new(target, gateway);
+        let (name, known) = (record.object.clone(), Vec::from_iter(places.0.keys().cloned()));
         let client = places.0.values().next().ok_or(GatewayError::NotMember)?;
         let (found, _) =
             search::everywhere(client, &known, search::TIMEOUT, move |place| load(place, &name))?;
-        let (mut latest, taken, copies): (Stored, _, _) = Default::default();
-        found.iter().for_each(|copy| latest.merge(copy));
-        Ok(Self { object, gateway, latest, taken, copies })
+        found.iter().for_each(|copy| record.latest.merge(copy));
+        Ok(record)
     }
 
-    /// Merges the stored copies that have changed, adds the disks that this gateway's sessions are `using`,
-    /// and writes the result back. If another gateway writes first, the next call retries.
+    /// Adds the disks that this gateway's sessions are `using`, and synchronizes with the stored copies.
     pub(crate) fn exchange(&mut self, places: &Places, using: &InitiatorDisks) -> Result<()> {
+        let mut outcome = self.collect(using);
+        self.workers.retain(|place, worker| places.0.contains_key(place) || worker.deadline.is_some());
         for (place, client) in &places.0 {
-            let version = match client.xattrs(&self.object) {
-                Err(error) if error.is_not_found() => None,
-                found => found?.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok()),
+            let worker = match self.workers.entry(place.clone()) {
+                Entry::Occupied(worker) => Ok(worker.into_mut()),
+                Entry::Vacant(new) => Worker::start(self.object.clone()).map(|worker| new.insert(worker)),
             };
-            if self.copies.get(place).is_none_or(|(known, _)| *known != version) {
-                let copy = load(client, &self.object)?;
-                self.latest.merge(&copy);
-                self.copies.insert(place.clone(), (version, copy));
-            }
+            outcome = outcome.and(worker.map(|worker| worker.submit(client, &self.latest)));
+        }
+        outcome.and(self.collect(using))
+    }
+
+    /// Merges the workers' results, and then `using`, which overrides them.
+    fn collect(&mut self, using: &InitiatorDisks) -> Result<()> {
+        let mut outcome = Ok(());
+        for (entries, result) in self.workers.values_mut().filter_map(Worker::result) {
+            self.latest.merge(&entries);
+            outcome = outcome.and(result);
         }
         self.add(using);
-        for (place, client) in &places.0 {
-            let Some(&(version, _)) = self.copies.get(place).filter(|(_, copy)| *copy != self.latest) else {
-                continue;
-            };
-            let bytes = record::encode(&self.latest, 0).ok().filter(|bytes| bytes.len() <= LEN_MAX);
-            let bytes =
-                bytes.ok_or_else(|| GatewayError::Refused(format!("the object {} is full", self.object)))?;
-            client.replace(&self.object, version, version.unwrap_or(0).saturating_add(1), &bytes, &[])?;
-        }
-        Ok(())
+        outcome
     }
 
     fn add(&mut self, using: &InitiatorDisks) {

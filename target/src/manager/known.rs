@@ -4,7 +4,6 @@
 //! As with the server's local record, a failure is only logged.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -95,6 +94,7 @@ impl KnownRecords {
                 drop(logins.recv_timeout(INTERVAL));
                 logins.try_iter().for_each(drop);
                 let Some(local) = manager.upgrade().map(|it| it.server.known_disks()) else { return };
+                self.0.retain(|target, _| targets.contains(target));
                 for target in targets {
                     let error = self
                         .exchange(&manager, &gateway, &target, &local)
@@ -123,10 +123,7 @@ impl KnownRecords {
             Some((places(manager.served_luns(target).values())?, manager.server.clone()))
         };
         let Some((places, server)) = manager.upgrade().and_then(found) else { return Ok(()) };
-        let record = match self.0.entry(target.clone()) {
-            Entry::Occupied(record) => record.into_mut(),
-            Entry::Vacant(new) => new.insert(KnownRecord::read(target, gateway.into(), &places)?),
-        };
+        let record = self.0.entry(target.clone()).or_insert_with(|| KnownRecord::new(target, gateway.into()));
         // The local record forgets a session that has logged out, so make this gateway's shared entries follow
         // it. Otherwise a tool that scans a new disk under a guest's name would admit the guest's writes.
         let mut using = server.disks_in_use(target);

@@ -144,3 +144,22 @@ fn scan_by_a_session_that_logged_out_admits_no_other_session() {
     b.stop();
     assert!(!resumes(&site, &start("c", "/new"), ONE).0);
 }
+
+#[test]
+fn initiators_are_recorded_while_the_pool_of_another_lun_is_stalled() {
+    if !full() {
+        return skip("", "needs a cluster of its own: tests/run --full");
+    }
+    let Some(cluster) = lunkeep_tests::ceph::Cluster::start(&[]) else { return };
+    let site = Site { pool: cluster.pool(), folder: Folder::new(), user: format!("ceph_id = '{USER}'") };
+    let a =
+        site.start("a", &site.target(LIMITS).replacen("}]", "}, { path = 'rbd:rbd/d1', size = '4M' }]", 1));
+    // The cluster has one OSD, so the pool becomes inactive.
+    for setting in ["size", "min_size"] {
+        cluster.ceph(&["osd", "pool", "set", "rbd", setting, "3"]);
+    }
+    for initiator in [ONE, TWO] {
+        let _peer = resumes(&site, &a, initiator);
+        wait_until_recorded(&site, initiator);
+    }
+}
