@@ -113,6 +113,7 @@ impl Manager {
         let Some(generation) = watched.health.generation() else { return };
         if let Some(gateway) = crate::volume::lun::gateway_of(lun) {
             watched.path.clone_from(&lun.path);
+            watched.health.set_label(format!("{address} ({})", watched.path.display()));
             gateway
                 .take_events()
                 .into_iter()
