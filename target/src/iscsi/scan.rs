@@ -27,6 +27,9 @@ const PROBE_LEN: u8 = 36;
 pub(super) enum Scan {
     #[default]
     Pending,
+    /// An initiator other than Linux has asked for the disk's type, identity or size. It may be a listing tool
+    /// such as `iscsi-ls`, whose scan must not admit other clients with the same initiator name.
+    Identified,
     /// A Linux initiator has sent the probing INQUIRY with which it starts to create a new SCSI device.
     Probed,
     /// Linux has sent a command through the device that it created for the old disk. Only a new session can
@@ -51,14 +54,17 @@ impl Scan {
             };
         }
         if reads_capacity || matches!(cdb, [INQUIRY, 0, ..] | [INQUIRY, 1, vpd::DEVICE_IDENTIFICATION, ..]) {
-            return (Self::Done, true);
+            return (Self::Identified, true);
         }
-        // Allow these commands without advancing the scan: tools send them without attaching the disk, and
-        // they touch no data.
-        (
-            self,
-            matches!(cdb, [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..]),
-        )
+        match (self, cdb) {
+            // Tools send these commands without attaching the disk, and the commands touch no data.
+            (_, [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..]) => {
+                (self, true)
+            }
+            // QEMU sends MODE SENSE when it opens a disk, so it completes the scan before any I/O.
+            (Self::Identified, _) => (Self::Done, true),
+            _ => (self, false),
+        }
     }
 }
 
@@ -79,7 +85,7 @@ mod tests {
 
     #[test]
     fn linux_scan_completes_only_if_it_starts_with_probe_inquiry() {
-        let (linux, other) = ([0, 2, 0x3d, 0, 0, 1], [0x80, 0, 0, 0, 0, 1]);
+        let linux = [0, 2, 0x3d, 0, 0, 1];
         assert_eq!(after(linux, &[PROBE, PAGES, READY, CAPACITY]), Scan::Done);
         for commands in [
             &[WRITE, PROBE, CAPACITY][..],
@@ -88,7 +94,17 @@ mod tests {
             &[PAGES, READY, CAPACITY],
             &[SCSI_ID, CAPACITY],
         ] {
-            assert_eq!([after(linux, commands), after(other, commands)], [Scan::Stale, Scan::Done]);
+            assert_eq!(after(linux, commands), Scan::Stale);
+        }
+    }
+
+    #[test]
+    fn other_initiators_complete_a_scan_by_using_the_identified_disk() {
+        let other = [0x80, 0, 0, 0, 0, 1];
+        assert_eq!(after(other, &[PAGES, READY, WRITE]), Scan::Pending);
+        assert_eq!(after(other, &[READY, PROBE, CAPACITY, PAGES]), Scan::Identified);
+        for question in [PROBE, SCSI_ID, CAPACITY] {
+            assert_eq!(after(other, &[WRITE, question, WRITE]), Scan::Done);
         }
     }
 }

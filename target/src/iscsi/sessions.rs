@@ -144,10 +144,7 @@ impl Sessions {
         let node = node_name_of(&session.initiator, target);
         let mut disks = tables.absent.take(&node);
         let may_return = !session.has_left.load(Ordering::Relaxed);
-        // When running as `tgtd`, update the known disks after a logout too: test suites often replace a
-        // LUN's file, scan it in one session, and do their I/O in the next.
-        let is_tgtd = || seen.units.values().any(|unit| unit.config.reservations.store.medium().is_some());
-        if may_return || !disks.is_empty() && is_tgtd() {
+        if may_return || !disks.is_empty() && seen.is_tgtd() {
             seen.add_to(&mut disks);
         }
         tables.absent.keep(node, disks);

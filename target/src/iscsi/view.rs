@@ -37,6 +37,12 @@ impl ViewState {
         Self { units, inventory, ..Self::default() }
     }
 
+    /// Whether the server runs as `tgtd`. Every scan then counts for later sessions, because test suites often
+    /// replace a LUN's file, scan it in one session, and do their I/O in the next.
+    pub(super) fn is_tgtd(&self) -> bool {
+        self.units.values().any(|unit| unit.config.reservations.store.medium().is_some())
+    }
+
     /// Whether the initiator last saw a different disk than `unit` under `lun`.
     pub(super) fn is_swapped(&self, lun: Lun, unit: &Unit) -> bool {
         !self.former.is_empty()
@@ -169,7 +175,10 @@ impl View {
     pub(super) fn scan(&self, lun: Lun, isid: Isid, cdb: &[u8]) -> (Scan, bool) {
         let number = lun.number().unwrap_or_default();
         let before = self.hold().scans.get(&number).copied().unwrap_or_default();
-        let (scan, is_admitted) = before.advance(isid, cdb);
+        let (mut scan, is_admitted) = before.advance(isid, cdb);
+        if scan == Scan::Identified && self.hold().is_tgtd() {
+            scan = Scan::Done;
+        }
         if scan != before {
             self.update(|seen| {
                 seen.scans.insert(number, scan);

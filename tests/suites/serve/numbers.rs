@@ -231,9 +231,17 @@ fn lun_rescan_applies_to_other_sessions_of_same_initiator() {
         assert_eq!(peer.command_in(lun, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
         peer
     };
-    // Sessions for two drives of a guest, and for a tool that only sends INQUIRY.
-    let _drives = [scan(2, 0), scan(3, 1)];
-    scan(4, 2).logout();
+    // As QEMU does, follow the INQUIRY with MODE SENSE.
+    let open = |isid, lun| {
+        let mut peer = scan(isid, lun);
+        assert!(peer.is_ready(lun));
+        assert_eq!(peer.command_in(lun, &[0x1a, 0, 0x3f, 0, 4, 0], 4).status, 0);
+        peer
+    };
+    let _drives = [open(2, 0), open(3, 1)];
+    // These do not count: `qemu-img info` logs out, and `iscsi-ls` only identifies the disk.
+    open(4, 2).logout();
+    drop(scan(6, 2));
     evict();
     let mut peer = Peer::login(target.portal(), IQN, 5);
     let writes =

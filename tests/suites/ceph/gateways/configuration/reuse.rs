@@ -17,6 +17,14 @@ fn wait_until_recorded(site: &Site, initiator: &str) -> u64 {
     wait_for("the initiator is recorded", || recorded_disk(site, initiator))
 }
 
+/// Attaches LUN 0 as QEMU does, with INQUIRY and MODE SENSE.
+fn attach(peer: &mut Peer) {
+    wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
+    for cdb in [[0x12, 0, 0, 0, 36, 0], [0x1a, 0, 0x3f, 0, 36, 0]] {
+        assert_eq!(peer.command_in(0, &cdb, 36).status, 0);
+    }
+}
+
 /// Logs in and writes without rescanning, as QEMU does on reconnect. The flag is whether the write succeeded.
 fn resumes(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
     let mut peer = site.login(gateway, initiator, None).unwrap();
@@ -45,8 +53,8 @@ fn reused_lun_number_rejects_writes_until_initiator_rescans() {
     assert!(!has_written && site.pool.export("new")[0] == 0);
     assert!(resumes(&site, &b, TWO).0, "control");
 
-    // After the initiator has sent INQUIRY through one gateway, all gateways let it write to the new disk.
-    assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    // After the initiator has attached the LUN through one gateway, all gateways let it write to the new disk.
+    attach(&mut peer);
     site.ctl("b", &["gateway", "move", "0", "c"]).expect_success();
     wait_for("c admits the initiator", || {
         let (has_written, peer) = resumes(&site, &c, ONE);
@@ -87,7 +95,7 @@ fn forced_reuse_of_a_lun_number_rejects_writes_until_initiators_rescan() {
     assert_eq!(staying.write16(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
     assert_eq!(site.pool.export("new")[0], 0);
 
-    assert_eq!(staying.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    attach(&mut staying);
     assert_eq!(staying.write16(0, 0, &[7; 512], 512).status, 0);
 }
 
@@ -137,7 +145,7 @@ fn scan_by_a_session_that_logged_out_admits_no_other_session() {
 
     let b = start("b", "/new");
     let mut tool = site.login(&b, ONE, None).unwrap();
-    assert_eq!(tool.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+    attach(&mut tool);
     wait_for("the scan is recorded", || recorded_disk(&site, ONE).filter(|disk| *disk != old));
     tool.logout();
     wait_for("the scan is forgotten", || recorded_disk(&site, ONE).filter(|disk| *disk == old));
