@@ -386,8 +386,7 @@ impl Manager {
     }
 
     /// Waits until all running gateways have applied `version`. Returns a warning for each gateway that is
-    /// down or paused and has not applied it.
-    /// `force` is that of [`Self::fence_outdated`].
+    /// down or paused and has not applied it. `force` is passed to [`Self::fence_outdated`].
     async fn await_gateways(&self, group: &Group, version: u64, force: bool) -> Result<Vec<String>, Refusal> {
         let incomplete = |causes: String| Refusal::failed(format!("version {version} {STORED}: {causes}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
