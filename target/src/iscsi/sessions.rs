@@ -130,7 +130,13 @@ impl Sessions {
         // Lock order: release `tables` before locking a session's `View`.
         drop(tables);
         let mut disks = node.unwrap_or(own);
-        siblings.iter().for_each(|sibling| sibling.view.now().add_to(&mut disks));
+        for sibling in siblings {
+            // A session stays in the table for a moment after its Logout Response, and must not count.
+            let seen = sibling.view.now();
+            if !sibling.has_left.load(Ordering::Relaxed) || seen.is_tgtd() {
+                seen.add_to(&mut disks);
+            }
+        }
         session.view.inherit(disks);
         Admission::Added(session)
     }
