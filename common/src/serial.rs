@@ -80,21 +80,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_wraps_around_zero() {
+    fn comparison_handles_wraparound() {
         assert!(CmdSn(0) > CmdSn(u32::MAX));
         assert!(CmdSn(u32::MAX) < CmdSn(5));
         assert!(CmdSn(7) >= CmdSn(7));
     }
 
     #[test]
-    fn numbers_half_the_range_apart_are_unordered() {
+    fn serial_numbers_2_pow_31_apart_are_not_comparable() {
         assert_eq!(CmdSn(0).partial_cmp(&CmdSn(0x8000_0000)), None);
         assert!(CmdSn(0x7fff_ffff) > CmdSn(0));
         assert!(CmdSn(0x8000_0001) < CmdSn(0));
     }
 
     #[test]
-    fn advance_post_increments_and_wraps() {
+    fn increment_returns_previous_value_and_wraps_to_zero() {
         let mut n = StatSn(u32::MAX);
         assert_eq!(n.advance(), StatSn(u32::MAX));
         assert_eq!(n, StatSn(0));

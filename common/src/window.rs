@@ -34,8 +34,8 @@ pub struct CommandWindow {
     max_cmd_sn: CmdSn,
     ahead: HashSet<CmdSn>,
     depth: u32,
-    /// The number of commands that `take_beyond` accepted without a window slot. For each of these commands,
-    /// one call of `reopen` leaves MaxCmdSN unchanged.
+    /// The number of upcoming `reopen` calls that must not advance MaxCmdSN: one for each resent command
+    /// reported to `take_beyond`.
     beyond: u32,
 }
 
@@ -101,7 +101,8 @@ impl CommandWindow {
         if cmd_sn < self.exp_cmd_sn { Arrival::Duplicate } else { Arrival::OutOfWindow }
     }
 
-    /// The next queued command that is now in order. Call it until `None` after each [`Arrival::Deliver`].
+    /// If the command with ExpCmdSN has already arrived out of order, returns its CmdSN and advances
+    /// ExpCmdSN. After each [`Arrival::Deliver`], call this until it returns `None`.
     pub fn release(&mut self) -> Option<CmdSn> {
         let next = self.exp_cmd_sn;
         // Skip the hash lookup in the common in-order case.
@@ -114,13 +115,13 @@ impl CommandWindow {
         self.ahead.remove(&cmd_sn);
     }
 
-    /// Accounts for a resent command whose slot in the window was already freed. Because MaxCmdSN must never
-    /// decrease, this takes the slot back by making the next `reopen` leave MaxCmdSN unchanged.
+    /// Records a resent command for which MaxCmdSN was already advanced. MaxCmdSN must never decrease, so the
+    /// next `reopen` leaves it unchanged to compensate.
     pub fn take_beyond(&mut self) {
         self.beyond = self.beyond.saturating_add(1);
     }
 
-    /// Frees the slot of a completed command. The window never grows beyond its depth.
+    /// Advances MaxCmdSN for a completed command. The window never grows beyond `depth` commands.
     pub fn reopen(&mut self) {
         if self.beyond > 0 {
             self.beyond -= 1;

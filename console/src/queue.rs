@@ -57,7 +57,8 @@ struct State<T> {
     has_writer: bool,
     /// When the current backlog began. `None` while the sink is idle.
     busy_since: Option<Instant>,
-    /// When the sink last finished an entry, or received an entry after being idle.
+    /// The start time for stall detection: when the last write finished, or when an item was queued while the
+    /// sink was idle.
     progress: Instant,
 }
 
@@ -103,8 +104,9 @@ impl<S: Sink> Queue<S> {
         }
     }
 
-    /// Waits until everything is written, or until the sink has been busy for `limit`. The time counts from
-    /// the start of the backlog, so a stalled sink delays its callers only once.
+    /// Waits until all queued items are written, or until the sink has been continuously busy for `limit`.
+    /// The time counts from when the sink became busy, not from this call, so a stall delays callers only
+    /// once.
     pub fn settle(&self, limit: Duration) {
         self.wait(|busy_since, _| busy_since + limit);
     }

@@ -28,9 +28,9 @@ impl NodeId {
         if number <= Self::MAX { Some(Self(number)) } else { None }
     }
 
-    /// Derives a default node number from a hash of the initiator name, so two nodes may get the same number.
-    /// An attempt to claim a LUN detects the collision and fails, provided that the node's own initiator port
-    /// is known.
+    /// Derives a default node number from a hash of the initiator name. Two nodes may get the same number. An
+    /// attempt to claim a LUN detects this collision and fails, if the claiming node knows its own initiator
+    /// port.
     #[must_use]
     pub fn of_name(name: &IscsiName) -> Self {
         let [high, low, ..] = crc32c::crc32c(name.as_str().as_bytes()).to_be_bytes();
@@ -60,7 +60,8 @@ pub enum KeyKind {
     Parked = 2,
     /// A shared claim.
     Shared = 3,
-    /// A key that is never registered, used to test how a target handles an unknown key.
+    /// A reservation key that is never registered. It is sent only to test how a target handles an
+    /// unregistered key.
     Probe = 15,
 }
 
@@ -86,7 +87,8 @@ impl KeyFlags {
         Self { whole_disk, heartbeat }
     }
 
-    /// Extracts the flags from a key. Probe keys and other software's keys have no flags.
+    /// Extracts the flags from a reservation key. All flags are false for a `KeyKind::Probe` key and for a
+    /// key that belongs to other software.
     #[must_use]
     pub fn of(key: Key) -> Self {
         let flagged = ClaimKey::of(key).is_some_and(|known| known.kind != KeyKind::Probe);
@@ -97,7 +99,8 @@ impl KeyFlags {
 /// A reservation key of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ClaimKey {
-    /// The cluster tag, which distinguishes this cluster's keys from others on the LUN.
+    /// The number that identifies the cluster (its "tag"). It distinguishes this cluster's reservation keys
+    /// from other keys on the LUN.
     pub cluster: NonZeroU16,
     /// The node.
     pub node: NodeId,
@@ -109,7 +112,7 @@ pub struct ClaimKey {
 }
 
 impl ClaimKey {
-    /// Builds the key with the `flags` that apply to its kind.
+    /// Encodes the reservation key with `flags`. The heartbeat flag is ignored unless `kind` is `Exclusive`.
     #[must_use]
     pub fn key_with(self, flags: KeyFlags) -> Key {
         let whole_disk = if flags.whole_disk { KeyFlags::WHOLE_DISK } else { 0 };
@@ -118,7 +121,7 @@ impl ClaimKey {
         Key(self.key().0 | whole_disk | heartbeat)
     }
 
-    /// The key without flags.
+    /// Encodes the reservation key with no `KeyFlags` set.
     #[must_use]
     pub fn key(self) -> Key {
         let Self { cluster, node, kind, epoch } = self;
@@ -152,7 +155,8 @@ pub fn who(key: Key) -> String {
     named(key, ClaimKey::of(key))
 }
 
-/// Describes a key's owner like [`who`], given the already parsed key in `claim`.
+/// Describes the owner of reservation key `key` for a message, like [`who`]. `claim` is the decoded key, or
+/// `None` if the owner is unknown.
 #[must_use]
 pub fn named(key: Key, claim: Option<ClaimKey>) -> String {
     match claim {
@@ -209,8 +213,16 @@ mod tests {
     #[test]
     fn keys_of_other_software_do_not_parse_as_claim_keys() {
         assert_eq!(ClaimKey::of(Key(0)), None);
-        assert_eq!(ClaimKey::of(Key(0x0000_1231_0000_0001)), None, "a cluster is never zero");
-        assert_eq!(ClaimKey::of(Key(0xabcd_1234_0000_0001)), None, "there is no kind 4");
+        assert_eq!(
+            ClaimKey::of(Key(0x0000_1231_0000_0001)),
+            None,
+            "a key with cluster number 0 was accepted"
+        );
+        assert_eq!(
+            ClaimKey::of(Key(0xabcd_1234_0000_0001)),
+            None,
+            "a key with the undefined kind 4 was accepted"
+        );
         assert_eq!(NodeId::new(4096), None);
     }
 }

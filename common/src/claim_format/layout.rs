@@ -71,13 +71,13 @@ impl Layout {
         self.data_blocks
     }
 
-    /// The block of the claim record.
+    /// The LBA of the `ClaimRecord`.
     #[must_use]
     pub const fn record(&self) -> u64 {
         self.data_blocks
     }
 
-    /// The first block and the length of the lock area.
+    /// The first LBA and the block count of the area that stores the cluster locks.
     #[must_use]
     pub const fn locks(&self) -> (u64, u64) {
         (self.data_blocks + 1, self.reserved_blocks - 1)
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_record_and_locks_cover_the_lun_without_overlap() {
+    fn layout_areas_cover_the_lun_without_overlap() {
         for (blocks, block_len) in [(2049, 512), (4096, 512), (257, 4096), (1 << 40, 65536)] {
             let layout = Layout::new(blocks, block_len).unwrap();
             let (first, count) = layout.locks();

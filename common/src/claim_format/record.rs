@@ -18,10 +18,10 @@ const MAGIC: [u8; 8] = *b"LKCLAIM1";
 const CHECKED: usize = 28;
 const LEN: usize = 32;
 
-/// The record that a claim writes to the LUN.
+/// The on-disk record that a node writes when it claims the LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClaimRecord {
-    /// The claim's key.
+    /// The reservation key of the claiming node.
     pub key: Key,
     /// The claim's epoch, which is higher than the epochs of all earlier claims.
     pub epoch: u32,
@@ -35,7 +35,7 @@ pub enum RecordError {
         "the block for the claim record holds other data; `claim URL --migrate` switches to a whole-disk claim"
     )]
     Foreign,
-    /// The block has the magic but a wrong checksum.
+    /// The block has the right magic number but a wrong checksum.
     #[error("the claim record has a wrong checksum; `claim URL --migrate` writes a new one outside the data")]
     Damaged,
 }
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn distinguishes_foreign_data_from_damaged_record() {
+    fn bad_magic_and_bad_checksum_give_different_errors() {
         assert_eq!(ClaimRecord::decode(&[7; 512]), Err(RecordError::Foreign));
         assert_eq!(ClaimRecord::decode(&[]), Err(RecordError::Foreign));
         let mut block = RECORD.encode(4096);

@@ -9,8 +9,8 @@ pub struct Ids {
     pub group: u32,
 }
 
-/// Returns a warning if the secret file `name` has broader permissions than a process with the user and group
-/// IDs in `process` needs.
+/// Returns a warning if the permissions of the secret file `name` are broader than necessary. `owner` is the
+/// file's owner, and `process` is the user and group that must be able to read the file.
 #[must_use]
 pub fn note(name: &str, mode: u32, owner: Ids, process: Ids) -> Option<String> {
     // An unprivileged service needs group permissions to read a root-owned file. So accept read access for

@@ -106,8 +106,9 @@ mod tests {
     proptest::proptest! {
         #![proptest_config(crate::config::seeded::config())]
 
+        /// For any text, a position has a key only if an `=`, `]` or `}` precedes it.
         #[test]
-        fn key_is_none_before_first_equals_sign_or_closing_bracket(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
+        fn no_toml_key_is_reported_before_the_first_value(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
             for (at, _) in text.char_indices() {
                 assert!(KeyPath::at(&text, at).key.is_none() || text[..at].contains(['=', ']', '}']));
             }

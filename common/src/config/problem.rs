@@ -27,15 +27,16 @@ impl Problem {
     }
 }
 
-/// The keys of one kind of configuration file, for suggestions.
+/// The valid TOML keys of one kind of configuration file, used to suggest fixes in error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Dictionary {
     /// Every table with its keys, in the order of the documentation.
     pub keys: &'static [(&'static str, &'static [&'static str])],
-    /// Keys that users may expect, for example from other programs, each with advice on what to use instead.
+    /// Unsupported keys that users may try, such as those of other programs, each with advice on what to use
+    /// instead.
     pub elsewhere: &'static [(&'static str, &'static str)],
-    /// Pairs of table name prefixes. Tables under the first prefix accept the same keys as tables under the
-    /// second.
+    /// Pairs of table name prefixes. In a pair `(a, b)`, a table whose name starts with `a` accepts the same
+    /// keys as the table with `b` in place of that prefix.
     pub same_as: &'static [(&'static str, &'static str)],
 }
 
@@ -168,13 +169,13 @@ fn secret_value(line: &str) -> Option<usize> {
 }
 
 const SECRET_KEYS: [&str; 2] = ["secret", "password"];
-/// Substrings of the keys whose values are redacted.
+/// Error messages hide the value of any TOML key whose name contains one of these strings.
 const HIDDEN_KEYS: [&str; 3] = ["secret", "passw", "token"];
 
 const NO_SECRET_HERE: &str = "secrets are not allowed in this file: use a separate file (`secret_file`) or an \
     environment variable (`secret_env`)";
 
-/// Advice for users who put a secret directly in a configuration file. It applies to every `Dictionary`.
+/// The advice shown for a `secret` or `password` key, in every kind of configuration file.
 const ELSEWHERE: [(&str, &str); 2] = [(SECRET_KEYS[0], NO_SECRET_HERE), (SECRET_KEYS[1], NO_SECRET_HERE)];
 
 /// Rewrites a toml or serde error as a message with advice.
@@ -286,7 +287,7 @@ fn list(keys: &[&str]) -> String {
     format!("Valid keys are {}", keys.join(", "))
 }
 
-/// The word between `start` and the next backtick.
+/// Returns the part of `message` between the substring `start` and the next backtick.
 fn quoted<'a>(message: &'a str, start: &str) -> Option<&'a str> {
     message.split_once(start)?.1.split_once('`').map(|(word, _)| word)
 }

@@ -42,7 +42,7 @@ pub fn surprise(typed: &str) -> Option<&'static str> {
     if typed.contains('\n') {
         Some("has several lines, all of which are part of the secret")
     } else if typed.trim() != typed {
-        // `echo secret > file` in cmd.exe leaves a trailing space.
+        // This mistake is easy to make: `echo secret > file` in cmd.exe writes a trailing space.
         Some("starts or ends with a space, which is part of the secret")
     } else if is_quoted('"') || is_quoted('\'') {
         Some("is in quotes, which are part of the secret")

@@ -108,8 +108,8 @@ pub fn parse_nonzero(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Formats a size in the largest unit that fits. An exact multiple of the unit has no decimals. Any other
-/// size is rounded down to two decimals.
+/// Formats a size in the largest unit that does not exceed it. An exact multiple of the unit has no decimals.
+/// Any other size is rounded down to two decimals.
 #[must_use]
 pub fn display(bytes: u64) -> String {
     let unit = (bytes.max(1).ilog2() / 10) as usize;

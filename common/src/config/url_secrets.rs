@@ -62,7 +62,8 @@ fn secrets(line: &str) -> Vec<Range<usize>> {
 
 /// Finds the password in `rest`, the text after a URL scheme. `rest` may continue past the end of the URL.
 fn password(rest: &str) -> Option<Range<usize>> {
-    // First look for credentials that contain a slash. Stop at the next `iscsi://`, which starts a new URL.
+    // First handle a user name or password that contains a slash. Search only up to the next `iscsi://`,
+    // which starts a different URL.
     let own = rest.split("iscsi://").next()?;
     let slashed = own.rsplit_once('@').filter(|(before, after)| before.contains('/') && after.contains('/'));
     if let Some(separator) = slashed.and_then(|(before, _)| before.find(['%', ':'])) {
@@ -138,7 +139,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn redaction_keeps_line_count_and_prefix(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
+        fn redaction_keeps_newlines_and_text_before_the_secret(text in "(iscsi://|iser:/|target_password=|[é@%:/ 1\n\\[])*") {
             assert_eq!(redact(&text).matches('\n').count(), text.matches('\n').count());
             assert!(text.starts_with(redact_argument(&text).trim_end_matches("...")));
         }

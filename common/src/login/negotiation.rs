@@ -143,7 +143,7 @@ pub struct Negotiation {
     outstanding: BTreeMap<Key, String>,
     /// Results of negotiated keys.
     results: BTreeMap<Key, Outcome>,
-    /// The peer's declared values.
+    /// The values that the peer sent for declarative keys, which get no reply.
     declared: BTreeMap<Key, String>,
     /// Whether we declared our MaxRecvDataSegmentLength.
     declared_ours: bool,
@@ -187,7 +187,8 @@ impl Negotiation {
         pairs
     }
 
-    /// Returns the keys that this side originates now, and records them as sent. No key is returned twice.
+    /// Returns the key=value offers that this side should send now, and records them as sent. No key is
+    /// offered twice.
     ///
     /// An initiator originates every relevant key, but omits `TaskReporting` and `iSCSIProtocolLevel` if it
     /// accepts their defaults. A target originates only keys whose default it cannot accept and that the
@@ -251,7 +252,7 @@ impl Negotiation {
             .and_then(|value| u32::try_from(value).ok())
     }
 
-    /// Returns a key that we offered and that the peer must still reply to, if any.
+    /// Returns one of our offered text keys that is still waiting for a mandatory reply, if there is one.
     #[must_use]
     pub fn open_key(&self) -> Option<Key> {
         self.outstanding.keys().copied().find(|&key| !self.answer_is_optional(key))
@@ -355,7 +356,7 @@ impl Negotiation {
         };
         let Reply { answer, outcome } = rule.respond(row, offered);
         if outcome == Outcome::Unchanged {
-            // There is no common value. Fail now if the default is unacceptable too.
+            // No value was agreed, so the key's default applies. Fail now if we cannot accept the default.
             require_default(row, &rule)?;
         }
         self.results.insert(row.key, outcome);
@@ -391,8 +392,8 @@ impl Negotiation {
             Form::Text { len_max } => {
                 (value.len() > len_max).then(|| format!("text of at most {len_max} bytes"))
             }
-            // Leave these values to be validated where they are used. For example, an invalid SessionType
-            // must be reported with a specific login status.
+            // Do not validate these values here. The code that uses them does, so that it can report a
+            // specific login status, for example for an invalid SessionType.
             Form::OneOf(_) | Form::Name | Form::Address => None,
         };
         if let Some(expected) = expected {
@@ -459,7 +460,7 @@ fn check_len(peer: Role, row: &'static KeyRow, value: &str) -> Result<(), Negoti
 
 /// Fails if the key's default is unacceptable to this side.
 fn require_default(row: &KeyRow, rule: &Rule) -> Result<(), NegotiationError> {
-    // For these keys our offer is only a preference, so always accept the default.
+    // Always accept the defaults of the keys listed here, because our values for them are only preferences.
     let soft = matches!(
         row.key,
         Key::DefaultTime2Wait | Key::DefaultTime2Retain | Key::TaskReporting | Key::IscsiProtocolLevel

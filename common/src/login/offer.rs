@@ -129,9 +129,9 @@ impl Offer {
     }
 
     /// An initiator's defaults, which differ from a target's in two keys. DefaultTime2Retain is 0, so that a
-    /// takeover need not wait. MaxRecvDataSegmentLength equals MaxBurstLength, because fewer PDUs per read
-    /// mean less overhead, and because Linux sizes a socket's receive buffer by the amount of data read at a
-    /// time.
+    /// node taking over a LUN need not wait. MaxRecvDataSegmentLength equals MaxBurstLength, because larger
+    /// Data-In PDUs have less overhead, and because Linux sizes a socket's receive buffer by the amount of
+    /// data read from the socket at a time.
     #[must_use]
     pub const fn initiator() -> Self {
         let target = Self::target();

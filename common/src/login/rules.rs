@@ -36,9 +36,9 @@ pub enum Outcome {
     Boolean(bool),
     /// A number.
     Number(u32),
-    /// A member of a list.
+    /// The value chosen from an offered list.
     Choice(&'static str),
-    /// The default applies.
+    /// No value was agreed, so the key keeps its default.
     Unchanged,
 }
 
@@ -60,8 +60,8 @@ impl Reply {
 }
 
 impl Rule {
-    /// Builds the rule for `key`, taking this side's value from `offer`. `None` if `Offer` has no value for
-    /// the key.
+    /// Builds the negotiation rule for the text key `key`, taking this side's value from `offer`. Returns
+    /// `None` if `Offer` has no field for the key.
     #[must_use]
     pub fn of(key: Key, offer: &Offer) -> Option<Self> {
         Some(match key {
@@ -96,11 +96,11 @@ impl Rule {
         }
     }
 
-    /// Whether the key's default, `value`, is acceptable to this side. If so, we need not offer the key.
+    /// Whether this side can accept `value`, the default of a text key. If so, we need not negotiate the key.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
         match self {
-            // A boolean default is acceptable if the AND or OR with our value leaves it unchanged.
+            // With AND, our No rules out a default of Yes. With OR, our Yes rules out a default of No.
             Self::And(ours) => boolean(value).is_ok_and(|value| !value || *ours),
             Self::Or(ours) => boolean(value).is_ok_and(|value| value || !*ours),
             Self::Minimum(ours) => number(value).is_ok_and(|value| value <= u64::from(*ours)),
@@ -151,7 +151,7 @@ impl Rule {
             return Some(Outcome::Unchanged);
         }
         match self {
-            // The reply must be the AND or OR of both values, so applying our value again must not change it.
+            // Reject an impossible reply: Yes to our No under AND, or No to our Yes under OR.
             Self::And(_) | Self::Or(_) => {
                 let result = boolean(answered).ok()?;
                 (self.join_boolean(result) == result).then_some(Outcome::Boolean(result))

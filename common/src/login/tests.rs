@@ -78,8 +78,9 @@ fn mutual_chap_login_fails_if_target_secret_is_wrong() {
     assert_eq!(run.error(), &InitiatorLoginError::TargetNotProved);
 }
 
+/// An initiator that is configured for one-way CHAP can still log in to the same target.
 #[test]
-fn target_without_auth_accepts_one_way_but_not_mutual_chap_initiator() {
+fn mutual_chap_login_fails_if_target_has_no_authentication() {
     let one_way = run(with_chap(config(Offer::initiator()), SECRET, None), &Policy::open(), Offer::target());
     assert!(one_way.initiator.is_ok());
     let mutual = with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET));
@@ -104,11 +105,11 @@ fn initiator_reports_temporary_and_permanent_redirects() {
 }
 
 #[test]
-fn longest_aliases_round_trip() {
+fn login_exchanges_aliases_of_maximum_length() {
     let mut config = config(Offer::initiator());
     config.alias = Some("a".repeat(255));
-    // Our initiator sends no unknown keys, so it cannot provoke a long response. Instead, replace the
-    // TargetAlias of the first response with one of maximum length. That key needs no reply.
+    // Replace the TargetAlias in the first response with an alias of maximum length, which needs no reply.
+    // The response is edited because our initiator sends no unknown keys that would cause a long response.
     let filler = |n: usize| format!("TargetAlias={}\0", "b".repeat(n));
     let mut first = true;
     let run = run_with(config, &Policy::open(), Offer::target(), |mut response| {
@@ -158,8 +159,8 @@ prop_compose! {
     }
 }
 
-/// Whether negotiation should enable the digest, based on the initiator's first value that the target
-/// accepts. `None` if there is no common value.
+/// The expected result of digest negotiation: true for CRC32C, false for no digest, and `None` if the two
+/// sides have no value in common. The initiator's order of preference decides.
 fn digest_of(initiator: DigestPolicy, target: DigestPolicy) -> Option<bool> {
     let common = initiator.values().iter().find(|value| target.values().contains(value));
     common.map(|value| *value == "CRC32C")
@@ -213,9 +214,9 @@ proptest! {
         prop_assert_eq!(numbers, expected);
     }
 
-    /// Feeds the target random sequences of hostile requests.
+    /// Sends random sequences of Login Requests, none of which has a correct CHAP response.
     #[test]
-    fn hostile_requests_never_authenticate(
+    fn random_login_requests_cannot_bypass_chap(
         requests in proptest::collection::vec((0usize..3, proptest::option::of(0usize..3), any::<bool>(), proptest::collection::vec(0usize..12, 0..5)), 1..10),
     ) {
         use super::target_side::{TargetLogin, TargetStep};
@@ -240,9 +241,9 @@ proptest! {
             match login.handle(&policy, &pdu) {
                 Ok(TargetStep::Send(response)) => {
                     prop_assert!(!response.header.transit || pdu.header.transit);
-                    prop_assert!(!response.header.transit, "it left the security stage unproved");
+                    prop_assert!(!response.header.transit, "security stage ended without authentication");
                 }
-                Ok(TargetStep::Complete(completed)) => prop_assert!(false, "logged in unproved: {completed:?}"),
+                Ok(TargetStep::Complete(completed)) => prop_assert!(false, "CHAP bypassed: {completed:?}"),
                 Err(_) => break,
             }
         }

@@ -206,7 +206,7 @@ mod tests {
             DataIn::decode(&wire)
         };
         assert!(matches!(with(0x01, 0), Err(PduError::Contradiction { .. })), "S without F");
-        assert!(matches!(with(0x87, 0), Err(PduError::Contradiction { .. })), "O and U");
+        assert!(matches!(with(0x87, 0), Err(PduError::Contradiction { .. })), "overflow with underflow");
         assert!(matches!(with(0x81, 0x02), Err(PduError::Contradiction { .. })), "CHECK CONDITION");
         assert_eq!(with(0x81, 0x01), Err(undefined("SCSI Data-In", "Status", 1)));
         assert!(with(0x81, 0x04).is_ok());

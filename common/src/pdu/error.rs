@@ -5,7 +5,8 @@ use super::RejectReason;
 /// A protocol error in a received header, additional header segment or data segment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PduError {
-    /// An opcode that RFC 7143 does not define for the peer's direction. On the wire: Reject 05h.
+    /// An opcode that RFC 7143 does not define for the sender's role (initiator or target). A target sends a
+    /// Reject with reason 05h.
     #[error("opcode {opcode:#04x} is not valid from {sender}")]
     UnknownOpcode {
         /// The opcode without the I bit.
@@ -13,7 +14,7 @@ pub enum PduError {
         /// `an initiator` or `a target`.
         sender: &'static str,
     },
-    /// A field has an undefined value. On the wire: Reject 09h.
+    /// A field has an undefined value. A target sends a Reject with reason 09h.
     #[error("{pdu}: field {field} holds {value:#x}, which RFC 7143 leaves undefined")]
     UndefinedValue {
         /// Name of the PDU.
@@ -23,7 +24,7 @@ pub enum PduError {
         /// The received value.
         value: u32,
     },
-    /// Individually valid fields contradict each other. On the wire: Reject 04h.
+    /// Individually valid fields contradict each other. A target sends a Reject with reason 04h.
     #[error("{pdu}: {rule}")]
     Contradiction {
         /// Name of the PDU.
@@ -31,7 +32,7 @@ pub enum PduError {
         /// The rule that was broken, with its clause.
         rule: &'static str,
     },
-    /// Additional header segments on a PDU that allows none. On the wire: Reject 09h.
+    /// Additional header segments on a PDU that allows none. A target sends a Reject with reason 09h.
     #[error("{pdu}: carries {len} bytes of additional header segments; only SCSI Command has any")]
     UnexpectedAhs {
         /// Name of the PDU.
@@ -39,7 +40,7 @@ pub enum PduError {
         /// TotalAHSLength in bytes.
         len: usize,
     },
-    /// A data segment on a PDU that allows none. On the wire: Reject 09h.
+    /// A data segment on a PDU that allows none. A target sends a Reject with reason 09h.
     #[error("{pdu}: DataSegmentLength is {len}, but this PDU has no data segment")]
     UnexpectedData {
         /// Name of the PDU.
@@ -56,7 +57,7 @@ pub enum PduError {
         /// Bytes available.
         available: usize,
     },
-    /// The chain of additional header segments is malformed. On the wire: Reject 09h.
+    /// The chain of additional header segments is malformed. A target sends a Reject with reason 09h.
     #[error("SCSI Command: additional header segment {index}: {fault}")]
     BadAhs {
         /// Zero-based index of the segment in the chain.

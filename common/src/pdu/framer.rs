@@ -29,19 +29,21 @@ use placed::Placed;
 /// small enough to keep idle connections cheap.
 pub const READ_CHUNK: usize = 64 * 1024;
 
-/// A PDU of at least this length gets its own buffer. This avoids copying the data that follows the PDU to
-/// another buffer.
+/// A PDU of at least this many bytes gets a receive buffer of its own, so that the stream data after the PDU
+/// need not be copied between buffers.
 const LARGE_PDU: usize = 32 * 1024;
 
-/// Bytes to read past the end of a large PDU: enough for the next PDU's headers, which give its length. Also
-/// the read size on a low-traffic connection, where it is enough for about forty command PDUs without data.
+/// The size of a small socket read. The framer reads this far past the end of a large PDU, to get the next
+/// PDU's length from its headers. A low-traffic connection also uses this read size, which fits about forty
+/// command PDUs without data.
 const READ_AHEAD: usize = 2 * 1024;
 
 /// The maximum number of receive buffers kept for reuse, which is enough for the large PDUs that initiators
 /// keep in flight. Reuse avoids the page faults of a newly allocated buffer.
 const SPARES_MAX: usize = 8;
 
-/// Capacities are multiples of this, so that PDUs of similar lengths can reuse each other's buffers.
+/// Receive buffer sizes are multiples of this value, so that a buffer can be reused for a PDU of similar
+/// length.
 const CAPACITY_STEP: usize = 64 * 1024;
 
 /// A PDU whose lengths and digests are verified, but whose header is not yet decoded.
@@ -280,7 +282,7 @@ impl Framer {
         }
         let Some(layout) = self.layout() else { return Ok(None) };
         if !self.check_headers(&layout)? || self.buffer.len() < layout.end {
-            // Stop using small reads if the headers are complete but the data segment is still arriving.
+            // Switch to full-size socket reads if the headers have arrived but the data segment has not.
             self.quiet &= !self.headers_checked;
             return Ok(None);
         }
@@ -307,8 +309,8 @@ impl Framer {
         }))
     }
 
-    /// The layout of the PDU at the front, according to its header. `None` until the basic header segment is
-    /// complete.
+    /// Computes the segment offsets of the first PDU in the receive buffer. Returns `None` until its basic
+    /// header segment is complete.
     fn layout(&self) -> Option<Layout> {
         let bhs = self.buffer.first_chunk::<BHS_LEN>()?;
         let headers = BHS_LEN + usize::from(bhs[4]) * 4;

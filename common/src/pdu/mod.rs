@@ -131,8 +131,8 @@ impl<H, D> Pdu<H, D> {
 }
 
 impl<H> Pdu<H, Segment> {
-    /// Converts to a PDU with an in-memory data segment, as an initiator would receive it. Mapped file pages
-    /// are copied.
+    /// Converts the data segment to an in-memory buffer, copying any memory-mapped file pages. The result has
+    /// the type of a received PDU.
     ///
     /// # Errors
     /// As [`Pages::read`].

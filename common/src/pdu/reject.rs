@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn only_defined_reasons_decode() {
+    fn undefined_reason_codes_fail_to_decode() {
         for byte in 0..=255 {
             let mut wire = bhs("3f800000 0 0 0 ffffffff 0 0 0 0 0 0 0");
             wire[2] = byte;

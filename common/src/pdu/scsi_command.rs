@@ -233,7 +233,7 @@ mod tests {
         };
         let protocol_error = Err(crate::pdu::reject::RejectReason::ProtocolError);
         assert_eq!(reject(0x41, 512), protocol_error, "read without F");
-        assert_eq!(reject(0x01, 0), protocol_error, "nothing at all");
+        assert_eq!(reject(0x01, 0), protocol_error, "F, R and W are all clear");
         assert_eq!(reject(0x81, 1), protocol_error, "length without direction");
         assert!(reject(0x81, 0).is_ok());
         assert!(reject(0xc1, 0).is_ok(), "a direction without a length is allowed");

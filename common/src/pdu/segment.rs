@@ -20,7 +20,7 @@ pub trait Data: Clone {
     /// The slice to pass to a vectored write.
     fn io_slice(&self) -> IoSlice<'_>;
 
-    /// The bytes, unless they are mapped pages.
+    /// Returns the data, or `None` if it is in memory-mapped file pages.
     fn bytes(&self) -> Option<&[u8]>;
 }
 
@@ -42,8 +42,8 @@ impl Data for Bytes {
 ///
 /// Their contents may change or become unavailable at any time, so only the kernel may access them directly.
 pub trait Pages: Debug + Send + Sync {
-    /// A range of the pages, only for passing to a system call. That call fails with `EFAULT` if the pages
-    /// are gone.
+    /// Returns a byte range of the mapping, which must only be passed to a system call. The system call fails
+    /// with `EFAULT` if the pages have become unavailable.
     fn io_slice(&self, range: Range<usize>) -> IoSlice<'_>;
 
     /// Copies a range of the pages into memory.

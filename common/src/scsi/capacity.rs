@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn large_disk_requires_read_capacity_16() {
+    fn read_capacity_10_reports_overflow_for_large_disk() {
         for last_lba in [0xffff_ffff, 0x1_0000_0000] {
             let bytes = Capacity { last_lba, ..CAPACITY }.encode_10();
             assert_eq!(bytes[..4], [0xff; 4]);

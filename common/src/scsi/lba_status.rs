@@ -72,7 +72,7 @@ mod tests {
             LbaStatus { lba: (1 << 40) + 8, blocks: u32::MAX, status: ProvisioningStatus::Deallocated },
         ];
         let bytes = encode(&all);
-        assert_eq!(bytes[..4], [0, 0, 0, 36], "PARAMETER DATA LENGTH counts what follows it");
+        assert_eq!(bytes[..4], [0, 0, 0, 36], "wrong PARAMETER DATA LENGTH");
         assert_eq!(decode(&bytes), Some(all.to_vec()));
         assert_eq!(decode(&bytes[..39]), Some(all[..1].to_vec()));
         assert_eq!(decode(&bytes[..7]), None);

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn number_is_none_for_nonzero_bus_multi_level_and_well_known_luns() {
+    fn unsupported_lun_formats_do_not_convert_to_a_number() {
         assert_eq!(Lun(0x0100 << 48).number(), None, "bus 1");
         assert_eq!(Lun(1).number(), None, "multi-level");
         assert_eq!(Lun::REPORT_LUNS_WELL_KNOWN.number(), None);

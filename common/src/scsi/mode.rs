@@ -200,7 +200,8 @@ impl Page {
         }
     }
 
-    /// The sense field pointer for an invalid bit of the page: the start of the field that contains it.
+    /// Given an invalid bit in this mode page, returns the byte and bit at which its field starts, for the
+    /// field pointer in sense data.
     #[must_use]
     pub fn pointer(&self, byte: usize, bit: u8) -> (usize, Option<u8>) {
         let fields = match self {

@@ -196,7 +196,7 @@ impl Field {
 }
 
 impl OperationInfo {
-    /// The bits of CDB byte `index` that may be set.
+    /// Returns the mask of the bits that an initiator is allowed to set in CDB byte `index`.
     #[must_use]
     pub fn allowed(&self, index: usize) -> u8 {
         let ignored = self.ignored.iter().filter(|(byte, _)| *byte == index).map(|(_, bits)| bits);
@@ -288,9 +288,9 @@ impl OpcodeSet {
 /// Obsolete bits of byte 1, which are ignored: RELADR (SBC-2) and FUA_NV (SBC-3 before revision 36).
 const RELADR: (usize, u8) = (1, 0x01);
 const FUA_NV: (usize, u8) = (1, 0x02);
-/// SYNC_NV of SBC-3 before revision 36.
+/// The obsolete SYNC_NV bit (SBC-3 before revision 36).
 const SYNC_NV: (usize, u8) = (1, 0x04);
-/// PBDATA and LBDATA of SBC-2.
+/// The obsolete PBDATA and LBDATA bits (SBC-2).
 const LBDATA_PBDATA: (usize, u8) = (1, 0x06);
 /// The PMI bit of READ CAPACITY (SBC-2), which is ignored. A non-zero LOGICAL BLOCK ADDRESS is still
 /// rejected: SBC-2 allows it only with PMI, and we do not support PMI queries.
@@ -301,10 +301,10 @@ const PMI_16: (usize, u8) = (14, 0x01);
 const GROUP_10: (usize, u8) = (6, 0x1f);
 const GROUP_12: (usize, u8) = (10, 0x1f);
 const GROUP_16: (usize, u8) = (14, 0x1f);
-/// INTERLEAVE of SBC-2 in FORMAT UNIT.
+/// The obsolete INTERLEAVE field of FORMAT UNIT (SBC-2).
 const FORMAT_INTERLEAVE_HIGH: (usize, u8) = (3, 0xff);
 const FORMAT_INTERLEAVE_LOW: (usize, u8) = (4, 0xff);
-/// PPC of SPC-3 in LOG SENSE.
+/// The obsolete PPC bit of LOG SENSE (SPC-3).
 const LOG_PPC: (usize, u8) = (1, 0x02);
 
 /// RDPROTECT, WRPROTECT, VRPROTECT, ORPROTECT.
@@ -319,7 +319,7 @@ const POWER_CONDITION: Field = Field::bits(4, 0xf0);
 /// LOGICAL BLOCK ADDRESS of READ CAPACITY.
 const CAPACITY_LBA_10: Field = Field::bytes(2, 4);
 const CAPACITY_LBA_16: Field = Field::bytes(2, 8);
-/// PARAMETER LIST LENGTH of a SANITIZE that takes no list.
+/// The PARAMETER LIST LENGTH field of the SANITIZE service actions that have no parameter list.
 const NO_LIST: Field = Field::bytes(7, 2);
 /// THIRD-PARTY DEVICE ID of RESERVE(6) and RELEASE(6).
 const THIRD_PARTY_6: Field = Field::bits(1, 0x0e);
@@ -552,7 +552,7 @@ mod tests {
             assert_eq!(
                 info.usage.last(),
                 Some(&0),
-                "{info:?}: NACA is not supported, so CONTROL is not evaluated"
+                "{info:?}: the CONTROL byte's usage mask must be zero, because NACA is not supported"
             );
             if let Some(action) = info.service_action {
                 assert_eq!(info.usage[1] & 0x1f, action, "{info:?}");

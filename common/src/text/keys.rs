@@ -154,7 +154,7 @@ pub enum Kind {
         /// Longest value in bytes, after decoding.
         len_max: usize,
     },
-    /// Obsolete: always answered with this constant, never NotUnderstood (RFC 7143 §13.25).
+    /// An obsolete key. The reply is always `answer`, never NotUnderstood (RFC 7143 §13.25).
     Obsolete {
         /// The value to reply with.
         answer: &'static str,
@@ -170,9 +170,9 @@ pub struct KeyRow {
     pub name: &'static str,
     /// Where RFC 7143 defines it.
     pub clause: &'static str,
-    /// When an initiator may originate it, if ever.
+    /// The phases in which an initiator may offer or declare the key. `None` if it never may.
     pub initiator: Option<Use>,
-    /// When a target may originate it, if ever.
+    /// The phases in which a target may offer or declare the key. `None` if it never may.
     pub target: Option<Use>,
     /// The scope of the result.
     pub scope: Scope,
@@ -234,7 +234,7 @@ const fn method(method: &'static str, len_max: usize) -> Kind {
     Kind::Authentication { method, len_max }
 }
 
-/// Length limit for Kerberos and SRP values. Both methods are unsupported and will be refused.
+/// Length limit for the values of Kerberos and SRP login keys. Neither authentication method is supported.
 const FOREIGN_LEN_MAX: usize = 4096;
 
 /// Generates the `Key` enum and the table from one list, so that they cannot diverge.

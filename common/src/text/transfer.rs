@@ -22,7 +22,8 @@ impl TextReceiver {
         Self { buffer: Vec::new(), received: 0, bounds }
     }
 
-    /// Adds the data segment of one PDU. Returns `None` if the text continues.
+    /// Appends the data segment of one PDU. Returns the decoded pairs, or `None` if `continues` (the C bit)
+    /// announces more PDUs.
     ///
     /// The total input over the receiver's lifetime is limited, by default to [`TextBounds::NEGOTIATION`].
     ///
@@ -46,7 +47,7 @@ impl TextReceiver {
         Pairs::decode_within(&whole, self.bounds).map(Some)
     }
 
-    /// Whether part of a text has been received and its final PDU is still outstanding.
+    /// Whether key=value text has been partly received, and more PDUs are expected.
     #[must_use]
     pub fn is_partial(&self) -> bool {
         !self.buffer.is_empty()

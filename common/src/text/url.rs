@@ -72,8 +72,8 @@ impl fmt::Debug for Url {
 
 /// Formats the URL of a LUN, for use with [`parse`] or libiscsi.
 ///
-/// libiscsi and Linux number a LUN by its first two bytes on the wire, so LUN 300 in flat space addressing is
-/// 16684.
+/// libiscsi and Linux use the first two bytes of the LUN field as the LUN number, so LUN 300 in flat space
+/// addressing (412Ch) is written as 16684.
 #[must_use]
 pub fn format(portal: impl fmt::Display, target: &str, lun: Lun) -> String {
     let mut url = format!("iscsi://{portal}/");
@@ -169,8 +169,8 @@ fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), &'s
     let (user, password) = match (text.split_once('%'), text.split_once(':')) {
         (Some((user, password)), _) => (user, Some(password)),
         (None, Some((user, password))) if !is_iqn => (user, Some(password)),
-        // The text is not a valid IQN, so it may be `user:password`. Using all of it as the user name would
-        // send the password in clear text.
+        // Reject text that starts with `iqn.` but is not a valid IQN. It may be `user:password`, and using
+        // all of it as the user name would send the password in clear text.
         (None, Some(_)) if text.parse::<IscsiName>().is_err() => return Err(AMBIGUOUS),
         (None, _) => (text, None),
     };
@@ -212,8 +212,8 @@ fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
                 arguments.auth = Some(found.ok_or("auth must be md5, sha1, sha-256 or sha3-256")?.1);
             }
             "iser" => return Err(NO_ISER.into()),
-            // Reject this argument instead of ignoring it, because it guards against writing to the wrong
-            // disk.
+            // Reject `force_usn` instead of ignoring it, because users rely on its serial number check to
+            // avoid writing to the wrong disk.
             "force_usn" => return Err("force_usn is not supported; `info` shows the serial number".into()),
             // Hide an unknown key after `target_password`: it may be the rest of a password that contains
             // `&`.

@@ -68,7 +68,7 @@ fn window_handles_wraparound() {
 }
 
 #[test]
-fn cmd_sn_half_the_range_away_is_out_of_window() {
+fn cmd_sn_2_pow_31_ahead_is_outside_the_window() {
     let mut window = CommandWindow::new(CmdSn(0), 1);
     assert_eq!(window.arrive(CmdSn(0x8000_0000), false), Arrival::OutOfWindow);
 }

@@ -46,7 +46,8 @@ impl Claim {
         Options::new(url).acquire().await
     }
 
-    /// Runs `attempt`, which acquires the claim through `claimed`. Closes the session if the attempt fails.
+    /// Awaits `attempt`, a future that claims the LUN and returns the epoch, and builds the `Claim`. Closes
+    /// the session of `claimed` if the attempt fails.
     pub(super) async fn establish(
         claimed: &Claimed,
         path_timeout: Duration,
@@ -89,7 +90,7 @@ impl Claim {
     /// Flushes, gives up the claim and logs out. The LUN stays reserved for the cluster, and any node of the
     /// cluster can claim it immediately.
     ///
-    /// If the flush fails, this node keeps the claim, so that it can repeat lost writes.
+    /// If the flush fails, this node keeps the claim, so that the caller can write the lost data again.
     pub async fn park(&self) -> Result<(), Error> {
         self.leave(self.held.claimed.park()).await
     }
@@ -102,8 +103,8 @@ impl Claim {
         self.leave(self.held.claimed.release()).await
     }
 
-    /// The other registered nodes, which for a shared claim are those that can write. This includes nodes
-    /// that have crashed.
+    /// Returns the other nodes that have a reservation key registered on the LUN, including crashed nodes.
+    /// Under a shared claim, these are the nodes that can write.
     pub async fn peers(&self) -> Result<Vec<Owner>, Error> {
         let keys = self.unless_lost(self.held.claimed.keys()).await?;
         let own = self.held.claimed.status().borrow().key;
@@ -177,8 +178,8 @@ fn set_once(end: &watch::Sender<Option<Cause>>, cause: Cause) {
     });
 }
 
-/// Waits for the claim to end, and publishes the cause on `end`. Also closes a lost claim, so that it cannot
-/// resume and send heartbeats after the application has stopped its service.
+/// Waits until the claim is lost or given up, and sends the cause to the `end` channel. A lost claim is also
+/// closed, so that it cannot resume and send heartbeats after the application has stopped its service.
 async fn monitor(
     claimed: Claimed,
     events: broadcast::Receiver<Event>,

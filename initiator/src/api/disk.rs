@@ -138,8 +138,8 @@ impl Disk {
 
     async fn request(&self, io: Io) -> Result<Bytes, Error> {
         self.submit(io).await.map_err(|error| match (&self.backend, &error.cause) {
-            // RESERVATION CONFLICT always ends the claim. Report the claim as lost even if its task has not
-            // yet processed the conflict.
+            // RESERVATION CONFLICT always means that this node has lost its claim. Report that now, even if
+            // the claim's background task has not yet processed the conflict.
             (Backend::Claim(_), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
             _ => error.into(),
         })

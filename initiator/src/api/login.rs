@@ -24,21 +24,21 @@ pub(crate) const STATE_VARIABLE: &str = "LUNKEEP_INITIATOR_STATE";
 pub(crate) const CHAP_SECRET_VARIABLE: &str = "LUNKEEP_CHAP_SECRET";
 const TARGET_SECRET_VARIABLE: &str = "LUNKEEP_TARGET_SECRET";
 
-/// The default cluster tag.
+/// The default number that identifies the cluster in reservation keys.
 pub(crate) const CLUSTER: NonZeroU16 = DEFAULT_CLUSTER;
 /// The default timeout of a login or command, in seconds.
 pub(crate) const TIMEOUT: u64 = 30;
 /// The default time that requests wait for an unreachable target, in seconds.
 pub(crate) const PATH_TIMEOUT: u64 = 60;
 
-/// How long a new claim waits for a dropped claim to log out and unlock its path slot (ISID). `SLOT_PAUSE` is
-/// the polling interval.
+/// How long to wait for a dropped `Claim` to log out and unlock the ISID that a new claim needs. `SLOT_PAUSE`
+/// is the polling interval.
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The default time that a claim waits for an unreachable target. The LUN's owner cannot distinguish a target
-/// restart from a broken path. If the owner sends heartbeats, a broken path makes a standby take over, so the
-/// timeout is then just long enough for a target restart.
+/// The default time that a LUN's owner waits for an unreachable target. With heartbeats, the time is just
+/// long enough for a target restart. The owner cannot distinguish a restart from a broken path, and if the
+/// path is broken, a standby takes the LUN over.
 pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
@@ -48,10 +48,10 @@ pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
 pub(crate) struct Login {
     pub(crate) initiator_name: Option<IscsiName>,
     pub(crate) state_dir: Option<PathBuf>,
-    /// The number of the path slot that determines the first session's ISID. Additional sessions use
-    /// consecutive numbers.
+    /// Selects the first session's ISID by its index (slot number) among this node's ISIDs. Additional
+    /// sessions use consecutive numbers.
     pub(crate) slot: Option<u16>,
-    /// ISIDs to skip when choosing a free slot.
+    /// ISIDs that must not be chosen automatically.
     pub(crate) skipped: Vec<Isid>,
     pub(crate) chap_user: Option<String>,
     pub(crate) chap_secret: Option<Secret>,
@@ -158,8 +158,8 @@ impl Login {
         Ok(LunConfig { slot: Some(slot), limits: self.limits(path_timeout), ..config })
     }
 
-    /// Configures a LUN for a claim, and returns the node number too. The session has short timeouts, because
-    /// an owner must notice quickly that the target is unreachable.
+    /// Returns the configuration of a LUN that this node will claim, and this node's number. The session has
+    /// short timeouts, because the LUN's owner must notice quickly that the target is unreachable.
     pub(crate) async fn claimed_lun(
         &self,
         url: &Url,
@@ -172,9 +172,9 @@ impl Login {
         Ok((config, node))
     }
 
-    /// Like [`Self::claimed_lun`], but with the default limits. The claim gets a dedicated initiator port
-    /// unless a path slot was requested. With a requested slot, `index` (the number of sessions configured
-    /// before this one) is added to the slot number.
+    /// Like [`Self::claimed_lun`], but with the default timeouts. If `self.slot` is set, the session uses the
+    /// ISID with slot number `self.slot + index`, where `index` counts the sessions configured before this
+    /// one. Otherwise the claim gets a dedicated ISID.
     pub(crate) async fn claim_session(
         &self,
         url: &Url,
@@ -202,18 +202,18 @@ impl Login {
         Ok(PathConfig { engine, slot: Some(slot), portal, target, lun })
     }
 
-    /// Returns limits whose request timeout is the path timeout plus one command timeout.
+    /// Returns `Limits` that give a request `path_timeout` to wait for a reconnect, plus one command timeout.
     pub(crate) fn limits(&self, path_timeout: Duration) -> Limits {
         Limits { path: path_timeout, request: path_timeout.saturating_add(self.timeout), ..Limits::default() }
     }
 
-    /// Locks a path slot, and configures a session with that slot's ISID.
+    /// Locks one of this node's ISIDs, and configures a session with that ISID.
     pub(crate) fn session(&self, url: &Url, index: u16) -> Result<(Slot, Config), LoginError> {
         let (slot, identity) = self.take_slot(index)?;
         Ok((slot, self.for_url(url).config(identity)?))
     }
 
-    /// Locks a path slot, which determines the ISID, for a session that will not claim a LUN.
+    /// Chooses and locks an ISID for a session that will not claim a LUN.
     pub(crate) fn take_slot(&self, index: u16) -> Result<(Slot, Identity), LoginError> {
         let state = self.state()?;
         let slot = match self.slot {
@@ -297,14 +297,14 @@ fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: 
     format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
 }
 
-/// Locks a path slot (ISID). Waits up to `SLOT_WAIT` if the slot is already locked but not by an active
-/// claim, because a dropped claim keeps its slot locked until it has logged out.
+/// Locks the ISID with index `slot`. If the ISID is already locked but no active claim uses it, waits up to
+/// `SLOT_WAIT`, because a dropped `Claim` keeps its ISID locked until it has logged out.
 async fn wait_for_slot(state: &StateFolder, slot: u16) -> Result<Slot, StateError> {
     let deadline = Instant::now() + SLOT_WAIT;
     while state.is_slot_idle(slot) && Instant::now() < deadline {
         sleep(SLOT_PAUSE).await;
     }
-    // Try twice: the previous holder of the slot may have released only the first of its two file locks.
+    // Try twice: an ISID has two lock files, and its previous user may have unlocked only the first so far.
     if let Ok(slot) = state.take_slot(Some(slot)) {
         return Ok(slot);
     }

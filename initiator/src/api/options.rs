@@ -52,7 +52,7 @@ pub enum Mode {
 #[derive(Clone)]
 #[must_use]
 pub struct Options {
-    /// The first invalid setting.
+    /// The error from the first invalid setting, which is returned when the LUN is opened.
     error: Option<Error>,
     urls: Vec<Url>,
     portals: Vec<TargetAddress>,
@@ -93,8 +93,8 @@ impl Options {
         self.set(url, |options, url| options.urls.push(url))
     }
 
-    /// Adds a fallback portal, `host[:port]`. Unless the LUN is claimed, this portal must be in the same
-    /// portal group as the URL's portal.
+    /// Adds a fallback portal, `host[:port]`. For a `Disk` without a claim, it must be in the same portal
+    /// group as the URL's portal.
     pub fn portal(self, portal: &str) -> Self {
         self.set(url::portal(portal), |options, portal| options.portals.push(portal))
     }
@@ -115,8 +115,9 @@ impl Options {
         self.set(name, |options, name| options.login.initiator_name = Some(name))
     }
 
-    /// The path slot, 0 to 255, which determines the ISID. Additional paths use consecutive slots. By default
-    /// a [`Disk`] takes the first free slot, and a claim gets a dedicated ISID.
+    /// Selects the ISID by its index among this node's ISIDs (the "path slot"), 0 to 255. Additional paths
+    /// use consecutive slots. By default a [`Disk`] takes the first free slot, and a claim gets a dedicated
+    /// ISID.
     pub fn slot(mut self, slot: u16) -> Self {
         self.login.slot = Some(slot);
         self
@@ -261,7 +262,7 @@ impl Options {
     /// with [`ErrorKind::Busy`].
     ///
     /// If the target becomes unreachable or the future is dropped, the LUN may stay reserved for this node.
-    /// This node's next claim then continues from that reservation.
+    /// The leftover reservation does not prevent this node from claiming the LUN again.
     pub async fn acquire(&self) -> Result<Claim, Error> {
         self.claim_from(None).await
     }
@@ -278,8 +279,8 @@ impl Options {
         Ok(Standby { claimed, timeout: self.standby_timeout, path_timeout })
     }
 
-    /// Tries once to claim the LUN, within the request timeout. Without that limit, `Claimed` would wait
-    /// indefinitely for an unreachable target.
+    /// Tries once to claim the LUN, fencing `owner` if given. Gives up after the request timeout, because
+    /// `Claimed` itself waits indefinitely for an unreachable target.
     async fn claim_from(&self, owner: Option<Owner>) -> Result<Claim, Error> {
         let (claimed, path_timeout) = self.open_claimed(self.claim.heartbeat).await?;
         let attempt = async {
@@ -329,7 +330,7 @@ impl Options {
         Ok((Claimed::open_with(config, ClaimOptions { heartbeat, ..self.claim }).await?, path_timeout))
     }
 
-    /// The first URL, if all settings are valid.
+    /// Returns the first URL, or an error if any setting was invalid.
     fn url(&self) -> Result<&Url, Error> {
         match (&self.error, self.urls.first()) {
             (Some(error), _) => Err(error.clone()),

@@ -27,8 +27,8 @@ impl Owner {
         ClaimKey::of(self.0).map(|claim| claim.node.number())
     }
 
-    /// The cluster tag. `None` if this `Owner` represents all nodes that share the LUN, or if its key belongs
-    /// to other software.
+    /// The number that identifies the owner's cluster. `None` if this `Owner` represents all nodes that share
+    /// the LUN, or if its reservation key belongs to other software.
     #[must_use]
     pub fn cluster(&self) -> Option<u16> {
         ClaimKey::of(self.0).map(|claim| claim.cluster.get())

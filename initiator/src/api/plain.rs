@@ -30,7 +30,7 @@ pub(crate) enum PlainError {
 
 impl Login {
     /// Opens a LUN over one session. `index` is the number of sessions opened before this one. Also returns
-    /// the session's initiator port, unless the caller chose the path slot.
+    /// the session's initiator port if its ISID was chosen automatically.
     pub(crate) async fn open_lun(
         mut self,
         url: &Url,
@@ -50,7 +50,8 @@ impl Login {
         }
     }
 
-    /// Opens a LUN over several paths. Each path is a URL and a session `index`, as in [`Self::open_lun`].
+    /// Opens a LUN over several paths. Each entry of `paths` is a URL and the number of sessions opened
+    /// before that path, like `index` in [`Self::open_lun`].
     pub(crate) async fn open_paths(
         mut self,
         paths: &[(Url, u16)],
@@ -61,8 +62,8 @@ impl Login {
             let configs = configs.collect::<Result<Vec<_>, _>>()?;
             let ports: Vec<_> = configs.iter().map(|config| port(&config.engine)).collect();
             let multipath = Multipath::open(configs, settings).await?;
-            // Do not look for registrations left by claims if the caller gave a reservation key, because the
-            // caller then manages registrations itself.
+            // Reopen with other ISIDs if an earlier claim left one of these initiator ports registered. Skip
+            // the check if the caller gave a reservation key, and so manages registrations itself.
             match multipath.lun().filter(|_| settings.key.is_none()) {
                 Some(lun) if self.skip_claimed(&lun, &ports).await => multipath.close().await,
                 _ => return Ok(multipath),
@@ -70,9 +71,9 @@ impl Login {
         }
     }
 
-    /// Finds the initiator ports in `ports` for which a claim has left a reservation key registered, and
-    /// excludes their ISIDs from automatic path slot selection. Returns whether any were found. Does nothing
-    /// if the caller chose the slot.
+    /// Checks whether an earlier claim left a reservation key registered for any of `ports`. If so, excludes
+    /// those ports' ISIDs from automatic selection and returns true. Does nothing if the caller chose the
+    /// ISID with `self.slot`.
     async fn skip_claimed(&mut self, lun: &Lun, ports: &[InitiatorPort]) -> bool {
         if self.slot.is_some() {
             return false;

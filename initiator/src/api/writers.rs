@@ -50,8 +50,8 @@ impl Writer {
         Box::pin(async move {
             let done = answer.await?;
             let mut table = lock(&writer.table);
-            // A flush has reported lost writes since this write was submitted. Count this write as lost too:
-            // it may have completed before the loss, while this future was not being polled.
+            // Treat this write as lost if any flush has reported a cache loss since it was submitted. The
+            // write may have completed before that loss, while this future was not being polled.
             if table.losses != losses {
                 table.lost.insert(writer.number);
             }
@@ -62,8 +62,8 @@ impl Writer {
         })
     }
 
-    /// Runs a flush. Also fails if writes made through this handle were lost and only other handles' flushes
-    /// have reported the loss.
+    /// Runs a flush. Even if the device flush succeeds, fails if this handle has lost writes that so far were
+    /// reported only to other clones of the `Disk`.
     pub(super) fn flush(self: &Arc<Self>, submit: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (writer, table) = (self.clone(), self.table.clone());
         let flush = self.flushes.flush(move || {

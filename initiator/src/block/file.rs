@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_read_back_and_zeroes_punch_holes() {
+    async fn write_stores_data_and_write_zeroes_punches_a_hole() {
         let device = device(&[7; 3 << 20]);
         let data = Bytes::from_static(b"data");
         device.submit(Io::Write { offset: 5, data, force_unit_access: true }).await.unwrap();
@@ -208,7 +208,7 @@ mod tests {
         let extents = device.extents(0..3 << 20).unwrap().await.unwrap();
         assert_eq!(extents.iter().map(|extent| extent.len).sum::<u64>(), 3 << 20);
         let holes: u64 = extents.iter().filter(|e| e.kind == ExtentKind::Hole).map(|e| e.len).sum();
-        assert!(holes == 0 || holes == 1 << 20, "a file system without holes, or one: {extents:?}");
+        assert!(holes == 0 || holes == 1 << 20, "expected no holes or 1 MiB of holes: {extents:?}");
     }
 
     #[tokio::test]

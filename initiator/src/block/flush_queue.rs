@@ -26,8 +26,8 @@ struct State {
 }
 
 impl FlushQueue {
-    /// Returns the result of a flush that starts after this call. `start` submits the flush, unless another
-    /// waiter has already done so.
+    /// Waits for a device flush that begins after this call, and returns its result. Calls `start` to submit
+    /// that flush, unless a concurrent caller has already submitted one.
     pub(crate) fn flush(self: &Arc<Self>, start: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (queue, before) = (self.clone(), self.started.load(Ordering::SeqCst));
         Box::pin(async move {
@@ -61,7 +61,8 @@ mod tests {
 
     use super::*;
 
-    /// Requests a flush. Returns its future, and a sender that completes the flush if the queue starts it.
+    /// Requests a flush. Returns its future, and a sender with which the test completes the simulated device
+    /// flush, if the queue issues one for this request.
     fn flush(queue: &Arc<FlushQueue>) -> (Answer, oneshot::Sender<()>) {
         let (complete, completed) = oneshot::channel();
         (queue.flush(|| Box::pin(async { Ok(completed.await.map(|()| Bytes::new()).unwrap()) })), complete)

@@ -32,9 +32,9 @@ pub enum ChapError {
     /// The two sides have no algorithm in common.
     #[error("no common CHAP algorithm: CHAP_A={offered} is offered, {allowed} is allowed here")]
     NoAlgorithm {
-        /// The peer's list.
+        /// The algorithms that the peer sent in CHAP_A.
         offered: String,
-        /// Our list.
+        /// The algorithms that this side allows.
         allowed: String,
     },
     /// The response's length does not match the algorithm.

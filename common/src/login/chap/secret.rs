@@ -47,7 +47,8 @@ impl ChapSecret {
         self.bytes.len() < CHAP_SECRET_LEN_MIN
     }
 
-    /// Whether this secret equals `other`, comparing the decoded and verbatim forms of both.
+    /// Whether this secret equals `other`. A secret from a file can have two forms, its raw bytes and its
+    /// decoded text, and a match between any two forms counts.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.has(other) || self.has(other.in_form(Form::Verbatim))
@@ -65,8 +66,9 @@ impl ChapSecret {
         self.verbatim.as_deref().filter(|_| form == Form::Verbatim).unwrap_or(self)
     }
 
-    /// Checks `response` against the verbatim and decoded forms of the secret, and returns the form that
-    /// matches. Both hashes are always computed, so that timing reveals nothing.
+    /// Checks the CHAP `response` against both forms of the secret (the file's raw bytes and its decoded
+    /// text), and returns the form that matches. Both hashes are always computed, so that timing reveals
+    /// nothing.
     pub(super) fn verify(
         &self,
         algorithm: ChapAlgorithm,

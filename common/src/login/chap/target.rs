@@ -137,8 +137,8 @@ impl ChapTarget {
                 return Err(ChapError::SameSecret);
             }
             pairs.push(Key::ChapN, mutual.name.as_str());
-            // Use our secret in the same form, decoded or verbatim, as the initiator used for its secret,
-            // because an initiator reads both secret files in the same way.
+            // The initiator's response showed whether it reads secret files as raw bytes or as decoded text.
+            // Use the target's secret in that same form, so that the initiator can verify it.
             let own = mutual.secret.in_form(form);
             pairs.push(Key::ChapR, hexadecimal(&algorithm.respond(identifier, own, &theirs)));
         }

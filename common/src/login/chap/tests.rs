@@ -139,7 +139,7 @@ fn challenged() -> (ChapTarget, u8, Vec<u8>) {
 }
 
 #[test]
-fn response_accepts_hex_and_base64() {
+fn target_accepts_chap_response_in_hex_or_base64() {
     for encoding in [BinaryEncoding::Hexadecimal, BinaryEncoding::Base64] {
         let (mut target, identifier, challenge) = challenged();
         let response = ChapAlgorithm::Md5.respond(identifier, &ChapSecret::new(SECRET), &challenge);

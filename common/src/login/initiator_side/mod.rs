@@ -300,8 +300,8 @@ impl InitiatorLogin {
         Ok(InitiatorStep::Send(self.send(&answers, true)))
     }
 
-    /// Enters the login stage that the target agreed to. `text` holds our replies to the target's last keys.
-    /// Fails if there are any replies, because they can no longer be sent in the stage that they belong to.
+    /// Enters the next login stage. `text` holds our unsent replies to keys that the target offered. Fails
+    /// unless `text` is empty, because a reply must be sent in the same stage as its offer.
     fn enter(&mut self, header: &LoginResponse, text: Pairs) -> Result<InitiatorStep, InitiatorLoginError> {
         if let Some(pair) = text.iter().next() {
             return Err(InitiatorLoginError::KeysWithTransit { key: pair.name.clone() });

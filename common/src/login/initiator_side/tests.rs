@@ -79,7 +79,7 @@ fn first_request_has_target_name_and_auth_methods() {
     let (_, first) = start(with_chap(config(Offer::initiator()), SECRET, Some(MUTUAL_SECRET)));
     assert!(
         !first.header.transit && shown(&first.data).ends_with("AuthMethod=CHAP"),
-        "a target that must prove itself cannot choose None"
+        "with mutual CHAP, the first request must offer only CHAP and leave the T bit clear"
     );
     let (_, first) =
         start(InitiatorLoginConfig { session: InitiatorSession::Discovery, ..config(Offer::initiator()) });
@@ -127,7 +127,7 @@ fn exp_stat_sn_advances_with_each_response() {
 }
 
 #[test]
-fn initiator_keeps_setting_transit_bit_until_target_changes_stage() {
+fn stage_transition_is_requested_until_target_agrees() {
     let mut login = operational();
     for number in 1..5 {
         let pairs = if number == 1 { ANSWERS } else { "" };
@@ -157,7 +157,7 @@ fn target_originated_keys_are_answered() {
 }
 
 #[test]
-fn key_offered_in_final_response_fails_login() {
+fn login_fails_if_final_response_offers_a_new_key() {
     let error =
         failed(&mut operational(), &response(1, Op, Some(Full), &format!("{ANSWERS} TaskReporting=RFC3720")));
     assert_eq!(error, InitiatorLoginError::KeysWithTransit { key: "TaskReporting".into() });
@@ -277,7 +277,7 @@ fn redirect_without_valid_target_address_fails_login() {
 }
 
 #[test]
-fn unavailable_and_out_of_resources_are_temporary_errors() {
+fn login_refusals_are_classified_as_temporary_or_permanent() {
     let refused = |status| InitiatorLoginError::Refused { status };
     assert!(refused(LoginStatus::ServiceUnavailable).is_temporary());
     assert!(refused(LoginStatus::OutOfResources).is_temporary());

@@ -77,25 +77,27 @@ fn unknown_keys_get_not_understood() {
 }
 
 #[test]
-fn obsolete_marker_keys_are_answered_with_no_or_reject() {
+fn target_declines_obsolete_marker_keys() {
     let offered = "IFMarker=Yes OFMarker=No IFMarkInt=1~2048 OFMarkInt=2048~8192";
     let expected = "IFMarker=No OFMarker=No IFMarkInt=Reject OFMarkInt=Reject";
     assert_eq!(answers(&mut target(|_| {}), offered), expected);
 }
 
+/// The target replies `Irrelevant` to keys that apply only to normal sessions.
 #[test]
-fn discovery_session_replies_irrelevant_to_inapplicable_keys() {
+fn normal_session_keys_are_not_negotiated_in_discovery() {
     let mut discovery = target(|_| {});
     discovery.set_discovery();
     let offered =
         "InitialR2T=No MaxConnections=4 HeaderDigest=None ErrorRecoveryLevel=2 DefaultTime2Retain=0";
     let expected = "InitialR2T=Irrelevant MaxConnections=Irrelevant HeaderDigest=None ErrorRecoveryLevel=0 DefaultTime2Retain=0";
     assert_eq!(answers(&mut discovery, offered), expected);
-    assert!(discovery.finish().unwrap().0.initial_r2t, "an irrelevant key keeps its default");
+    assert!(discovery.finish().unwrap().0.initial_r2t, "InitialR2T must keep its default in discovery");
 }
 
+/// The target replies `Irrelevant` to session-wide keys.
 #[test]
-fn session_wide_keys_are_answered_irrelevant_on_additional_connection() {
+fn additional_connection_cannot_change_session_parameters() {
     let mut further = target(|_| {});
     further.set_not_leading();
     assert_eq!(
@@ -144,7 +146,7 @@ fn key_in_wrong_phase_or_from_wrong_side_is_rejected() {
 }
 
 #[test]
-fn declared_values_are_range_checked() {
+fn out_of_range_values_of_declarative_keys_are_rejected() {
     for value in ["512", "16777215", "0x200"] {
         assert_eq!(answers(&mut target(|_| {}), &format!("MaxRecvDataSegmentLength={value}")), "");
     }
@@ -177,7 +179,7 @@ fn first_burst_length_is_clamped_to_max_burst_length() {
     assert_eq!(
         target.finish().unwrap().0.first_burst_length,
         1024,
-        "its default is larger than what was agreed"
+        "the default FirstBurstLength was not clamped to MaxBurstLength"
     );
 }
 
@@ -191,7 +193,7 @@ fn negotiation_fails_if_first_burst_exceeds_max_burst() {
 }
 
 #[test]
-fn target_offers_key_only_if_default_is_unacceptable() {
+fn target_offers_key_only_if_it_needs_a_non_default_value() {
     assert_eq!(text(&target(|_| {}).begin()), "");
     let mut strict = target(|offer| {
         offer.header_digest = DigestPolicy::Require;
@@ -202,7 +204,7 @@ fn target_offers_key_only_if_default_is_unacceptable() {
     assert_eq!(answers(&mut strict, "ImmediateData=Yes"), "ImmediateData=No");
     assert_eq!(text(&strict.begin()), "HeaderDigest=CRC32C MaxBurstLength=131072 FirstBurstLength=4096");
     assert_eq!(strict.open_key(), Some(Key::HeaderDigest));
-    assert_eq!(text(&strict.begin()), "", "nothing is begun twice");
+    assert_eq!(text(&strict.begin()), "", "keys were offered a second time");
     assert_eq!(answers(&mut strict, "HeaderDigest=CRC32C FirstBurstLength=2048 MaxBurstLength=65536"), "");
     let (session, connection) = strict.finish().unwrap();
     assert_eq!((session.first_burst_length, session.max_burst_length), (2048, 65536));
@@ -215,7 +217,7 @@ fn negotiation_fails_if_peer_lacks_a_required_digest() {
     let found = error(&mut strict(), Phase::Operational, "DataDigest=None");
     assert!(matches!(found, NegotiationError::NoCommonValue { key: Key::DataDigest, .. }), "{found}");
     assert_eq!(found.fault(), Fault::NoCommonOption);
-    assert!(matches!(strict().finish(), Err(NegotiationError::NoCommonValue { .. })), "never offered");
+    assert!(matches!(strict().finish(), Err(NegotiationError::NoCommonValue { .. })), "no digest was agreed");
     let mut asked = strict();
     asked.begin();
     answers(&mut asked, "DataDigest=Reject");
@@ -267,7 +269,7 @@ fn negotiation_fails_if_a_mandatory_reply_is_missing() {
 }
 
 #[test]
-fn rejected_keys_keep_defaults() {
+fn default_value_applies_if_peer_rejects_an_offered_key() {
     let mut offering = initiator(|_| {});
     offering.begin();
     let answered = "HeaderDigest=Reject DataDigest=None MaxConnections=Irrelevant InitialR2T=NotUnderstood ImmediateData=Yes \

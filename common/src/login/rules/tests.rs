@@ -17,7 +17,7 @@ fn yes_no(value: bool) -> &'static str {
 }
 
 #[test]
-fn every_negotiated_key_has_a_rule_of_the_right_kind() {
+fn negotiation_rules_match_the_key_table() {
     let offer = Offer::target();
     for row in KEYS {
         let rule = Rule::of(row.key, &offer);
@@ -35,8 +35,9 @@ fn every_negotiated_key_has_a_rule_of_the_right_kind() {
     }
 }
 
+/// The result function is AND for ImmediateData, and OR for InitialR2T.
 #[test]
-fn boolean_negotiation_combines_both_sides_values() {
+fn boolean_keys_follow_their_result_function() {
     for ours in [true, false] {
         for theirs in [true, false] {
             let and = respond(Key::ImmediateData, Rule::And(ours), yes_no(theirs));
@@ -98,7 +99,7 @@ fn reply_inconsistent_with_offer_is_rejected() {
 }
 
 #[test]
-fn key_default_is_accepted_only_if_compatible_with_our_offer() {
+fn default_value_is_rejected_if_it_conflicts_with_our_offer() {
     assert!(Rule::And(true).accepts("Yes"));
     assert!(!Rule::And(false).accepts("Yes"));
     assert!(Rule::Or(false).accepts("Yes"));
@@ -112,7 +113,7 @@ fn key_default_is_accepted_only_if_compatible_with_our_offer() {
 proptest! {
     /// The originator always accepts the responder's reply, and both get the same outcome.
     #[test]
-    fn both_sides_agree_on_result(ours in any::<bool>(), theirs in any::<bool>(), a in 512u32..1 << 24, b in 512u32..1 << 24) {
+    fn originator_and_responder_compute_the_same_value(ours in any::<bool>(), theirs in any::<bool>(), a in 512u32..1 << 24, b in 512u32..1 << 24) {
         let cases = [
             (Key::ImmediateData, Rule::And(ours), Rule::And(theirs)),
             (Key::InitialR2T, Rule::Or(ours), Rule::Or(theirs)),

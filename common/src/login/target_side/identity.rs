@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_session_type_repeated_with_same_values_are_ignored() {
+    fn later_request_may_repeat_iscsi_names_and_session_type() {
         let normal = identity(Some("iqn.2026-11.org.example:t"));
         let again = text(&[
             ("InitiatorName", "iqn.2026-11.org.Example:i"),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn name_or_session_type_repeated_with_different_value_is_rejected() {
+    fn later_request_cannot_change_iscsi_names_or_session_type() {
         let normal = identity(Some("iqn.2026-11.org.example:t"));
         for (key, value) in [
             ("InitiatorName", "iqn.2026-11.org.example:j"),

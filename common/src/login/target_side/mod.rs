@@ -219,7 +219,8 @@ impl TargetLogin {
         }
     }
 
-    /// Validates a header against the current state, and enters the first stage.
+    /// Validates a Login Request header against the current state. For the first request, also enters the
+    /// stage that its CSG field names.
     fn check_header(&mut self, header: &LoginRequest) -> Result<(), TargetLoginError> {
         use TargetLoginError as E;
         if self.state == State::Ended {
@@ -315,7 +316,7 @@ impl TargetLogin {
         Ok(reply)
     }
 
-    /// Reads the initiator's identity and consults the policy.
+    /// Reads the initiator's identity from `text`, and calls `policy` to accept or refuse the login.
     fn admit(
         &mut self,
         policy: &dyn TargetPolicy,
@@ -400,8 +401,8 @@ impl TargetLogin {
         Ok(reply)
     }
 
-    /// Builds the first response PDU for `text` or, if `text` is `None`, the next PDU of the previous reply.
-    /// Moves to the next stage once both sides are ready.
+    /// Builds the next Login Response. If `text` is given, starts sending those keys. Otherwise continues the
+    /// multi-PDU response in progress. Moves to the next stage once both sides are ready.
     fn answer(&mut self, header: &LoginRequest, text: Option<Pairs>) -> Result<TargetStep, TargetLoginError> {
         if let Some(text) = text {
             self.sender.begin(&text);

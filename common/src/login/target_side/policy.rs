@@ -46,8 +46,8 @@ pub trait TargetPolicy {
     /// Returns the reason for refusing the login, which determines its status code.
     fn admit(&self, identity: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal>;
 
-    /// The operational parameters to offer to an admitted initiator. With `None`, the login keeps the offer
-    /// that it was created with.
+    /// Returns the operational parameters to offer to an initiator that `admit` accepted, or `None` to use
+    /// the parameters that were passed to `TargetLogin::new`.
     fn offer(&self, _identity: &LoginIdentity<'_>) -> Option<ValidOffer> {
         None
     }

@@ -88,7 +88,7 @@ fn portal_group_tag_is_sent_only_in_first_response() {
 }
 
 #[test]
-fn login_fails_unless_version_range_includes_0() {
+fn login_fails_unless_initiator_supports_protocol_version_0() {
     let mut first = request(Op, Some(Full), &names());
     (first.header.version_min, first.header.version_max) = (1, 2);
     assert_eq!(status_of(&Policy::open(), &first), LoginStatus::UnsupportedVersion);
@@ -171,7 +171,7 @@ fn wrong_chap_response_ends_login() {
 }
 
 #[test]
-fn policy_controls_adding_a_connection_to_a_session() {
+fn connection_joins_existing_session_only_if_target_allows_it() {
     let mut first = request(Op, Some(Full), &names());
     first.header.tsih = Tsih(7);
     let refused = Policy::refusing(LoginRefusal::SessionDoesNotExist);
@@ -235,10 +235,11 @@ fn refused_login_reports_target_and_initiator_names() {
     assert_eq!(login.initiator().map(|port| port.name.as_str()), Some(INITIATOR));
 }
 
+/// The target sends an error response only if it has already received a Login Request.
 #[test]
-fn non_login_pdu_gets_a_response_only_after_login_began() {
+fn non_login_pdu_aborts_the_login() {
     let failure = login().handle_other(InitiatorTaskTag(9));
-    assert!(failure.response.is_none(), "nothing came before it");
+    assert!(failure.response.is_none(), "the target responded before any Login Request");
     let mut begun = login();
     send(&mut begun, &Policy::open(), &request(Sec, Some(Op), &names()));
     let response = begun.handle_other(InitiatorTaskTag(9)).response.unwrap().header;
@@ -305,8 +306,9 @@ fn long_response_is_split() {
     assert_eq!(shown(&text).matches("=NotUnderstood").count(), 200);
 }
 
+/// The initiator sends new keys instead of the empty request that fetches the next PDU.
 #[test]
-fn login_fails_if_keys_arrive_during_multi_pdu_response() {
+fn login_fails_if_initiator_interrupts_multi_pdu_response() {
     let (mut login, policy) = (login(), Policy::open());
     let unknown: String = (0..200).map(|i| format!("X-{}{i}=1 ", "k".repeat(58))).collect();
     send(&mut login, &policy, &request(Op, Some(Full), &format!("{} {unknown}", names())));
@@ -315,7 +317,7 @@ fn login_fails_if_keys_arrive_during_multi_pdu_response() {
 }
 
 #[test]
-fn target_stays_in_login_stage_until_its_offered_key_is_answered() {
+fn target_waits_for_reply_to_its_offer_before_completing_login() {
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut login = TargetLogin::new(offer.validate().unwrap(), random(1));
     let policy = Policy::open();

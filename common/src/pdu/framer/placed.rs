@@ -9,7 +9,7 @@ use super::{BHS_LEN, Bhs, FrameError, Framer};
 use crate::pdu::digest::{DIGEST_LEN, crc32c};
 use crate::pdu::wire::padding;
 
-/// A PDU whose data segment is being received in place.
+/// A PDU whose data segment is being received directly into the caller's buffer.
 #[derive(Debug)]
 pub(super) struct Placed {
     bhs: Bhs,
@@ -64,8 +64,8 @@ impl Framer {
         self.placed = Some(Placed { bhs, memory, start, end: start + layout.data_len });
     }
 
-    /// The PDU that was received in place, once it is complete: its header, and the buffer with the data
-    /// appended.
+    /// Returns the PDU that `place` directed into the caller's buffer, once it is complete. The result is the
+    /// PDU's header, and that buffer with the data appended.
     ///
     /// # Errors
     /// [`FrameError::DataDigest`] if the digest is wrong. The PDU and the buffer are dropped, and

@@ -82,7 +82,7 @@ fn ahs_length_is_limited() {
 }
 
 #[test]
-fn raising_the_limit_allows_longer_data_segments() {
+fn data_segment_length_limit_can_be_raised() {
     let mut framer = framer(Digests::NONE);
     framer.set_limits(FrameLimits { data_segment_len: 9000, ..FrameLimits::default() });
     framer.push(&header_with_lengths(0, 9000));
@@ -100,7 +100,7 @@ fn oversized_length_in_header_does_not_grow_the_buffer() {
 }
 
 #[test]
-fn read_size_grows_to_fit_a_large_data_segment() {
+fn socket_read_size_grows_to_fit_a_large_data_segment() {
     let len = 1 << 20;
     let mut framer = Framer::new(FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() });
     framer.push(&header_with_lengths(0, len));
@@ -114,8 +114,9 @@ fn read_size_grows_to_fit_a_large_data_segment() {
     assert_eq!(framer.room().remaining_mut(), len as usize + READ_AHEAD);
 }
 
+/// After a large PDU, the framer reads little more than the next header. After a small PDU, it reads in bulk.
 #[test]
-fn read_size_shrinks_after_large_pdu_and_grows_after_small_pdu() {
+fn socket_read_size_depends_on_length_of_previous_pdu() {
     let mut framer = Framer::new(FrameLimits { data_segment_len: 1 << 20, ..FrameLimits::default() });
     framer.push(&ping(&[7; 1 << 16], Digests::NONE));
     assert!(framer.next_pdu().unwrap().is_some());
@@ -234,7 +235,7 @@ fn enabling_digests_applies_to_pdus_already_buffered() {
 }
 
 #[test]
-fn enabling_digests_rechecks_the_buffered_header() {
+fn header_digest_is_verified_if_enabled_after_header_arrived() {
     let wire = ping(b"data", Digests::BOTH);
     let mut spoiled = wire.clone();
     spoiled[BHS_LEN] ^= 1;
@@ -278,7 +279,7 @@ fn frame(stream: &[u8], cuts: &[usize], digests: Digests, place: usize) -> Vec<R
     out
 }
 
-/// The buffer's contents before a data segment is placed in it.
+/// The initial contents of the buffer given to `Framer::place`, which must append the data segment to them.
 const BEFORE: &str = "what came before";
 
 /// Returns the next PDU, whether its data was received by direct placement or into the framer's buffer.
@@ -299,7 +300,7 @@ fn data_segments_are_received_contiguously_into_caller_buffer() {
         framer.room().put_slice(&header_with_lengths(0, u32::try_from(len).unwrap()));
         framer.room().put_slice(&[value; 100]);
         assert_eq!(framer.next_pdu(), Ok(None));
-        framer.place(len, |_| panic!("so much is not missing any more"));
+        framer.place(len, |_| panic!("a buffer was requested for a remainder below the minimum length"));
         let here = whole.len();
         framer.place(len - 100, |_| Some(whole.split_off(here)));
         assert_eq!((framer.next_pdu(), framer.room().remaining_mut()), (Ok(None), len - 100));
@@ -308,19 +309,19 @@ fn data_segments_are_received_contiguously_into_caller_buffer() {
         assert!(data.iter().all(|&byte| byte == value));
         whole.unsplit(data);
     }
-    assert_eq!((whole.len(), whole.as_ptr()), (300_000, start), "the memory is the same, in one piece");
-    assert!(framer.room().remaining_mut() <= READ_AHEAD, "another long segment most likely follows");
+    assert_eq!((whole.len(), whole.as_ptr()), (300_000, start), "the data was not received in place");
+    assert!(framer.room().remaining_mut() <= READ_AHEAD, "read size is too big after a large PDU");
     framer.push(&ping(b"", Digests::NONE));
     assert!(framer.next_pdu().unwrap().is_some());
     assert!(framer.room().remaining_mut() > READ_CHUNK);
 }
 
 #[test]
-fn data_buffer_is_not_requested_until_header_digest_is_verified() {
+fn direct_data_placement_waits_for_header_digest() {
     let mut framer = framer(Digests { header: true, data: false });
     framer.push(&header_with_lengths(0, 8000));
     assert_eq!(framer.next_pdu(), Ok(None));
-    framer.place(1, |_| panic!("its digest is not there yet"));
+    framer.place(1, |_| panic!("a buffer was requested before the header digest arrived"));
 }
 
 fn cuts(indices: &[Index], len: usize) -> Vec<usize> {

@@ -68,7 +68,7 @@ fn invalid_transport_ids_get_specific_errors() {
     }
     let mut device = good.clone();
     device[0] = 0x05;
-    assert!(matches!(TransportId::decode(&device), Err(TransportIdError::Name(_))), "a device has no ISID");
+    assert!(matches!(TransportId::decode(&device), Err(TransportIdError::Name(_))), "ISID in device format");
 }
 
 proptest::proptest! {

@@ -97,8 +97,8 @@ const fn invalid(byte: usize, bit: Option<u8>) -> Sense {
 }
 
 impl ExtendedCopyList {
-    /// Decodes a list and runs the checks that need no logical unit (SPC-4 §6.5, §5.16.7.2). Inline data is
-    /// not supported.
+    /// Decodes and validates the parameter list (SPC-4 §6.5, §5.16.7.2). Checks that depend on a logical unit
+    /// are left to the caller. Inline data is not supported.
     ///
     /// # Errors
     /// Returns the ILLEGAL REQUEST sense that the standard specifies if the list is malformed, uses an
@@ -188,8 +188,8 @@ fn decode_cscds(bytes: &[u8], limits: &ListLimits) -> Result<Vec<Cscd>, Sense> {
         if u8_at(one, 0) != Some(IDENTIFICATION_CSCD) {
             return Err(unsupported);
         }
-        // Ignore LU ID TYPE, which does not apply to this descriptor, and RELATIVE INITIATOR PORT IDENTIFIER,
-        // since each unit has one path.
+        // Ignore LU ID TYPE, which does not apply to this descriptor. Also ignore RELATIVE INITIATOR PORT
+        // IDENTIFIER, because the copy manager has only one path to each logical unit.
         let device_type = u8_at(one, 1).unwrap_or(0) & 0x1f;
         let designation = one.get(4..28).and_then(Designation::decode);
         let (designation, _) = designation.ok_or_else(|| invalid(at + 4, None))?;
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn each_exceeded_limit_returns_its_sense_code() {
+    fn oversized_copy_lists_get_specific_sense_codes() {
         let mut many = list();
         many.cscds = vec![cscd(); 2];
         many.segments = vec![many.segments[0]; 3];
@@ -315,7 +315,7 @@ mod tests {
             refused(&bytes)
         };
         assert_eq!(change(1, 0x08), invalid(1, Some(4)), "LIST ID USAGE");
-        assert_eq!(change(1, 0x18), invalid(0, None), "no list identifier, but one is given");
+        assert_eq!(change(1, 0x18), invalid(0, None), "nonzero LIST IDENTIFIER with LIST ID USAGE 11b");
         assert_eq!(change(16, 0xe0).asc, Asc::UNSUPPORTED_TARGET_DESCRIPTOR);
         assert_eq!(change(21, 0x33), invalid(20, None), "ASSOCIATION");
         assert_eq!(change(23, 21), invalid(20, None), "DESIGNATOR LENGTH");

@@ -196,7 +196,7 @@ impl RodTokenInformation {
         match &self.token {
             None => out.extend([0; 4]),
             Some(token) => {
-                // One descriptor: a zero ID FOR CREATING ROD CSCD DESCRIPTOR, then the token.
+                // Append one ROD token descriptor. Its field ID FOR CREATING ROD CSCD DESCRIPTOR is zero.
                 out.extend([0, 0, 2, 2, 0, 0]);
                 out.extend(token.0);
             }

@@ -43,7 +43,7 @@ pub struct TokenFacts<'a> {
     pub creator: [u8; 32],
     /// NUMBER OF BYTES REPRESENTED.
     pub bytes: u64,
-    /// DEVICE TYPE SPECIFIC DATA: READ CAPACITY(16) data without the last address.
+    /// DEVICE TYPE SPECIFIC DATA: READ CAPACITY(16) data without its RETURNED LOGICAL BLOCK ADDRESS field.
     pub capacity: [u8; 24],
     /// Unguessable bytes for EXTENDED ROD TOKEN DATA.
     pub secret: &'a [u8],
@@ -145,7 +145,8 @@ pub struct WriteUsingTokenList {
 }
 
 impl PopulateTokenList {
-    /// Decodes a list and runs the checks that need no logical unit (SBC-3 §5.7.2).
+    /// Decodes and validates the parameter list (SBC-3 §5.7.2). Checks that depend on the logical unit are
+    /// left to the caller.
     ///
     /// # Errors
     /// Returns the sense to send if the list is malformed, or its ranges overlap or exceed `max_ranges`.
@@ -172,7 +173,8 @@ impl PopulateTokenList {
 }
 
 impl WriteUsingTokenList {
-    /// Decodes a list and runs the checks that need no logical unit (SBC-3 §5.46.2).
+    /// Decodes and validates the parameter list (SBC-3 §5.46.2). Checks that depend on the logical unit are
+    /// left to the caller.
     ///
     /// # Errors
     /// Returns the sense to send if the list is malformed, or its ranges overlap or exceed `max_ranges`.
@@ -313,12 +315,12 @@ mod tests {
         };
         let invalid = |byte| Sense::invalid_field_in_parameter_list(byte, None);
         assert_eq!(change(1, 29), invalid(0), "POPULATE TOKEN DATA LENGTH");
-        assert_eq!(change(1, 45), invalid(14), "less than the ranges need");
+        assert_eq!(change(1, 45), invalid(14), "data length is too short for the ranges");
         assert_eq!([change(15, 0), change(15, 31)], [invalid(14), invalid(14)]);
         let three = PopulateTokenList { ranges: vec![BlockRange { lba: 0, blocks: 0 }; 3], ..populate() };
         let sense = PopulateTokenList::decode(&three.encode(), 2).unwrap_err();
         assert_eq!(sense.asc, Asc::TOO_MANY_SEGMENT_DESCRIPTORS);
-        assert!(PopulateTokenList::decode(&three.encode(), 3).is_ok(), "empty ranges overlap nothing");
+        assert!(PopulateTokenList::decode(&three.encode(), 3).is_ok(), "empty ranges were rejected");
     }
 
     #[test]

@@ -11,7 +11,8 @@ pub struct ThirdPartyCopy {
     pub list: crate::scsi::third_party_copy::ListLimits,
     /// The descriptor type codes that EXTENDED COPY supports.
     pub descriptors: Vec<u8>,
-    /// CSCD descriptor IDs that need no descriptor.
+    /// The supported CSCD descriptor IDs with a predefined meaning, such as FFFFh. These need no CSCD
+    /// descriptor in the parameter list.
     pub cscd_ids: Vec<u16>,
     /// MAXIMUM SEGMENT LENGTH in bytes. Zero means no limit other than the width of the segment descriptor's
     /// block count field.

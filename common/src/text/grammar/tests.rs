@@ -63,13 +63,13 @@ fn list_rejects_empty_members() {
 }
 
 #[test]
-fn binary_parses_hex_and_base64() {
+fn binary_values_are_parsed_from_hex_and_base64() {
     assert_eq!(binary("0x00ffA5", 8), Ok(vec![0, 0xff, 0xa5]));
     assert_eq!(binary("0X0F", 8), Ok(vec![15]));
     assert_eq!(
         binary("0xf00", 8),
         Ok(vec![0x0f, 0x00]),
-        "an odd digit count is a number with its zero dropped"
+        "an odd number of hex digits must be padded with a leading zero"
     );
     // RFC 4648 §10, the test vectors.
     for (text, bytes) in [

@@ -14,7 +14,7 @@ fn key_names_round_trip() {
         assert!(names.insert(row.name), "{} stands twice", row.name);
         assert_eq!(Key::from_name(row.name), Some(row.key));
         assert_eq!(row.key.row(), row);
-        assert!(row.initiator.is_some() || row.target.is_some(), "nobody sends {}", row.name);
+        assert!(row.initiator.is_some() || row.target.is_some(), "neither side may send {}", row.name);
     }
     assert_eq!(Key::from_name("initiatorname"), None);
     assert_eq!(Key::from_name("X-com.example"), None);

@@ -48,7 +48,7 @@ fn syntax_error_reports_offset() {
 }
 
 #[test]
-fn only_send_targets_response_keys_may_repeat() {
+fn duplicate_keys_are_rejected_except_target_name_and_address() {
     assert_eq!(decode("A=1\0A=1\0"), Err(TextError::Repeated { key: "A".into() }));
     let listing = "TargetName=iqn.2026-11.org:a\0TargetAddress=a:1,1\0TargetAddress=b:1,1\0TargetName=iqn.2026-11.org:b\0";
     assert_eq!(decode(listing).map(|pairs| pairs.len()), Ok(4));

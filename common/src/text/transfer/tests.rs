@@ -28,7 +28,7 @@ fn multi_pdu_text_over_the_length_limit_is_rejected() {
     assert_eq!(
         receiver.push(b"", false),
         Err(TextError::TooLong { limit: TEXT_LEN_MAX }),
-        "it stays refused"
+        "every PDU must be rejected once the length limit is exceeded"
     );
 }
 
@@ -45,7 +45,7 @@ fn send_targets_response_has_its_own_length_limit() {
 }
 
 #[test]
-fn length_limit_applies_to_the_sum_of_all_received_texts() {
+fn text_length_limit_is_cumulative_across_messages() {
     let mut receiver = TextReceiver::default();
     let text = format!("K={}\0", "x".repeat(TEXT_LEN_MAX / 2 - 3));
     assert!(receiver.push(text.as_bytes(), false).is_ok());

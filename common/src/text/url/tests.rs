@@ -69,7 +69,7 @@ fn query_arguments_parse() {
 }
 
 #[test]
-fn errors_omit_passwords() {
+fn parse_errors_do_not_reveal_passwords() {
     for (url, cause) in [
         ("http://host/t/0", "not of the form"),
         ("iser://host/t/0", "iSER"),

@@ -19,14 +19,15 @@ pub(super) struct Cache {
     /// The write cache identifier that the device reported last. If a restart leaves it unchanged, no writes
     /// were lost.
     pub(super) id: Option<NonZeroU128>,
-    /// The unit attention of a device restart, kept until the next probe shows whether the cache survived.
+    /// A unit attention that reported a device restart. Its handling is postponed until the next probe shows
+    /// whether the write cache survived.
     pub(super) restart: Option<Asc>,
     /// The number of device restarts that may have lost the write cache.
     pub(super) unproven_restarts: u64,
 }
 
 impl Cache {
-    /// Advances the cache position by `amount` for an acknowledged write, and returns the new position.
+    /// Adds `amount` to the running count of cached writes (the cache position), and returns the new count.
     pub(super) const fn handle_change(&mut self, amount: u64) -> u64 {
         self.acknowledged += amount;
         self.acknowledged
@@ -41,22 +42,23 @@ impl Cache {
         (self.flushed, self.lost, self.reported_to) = (self.acknowledged, false, None);
     }
 
-    /// The current cache position. A flush sent now would cover all writes up to this position.
+    /// The running count of cached writes (the cache position). A flush sent now would make them all durable.
     pub(super) const fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
 
-    /// Like [`Cache::acknowledged`], but `None` if nothing is unflushed.
+    /// The running count of cached writes, like [`Cache::acknowledged`], or `None` if all of them are
+    /// flushed.
     pub(super) fn unflushed(&self) -> Option<u64> {
         (self.acknowledged > self.flushed).then_some(self.acknowledged)
     }
 
-    /// Records that a flush has made the writes up to cache position `covers` durable.
+    /// Records a successful flush. `covers` is the value that `acknowledged` had when the flush was sent.
     pub(super) fn handle_flush(&mut self, covers: u64) {
         self.flushed = self.flushed.max(covers);
     }
 
-    /// Records a possible loss of the cache. Returns whether any writes were unflushed.
+    /// Records that the device may have lost its write cache. Returns whether any writes were unflushed.
     ///
     /// The writes still count as unflushed: any that survived are still in the volatile cache, and can be
     /// lost again.
@@ -66,7 +68,7 @@ impl Cache {
         loses
     }
 
-    /// Whether the next flush must report a loss.
+    /// Whether the next flush must fail because unflushed writes may have been lost.
     pub(super) const fn is_lost(&self) -> bool {
         self.lost
     }
@@ -76,8 +78,8 @@ impl Cache {
         (self.lost, self.reported_to) = (false, Some(id));
     }
 
-    /// Records that the caller dropped the result of request `id`. If that result reported lost writes, the
-    /// next flush reports them again.
+    /// Records that the caller never read the result of request `id`. If the request was a flush that
+    /// reported lost writes, the next flush reports them again.
     pub(super) fn handle_dropped(&mut self, id: RequestId) {
         self.lost |= self.reported_to.take_if(|reported_to| *reported_to == id).is_some();
     }

@@ -14,8 +14,8 @@ use crate::block::io::{Cause, Io};
 use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
 
 impl Delivery {
-    /// Handles the result of a command. The result is ignored if the command is no longer tracked, which
-    /// means that its request has already been handled.
+    /// Handles the result of a SCSI command. Ignores a command that is no longer listed as in flight, because
+    /// its request has already been handled.
     pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
         let deferred = ended.deferred_error();
         self.take_end(command, ended, now);
@@ -46,21 +46,21 @@ impl Delivery {
         let probe = Piece::Read { lba: 0, blocks: 0 };
         let classified = if flight.reads_back { &probe } else { &flight.piece };
         match classify(classified, read_len, ended) {
-            // Resend the command, because its status may come from a different device or predate a cache
-            // loss.
+            // Resend the command despite its success: the logical unit may have been replaced, or a cache
+            // loss may have undone the command.
             Verdict::Done(_) if self.unsure || is_suspect => self.resend(id, index, true),
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
                 self.resend(id, index, false);
             }
-            // Discard the data and queue the read again: a unit attention has suspended I/O, so this node may
-            // be fenced. Reads still succeed under reservation types 1 and 7, and could return the next
-            // owner's data.
+            // Discard the data and queue the read again. I/O is suspended after a unit attention, so this
+            // node may have been fenced. A fenced node can still read under Write Exclusive reservations
+            // (types 1 and 7), and could see the new owner's data.
             Verdict::Done(_) if is_held && matches!(flight.piece, Piece::Read { .. }) => {
                 self.resend(id, index, false)
             }
             Verdict::Done(data) => self.done(id, index, data, now),
-            // A device may drop the writes that it could not flush, and then let the next flush succeed. So
-            // replay the writes before retrying the flush.
+            // Replay the unflushed writes before retrying a failed flush. The device may have discarded them,
+            // in which case a plain retry would succeed without storing them.
             Verdict::Failed { maybe_done: true, .. }
                 if matches!(flight.piece, Piece::Flush) && can_replay && !job.internal =>
             {
@@ -84,7 +84,7 @@ impl Delivery {
                 self.attention(asc, Some(command), now);
             }
             Verdict::NoWriteSame => {
-                // Split the request again as plain writes, so that it never mixes WRITE SAME and WRITE.
+                // Redo the whole request with WRITE commands, so that it never mixes WRITE SAME and WRITE.
                 job.flights.remove(index);
                 job.flights.retain(|flight| {
                     !matches!((&flight.piece, flight.place), (Piece::Zero { .. }, PieceState::Waiting(_)))
@@ -136,8 +136,8 @@ impl Delivery {
                 }
                 return self.failed(id, index, Cause::InDoubt, true);
             }
-            // Reading the blocks back returned the new data, so the COMPARE AND WRITE executed. The data may
-            // be only in the cache, however, and still need a flush.
+            // The blocks contain the new data, so the COMPARE AND WRITE executed. Treat it as a write without
+            // FUA, because the data may have been read from the cache and still need a flush.
             (job.found_done, *force_unit_access) = (true, false);
         }
         let (flight, is_internal) = (job.flights.swap_remove(index), job.internal);

@@ -31,11 +31,11 @@ pub(super) struct Flight {
     pub(super) tries: u32,
     /// An earlier attempt may have executed, at least in part.
     pub(super) maybe_done: bool,
-    /// The next command reads the blocks, to find out whether the COMPARE AND WRITE executed.
+    /// Send a READ in place of this COMPARE AND WRITE, to find out whether an earlier attempt executed.
     pub(super) reads_back: bool,
     /// ABORT TASK was requested.
     pub(super) aborting: bool,
-    /// For a flush, the cache position that it covers.
+    /// For a flush, the count of cached writes (`Cache::acknowledged`) that it will make durable.
     pub(super) covers: u64,
 }
 
@@ -57,19 +57,19 @@ pub(super) struct Job {
     pub(super) queued: bool,
     /// At least one of the request's commands has modified data.
     pub(super) touched: bool,
-    /// The flush that emulates FUA has been started.
+    /// The final SYNCHRONIZE CACHE, which emulates FUA for this request, has been issued.
     flush_after: bool,
     /// A command without FUA was issued, so its data may be only in the device's cache.
     cached: bool,
-    /// The COMPARE AND WRITE has already executed, according to its status or a read-back. If the device may
-    /// then have lost its cache, the blocks are read again to check that the write survived.
+    /// The COMPARE AND WRITE is known to have executed, from its status or from reading its blocks. After a
+    /// possible cache loss, the blocks are read again to check that the write survived.
     pub(super) found_done: bool,
     pub(super) failure: Option<Failure>,
     /// The caller has dropped the request.
     pub(super) abandoned: bool,
     /// The request was issued internally by the `replay` module, rather than by a caller.
     pub(super) internal: bool,
-    /// This is a flush, and writes that it covers may be lost.
+    /// This request is a flush, and the device may have lost writes that the flush should make durable.
     pub(super) cache_lost: bool,
     read: BytesMut,
     whole: Bytes,
@@ -112,7 +112,7 @@ impl Job {
         overlap(&self.changes, ranges)
     }
 
-    /// Returns the next piece that can be sent now. Retries come before new pieces.
+    /// Returns the request's next SCSI command that can be sent now. Retries come before new commands.
     pub(super) fn next(&mut self, shape: &Shape, now: Instant) -> Option<&mut Flight> {
         let ready = |flight: &Flight| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
         let index = match self.flights.iter().position(ready) {
@@ -159,7 +159,7 @@ impl Job {
         Some((0, Piece::Flush))
     }
 
-    /// Whether [`Job::next`] would return a piece.
+    /// Whether [`Job::next`] would return a command to send.
     pub(super) fn has_next(&self, shape: &Shape, now: Instant) -> bool {
         let ready = |flight: &Flight| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
         let flushes = self.flushes_after(shape);
@@ -167,13 +167,13 @@ impl Job {
         self.flights.iter().any(ready) || !self.splitter.is_over() || flush
     }
 
-    /// Whether all pieces have completed, including any final flush.
+    /// Whether all of the request's commands have completed, including any final flush.
     pub(super) fn is_done(&self, shape: &Shape) -> bool {
         let flushes = self.flushes_after(shape);
         self.splitter.is_over() && self.flights.is_empty() && (self.flush_after || !flushes)
     }
 
-    /// Stores the data of a read piece at offset `at` of the request.
+    /// Stores the data from one READ command at byte offset `at` of the request's result.
     pub(super) fn keep(&mut self, at: u64, data: Bytes) {
         let Io::Read { len, .. } = self.io else { return };
         if data.len() as u64 == len {
@@ -190,7 +190,7 @@ impl Job {
         }
     }
 
-    /// Takes the data of a completed request.
+    /// Removes and returns the data that the completed request has read.
     pub(super) fn take_read(&mut self) -> Bytes {
         if self.read.is_empty() { std::mem::take(&mut self.whole) } else { self.read.split().freeze() }
     }
@@ -201,7 +201,7 @@ impl Job {
             return;
         }
         self.flush_after = false;
-        // Drop the queued pieces, because splitting the request again recreates them.
+        // Drop the queued commands, because the restarted request generates them again.
         self.flights.retain(|flight| !matches!(flight.place, PieceState::Waiting(_)));
         let is_swap = |flight: &Flight| matches!(flight.piece, Piece::CompareAndWrite { .. });
         self.found_done |= matches!(self.io, Io::CompareAndWrite { .. });
@@ -211,19 +211,20 @@ impl Job {
         }
     }
 
-    /// Whether any piece is, or may be, in flight at the target.
+    /// Whether any of the request's commands is, or may be, in flight at the target.
     pub(super) fn is_in_flight(&self) -> bool {
         self.flights.iter().any(|flight| !matches!(flight.place, PieceState::Waiting(_)))
     }
 
-    /// Marks the request as failed. The first cause is kept.
+    /// Marks the request as failed with `cause`. A request that has already failed keeps its original cause.
     pub(super) fn fail(&mut self, cause: Cause, maybe_done: bool) {
         let failure = self.failure.get_or_insert(Failure { cause, maybe_done });
         failure.maybe_done |= maybe_done;
         self.drop_waiting();
     }
 
-    /// Drops the queued pieces, and records whether any of them may have executed.
+    /// Drops the request's queued commands. If one was waiting for a retry and may already have executed,
+    /// records that in `failure`.
     fn drop_waiting(&mut self) {
         let mut maybe_done = false;
         self.flights.retain(|flight| {

@@ -117,7 +117,7 @@ pub struct Delivery {
     shape: Shape,
     link: Link,
     mode: Mode,
-    /// During a drain, requests with a sequence number above this value are not sent.
+    /// While `drain` is in effect, requests whose `Job::number` is above this value are not sent.
     admitted: u64,
     jobs: FxHashMap<RequestId, Job>,
     next_number: u64,
@@ -125,7 +125,8 @@ pub struct Delivery {
     changing: VecDeque<RequestId>,
     /// Requests that may have a command to send, in round-robin order.
     ready: VecDeque<RequestId>,
-    /// Commands in flight, oldest first, with their [`replay::cost`].
+    /// Commands in flight, oldest first, each with the bytes that it needs in the replay buffer
+    /// ([`replay::cost`]).
     commands: VecDeque<(CommandId, RequestId, u64)>,
     next_command: u64,
     aborts: VecDeque<CommandId>,
@@ -135,7 +136,8 @@ pub struct Delivery {
     deadlines: VecDeque<(Instant, RequestId)>,
     timers: BTreeSet<(Instant, RequestId)>,
     probe_wanted: bool,
-    /// A different device may be behind the LUN. Nothing is sent until a probe has identified it.
+    /// The logical unit at this LUN may have been replaced. Nothing is sent until a probe has checked its
+    /// identity.
     unsure: bool,
     give_up: bool,
     /// Why there is no session.
@@ -191,7 +193,7 @@ impl Delivery {
         }
     }
 
-    /// Sets or removes the policy.
+    /// Sets or removes the `Policy` callback, which decides whether I/O continues after an event.
     pub fn set_policy(&mut self, policy: Option<Policy>) {
         self.policy = policy;
     }
@@ -272,9 +274,9 @@ impl Delivery {
         self.complete_if_failed(id);
     }
 
-    /// Reports a new session, and the device capabilities (`shape`) that its probe found. The session must
-    /// have the same initiator port and target portal group as the previous one, so that no tasks of the
-    /// previous session remain.
+    /// Reports that a new session is ready. `shape` holds the device capabilities that were probed over it.
+    /// The session must have the same initiator port and target portal group as the previous session, so that
+    /// the login has terminated the old SCSI tasks.
     pub fn handle_up(&mut self, shape: Shape, now: Instant) {
         (self.shape, self.unsure) = (shape, false);
         self.link = Link::Up;
@@ -297,7 +299,8 @@ impl Delivery {
         }
     }
 
-    /// Reports the result of a probe within the current session.
+    /// Updates the device's capabilities and marks its identity as confirmed, after the device was probed
+    /// again without a new login.
     pub fn handle_shape(&mut self, shape: Shape) {
         (self.shape, self.unsure) = (shape, false);
     }
@@ -321,8 +324,8 @@ impl Delivery {
         }
     }
 
-    /// Whether the device's identity is unconfirmed. Cleared by [`Delivery::handle_shape`],
-    /// [`Delivery::handle_same`] and [`Delivery::handle_up`].
+    /// Whether I/O is suspended because the logical unit may have been replaced. Cleared by
+    /// [`Delivery::handle_shape`], [`Delivery::handle_same`] and [`Delivery::handle_up`].
     #[must_use]
     pub const fn is_unsure(&self) -> bool {
         self.unsure
@@ -384,14 +387,15 @@ impl Delivery {
         }
     }
 
-    /// The cache position (a running count of cached writes) that a flush would cover if it were sent now,
-    /// bypassing this queue. `None` if nothing is unflushed. Valid only while no command is in flight.
+    /// Returns the running count of cached writes, or `None` if all of them are flushed. A caller that sends
+    /// its own flush, outside this queue, passes the count to `handle_flushed`. Valid only while no command
+    /// is in flight.
     #[must_use]
     pub fn unflushed(&self) -> Option<u64> {
         self.cache.unflushed().filter(|_| self.shape.geometry.volatile_cache)
     }
 
-    /// Reports the success of a flush that bypassed this queue. `covers` is the value that
+    /// Reports the success of a flush that the caller sent outside this queue. `covers` is the value that
     /// [`Delivery::unflushed`] returned when the flush was sent.
     pub fn handle_flushed(&mut self, covers: u64) {
         self.retire(covers);
@@ -439,7 +443,7 @@ impl Delivery {
         self.complete_if_failed(id);
     }
 
-    /// When [`Delivery::handle_time`] must be called at the latest.
+    /// The time of the next timeout, by which [`Delivery::handle_time`] must be called.
     #[must_use]
     pub fn poll_time(&self) -> Option<Instant> {
         let path = match self.link {
@@ -458,7 +462,7 @@ impl Delivery {
         !self.ready.is_empty() || self.wants_internal_jobs()
     }
 
-    /// Returns the next command to send, with the name of its request.
+    /// Returns the next SCSI command to send, with a name for messages, such as "write".
     pub fn poll_command(&mut self, now: Instant) -> Option<(CommandId, &'static str, Request)> {
         let most = self.limits.commands.min(COMMANDS_MAX);
         while let Mode::Open(leave) = &self.mode
@@ -587,7 +591,7 @@ impl Delivery {
         self.answer(id, Err(error));
     }
 
-    /// Fails a request for lack of a session.
+    /// Fails request `id` with `Cause::Lost`, because there is no session to the target.
     fn fail_for_lost_session(&mut self, id: RequestId) {
         let cause = self.lost();
         let Some(job) = self.jobs.get(&id) else { return };
@@ -630,8 +634,8 @@ impl Delivery {
     }
 }
 
-/// The initial value of `Delivery::reason`. It is never reported, because the queue starts with a live
-/// session.
+/// A placeholder for `Delivery::reason` until the first disconnect. Callers never see this error, because the
+/// queue starts with a live session.
 #[derive(Debug, thiserror::Error)]
 #[error("no session has been established yet")]
 struct NoSessionYet;

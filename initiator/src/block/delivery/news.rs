@@ -9,10 +9,10 @@ use super::{CommandId, Delivery, Occasion, keeps};
 use crate::block::io::{Event, Io, is_restart};
 
 impl Delivery {
-    /// Handles sense data that came from the session itself, or from a command that bypassed this queue. Only
-    /// [unit attentions and deferred errors](Sense::is_news) have an effect. For sense data from a command,
-    /// `sent` is the value of [`Delivery::last_command`] when that command was sent. After a reset, the
-    /// commands up to `sent` are aborted and retried.
+    /// Handles sense data from an Asynchronous Message, or from a command that was sent outside this queue.
+    /// Only [unit attentions and deferred errors](Sense::is_news) have an effect. For sense data from a
+    /// command, `sent` is the value of [`Delivery::last_command`] when that command was sent. If the sense
+    /// data reports a reset, this queue's commands up to `sent` are aborted and retried.
     pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
         if sense.deferred {
             self.handle_deferred_error(sense);
@@ -24,14 +24,14 @@ impl Delivery {
     pub(super) fn attention(&mut self, asc: Asc, on: Option<CommandId>, now: Instant) {
         let restarts = is_restart(asc);
         let resets = [Asc::SCSI_BUS_RESET, Asc::BUS_DEVICE_RESET, Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR];
-        // After these unit attentions, a different logical unit may be behind the LUN. The same holds after a
-        // restart, because a LUN that was removed and added again reports a restart.
+        // These unit attentions may mean that the logical unit was replaced. So may a restart, because a LUN
+        // that was removed and added again reports a restart.
         let replaces =
             [Asc::REPORTED_LUNS_CHANGED, Asc::INQUIRY_DATA_CHANGED, Asc::DEVICE_IDENTIFIER_CHANGED];
         let reshapes = [Asc::CAPACITY_DATA_CHANGED, Asc::MODE_PARAMETERS_CHANGED];
         self.unsure |= restarts || replaces.contains(&asc);
-        // Defer handling the restart until a probe reads the cache identifier, which shows whether the cache
-        // was lost. The delay is safe, because nothing is sent or completed while `unsure` is set.
+        // Postpone handling the restart until a probe reads the target's write cache ID, which changes if the
+        // cache was lost. The delay is safe, because nothing is sent or completed while `unsure` is set.
         let deferred = restarts && self.cache.id.is_some() && asc != Asc::MEDIUM_MAY_HAVE_CHANGED;
         if restarts {
             self.start_replay();
@@ -68,8 +68,8 @@ impl Delivery {
             self.cache.id = id;
             self.events.push_back(Event::UnitAttention { asc });
         } else if id.is_some() && id != before {
-            // Assume a cache loss, because the cache identifier changed. No restart was reported, but its
-            // unit attention may have been lost in a disconnect.
+            // Assume a cache loss, because the target's write cache ID changed. The unit attention that
+            // reported the restart may have been lost in a disconnect.
             if before.is_some() {
                 self.handle_loss();
             }
@@ -122,8 +122,8 @@ impl Delivery {
         self.queue_all();
     }
 
-    /// Aborts the commands sent before command `on`, because a reset may have terminated them without
-    /// returning a status (SAM-5 §5.3.3).
+    /// Aborts the commands that are older than `on`, the command that received a reset unit attention. The
+    /// reset may have terminated them without returning a status (SAM-5 §5.3.3).
     fn recheck(&mut self, on: CommandId, now: Instant) {
         if !keeps!(self, Recheck) {
             return;

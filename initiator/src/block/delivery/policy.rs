@@ -13,7 +13,7 @@ use crate::block::io::Cause;
 pub enum Occasion {
     /// The session was lost. Nothing is sent until there is a new one.
     Cut,
-    /// A new session was established. The policy is consulted before any request uses it.
+    /// A new session was established. The callback runs before any request is sent on the session.
     Session,
     /// The device reported a unit attention.
     Attention(Asc),
@@ -97,7 +97,8 @@ impl Delivery {
         self.admitted != u64::MAX
     }
 
-    /// Whether all requests from before [`Delivery::drain`] have completed, and the replay buffer is flushed.
+    /// Whether all requests submitted before [`Delivery::drain`] have completed, and all writes in the replay
+    /// buffer have been flushed.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.jobs.values().all(|job| job.number > self.admitted) && !self.has_unflushed_entries()

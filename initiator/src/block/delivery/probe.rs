@@ -120,8 +120,8 @@ pub struct Probe {
     /// The NOT READY error of a device that will not become ready by itself.
     not_ready: Option<CommandError>,
     found: Found,
-    /// The result to return if READ CAPACITY gets RESERVATION CONFLICT. With `None`, the conflict is an
-    /// error.
+    /// The device properties to assume if READ CAPACITY fails with RESERVATION CONFLICT. If this is `None`,
+    /// the conflict makes the probe fail.
     assumed: Option<Shape>,
     hidden: bool,
 }
@@ -173,14 +173,15 @@ impl Probe {
         }
     }
 
-    /// Creates a probe that returns `assumed` if READ CAPACITY gets RESERVATION CONFLICT. Under an Exclusive
-    /// Access reservation, LIO accepts that command only from the holder. The probe must still succeed,
-    /// because a claim needs a session to take the reservation or to identify its holder.
+    /// Creates a probe that returns `assumed` if READ CAPACITY fails with RESERVATION CONFLICT. Under an
+    /// Exclusive Access reservation, LIO accepts READ CAPACITY only from the reservation holder. Other nodes
+    /// must still be able to open the LUN, to identify the holder or to take over the reservation.
     pub(crate) fn assuming(assumed: Option<Shape>) -> Self {
         Self { assumed, ..Self::new() }
     }
 
-    /// Placeholder properties for a device of unknown capacity. Its size is zero, so it accepts no request.
+    /// Returns placeholder properties for a device of unknown capacity. The size is zero, so all reads and
+    /// writes are out of range.
     pub(crate) fn unknown_shape() -> Shape {
         Self { found: Found { block_len: 512, ..Found::default() }, ..Self::new() }.shape()
     }
@@ -207,9 +208,9 @@ impl Probe {
         &self.found.identity
     }
 
-    /// The designator that identifies the device most reliably. Unlike [`Self::identity`], it prefers a
-    /// globally unique NAA designator to a locally assigned one, because the Linux `tgt` target derives the
-    /// latter from the target and LUN numbers alone.
+    /// The VPD page 83h designator that is most likely to be unique. Unlike [`Self::identity`], this prefers
+    /// a globally unique NAA designator, because the Linux `tgt` target derives its locally assigned NAA
+    /// designator from the target and LUN numbers alone.
     pub(crate) fn designator(&self) -> &str {
         &self.found.designator
     }

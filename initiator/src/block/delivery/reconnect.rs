@@ -68,7 +68,7 @@ pub struct Reconnect {
 }
 
 impl Reconnect {
-    /// Starts without a session. `portals` is the number of portals; 0 counts as 1.
+    /// Creates a schedule in the disconnected state. `portals` is the number of portals; 0 is treated as 1.
     #[must_use]
     pub fn new(limits: ReconnectLimits, portals: usize, now: Instant) -> Self {
         let state = State::Down { since: now, next: now };
@@ -82,7 +82,8 @@ impl Reconnect {
             return None;
         }
         let passed = now.saturating_duration_since(since) / 16;
-        // Divide the delay by the number of portals, so that each portal is tried once per delay.
+        // Divide the retry interval by the number of portals, so that all portals are tried within one
+        // interval.
         let share = u32::try_from(self.portals).unwrap_or(u32::MAX);
         let pause = passed.clamp(self.limits.pause_min, self.limits.pause_max) / share;
         self.state = State::Down { since, next: now + pause };
@@ -132,8 +133,8 @@ impl Reconnect {
         self.turn = portal;
     }
 
-    /// Reports an unreachable portal. If the last session used this portal, the count of short-lived sessions
-    /// is reset, because that session probably ended in an outage.
+    /// Reports that `portal` is unreachable. If the previous session used this portal, resets the count
+    /// towards `short_sessions_max`, because that session was probably lost to an outage rather than evicted.
     pub const fn handle_absence(&mut self, portal: usize) {
         if portal == self.last {
             self.short_sessions = 0;
@@ -174,26 +175,27 @@ mod tests {
         (reconnect, lost)
     }
 
-    /// The time and portal of each attempt up to `end`.
+    /// Returns the time and portal index of each connection attempt until the time `end`.
     fn tries(mut reconnect: Reconnect, end: Instant) -> Vec<(Instant, usize)> {
         let mut all = Vec::new();
         while let Some(at) = reconnect.poll_time().filter(|&at| at <= end) {
             all.push((at, reconnect.poll_try(at).unwrap()));
-            assert_eq!(reconnect.poll_try(at), None, "one at a time");
+            assert_eq!(reconnect.poll_try(at), None, "two attempts were due at the same time");
         }
         all
     }
 
+    /// The bound is 1/16 of the time since the disconnect, clamped to between 5 ms and 1 s.
     #[test]
-    fn retry_delay_is_a_sixteenth_of_the_outage_so_far() {
+    fn retry_delay_is_bounded_by_a_fraction_of_outage_duration() {
         let (reconnect, lost) = lost(1, BY_TARGET);
         let tries = tries(reconnect, lost + MS * 120_000);
-        assert_eq!(tries[0].0, lost, "at once");
+        assert_eq!(tries[0].0, lost, "the first attempt was delayed");
         for away in (1..60_000).step_by(7) {
             let back = lost + MS * away;
             let next = tries.iter().find(|(at, _)| *at >= back).unwrap().0;
             let most = (MS * away / 16).clamp(MS * 5, MS * 1000);
-            assert!(next - back <= most, "away {away} ms: {:?}", next - back);
+            assert!(next - back <= most, "retry was late after a {away} ms outage: {:?}", next - back);
         }
         // After a one-second outage, the next attempt comes within 63 ms.
         let next = tries.iter().find(|(at, _)| *at >= lost + MS * 1000).unwrap().0;
@@ -239,13 +241,13 @@ mod tests {
             reconnect.is_stopped()
         };
         assert!(sessions(MS * 999, BY_TARGET));
-        assert!(!sessions(MS * 1000, BY_TARGET), "it lasted");
+        assert!(!sessions(MS * 1000, BY_TARGET), "reconnecting stopped after long-lived sessions");
         let (mut reconnect, lost) = lost(1, BY_TARGET);
         (0..100).for_each(|_| reconnect.handle_failure(false, lost));
-        assert!(!reconnect.is_stopped(), "logins that are refused are not sessions");
+        assert!(!reconnect.is_stopped(), "reconnecting stopped after refused logins");
         (0..limits.short_sessions_max).for_each(|_| reconnect.handle_failure(true, lost));
-        assert!(reconnect.is_stopped(), "there was a session each time");
-        assert!(!sessions(MS, Loss { by_target: false, ..BY_TARGET }), "the network was bad");
+        assert!(reconnect.is_stopped(), "reconnecting continued after repeated evictions");
+        assert!(!sessions(MS, Loss { by_target: false, ..BY_TARGET }), "stopped after network failures");
         for (absent, stops) in [(0, false), (1, true)] {
             let mut reconnect = Reconnect::new(limits, 2, lost);
             for _ in 0..limits.short_sessions_max * 2 {
@@ -253,7 +255,7 @@ mod tests {
                 reconnect.handle_loss(BY_TARGET, lost + MS);
                 reconnect.handle_absence(absent);
             }
-            assert_eq!(reconnect.is_stopped(), stops, "portal {absent} was away each time");
+            assert_eq!(reconnect.is_stopped(), stops, "portal {absent} was unreachable after each session");
         }
         let mut now = Instant::now();
         let mut reconnect = Reconnect::new(limits, 1, now);
@@ -262,6 +264,6 @@ mod tests {
             now += if session % 4 == 0 { MS * 1500 } else { MS };
             reconnect.handle_loss(BY_TARGET, now);
         }
-        assert!(!reconnect.is_stopped(), "one that lasts breaks the row");
+        assert!(!reconnect.is_stopped(), "a long-lived session did not reset the count of short sessions");
     }
 }

@@ -36,29 +36,31 @@ use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 /// The kind of claim on the LUN, which determines how unflushed data is protected.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimKind {
-    /// An exclusive claim, which keeps up to `replay_buffer` bytes for replay. If `checks_content` is set,
-    /// the claim resumes I/O after MEDIUM MAY HAVE CHANGED only if the LUN's content is unchanged.
+    /// An exclusive claim, which keeps up to `replay_buffer` bytes of unflushed writes for replay.
+    /// `checks_content` means that, after MEDIUM MAY HAVE CHANGED, the claim code verifies that the LUN's
+    /// content is unchanged before it resumes I/O.
     Exclusive { replay_buffer: u64, checks_content: bool },
-    /// A shared claim, which never replays, since a replay could overwrite another node's newer write.
-    /// `data_end` is the offset where user data ends and the on-disk locks begin. A read of user data may
-    /// return another node's unflushed write, and so is tracked like an unflushed write.
+    /// A shared claim. Writes are never replayed, because a replay could overwrite another node's newer
+    /// write. `data_end` is the offset where user data ends and the on-disk locks begin. A read of user data
+    /// is tracked like an unflushed write, because it may return data that another node has not flushed.
     Shared { data_end: u64 },
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    /// The `data_end` of [`ClaimKind::Shared`], or zero without a shared claim.
+    /// The offset at which user data ends under [`ClaimKind::Shared`]. Zero without a shared claim.
     pub(super) shared_end: u64,
     /// The size limit of the replay buffer, in bytes. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
-    /// Whether the claim is exclusive. Only exclusive claims record checksums of flushed blocks in
-    /// `witnesses`, and they do so even if replay is off.
+    /// Whether this node has claimed the LUN exclusively. Only then are checksums of flushed blocks kept in
+    /// `witnesses` to detect a restore from backup. They are kept even if replay is off.
     is_exclusive: bool,
     pub(super) witnesses: Witnesses,
-    /// A flushed block read back differently, so the LUN's content was replaced. Cleared by the next claim.
+    /// A flushed block no longer matches its checksum, so the LUN's content was replaced. Cleared when the
+    /// LUN is claimed again.
     is_replaced: bool,
-    /// See [`ClaimKind::Exclusive`].
+    /// Whether the claim code verifies the LUN's content after a medium change. See [`ClaimKind::Exclusive`].
     pub(super) checks_content: bool,
     /// The device's cache may hold unflushed writes from the LUN's previous owner.
     inherited: bool,
@@ -66,20 +68,20 @@ pub(super) struct Replay {
     active: bool,
     /// The number of times that `active` has changed.
     transitions: u64,
-    /// The cache position (see `Cache`) at the last possible cache loss. Buffered writes up to this position
-    /// still need to be replayed.
+    /// The count of cached writes (`Cache::acknowledged`) at the last possible cache loss. Buffered writes up
+    /// to this count still need to be replayed.
     lost_at: u64,
     /// Commands up to this ID were sent before the most recent possible cache loss.
     suspect: u64,
     /// The number of replays that were interrupted since the last successful flush. Each interruption halves
     /// the batch size, so that the replay makes progress even on a flapping path.
     interruptions: u32,
-    /// The total `cost` of the commands in flight.
+    /// The bytes that the commands in flight will need in the replay buffer: the sum of their `cost`.
     pub(super) in_flight: u64,
     /// The unfinished requests that this module issued itself: reads that verify `witnesses`, replayed writes
     /// and flushes.
     pub(super) jobs: Vec<RequestId>,
-    /// Callers' requests that wait for the replay or for a flush.
+    /// The callers' requests that are waiting for a write replay or a flush to finish.
     pub(super) blocked: Vec<RequestId>,
 }
 
@@ -90,8 +92,8 @@ impl Replay {
     }
 }
 
-/// The number of bytes that `piece` counts against the replay buffer's limit. Overwritten data still counts
-/// until the next flush, because a partly overwritten entry keeps its whole allocation.
+/// The number of bytes charged to the replay buffer for the command `piece`. The charge remains until the
+/// next flush even if the data is overwritten, because a partly overwritten entry keeps its whole allocation.
 pub(super) fn cost(piece: &Piece) -> u64 {
     match piece {
         _ if piece.has_force_unit_access() => 0,
@@ -137,15 +139,16 @@ impl Delivery {
         !self.replay.buffer.is_empty()
     }
 
-    /// Updates the replay buffer and the witness blocks for a command that the device has completed.
+    /// Records a completed command in the replay buffer, and in the sample of blocks (`Witnesses`) that
+    /// detects a restore from backup.
     pub(super) fn record(&mut self, piece: &Piece) {
         let block_len = u64::from(self.shape.geometry.block_len);
         if let Piece::Write { lba, data, force_unit_access } = piece
             && self.replay.is_exclusive
         {
             let block = data.slice(..data.len().min(self.shape.geometry.block_len as usize));
-            // Tag a cached write with the next cache position, so that only a later flush covers it. The
-            // position advances by at least 1 by the time the write's request completes.
+            // Tag a cached write with `acknowledged() + 1`, so that flushes already sent do not count as
+            // making it durable. The counter reaches at least that value by the time the request completes.
             let is_cached = self.shape.geometry.volatile_cache && !force_unit_access;
             self.replay.witnesses.written(
                 lba * block_len,
@@ -196,8 +199,8 @@ impl Delivery {
     /// rate-limited LUN.
     pub(super) fn extend_deadlines(&mut self, now: Instant) {
         let deadline = now + self.limits.request;
-        // A replay batch can have thousands of jobs, so update their deadlines only once per 1/16 of the
-        // timeout.
+        // Extend the deadlines at most once every 1/16 of the request timeout, because a replay can have
+        // thousands of requests to update.
         let is_due = self.deadlines.front().is_some_and(|(at, _)| *at + self.limits.request / 16 < deadline);
         if is_due && (self.replay.active || self.replay.witnesses.is_verifying()) {
             for (at, id) in &mut self.deadlines {
@@ -244,8 +247,8 @@ impl Delivery {
         }
     }
 
-    /// Drops the internal jobs after a session loss. The next login or path failover terminates their
-    /// commands at the target.
+    /// Drops the requests that the replay code issued itself, after a session loss. The next login or path
+    /// failover terminates their commands at the target.
     pub(super) fn drop_internal_jobs(&mut self) {
         for id in std::mem::take(&mut self.replay.jobs) {
             self.jobs.remove(&id);
@@ -263,7 +266,8 @@ impl Delivery {
             (_, Ok(_)) => return,
             (_, Err(cause)) => cause,
         };
-        // Ignore these errors: the internal job will be issued again, unless the claim ends first.
+        // Ignore these errors, because the request will be issued again for as long as this node holds its
+        // claim on the LUN.
         if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
             return;
         }
@@ -271,8 +275,8 @@ impl Delivery {
             // A read error does not show that the content was replaced, so stop checking this block.
             return self.replay.witnesses.forget(&(offset..offset + len));
         }
-        // Let reads proceed although the previous owner's writes could not be flushed, because a device that
-        // cannot flush must remain readable.
+        // Stop making reads wait for a flush of the previous LUN owner's writes, because a device that cannot
+        // flush must remain readable.
         self.replay.inherited = false;
         if !self.replay.active {
             self.start_replay();
@@ -302,7 +306,7 @@ impl Delivery {
         self.events.push_back(Event::WriteLost { sense });
     }
 
-    /// Whether a caller's request must wait for the replay or for a flush.
+    /// Whether the caller's request `job` must wait for a write replay or a flush to finish.
     pub(super) fn must_wait(&self, job: &Job) -> bool {
         let Replay { limit, buffer, inherited, active, in_flight, jobs, .. } = &self.replay;
         let is_write = |id| self.jobs.get(id).is_some_and(|job| job.io.changes_data());
@@ -323,7 +327,8 @@ impl Delivery {
         if self.replay.buffer.is_empty() { 0 } else { self.cache.unflushed_amount() }
     }
 
-    /// Whether [`Delivery::start_internal_jobs`] has work.
+    /// Whether [`Delivery::start_internal_jobs`] should now issue verification reads, replayed writes or a
+    /// flush.
     pub(super) fn wants_internal_jobs(&self) -> bool {
         let Replay { limit, buffer, inherited, active, jobs, blocked, .. } = &self.replay;
         if !jobs.is_empty() || self.replay.is_replaced {
@@ -336,14 +341,14 @@ impl Delivery {
             return *inherited && !blocked.is_empty();
         }
         if *active {
-            // Wait for the commands in flight, which could overlap the replayed writes.
+            // Replay only when no command is in flight, because a command could overlap the replayed writes.
             return self.commands.is_empty();
         }
         self.buffered() >= limit / 2 || !blocked.is_empty() || self.is_draining() && self.commands.is_empty()
     }
 
-    /// Starts the next internal jobs: reads that verify the witness blocks, a batch of replayed writes, or a
-    /// flush.
+    /// Issues this module's next requests: reads that verify a sample of flushed blocks (`Witnesses`), a
+    /// batch of replayed writes, or a flush.
     pub(super) fn start_internal_jobs(&mut self, now: Instant) {
         let Replay { buffer, witnesses, active, lost_at, interruptions, .. } = &self.replay;
         let requests = if witnesses.is_verifying() {
@@ -383,7 +388,7 @@ impl Delivery {
         }
     }
 
-    /// Queues the blocked requests that can continue, oldest first.
+    /// Requeues the requests that no longer need to wait for a write replay or a flush, oldest first.
     pub(super) fn unblock(&mut self) {
         if self.replay.active || self.replay.witnesses.is_verifying() || self.replay.blocked.is_empty() {
             return;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::block::io::Io;
 
-/// What a range of bytes was last set to.
+/// The most recently written content of a byte range.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Data(Bytes),
@@ -19,12 +19,12 @@ pub(super) enum Content {
 struct Entry {
     len: u64,
     content: Content,
-    /// The cache position (see `Cache`) at which the write was acknowledged.
+    /// The running count of cached writes (`Cache::acknowledged`) when this write completed.
     position: u64,
 }
 
 impl Entry {
-    /// The entry for the byte range `part`, which is relative to this entry's start.
+    /// Returns a copy of this entry trimmed to the byte range `part`, which is relative to the entry's start.
     fn slice(&self, part: Range<u64>) -> Self {
         let index = |at| usize::try_from(at).unwrap_or(usize::MAX);
         let content = match &self.content {
@@ -35,7 +35,7 @@ impl Entry {
     }
 }
 
-/// Entries by byte offset. They never overlap.
+/// The unflushed writes, keyed by byte offset on the device. Entries never overlap.
 #[derive(Debug, Default)]
 pub(super) struct ReplayBuffer(BTreeMap<u64, Entry>);
 
@@ -68,12 +68,12 @@ impl ReplayBuffer {
         }
     }
 
-    /// Whether any buffered write was acknowledged after cache position `position`.
+    /// Whether any buffered write completed after the count of cached writes had reached `position`.
     pub(super) fn has_after(&self, position: u64) -> bool {
         self.0.values().any(|entry| entry.position > position)
     }
 
-    /// Removes the entries whose cache position is greater than `after` and at most `until`.
+    /// Removes the writes whose `Entry::position` is greater than `after` and at most `until`.
     pub(super) fn retire(&mut self, after: u64, until: u64) {
         self.0.retain(|_, entry| entry.position <= after || entry.position > until);
     }
@@ -96,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// The value that stands for unmapped bytes.
+    /// The byte value that represents unmapped data in the reference model.
     const UNMAPPED: u8 = 255;
 
     fn contents(buffer: &ReplayBuffer) -> [Option<u8>; 32] {
@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn buffer_matches_array_model(steps in prop::collection::vec((0..5_u8, 0..24_u8, 1..9_u8), 1..25)) {
+        fn random_buffer_operations_match_reference_model(steps in prop::collection::vec((0..5_u8, 0..24_u8, 1..9_u8), 1..25)) {
             let (mut buffer, mut model) = (ReplayBuffer::default(), [None; 32]);
             for (position, (kind, start, len)) in (1_u8..).zip(steps) {
                 let range = u64::from(start)..u64::from(start + len);

@@ -33,7 +33,7 @@ pub struct Shape {
     pub force_unit_access: bool,
 }
 
-/// The part of a request that one command carries.
+/// One SCSI command of a block request. A large request is split into several pieces.
 #[derive(Clone, Debug)]
 pub(super) enum Piece {
     Read { lba: u64, blocks: u32 },
@@ -97,7 +97,8 @@ impl Piece {
         )
     }
 
-    /// Number of bytes that a read of this piece must return.
+    /// The number of bytes expected from this READ, or from reading back the blocks of this COMPARE AND
+    /// WRITE. Zero for other commands.
     pub(super) fn read_len(&self, block_len: u32) -> usize {
         match self {
             Self::Read { blocks, .. } => *blocks as usize * block_len as usize,
@@ -107,11 +108,11 @@ impl Piece {
     }
 }
 
-/// Progress in splitting a request into pieces.
+/// Progress in splitting a block request into SCSI commands.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Splitter {
-    /// The number of bytes already split into commands. For UNMAP, this is relative to the start of the byte
-    /// range with index `range`.
+    /// The byte offset within the request at which the next command starts. For `Io::Unmap`, this is the
+    /// offset within `ranges[self.range]`.
     at: u64,
     range: usize,
     all: bool,
@@ -208,7 +209,8 @@ impl Splitter {
     }
 }
 
-/// Like [`check`], but also allows reads and COMPARE AND WRITE in a Lunkeep target's metadata area.
+/// Like [`check`], but also allows reads and COMPARE AND WRITE in the claim metadata area, which a Lunkeep
+/// target provides beyond the end of the LUN.
 pub(super) fn check_with_metadata(io: &Io, geometry: &Geometry) -> Result<(), Cause> {
     match io {
         Io::Read { offset, .. } | Io::CompareAndWrite { offset, .. }

@@ -57,7 +57,7 @@ pub(super) enum Verdict {
     },
     /// Handle a unit attention, then retry.
     Attention(Asc),
-    /// The device does not support this form of WRITE SAME.
+    /// The device rejected WRITE SAME as unsupported. Write the zeroes with WRITE commands instead.
     NoWriteSame,
     Failed {
         cause: Cause,

@@ -20,12 +20,12 @@ struct Witness {
     unverified: bool,
 }
 
-/// A written but unflushed block, which becomes a `Witness` once it is flushed.
+/// A written but unflushed block. Once flushed, it joins the sample that is verified after an outage.
 #[derive(Debug)]
 struct Candidate {
     offset: u64,
     block: Bytes,
-    /// The cache position (see `Cache`) at which the write was acknowledged.
+    /// The running count of cached writes (`Cache::acknowledged`) at which a flush includes this write.
     position: u64,
 }
 
@@ -39,8 +39,8 @@ pub(crate) struct Witnesses {
 }
 
 impl Witnesses {
-    /// Records the first `block` of an acknowledged write. `position` is the write's cache position, or
-    /// `None` if the write is already durable.
+    /// Records `block`, the first block of a completed write, for later verification. `position` is the count
+    /// of cached writes at which a flush includes this write, or `None` if the write is already durable.
     pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
         // Skip a block of zeroes, because it would probably be identical in a restored backup.
         if lunkeep_common::compare::is_zero(&block) {
@@ -62,8 +62,8 @@ impl Witnesses {
         self.durable.push_back(Witness { range, checksum: crc32c::crc32c(block), unverified: false });
     }
 
-    /// Handles a successful flush of the writes up to cache position `covers`. Their blocks move from
-    /// `unflushed` to the sample that is verified after an outage.
+    /// Handles a successful flush: moves the blocks whose `position` is at most `covers` from `unflushed` to
+    /// the sample that is verified after an outage.
     pub(crate) fn flushed(&mut self, covers: u64) {
         while self.unflushed.front().is_some_and(|candidate| candidate.position <= covers)
             && let Some(candidate) = self.unflushed.pop_front()
@@ -81,7 +81,7 @@ impl Witnesses {
         self.verifying = self.verifying && self.durable.iter().any(|witness| witness.unverified);
     }
 
-    /// Marks every witness block for verification, because the device may have restarted.
+    /// Marks every sampled block to be read back and verified, because the device may have restarted.
     pub(crate) fn suspect(&mut self) {
         self.unflushed.clear();
         self.durable.iter_mut().for_each(|witness| witness.unverified = true);
@@ -92,7 +92,7 @@ impl Witnesses {
         self.verifying
     }
 
-    /// Read requests for the witness blocks that are not yet verified.
+    /// Returns a read request for each sampled block that is not yet verified.
     pub(crate) fn requests(&self) -> impl Iterator<Item = Io> {
         let unverified = self.durable.iter().filter(|witness| witness.unverified);
         unverified.map(|Witness { range, .. }| Io::Read { offset: range.start, len: range.end - range.start })

@@ -47,7 +47,7 @@ pub enum Cause {
     /// This node has lost its claim on the LUN.
     #[error("the claim is lost: {0}")]
     ClaimLost(String),
-    /// The device returned another error.
+    /// The device returned an error that has no more specific variant.
     #[error("the device returned {status:?}{}", sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}")))]
     Device {
         /// The SCSI status.

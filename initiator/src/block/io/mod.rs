@@ -36,7 +36,7 @@ pub enum Io {
         /// The byte ranges to discard.
         ranges: Vec<Range<u64>>,
     },
-    /// Writes zero bytes.
+    /// Fills a range with zeroes.
     WriteZeroes {
         /// Start offset.
         offset: u64,
@@ -186,8 +186,8 @@ pub enum Event {
     },
     /// All writes were flushed before a logout.
     Flushed,
-    /// The LUN was missing after a new login, which also terminated the previous session's commands. Reported
-    /// only for the paths of a multipath device.
+    /// A new login succeeded, but the LUN no longer exists. The login terminated the previous session's
+    /// commands. Reported only for the paths of a multipath device.
     Absent,
     /// The device failed to store an acknowledged write (a deferred error). The next flush fails if any
     /// writes were unflushed.
@@ -198,7 +198,7 @@ pub enum Event {
         /// The device's sense data.
         sense: Sense,
     },
-    /// A unit attention that no other event covers.
+    /// A unit attention that has no more specific `Event` variant.
     UnitAttention {
         /// Additional sense code and qualifier.
         asc: Asc,

@@ -14,7 +14,8 @@ use crate::iscsi::engine::{Config, Error};
 pub struct LunConfig {
     /// Initiator identity and login settings.
     pub engine: Config,
-    /// The lock (path slot) that reserves the ISID in `engine`. It is held while the LUN is open.
+    /// The file lock that keeps other processes from using the ISID in `engine`. It is held while the LUN is
+    /// open.
     pub slot: Option<Slot>,
     /// Portals of the target, at least one. A claimed LUN may use any of them. Other LUNs use only the
     /// portals in the same portal group as their first session.
@@ -30,7 +31,8 @@ pub struct LunConfig {
     pub limits: Limits,
     /// Reconnect backoff and limits.
     pub reconnect: ReconnectLimits,
-    /// The initial callback that decides whether I/O continues after an event.
+    /// The callback that decides whether I/O continues after an event, such as a reconnect or a unit
+    /// attention. `Lun::set_policy` can replace it later.
     pub policy: Option<Policy>,
 }
 
@@ -80,8 +82,8 @@ pub enum OpenError {
         /// Why the probe failed.
         error: Arc<ProbeError>,
     },
-    /// The portal is in a different group from the first session, so a login there would not terminate that
-    /// session's tasks.
+    /// The portal is not in the target portal group that the LUN's first session used, so a login there would
+    /// not terminate that session's SCSI tasks.
     #[error(
         "{portal} is in target portal group {found:?}, but the LUN is used through group {wanted:?}; open it once for each group"
     )]
@@ -93,7 +95,7 @@ pub enum OpenError {
         /// The target portal group of the LUN's first session.
         wanted: Option<PortalGroupTag>,
     },
-    /// A different logical unit is behind the LUN.
+    /// The logical unit at this LUN does not have the expected identity.
     #[error("LUN {lun} at {portal} is {found:?}, expected {wanted:?}; no I/O is sent to it")]
     Identity {
         /// The logical unit number.

@@ -51,7 +51,7 @@ use task::Task;
 /// Identifies a LUN within its session.
 pub(super) type UnitId = u32;
 
-/// A message from a handle to the task.
+/// A message from a `Lun` handle to the background task that owns the session.
 pub(super) struct Envelope {
     pub(super) unit: UnitId,
     pub(super) message: Message,
@@ -69,7 +69,7 @@ pub(super) enum Message {
     /// Probe the LUN again.
     Refresh(oneshot::Sender<()>),
     Renew,
-    /// A command that may only be sent through this relative target port.
+    /// Wraps a command that may be sent only through the target port with this relative port identifier.
     Through(Option<u16>, Box<Self>),
     /// Flush, log out, and log in at the portal with this index.
     Switch(usize),
@@ -90,7 +90,7 @@ pub(super) enum Change {
     BeginClaim(ClaimKind),
 }
 
-/// State that handles can read without messaging the task.
+/// State that `Lun` handles can read without sending a message to the session's background task.
 #[derive(Debug)]
 struct Shared {
     portal: TargetAddress,
@@ -134,7 +134,8 @@ impl std::fmt::Debug for Lun {
 }
 
 impl Lun {
-    /// The number of device restarts that were reported as events and may have lost unflushed writes.
+    /// The number of device restarts that may have lost unflushed writes. Counts only the restarts that have
+    /// been reported as an `Event`.
     pub(super) fn unproven_restarts(&self) -> u64 {
         self.0.shared.unproven_restarts.load(Ordering::SeqCst)
     }
@@ -262,8 +263,8 @@ impl Lun {
         self.call(Message::Close).await;
     }
 
-    /// Starts tracking unflushed writes for a newly granted claim. If the claim enables write replay, it
-    /// stays enabled until [`Lun::fail`] is called.
+    /// Starts tracking unflushed writes after this node has claimed the LUN. If `kind` enables write replay,
+    /// replay stays enabled until [`Lun::fail`] is called.
     pub(crate) async fn begin_claim(&self, kind: ClaimKind) {
         self.change(Change::BeginClaim(kind)).await;
     }
@@ -272,7 +273,8 @@ impl Lun {
         self.0.shared.replay_transitions.load(Ordering::SeqCst)
     }
 
-    /// The value for [`LunConfig::identity`] that identifies this logical unit most reliably.
+    /// The logical unit's VPD page 83h designator that is most likely to be unique, for use as
+    /// [`LunConfig::identity`].
     pub(crate) fn designator(&self) -> &str {
         &self.0.shared.designator
     }
@@ -295,7 +297,8 @@ impl Lun {
         self.call(|reply| Message::Change(change, reply)).await;
     }
 
-    /// Sends a message to the task and waits for the reply. Returns `None` if the LUN is closed.
+    /// Sends a message to the session's background task and waits for the reply. Returns `None` if the LUN is
+    /// closed.
     async fn call<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.send(message(reply));
@@ -303,7 +306,7 @@ impl Lun {
     }
 
     fn send(&self, message: Message) {
-        // If the task has exited, the caller sees its reply channel close.
+        // Ignore a send error: if the background task has exited, the caller sees its reply channel close.
         drop(self.0.mailbox.send(Envelope { unit: self.0.unit, message }));
     }
 
@@ -338,8 +341,8 @@ impl BlockDevice for Lun {
         let (id, pending) = self.pending(answer);
         let (request, message) = (io.name(), Message::Io(id, io, reply));
         let closed = move || Err(IoError { request, outcome: Outcome::NotDone, cause: Cause::Closed });
-        // Submit immediately if the queue has space, to keep the order of the calls. Otherwise submit when
-        // the future is polled.
+        // If the queue has space, submit now, so that requests are queued in call order. Otherwise the
+        // returned future waits for space and then submits.
         if let Ok(place) = self.0.room.try_acquire() {
             place.forget();
             self.send(message);

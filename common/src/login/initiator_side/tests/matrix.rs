@@ -151,7 +151,7 @@ fn every_state_answers_every_event() {
                 let again = login.handle(&response);
                 assert!(
                     matches!(again, InitiatorStep::Failed(InitiatorLoginError::AfterTheEnd)),
-                    "{name}, {event}: the machine goes on after its end"
+                    "{name}, {event}: a response was processed after the login ended"
                 );
             }
         }

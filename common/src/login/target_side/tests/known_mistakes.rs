@@ -117,7 +117,7 @@ fn login_fails_if_header_fields_change_between_requests() {
 }
 
 #[test]
-fn changing_names_or_session_type_fails_login() {
+fn login_fails_if_iscsi_names_or_session_type_change() {
     for late in
         ["InitiatorName=iqn.2026-11.org:other", "TargetName=iqn.2026-11.org:other", "SessionType=Discovery"]
     {

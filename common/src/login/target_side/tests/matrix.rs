@@ -166,7 +166,7 @@ fn every_state_answers_every_event() {
             writeln!(table, "  {event:28} -> {}", described(result)).unwrap();
             if failed {
                 let again = case.login.handle(&case.policy, &request);
-                assert!(again.is_err(), "{name}, {event}: the machine goes on after its end");
+                assert!(again.is_err(), "{name}, {event}: a request was accepted after the login failed");
             }
         }
         let other = state(name).login.handle_other(InitiatorTaskTag(9));

@@ -27,7 +27,7 @@ fn good(data: Vec<u8>) -> Ended {
 
 fn write(core: &mut Delivery, id: RequestId, now: Instant) -> CommandId {
     core.submit(id, Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: false }, now);
-    core.poll_command(now).expect("the write was due").0
+    core.poll_command(now).expect("the write was not sent").0
 }
 
 #[test]
@@ -35,8 +35,8 @@ fn write_that_gets_a_deferred_error_is_retried() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, deferred(RECOVERED_WRITE_ERROR), now);
-    assert!(core.poll_answer().is_none(), "it was not processed");
-    let (again, name, _) = core.poll_command(now).expect("the write was due again");
+    assert!(core.poll_answer().is_none(), "the write completed although the device did not execute it");
+    let (again, name, _) = core.poll_command(now).expect("the write was not retried");
     assert_eq!(name, "write");
     core.handle_end(again, good(Vec::new()), now);
     assert!(matches!(core.poll_answer(), Some((RequestId(1), Ok(_)))));
@@ -46,7 +46,7 @@ fn write_that_gets_a_deferred_error_is_retried() {
 }
 
 #[test]
-fn deferred_error_fails_next_flush() {
+fn next_flush_fails_after_a_deferred_write_error() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, good(Vec::new()), now);
@@ -55,7 +55,7 @@ fn deferred_error_fails_next_flush() {
     core.submit(RequestId(2), Io::Read { offset: 64, len: 8 }, now);
     let (command, ..) = core.poll_command(now).unwrap();
     core.handle_end(command, deferred(WRITE_ERROR), now);
-    let (again, ..) = core.poll_command(now).expect("the read was due again");
+    let (again, ..) = core.poll_command(now).expect("the read was not retried");
     core.handle_end(again, good(vec![0; 8]), now);
     assert!(matches!(core.poll_answer(), Some((RequestId(2), Ok(_)))));
 
@@ -63,8 +63,8 @@ fn deferred_error_fails_next_flush() {
     assert_reports_loss_once(&mut core, RequestId(3), now);
 }
 
-/// Writes once, then injects the sense data `loss` three times, with a flush after each. An extra flush
-/// succeeds before the third injection. Returns which of the three flushes reported lost writes.
+/// Writes once, then runs three rounds that each inject the sense data `loss` and flush. An extra, successful
+/// flush precedes round 3. Returns whether each round's flush reported lost writes.
 fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.without = without;
@@ -89,7 +89,7 @@ fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
 }
 
 #[test]
-fn every_cache_loss_is_reported_until_a_flush_succeeds() {
+fn second_cache_loss_is_reported_if_writes_are_still_unflushed() {
     let write_error = Sense { deferred: true, ..Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR) };
     for loss in [write_error, Sense::unit_attention(Asc::POWER_ON)] {
         assert_eq!(reported_losses(&loss, None), [true, true, false]);
@@ -116,7 +116,7 @@ fn deferred_error_during_probe_is_reported_by_next_flush() {
 }
 
 #[test]
-fn endless_deferred_errors_fail_request() {
+fn write_fails_if_every_retry_gets_a_deferred_error() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     let mut command = write(&mut core, RequestId(1), now);
     for _ in 0..100 {

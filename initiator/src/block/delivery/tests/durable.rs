@@ -19,7 +19,7 @@ fn over(force_unit_access: bool) -> (Delivery, Instant) {
 
 #[track_caller]
 fn next(core: &mut Delivery, now: Instant) -> (CommandId, Cdb) {
-    let (command, _, request) = core.poll_command(now).expect("a command was due");
+    let (command, _, request) = core.poll_command(now).expect("no command was sent");
     (command, Cdb::parse(&request.cdb).unwrap().1)
 }
 
@@ -91,12 +91,14 @@ fn compare_and_write_completes_durably_despite_device_restarts() {
         block.serve(&mut core, now);
         let answer = core.poll_answer();
         assert!(matches!(answer, Some((RequestId(1), Ok(_)))), "{answer:?}");
-        assert_eq!(block.durable, new, "it was answered after {restarts} restarts");
+        assert_eq!(block.durable, new, "the completed write is not durable after {restarts} restarts");
     }
 }
 
+/// WRITE SAME has no FUA bit. The flush is needed even if another request has meanwhile made the queue fall
+/// back from WRITE SAME to WRITE.
 #[test]
-fn durable_write_same_is_flushed_even_if_another_write_same_is_rejected() {
+fn fua_write_zeroes_sends_flush_after_write_same() {
     let (mut core, now) = over(true);
     let zeroes =
         |offset, force_unit_access| Io::WriteZeroes { offset, len: 8, may_unmap: false, force_unit_access };
@@ -109,15 +111,16 @@ fn durable_write_same_is_flushed_even_if_another_write_same_is_rejected() {
     assert!(matches!(cdb, Cdb::Write(_)), "{cdb:?}");
 
     good(&mut core, first, now);
-    assert!(core.poll_answer().is_none(), "answered before they are on stable storage");
+    assert!(core.poll_answer().is_none(), "the request completed before the zeroes were flushed");
     let (flush, cdb) = next(&mut core, now);
     assert!(matches!(cdb, Cdb::SynchronizeCache(_)), "{cdb:?}");
     good(&mut core, flush, now);
     assert!(matches!(core.poll_answer(), Some((RequestId(1), Ok(_)))));
 }
 
+/// The device starts to report FUA support while the write is in flight.
 #[test]
-fn durable_write_sent_without_fua_is_flushed_even_if_device_gains_fua() {
+fn fua_is_emulated_with_flush_if_unsupported_when_write_was_sent() {
     let (mut core, now) = over(false);
     let write = Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: true };
     core.submit(RequestId(1), write, now);

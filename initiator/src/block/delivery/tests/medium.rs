@@ -31,7 +31,8 @@ pub(super) struct Task {
     /// Blocks still to be written, in order.
     pub(super) left: VecDeque<(usize, u64)>,
     pub(super) begun: bool,
-    /// The content of each block when the task began. A flush task makes only this content durable.
+    /// A snapshot of all blocks from when the command began. SYNCHRONIZE CACHE makes only this snapshot
+    /// durable.
     covers: [(u64, u64); BLOCKS],
 }
 
@@ -165,8 +166,8 @@ impl Device {
         self.durable = self.now;
     }
 
-    /// Simulates a failed write-back. Does nothing while a task is running, since a real device would fail
-    /// that task instead.
+    /// Simulates a failed cache write-back, which causes a deferred error. Does nothing while a command is
+    /// executing, because a real device would fail that command instead.
     pub(super) fn lose_writes(&mut self, at: Instant, keeps: impl FnMut() -> bool) {
         if self.tasks.values().all(|task| !task.begun) {
             self.lost_write = true;

@@ -22,11 +22,12 @@ use world::{Faults, Without, World};
 /// A safeguard of [`Delivery`](super::Delivery) that a negative control test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Safeguard {
-    /// Of overlapping writes, only the oldest is in flight.
+    /// Overlapping writes are sent one at a time, oldest first.
     Order,
     /// A flush fails if the device may have lost writes that it covers.
     Cache,
-    /// Writes still count as unflushed after a cache loss, because any that survived can be lost later.
+    /// Writes still count as unflushed after a cache loss, because a second loss can destroy any that
+    /// survived the first.
     Survivors,
     /// After a reset, the commands sent before it are aborted and retried.
     Recheck,
@@ -113,50 +114,54 @@ fn assert_invariants(faults: Faults) -> (u64, u64, u64) {
 #[test]
 fn requests_take_effect_exactly_once_despite_faults() {
     let (cuts, _, done) = assert_invariants(FAULTS);
-    assert!(cuts > 100 && done > 10_000, "{cuts} cuts, {done} done: the worlds are too quiet");
+    assert!(cuts > 100 && done > 10_000, "too few disconnects ({cuts}) or completed requests ({done})");
 }
 
 #[test]
-fn flush_after_restart_succeeds_only_if_data_is_durable() {
+fn flush_after_device_restart_succeeds_only_if_data_is_durable() {
     let (_, restarts, done) = assert_invariants(Faults { restart: 25, ..FAULTS });
-    assert!(restarts > 100 && done > 10_000, "{restarts} restarts, {done} done: the worlds are too quiet");
+    assert!(restarts > 100 && done > 10_000, "too few restarts ({restarts}) or completed requests ({done})");
 }
 
 #[test]
-fn flush_reports_loss_after_deferred_errors() {
+fn flush_reports_lost_writes_after_deferred_errors() {
     let (_, _, done) = assert_invariants(LOSSES);
-    assert!(done > 10_000, "{done} done: the worlds are too quiet");
+    assert!(done > 10_000, "too few completed requests ({done})");
 }
 
 #[test]
 fn requests_do_not_hang_during_frequent_outages() {
     let (cuts, ..) = assert_invariants(Faults { cut: 6, stall: 12, lost: 20, ..FAULTS });
-    assert!(cuts > 1000, "{cuts} cuts");
+    assert!(cuts > 1000, "too few disconnects ({cuts})");
 }
 
-/// Asserts that some seed produces the violation `what` when a safeguard is disabled.
+/// Runs the simulation with the safeguard `without` disabled. Asserts that at least one seed reports an
+/// invariant violation whose message contains `what`.
 #[track_caller]
 fn assert_violation(faults: Faults, without: Without, what: &str) {
     let shown = (1..400).find(|&seed| {
         let world = run(seed, faults, without);
         world.oracle.wrong.iter().any(|wrong| wrong.contains(what))
     });
-    assert!(shown.is_some(), "nobody noticed: {what}");
+    assert!(shown.is_some(), "no seed produced the expected violation: {what}");
 }
 
+/// Negative control: overlapping writes may be in flight together.
 #[test]
-fn negative_control_overlapping_writes_in_flight_bring_back_old_data() {
+fn old_data_reappears_if_write_ordering_is_disabled() {
     assert_violation(FAULTS, Without::Safeguard(Safeguard::Order), "came back");
 }
 
+/// Negative control: the target keeps executing the previous session's commands after a new login.
 #[test]
-fn negative_control_tasks_of_old_session_overwrite_newer_data() {
+fn stale_writes_corrupt_data_if_login_does_not_abort_them() {
     let faults = Faults { cut: 15, stall: 8, ..FAULTS };
     assert_violation(faults, Without::Termination, "overtook");
 }
 
+/// Negative control: the command is retried without reading its blocks to see whether it already executed.
 #[test]
-fn negative_control_compare_and_write_is_misreported_without_read_back() {
+fn compare_and_write_result_is_wrong_if_read_back_is_disabled() {
     assert_violation(
         Faults { cut: 20, ..FAULTS },
         Without::Safeguard(Safeguard::ReadBack),
@@ -164,14 +169,16 @@ fn negative_control_compare_and_write_is_misreported_without_read_back() {
     );
 }
 
+/// Negative control for `Safeguard::Cache`.
 #[test]
-fn negative_control_without_cache_tracking_lost_writes_go_unreported() {
+fn lost_writes_go_unreported_if_cache_tracking_is_disabled() {
     assert_violation(Faults { restart: 10, ..FAULTS }, Without::Safeguard(Safeguard::Cache), "not durable");
     assert_violation(LOSSES, Without::Safeguard(Safeguard::Cache), "not durable");
 }
 
+/// Negative control for `Safeguard::Deadline`.
 #[test]
-fn negative_control_without_deadlines_requests_hang() {
+fn requests_hang_if_timeouts_are_disabled() {
     assert_violation(
         Faults { lost: 20, ..FAULTS },
         Without::Safeguard(Safeguard::Deadline),
@@ -186,7 +193,7 @@ fn commands_aborted_by_lun_reset_are_retried_before_they_time_out() {
     let with = slowest(Without::Nothing);
     assert!(with < world::LIMITS.request / 4, "{with:?}");
     let control = slowest(Without::Safeguard(Safeguard::Recheck));
-    assert!(control >= world::LIMITS.request, "nobody noticed: {control:?}");
+    assert!(control >= world::LIMITS.request, "no timeout with the safeguard disabled: {control:?}");
 }
 
 /// A connection reset error, to pass as the reason for a disconnect.
@@ -295,7 +302,7 @@ fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) 
 }
 
 #[test]
-fn commands_are_retried_once_device_identity_is_confirmed() {
+fn commands_are_retried_after_probe_finds_the_same_device() {
     let (mut core, now) = completed_after_lun_change();
     core.handle_shape(world::shape());
     answer_all(&mut core, None, now);
@@ -313,7 +320,7 @@ fn requests_fail_if_the_device_was_replaced() {
 }
 
 #[test]
-fn io_is_suspended_until_next_probe_after_lun_disappears() {
+fn io_to_missing_lun_is_suspended_until_it_is_probed_again() {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.submit(RequestId(1), Io::Flush, now);
     let (command, ..) = core.poll_command(now).unwrap();

@@ -10,7 +10,7 @@ use super::super::RequestId;
 use super::medium::{BLOCK, BLOCKS, Device, Entry};
 use crate::block::io::{Cause, Io, IoError, Outcome};
 
-/// A request as its submitter sees it.
+/// A submitted request, with the timing and result that its caller observed.
 #[derive(Clone, Debug)]
 struct Record {
     io: Io,

@@ -18,12 +18,13 @@ use crate::limits::REPLAY_ENTRY_LEN;
 
 const CRASHES: Faults = Faults { restart: 12, ..FAULTS };
 
-/// The block values acknowledged to callers. Values grow with each write, so a smaller value is older.
+/// Tracks the acknowledged and the durable value of each block, to detect stale reads and lost writes. Each
+/// write stores a larger number, so a smaller value is older.
 #[derive(Debug, Default)]
 pub(super) struct Promises {
     acknowledged: [u64; BLOCKS],
     durable: [u64; BLOCKS],
-    /// The pending requests, each with the block values that were acknowledged before its submission.
+    /// The pending requests, each with a copy of `acknowledged` from when it was submitted.
     pending: HashMap<RequestId, (Io, [u64; BLOCKS])>,
     violations: Vec<&'static str>,
 }
@@ -63,8 +64,8 @@ impl Promises {
         }
     }
 
-    /// Checks after every step that the next owner would find all flushed writes if this node died now. This
-    /// must be true even during a replay, and whether or not the target's cache survives.
+    /// Checks that the device has every flushed write, whether or not its cache survives. Runs after every
+    /// simulation step, even during a replay, because another node could take over the LUN at any time.
     pub(super) fn check_storage(&mut self, device: &Device) {
         if (0..BLOCKS).any(|block| device.now[block].0.min(device.durable[block].0) < self.durable[block]) {
             self.violations.push("flushed write lost");
@@ -129,7 +130,7 @@ impl Claim {
         Self { core, now: Instant::now(), last: 0, blocks: HashMap::new() }
     }
 
-    /// Creates a claim with an unflushed write to block 0.
+    /// Creates the test fixture with one unflushed write, to block 0.
     fn dirty() -> Self {
         let mut claim = Self::new(1 << 20);
         assert_eq!(claim.run(write(0, 1)), ["write 1"]);
@@ -141,7 +142,8 @@ impl Claim {
         self.core.submit(RequestId(self.last), io, self.now);
     }
 
-    /// Completes commands one at a time with `status`, and returns their names.
+    /// Completes all commands one at a time, and returns their names. `status` maps a command's name to the
+    /// sense data to fail it with, or to `None` for GOOD.
     fn serve(&mut self, status: impl Fn(&str) -> Option<Sense>) -> Vec<String> {
         let mut log = Vec::new();
         while let Some((command, name, request)) = self.core.poll_command(self.now) {
@@ -200,8 +202,9 @@ fn only_the_latest_write_to_each_block_is_replayed() {
     assert_eq!(claim.run(write(9, 4)), ["read", "write 2", "unmap", "write zeroes", "flush", "write 4"]);
 }
 
+/// Neither the earlier write nor the COMPARE AND WRITE is replayed after a reconnect.
 #[test]
-fn compare_and_write_waits_for_flush_and_is_not_replayed() {
+fn overlapping_writes_are_flushed_before_compare_and_write() {
     let mut claim = Claim::dirty();
     let compare = Io::CompareAndWrite { offset: 0, expected: vec![1; 8].into(), data: vec![2; 8].into() };
     assert_eq!(claim.run(compare), ["flush", "compare and write"]);
@@ -209,8 +212,8 @@ fn compare_and_write_waits_for_flush_and_is_not_replayed() {
     assert!(claim.serve(|_| None).is_empty());
 }
 
-/// Writes and flushes blocks 0 and 1, overwrites block 1, and restores the device to its blank state during
-/// an outage.
+/// Writes and flushes blocks 0 and 1, and overwrites block 1. Then erases the device and reconnects, to
+/// simulate a restore from backup during an outage.
 fn restored(limit: u64, without: Option<Safeguard>) -> Claim {
     let mut claim = Claim::new(limit);
     claim.core.without = without;
@@ -223,15 +226,15 @@ fn restored(limit: u64, without: Option<Safeguard>) -> Claim {
 }
 
 #[test]
-fn requests_fail_after_lun_is_restored_from_backup() {
+fn detecting_a_restore_from_backup_makes_requests_fail() {
     for limit in [0, 1 << 20] {
         let mut claim = restored(limit, None);
         assert_eq!(claim.run(Io::Read { offset: 0, len: 8 }), ["read"]);
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
         let sense = Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
         assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense }));
-        // Simulate a claim revalidation that began before the failure and now resumes I/O. Requests must keep
-        // failing.
+        // Resume I/O, as a reservation check would if it began before the restore was detected. Requests must
+        // keep failing.
         claim.core.go_on(None);
         assert!(claim.run(write(2, 3)).is_empty());
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
@@ -258,7 +261,7 @@ fn io_errors_are_not_mistaken_for_a_restore_from_backup() {
 }
 
 #[test]
-fn new_claim_flushes_before_its_first_read() {
+fn new_lun_owner_flushes_before_its_first_read() {
     for (limit, fails) in [(0, false), (1 << 20, false), (1 << 20, true)] {
         let mut claim = Claim::new(limit);
         claim.submit(Io::Read { offset: 0, len: 8 });
@@ -268,7 +271,7 @@ fn new_claim_flushes_before_its_first_read() {
 }
 
 #[test]
-fn flush_reports_cache_loss_if_block_size_changes_before_replay() {
+fn flush_fails_if_block_size_change_prevents_write_replay() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     let mut shape = claim.core.shape().clone();
@@ -309,7 +312,7 @@ fn writes_wait_while_replay_buffer_is_full() {
 }
 
 #[test]
-fn new_claim_does_not_replay_writes_of_previous_claim() {
+fn writes_are_not_replayed_after_lun_ownership_was_lost() {
     let mut claim = Claim::dirty();
     claim.reconnect();
     claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
@@ -328,7 +331,7 @@ fn flush_reports_cache_loss_after_medium_change() {
 }
 
 #[test]
-fn failed_flush_is_retried_after_replay() {
+fn writes_are_replayed_before_a_failed_flush_is_retried() {
     let (mut claim, first) = (Claim::dirty(), std::cell::Cell::new(true));
     claim.submit(Io::Flush);
     assert_eq!(claim.serve(|_| first.take().then(medium_error)), ["flush", "write 1", "flush", "flush"]);
@@ -368,7 +371,7 @@ fn requests_do_not_time_out_during_a_slow_replay() {
 }
 
 #[test]
-fn drain_flushes_the_writes_in_the_replay_buffer() {
+fn draining_the_queue_flushes_cached_writes() {
     let mut claim = Claim::dirty();
     claim.core.drain();
     assert!(!claim.core.is_drained());

@@ -62,7 +62,7 @@ fn flush_fails_after_restart_with_changed_or_missing_cache_id() {
 }
 
 #[test]
-fn flush_fails_after_medium_or_cache_id_changes() {
+fn flush_fails_if_medium_or_write_cache_was_replaced() {
     for (attention, id) in [(Some(Asc::MEDIUM_MAY_HAVE_CHANGED), 7), (None, 8)] {
         let (mut core, now) = flushing();
         reconnect(&mut core, attention, id, now);
@@ -71,7 +71,7 @@ fn flush_fails_after_medium_or_cache_id_changes() {
 }
 
 #[test]
-fn flush_does_not_complete_after_restart_until_cache_id_is_probed() {
+fn flush_waits_for_cache_loss_check_after_device_restart() {
     let (mut core, now) = flushing();
     core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_end(core.last_command(), Ended::Completed(medium::status(Status::Good)), now);

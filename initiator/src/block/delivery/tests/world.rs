@@ -23,7 +23,8 @@ const MS: Duration = Duration::from_millis(1);
 /// Fault rates. A value of N injects the fault with probability 1/N, and 0 disables it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Faults {
-    /// A command or response breaks the connection, as a digest error does at recovery level 0.
+    /// The connection drops while a command or response is in transit, as after a digest error at
+    /// ErrorRecoveryLevel 0.
     pub(super) cut: u64,
     /// The device restarts.
     pub(super) restart: u64,
@@ -45,7 +46,7 @@ pub(super) struct Faults {
     pub(super) abandon: u64,
 }
 
-/// The guarantee that a negative control test removes.
+/// Selects the initiator safeguard or target behaviour that a negative control test disables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Without {
     Nothing,
@@ -196,7 +197,7 @@ impl World {
         world
     }
 
-    /// Keeps up to `limit` bytes for replay, as an exclusive claim does.
+    /// Enables write replay with a buffer of `limit` bytes, as claiming the LUN exclusively does.
     pub(super) fn claim(&mut self, limit: u64) {
         self.core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
         self.promises = Some(Promises::default());
@@ -243,7 +244,7 @@ impl World {
         self.oracle.judge(&self.device);
     }
 
-    /// Performs the state machines' pending actions.
+    /// Performs the pending actions of `Delivery` and `Reconnect`.
     fn drain(&mut self) {
         if let Some(promises) = &mut self.promises {
             promises.check_storage(&self.device);
@@ -375,8 +376,8 @@ impl World {
             }
             5 | 6 => Io::Read { offset, len: (count * BLOCK) as u64 },
             7 => Io::Flush,
-            // The checks identify each write by its unique data. Zeroes are not unique, so they go to
-            // separate blocks.
+            // Write zeroes to a separate range of blocks, because the invariant checks rely on every write
+            // having unique data.
             8 => Io::WriteZeroes {
                 offset: 12 * BLOCK as u64,
                 len: 4 * BLOCK as u64,
@@ -384,7 +385,8 @@ impl World {
                 force_unit_access: self.random.below(2) == 0,
             },
             _ => {
-                // With replay enabled, also send COMPARE AND WRITE to blocks that have unflushed writes.
+                // With replay enabled, send COMPARE AND WRITE to the same blocks as ordinary writes, so that
+                // it overlaps unflushed data.
                 let block = if self.promises.is_some() { first } else { 11 };
                 let expected = Bytes::copy_from_slice(&self.device.now[block].0.to_be_bytes());
                 let data = tags(1);
