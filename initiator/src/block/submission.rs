@@ -7,8 +7,9 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::{Answer, Cause, IoError, Outcome};
 use crate::iscsi::engine::Pending;
 
-/// Sends `message` to `queue`; `request` is the I/O request's name. If the queue has space, the message is
-/// sent immediately, which preserves the order of calls. Otherwise it is sent when the future is polled.
+/// Sends `message` to `queue`; `request` names the I/O operation in errors. If the queue has space, the
+/// message is sent immediately, which preserves the order of calls. Otherwise it is sent when the returned
+/// future is polled.
 pub(crate) fn submit<A, F>(
     queue: &mpsc::Sender<A>,
     request: &'static str,

@@ -80,7 +80,7 @@ impl Changes {
     }
 }
 
-/// Counts a write as ended on drop, whether it completed or was cancelled.
+/// A guard for one write in flight. Dropping it counts the write as finished, even if it was cancelled.
 struct Change(Arc<Changes>);
 
 impl Drop for Change {
@@ -205,8 +205,8 @@ async fn serve(
     let (end, writes_lost) = (server.end(), server.writes_lost());
     let mut serving = tokio::spawn(server.run());
     let variables = place.variables(&arguments.export);
-    // Run COMMAND in the foreground and without a supervisor lease, so that Ctrl-Z can suspend it. This is
-    // safe because `attach` holds no claim that another node could take over.
+    // Run COMMAND in the foreground and without a watchdog timeout, so that Ctrl-Z can suspend it. This is
+    // safe because `attach` holds no reservation that another node could take over.
     let flags = JobArguments { grace: arguments.grace, foreground: true };
     let mut job = Job::start(&arguments.command, variables, flags, Limits::default()).await?;
     if !job.has_command() || arguments.connection.json {
@@ -262,7 +262,8 @@ async fn end(all: impl Iterator<Item = Attached>, signals: &mut Signals) -> Resu
     let orderly = async {
         let mut result = Ok(());
         for Attached { lun, opened, served, .. } in all {
-            // Skip a needless flush, which would fail if another node has reserved the LUN since.
+            // Flush only if there are unflushed writes, because a flush fails if another node has reserved
+            // the LUN in the meantime.
             if !served.changes.are_flushed() {
                 let flushed = opened.device.submit(Io::Flush).await.map(drop);
                 let failed = |error| Failure::from(error).while_doing(format_args!("LUN {lun}"));

@@ -175,8 +175,8 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
     Err(silent(path))
 }
 
-/// Returns `None` if `status` shows that the admin command has taken effect, and otherwise the reason as an
-/// error. [`Exit::Lost`] means that the outcome is unknown.
+/// Returns an error that explains why the admin command has not taken effect in `status`, or `None` if it
+/// has. [`Exit::Lost`] means that the outcome is unknown.
 fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
     if !status.quorate {
         let message = format!("{} has lost quorum and knows only its own state", status.node);

@@ -82,7 +82,7 @@ impl Digest {
     }
 }
 
-/// An initiator, and the path slot that reserves its ISID.
+/// An initiator, and the lock that keeps other processes from using its ISID.
 pub(super) struct Node {
     pub(super) initiator: Initiator,
     pub(super) slot: Slot,
@@ -111,7 +111,7 @@ impl ConnectionArguments {
         }
     }
 
-    /// Takes a path slot and creates an initiator for it.
+    /// Locks one of this node's ISIDs, and creates an initiator that uses it.
     pub(super) fn node(&self, url: &Url) -> Result<Node, Failure> {
         let (slot, identity) = self.login().take_slot(0)?;
         let name = identity.name.clone();

@@ -53,7 +53,7 @@ enum Sharing {
 pub(super) struct Opened {
     pub(super) device: Arc<dyn BlockDevice>,
     connection: Connection,
-    /// The initiator port, if there is a single session and its path slot was chosen automatically.
+    /// The initiator port, if there is a single session and its ISID was not selected with `--slot`.
     port: Option<InitiatorPort>,
     target: IscsiName,
 }
@@ -80,7 +80,7 @@ enum Connection {
     Multi(Multipath),
 }
 
-/// Number of path slots that this process has used.
+/// How many of this node's ISIDs (path slots) this process has used.
 static SLOTS_USED: AtomicU16 = AtomicU16::new(0);
 
 /// Opens the LUN at `url`, with `more` as additional paths.

@@ -104,7 +104,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let mut document = gather(&node, &lun).await?;
     lun.session().clone().logout().await?;
     if !arguments.paths.paths.is_empty() {
-        // Release the path slot, which the multipath device needs.
+        // Unlock the ISID, so that the multipath device can use it.
         drop(node);
         let Arguments { url, paths, connection } = arguments;
         let opened = device::open(url, &paths.paths, connection, paths).await?;

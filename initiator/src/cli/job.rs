@@ -18,7 +18,8 @@ use crate::limits::LOCK_COMMAND_LIMIT;
 use crate::supervisor::command::{self, Event, Program, Supervised};
 use crate::supervisor::{Lease, Request, Status, now};
 
-/// The longest interval between lease renewals. The supervisor process stops COMMAND if the lease expires.
+/// The longest interval between the keepalives (lease renewals) sent to the supervisor process. The
+/// supervisor stops COMMAND if the lease expires.
 const RENEWAL: Duration = Duration::from_millis(250);
 /// Signals that arrive within this interval count as one, because timeout(1) signals both its child and its
 /// process group.
@@ -50,9 +51,9 @@ pub(super) struct Limits {
     pub(super) self_fence: Option<SelfFence>,
 }
 
-/// Kills COMMAND before a standby may take over.
+/// The state of `--self-fence`, which kills COMMAND before a standby node can take the LUN over.
 pub(super) struct SelfFence {
-    /// The shortest timeout of any standby.
+    /// The shortest heartbeat timeout after which any standby node takes over.
     pub(super) timeout: Duration,
     /// The send time of the last heartbeat that the target confirmed. A standby's takeover timeout cannot
     /// have started before this time.
@@ -67,8 +68,8 @@ impl SelfFence {
         (self.timeout - self.timeout / 10).saturating_sub(age)
     }
 
-    /// Waits until the last confirmed heartbeat is less than half the timeout old, so that COMMAND is not
-    /// killed as soon as it starts. A newly granted claim may have no confirmed heartbeat yet.
+    /// Waits until the target has confirmed a heartbeat sent within the last `timeout / 2`, so that COMMAND
+    /// is not killed as soon as it starts. A newly granted claim may have no confirmed heartbeat yet.
     async fn ready(&mut self, patience: Duration) -> Result<(), Failure> {
         let limit = self.timeout / 2;
         let recent = self.heartbeat.wait_for(|sent| sent.is_some_and(|sent| sent.elapsed() < limit));
@@ -83,7 +84,8 @@ impl SelfFence {
 impl Limits {
     fn lease(&self, grace: Duration) -> Lease {
         let now = now();
-        // Add `RENEWAL`, because a stall may begin up to one renewal interval from now.
+        // Add `RENEWAL`, because this process may run normally until just before the next renewal, and only
+        // then hang.
         let terminate_at = self.stall.map_or(Duration::MAX, |stall| now + stall + RENEWAL);
         let fence_at =
             self.self_fence.as_ref().map_or(Duration::MAX, |fence| now.saturating_add(fence.remaining()));
@@ -107,7 +109,8 @@ impl Limits {
 pub(super) enum Outcome {
     /// COMMAND and its descendants have exited, or there is no COMMAND and a signal came.
     Finished,
-    /// The lease has expired for the given reason, and the supervisor is stopping COMMAND.
+    /// The supervisor process is stopping COMMAND, because its lease was not renewed in time. Contains the
+    /// reason.
     Expired(String),
     /// The user aborted the wait for killed processes to exit, by sending another signal.
     Abandoned,
@@ -247,7 +250,8 @@ impl Job {
     }
 }
 
-/// Resolves when the claim on `lun` has been suspended for `patience` without a break, or can never resume.
+/// Resolves when the claim on `lun` has stayed unverified, with I/O suspended, for the duration `patience`,
+/// or when it can never resume.
 pub(super) async fn unconfirmed(lun: &Claimed, patience: Duration) {
     let mut status = lun.status();
     while status.wait_for(|status| status.phase == Phase::Verifying).await.is_ok() {
@@ -257,7 +261,7 @@ pub(super) async fn unconfirmed(lun: &Claimed, patience: Duration) {
     }
 }
 
-/// The hidden `supervise` subcommand. It does not use the runtime of the other commands.
+/// Runs the hidden `supervise` subcommand, outside the tokio runtime that other subcommands use.
 pub(super) fn run_supervisor() -> Result<std::process::ExitCode, Failure> {
     command::main().map_err(|error| Failure::local(format!("the supervisor process failed: {error}")))?;
     Ok(Exit::Success.into())

@@ -128,8 +128,8 @@ enum Command {
 }
 
 impl Command {
-    /// Whether other processes depend on the command while it runs, so that it must never block on its
-    /// output.
+    /// Whether this subcommand serves other processes while it runs, and therefore must never block on
+    /// writing its output.
     fn is_service(&self) -> bool {
         match self {
             Self::Attach(_) | Self::Device(_) | Self::Guard { .. } | Self::Warden | Self::Supervise => true,

@@ -89,13 +89,13 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(Exit::Success.into())
 }
 
-/// Runs the watchdog process, without the runtime that other commands use.
+/// Runs the watchdog process, outside the tokio runtime that other subcommands use.
 pub(super) fn run_guard(cgroup: Option<PathBuf>) -> Result<ExitCode, Failure> {
     guard::main(cgroup).map_err(|error| Failure::local(format!("the watchdog failed: {error}")))?;
     Ok(Exit::Success.into())
 }
 
-/// Runs the subreaper process, without the runtime that other commands use.
+/// Runs the subreaper process, outside the tokio runtime that other subcommands use.
 pub(super) fn run_warden() -> Result<ExitCode, Failure> {
     guard::warden().map_err(|error| Failure::local(format!("the subreaper of a program failed: {error}")))?;
     Ok(Exit::Success.into())

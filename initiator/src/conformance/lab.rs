@@ -215,8 +215,8 @@ impl Lab {
         }
     }
 
-    /// Creates a port for the current case. `node` is the suffix of its initiator name, and `isid`
-    /// distinguishes the case's ISIDs.
+    /// Creates an initiator port for the current test case. `node` is the suffix of its initiator name, and
+    /// `isid` selects one of the ISIDs set aside for the case.
     pub(super) fn port(&self, node: &str, isid: u16, second: bool) -> Result<Port, Stop> {
         let identity = identity(&self.settings, node, self.case, isid).map_err(Stop::Failed)?;
         let portal = if second { self.settings.second.clone() } else { None };

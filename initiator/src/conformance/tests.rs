@@ -20,7 +20,7 @@ fn all_scripts_parse() {
 fn case_metadata_is_well_formed() {
     let mut names = BTreeSet::new();
     for case in cases() {
-        assert!(names.insert(case.name.clone()), "{} is there twice", case.name);
+        assert!(names.insert(case.name.clone()), "duplicate case name {}", case.name);
         assert!(case.requirement.ends_with('.') && !case.requirement.contains("  "), "{}", case.requirement);
         assert!(["SPC-", "SAM-5", "SBC-3", "RFC 7143"].iter().any(|it| case.clause.starts_with(it)));
     }

@@ -146,8 +146,8 @@ impl Roaming {
         }
     }
 
-    /// Moves the session to an active/optimized target port, if one responds. Returns true if no move is
-    /// needed.
+    /// Moves the session to an active/optimized target port, if such a port responds. Returns true if the
+    /// session does not need to move.
     async fn improve(&self, scout: &Initiator) -> bool {
         let (engine, target, portals) = &*self.config;
         let groups = match self.lun.run(&ReportTargetPortGroups).await {
@@ -227,7 +227,8 @@ pub(super) fn inaccessible(result: &Result<Completion, TaskFailure>) -> Option<L
     left.then(|| LostCause::Io(Arc::new(io::Error::other(sense.to_string()))))
 }
 
-/// Whether the port was transitioning, on standby or unavailable (SPC-4 §5.15.2.4).
+/// Whether opening the LUN failed because the target port was in the ALUA state transitioning, standby or
+/// unavailable (SPC-4 §5.15.2.4).
 pub(super) fn is_inactive_port(error: &OpenError) -> bool {
     let OpenError::Probe { error, .. } = error else { return false };
     let (ProbeError::Command(error) | ProbeError::NotReady(error)) = &**error else { return false };

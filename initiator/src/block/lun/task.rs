@@ -44,7 +44,8 @@ pub(super) struct Task {
     group: Option<PortalGroupTag>,
     /// Marks the initiator port as in use for as long as any LUN is open.
     _port: PortInUse,
-    /// The session's LUN, if it was opened with a `Policy` callback and so cannot share the session.
+    /// Set to the LUN that has exclusive use of this session. A LUN that was opened with a `Policy` callback
+    /// cannot share its session with other LUNs.
     alone: Option<LunNumber>,
     /// Fail queued requests if a login finds their LUN missing, instead of waiting for it to return.
     pub(super) fails_if_absent: bool,
@@ -73,7 +74,7 @@ pub(super) struct Task {
     inbox: mpsc::UnboundedReceiver<Envelope>,
     /// Callers to notify once the last LUN has closed.
     closed: Vec<oneshot::Sender<()>>,
-    /// The timer used while there is no session. Otherwise the session's timer is used.
+    /// The wakeup timer for use while disconnected. While connected, the task uses the session's own timer.
     alarm: Alarm,
     /// Why there is no session.
     last: Error,
@@ -142,7 +143,8 @@ impl Task {
             }
             self.pump(now);
             if !self.touched.is_empty() {
-                // `pump` has dropped the session. Run `pump` again, so that the units report the disconnect.
+                // LUNs have pending work again because `pump` dropped the session. Run `pump` once more, so
+                // that they report the disconnect.
                 continue;
             }
             if self.units.is_empty() && self.pending_opens.is_empty() {
@@ -314,7 +316,8 @@ impl Task {
             }
         }
         self.advance_probes();
-        // Queue the units for sending after `advance_probes`, to include those whose probe has just finished.
+        // Add the LUNs to the send queue only after `advance_probes`, so that a LUN whose probe has just
+        // finished is included.
         for id in &self.touched {
             if let Some(unit) = self.units.get_mut(id) {
                 unit.queue(&mut self.turns);
@@ -388,7 +391,7 @@ impl Task {
             if let Some(unit) = &mut unit
                 && unit.core.poll_probe()
             {
-                // The device changed during the probe, so start over.
+                // Restart the probe, because the logical unit reported a change while it was being probed.
                 *probe = UnitProbe::new(unit.wanted());
             }
             let after = unit.as_ref().map(|unit| unit.core.last_command());
@@ -496,7 +499,8 @@ impl Task {
         self.probes.remove(&id);
         unit.set_session(None);
         if self.units.is_empty() && self.pending_opens.is_empty() {
-            // Reply to `close` only after the logout, because the caller may then reuse the path slot (ISID).
+            // This is the session's last LUN. Reply to `close` only after the logout, because the caller may
+            // reuse the ISID as soon as it has the reply.
             self.closed.append(&mut unit.closed);
         } else {
             unit.closed.into_iter().for_each(|reply| send(reply, ()));
@@ -636,8 +640,8 @@ impl Task {
             debug!(?left, "logged out");
         }
         let closed = std::mem::take(&mut self.closed);
-        // Drop the task before replying. That unlocks its ISID (the path slot), which callers may want to
-        // reuse immediately.
+        // Drop the task before replying, to release the lock on the session's ISID. Callers may want to reuse
+        // the ISID immediately.
         drop(self);
         closed.into_iter().for_each(|reply| send(reply, ()));
     }

@@ -48,9 +48,9 @@ pub(super) struct Unit {
     room: Arc<Semaphore>,
     /// The number of permits that outstanding requests have taken from the `room` semaphore.
     taken: usize,
-    /// Whether this unit is in the task's list of units with pending work.
+    /// Whether this LUN is in the session task's list of LUNs with pending work.
     pub(super) touched: bool,
-    /// Whether this unit is in the task's send queue.
+    /// Whether this LUN is in the session task's round-robin queue for sending commands.
     in_turn: bool,
     shared: Arc<Shared>,
 }
@@ -109,7 +109,7 @@ impl Unit {
         (unit, Lun(Arc::new(handle)))
     }
 
-    /// The properties that the next probe must find unchanged.
+    /// Returns the parameters for probing this LUN again, including the identity that it must still have.
     pub(super) fn wanted(&self) -> Wanted {
         let assumed = self.has_policy.then(|| self.core.shape().clone());
         Wanted { unit: self.id, lun: self.number, identity: Some(self.shared.designator.clone()), assumed }
@@ -129,7 +129,7 @@ impl Unit {
         }
     }
 
-    /// Returns the next command. Call it after taking the unit off the send queue.
+    /// Returns this LUN's next SCSI command. The caller must have removed the LUN from the send queue.
     pub(super) fn next_command(&mut self, now: Instant) -> Option<(CommandId, Request)> {
         self.in_turn = false;
         self.core.poll_command(now).map(|(command, _, request)| (command, request))
@@ -143,7 +143,8 @@ impl Unit {
         now: Instant,
     ) {
         self.taken += 1;
-        // Dropping `reply` makes the caller see `Cause::Closed`.
+        // If the LUN is closing, drop the request and its `reply` channel. The caller then gets
+        // `Cause::Closed`.
         if !self.closing && !reply.is_closed() {
             self.replies.insert(id, reply);
             self.core.submit(id, io, now);
@@ -204,7 +205,7 @@ impl Unit {
         self.closing && self.core.is_idle()
     }
 
-    /// Brings the unit up on a new session.
+    /// Resumes this LUN's I/O after it has been probed successfully on a new session.
     pub(super) fn handle_up(&mut self, found: Found, info: &SessionInfo, now: Instant) {
         (self.up, self.again, self.replaced) = (true, None, None);
         self.set_session(Some(info.clone()));
@@ -218,8 +219,8 @@ impl Unit {
         self.mark_probed();
     }
 
-    /// Clears the retry queue's flag that asks for another probe. Sense data received during the probe that
-    /// has just finished may have set the flag, but that probe's result is already up to date.
+    /// Cancels any pending request to probe the LUN again. Sense data received during the probe that just
+    /// finished may have triggered such a request, but the probe's result is already up to date.
     fn mark_probed(&mut self) {
         let shape = self.core.shape().clone();
         self.core.handle_shape(shape);

@@ -26,13 +26,13 @@ use crate::limits::{ACTIVE_PORT_POLL, ACTIVE_PORT_WAIT, RELOGIN_LIMIT_MIN};
 pub(super) enum Owner {
     Request(CommandId),
     Probe {
-        /// The last command that the retry queue had issued when this probe command was sent. `None` if the
-        /// unit has not yet been found on this session.
+        /// The ID of the last I/O command issued before this probe command. `None` if the LUN has not yet
+        /// been probed successfully on this session.
         after: Option<CommandId>,
     },
     Raw {
         id: u64,
-        /// The last command that the retry queue had issued when this raw command was sent.
+        /// The ID of the last I/O command issued before this raw command.
         after: CommandId,
         operation: &'static str,
         reply: oneshot::Sender<Result<Completion, Error>>,
@@ -40,7 +40,7 @@ pub(super) enum Owner {
     Manage {
         reply: oneshot::Sender<Result<TaskManagementResult, Error>>,
     },
-    /// The flush before a logout, with the cache position that it covers.
+    /// The SYNCHRONIZE CACHE sent before a logout. `covers` identifies the writes that it makes durable.
     LastFlush {
         covers: u64,
     },
@@ -74,7 +74,7 @@ pub(super) struct Opened {
     pub(super) failed: Vec<(UnitId, OpenError)>,
 }
 
-/// The result of a unit's probe.
+/// The properties of a logical unit, as read by a successful probe.
 pub(super) struct Found {
     pub(super) unit: UnitId,
     pub(super) lun: LunNumber,
@@ -122,7 +122,7 @@ impl Expected {
     }
 }
 
-/// A unit's probe in progress.
+/// A running probe, which reads a logical unit's identity and properties.
 pub(super) struct UnitProbe {
     wanted: Wanted,
     probe: Probe,
@@ -139,8 +139,8 @@ impl UnitProbe {
         self.wanted.unit
     }
 
-    /// Sends the probe's next command, or returns the probe's result. `after` is the last command that the
-    /// retry queue issued.
+    /// Sends the probe's next command, or returns the result if the probe has finished. `after` is the ID of
+    /// the LUN's most recently issued I/O command.
     pub(super) fn go_on(
         &mut self,
         wire: &mut Wire,
@@ -265,9 +265,8 @@ pub(super) async fn log_in(
     let port = match expected {
         // This is a reconnection, so the initiator port is already marked as in use.
         Some(_) => None,
-        // Mark the initiator port as in use before probing. If another session of this process uses the port,
-        // this login has just terminated that session, whose reconnect will in turn terminate the new
-        // session.
+        // Check that no other session of this process uses the initiator port. Do so before probing, because
+        // two sessions on the same port would terminate each other with every login.
         None => {
             let port = PortInUse::take(&config.engine.identity, &config.target, group);
             Some(port.ok_or(OpenError::PortInUse { group })?)
@@ -354,7 +353,7 @@ async fn probe_units(
     }
 }
 
-/// Converts a session's result for the retry queue.
+/// Converts a command's result from the iSCSI session into the form that the retry queue expects.
 pub(super) fn ended(result: Result<Completion, TaskFailure>) -> Ended {
     match result {
         Ok(completion) => Ended::Completed(completion),

@@ -59,8 +59,7 @@ pub(super) fn check_path(
     let of = |port: &InitiatorPort| AnyTransportId::from(TransportId::Port(port.clone()));
     let mine = |transport: &AnyTransportId| ours.iter().any(|port| of(port) == *transport);
     let Some(registered) = status.registrants.iter().find(|registrant| mine(&registrant.transport_id)) else {
-        // No path of this node is registered, so the new path already has the same access as the existing
-        // paths.
+        // Do not register the new path, because this node's other paths are not registered either.
         return Ok(Admission::Free);
     };
     let here = |registrant: &&lunkeep_common::scsi::persistent::Registrant| {
@@ -158,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn new_path_is_registered_only_if_node_is_registered_with_same_key() {
+    fn new_path_registers_only_a_key_that_another_path_already_has() {
         let (first, second, other) = (port("us", 0), port("us", 1), port("them", 0));
         let ours = [first.clone(), second.clone()];
         let status = |registrants: Vec<Registrant>| FullStatus { generation: 5, registrants };
@@ -167,7 +166,7 @@ mod tests {
         assert_eq!(
             check(&strangers, Some(Key(7))).unwrap(),
             Admission::Free,
-            "we have been fenced: nothing is registered"
+            "a fenced node must not register a new path"
         );
         let us = status(vec![registrant(&first, 7, 1), registrant(&other, 9, 1)]);
         assert_eq!(check(&us, Some(Key(7))).unwrap(), Admission::Register(Key(7)));
@@ -209,8 +208,8 @@ mod tests {
             )
         };
         assert!(is_undisturbed(&before, &ours(6), Key(7)));
-        assert!(!is_undisturbed(&before, &ours(7), Key(7)), "somebody changed something");
+        assert!(!is_undisturbed(&before, &ours(7), Key(7)), "a concurrent change was not detected");
         let fenced = status(6, vec![registrant(&second, 7, 1), registrant(&other, 9, 1)]);
-        assert!(!is_undisturbed(&before, &fenced, Key(7)), "our first path was thrown out");
+        assert!(!is_undisturbed(&before, &fenced, Key(7)), "preemption of path 0 was not detected");
     }
 }

@@ -18,8 +18,8 @@ struct PathState {
     /// Another path reported a device restart, so this path's session may be dead although it appears to be
     /// up.
     suspect: bool,
-    /// The value of `Cache::restarts` up to which this path's writes are known to be either safe or lost. For
-    /// later restarts, it is unknown whether they ended the path's last session.
+    /// The number of device restarts (`Cache::restarts`) whose effect on this path's writes is known. Any
+    /// later restart may or may not have terminated the path's last session.
     resolved: u64,
     /// The path has failed permanently.
     dead: bool,
@@ -99,8 +99,8 @@ impl Cache {
         }
     }
 
-    /// Records that `path` has reported lost writes, unless a flush on another path already made them
-    /// durable.
+    /// Records that `path` has reported lost writes. The report is ignored if a flush on another path has
+    /// already made all of that path's writes durable.
     pub(super) fn handle_loss(&mut self, path: PathId) {
         self.lost |= self.paths.get(path).is_some_and(|path| path.last > self.flushed);
     }
@@ -151,7 +151,7 @@ impl Cache {
         self.fail_dead_paths();
     }
 
-    /// A path has flushed its own writes.
+    /// Records that all writes sent on `path` have been flushed.
     pub(super) fn handle_path_flushed(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(path) {
             path.last = 0;

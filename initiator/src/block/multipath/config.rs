@@ -19,7 +19,7 @@ use crate::iscsi::engine::state::Slot;
 pub struct PathConfig {
     /// The initiator's identity and login settings. Each path needs its own ISID.
     pub engine: Config,
-    /// The lock (path slot) that reserves this path's ISID. It is held while the multipath device is open.
+    /// The lock that keeps other processes from using this path's ISID while the multipath device is open.
     pub slot: Option<Slot>,
     /// The portal.
     pub portal: TargetAddress,

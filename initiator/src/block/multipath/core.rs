@@ -123,7 +123,7 @@ impl Path {
 struct Request {
     io: Io,
     at: Option<PathId>,
-    /// Number of older overlapping writes that have not ended.
+    /// Number of older overlapping writes that must complete before this request is sent.
     waits_for: usize,
     /// The requests that wait for this one.
     blocks: Vec<RequestId>,
@@ -154,7 +154,7 @@ pub(super) struct Core {
     turn: usize,
     cache: Cache,
     last: HashMap<PathId, String>,
-    /// The time since which no path has been usable. `None` while a path is usable.
+    /// When the last usable path became unusable. `None` while any path is usable.
     down_since: Option<Instant>,
     #[cfg(test)]
     pub(super) without: Option<Safeguard>,
@@ -249,7 +249,7 @@ impl Core {
         self.handle_login(path);
     }
 
-    /// A path has logged in again as the same initiator port. Its earlier commands have therefore ended, even
+    /// Handles a new login on `path`. Session reinstatement has terminated the path's earlier commands, even
     /// if the LUN is missing on the new session.
     pub(super) fn handle_login(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(path) {
@@ -381,8 +381,8 @@ impl Core {
                 self.route(id);
             }
             Err(error) => {
-                // Pin the blocks to this path if the write may still execute, which is possible only with
-                // `Cause::Lost`.
+                // If the failed write may still execute (possible only with `Cause::Lost`), force later
+                // writes to the same blocks to use this path.
                 let pinned = error.outcome == Outcome::Unknown && matches!(error.cause, Cause::Lost(_));
                 if pinned
                     && enabled!(self, Pin)

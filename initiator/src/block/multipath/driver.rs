@@ -92,7 +92,7 @@ impl Driver {
         let (mut identity, mut geometry, mut last) = (None, None, None);
         let mut reasons = vec![None; paths.len()];
         let (ours, portals, several) = (ports(&paths), portals(&paths), paths.len() > 1);
-        // Start with the paths whose portal group probe has finished, and leave unresponsive paths for last.
+        // Open first the paths whose portal group query has finished, and the unresponsive paths last.
         let mut order: Vec<_> = paths.iter_mut().zip(&mut reasons).zip(&groups).collect();
         order.sort_by_key(|(_, probe)| **probe == Probe::Pending);
         for ((path, reason), probe) in order {
@@ -307,8 +307,8 @@ impl Driver {
             }
             wakeup.notify_one();
         });
-        // A `PathLost` event sent before we subscribed would be missed. In that case the result of the first
-        // request on the path reports the lost session.
+        // We may have missed a `PathLost` event before subscribing. That is harmless, because the first
+        // request on the path then reports the lost session.
         let up = lun.session().is_some();
         if lun.geometry().volatile_cache {
             self.core.handle_volatile_cache();
@@ -356,7 +356,8 @@ impl Driver {
         });
     }
 
-    /// Copies the access state that `Core` inferred from a response, so that an unusable path gets polled.
+    /// Updates the path's ALUA state to the state that `Core` inferred from a command's result, so that
+    /// `poll_access` polls the path if it has become unusable.
     fn learn_access(&mut self, path: PathId) {
         let (Some(own), Some(access)) = (self.paths.get_mut(path), self.core.access(path)) else { return };
         if std::mem::replace(&mut own.access, access) != access {
@@ -417,11 +418,12 @@ impl Driver {
                 // Do not forward the event to subscribers, because only this path has failed.
                 return;
             }
-            // Do not forward the event, because the other paths may still lead to the original logical unit.
+            // This path now leads to a different logical unit. Do not notify subscribers, because the other
+            // paths may still lead to the original logical unit.
             Event::Replaced { reason } => return self.set_reason(path, Some(reason.clone())),
             Event::UnitAttention { asc } if is_restart(*asc) => {
-                // Ignore the restart if `unproven_restarts` is unchanged. That means that this path's probe
-                // found the write cache intact, so no path has lost writes.
+                // Ignore the restart if the path has verified that the device's write cache survived, since
+                // no writes were lost. `unproven_restarts` does not increase in that case.
                 let restarts = own.lun.as_ref().map_or(0, Lun::unproven_restarts);
                 if std::mem::replace(&mut own.restarts, restarts) != restarts {
                     self.core.handle_restart(path);
@@ -453,7 +455,7 @@ impl Driver {
         self.publish();
     }
 
-    /// Publishes the paths' state to the handles.
+    /// Makes the status of each path, and the best usable path, visible to the `Multipath` handles.
     fn publish(&self) {
         let mut infos = self.shared.paths.lock().unwrap_or_else(PoisonError::into_inner);
         for (info, path) in infos.iter_mut().zip(&self.paths) {

@@ -124,6 +124,6 @@ mod tests {
         };
         assert_eq!(of("10.0.0.2", one), ["10.0.0.2", "10.0.0.1", "10.0.0.4"]);
         assert_eq!(of("10.0.0.3", two), ["10.0.0.3", "10.0.0.4"]);
-        assert_eq!(of("10.0.0.4", None), ["10.0.0.4"], "any other might be of another group than its own");
+        assert_eq!(of("10.0.0.4", None), ["10.0.0.4"], "a path with an unknown group got other portals");
     }
 }

@@ -47,7 +47,8 @@ struct Command {
 
 #[derive(Default)]
 struct Path {
-    /// The number of the current session at the initiator. `target_session` is the same at the target.
+    /// The current session number as seen by the initiator. `target_session` is the number that the target
+    /// sees.
     session: u64,
     target_session: u64,
     up: bool,
@@ -69,8 +70,8 @@ struct Block {
 
 struct Submitted {
     io: Io,
-    /// For each block, the length of its history up to the last write that was acknowledged before this
-    /// request was submitted.
+    /// For each block, the position (from 1) in its write history of the last write that was acknowledged
+    /// before this request was submitted.
     fresh: Vec<usize>,
     /// Writes that were acknowledged but unflushed when this request was submitted.
     unflushed: BTreeSet<u64>,
@@ -82,7 +83,7 @@ struct World {
     paths: Vec<Path>,
     blocks: Vec<Block>,
     open: BTreeMap<RequestId, Submitted>,
-    /// For each block, the length of its history up to its last acknowledged write.
+    /// For each block, the position (from 1) in its write history of the last acknowledged write.
     answered: Vec<usize>,
     /// Value and blocks of each acknowledged, unflushed write.
     unflushed: BTreeMap<u64, Range<usize>>,
@@ -484,7 +485,7 @@ fn flush_reports_writes_lost_in_a_restart() {
 fn simulation_fails_with_any_one_safeguard_disabled() {
     for safeguard in [Safeguard::Stay, Safeguard::Order, Safeguard::Pin] {
         let (count, _) = broken(1500, Some(safeguard), Faults::Nothing);
-        assert!(count > 0, "without {safeguard:?} nothing breaks");
+        assert!(count > 0, "no simulation failed with {safeguard:?} disabled");
     }
     assert!(
         broken(1500, Some(Safeguard::Verify), Faults::Restarts).0 > 0,
@@ -519,7 +520,7 @@ fn each_path_selection_policy_picks_the_expected_paths() {
     assert_eq!(read_paths(&mut least, 3), [0, 1, 2]);
     least.handle_answer(1, 1001, Ok(Bytes::new()));
     drop(least.poll_action());
-    assert_eq!(read_paths(&mut least, 1), [1], "it has the fewest");
+    assert_eq!(read_paths(&mut least, 1), [1], "the path with the shortest queue was not chosen");
 }
 
 #[test]
@@ -590,7 +591,7 @@ fn done(core: &mut Core, id: RequestId, io: Io) -> bool {
 
 fn succeeds(core: &mut Core) -> bool {
     loop {
-        match core.poll_action().expect("it is answered") {
+        match core.poll_action().expect("the request did not complete") {
             Action::Send { path, id, .. } => core.handle_answer(path, id, Ok(Bytes::new())),
             Action::Answer { result, .. } => return result.is_ok(),
             Action::Recall { .. } => {}
@@ -619,20 +620,20 @@ fn refused(request: &'static str, outcome: Outcome, absent: bool) -> IoError {
 }
 
 #[test]
-fn possibly_executed_write_keeps_unknown_outcome_if_failover_retry_fails() {
+fn failed_retry_does_not_hide_that_a_write_may_have_executed() {
     for outcome in [Outcome::NotDone, Outcome::Unknown] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
         core.handle_answer(0, 1, Err(refused("write", outcome, true)));
         assert_eq!(sent_over(&mut core), Some(1));
-        assert_eq!(writes_over(&mut core, 2, 2), None, "the older one has not ended");
+        assert_eq!(writes_over(&mut core, 2, 2), None, "sent before the overlapping write completed");
         let cause = Cause::ReservationConflict;
         core.handle_answer(1, 1, Err(IoError { request: "write", outcome: Outcome::NotDone, cause }));
         let Some(Action::Answer { id: 1, result: Err(error) }) = core.poll_action() else {
             panic!("{core:?}")
         };
         assert_eq!(error.outcome, outcome);
-        assert_eq!(sent_over(&mut core), Some(1), "the first path is not used");
+        assert_eq!(sent_over(&mut core), Some(1), "the write must avoid the unusable path");
         core.handle_access(0, Access::Optimized);
         assert_eq!(read_paths(&mut core, 1), [0]);
     }
@@ -659,7 +660,7 @@ fn lost() -> Cause {
 }
 
 #[test]
-fn overlapping_write_fails_over_unless_failed_write_may_still_execute() {
+fn write_stays_on_path_where_an_overlapping_write_may_execute() {
     for (cause, next) in [(lost(), 0), (Cause::Deadline, 1)] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -670,7 +671,7 @@ fn overlapping_write_fails_over_unless_failed_write_may_still_execute() {
 }
 
 #[test]
-fn write_dropped_by_caller_delays_overlapping_writes_until_it_completes() {
+fn abandoned_write_still_delays_overlapping_writes() {
     let mut core = world(Policy::Failover).core;
     assert_eq!(writes_over(&mut core, 1, 1), Some(0));
     core.abandon(1);
@@ -682,8 +683,10 @@ fn write_dropped_by_caller_delays_overlapping_writes_until_it_completes() {
     assert_eq!(writes_over(&mut core, 3, 1), Some(1));
 }
 
+/// Two writes fail on different paths but may still execute. A write that overlaps both is not safe on either
+/// path until one path has logged in again.
 #[test]
-fn write_waits_if_overlapping_writes_may_still_execute_on_two_paths() {
+fn write_waits_if_it_overlaps_unresolved_writes_on_two_paths() {
     let mut core = world(Policy::RoundRobin).core;
     for (id, offset) in [(1, 0), (2, 1)] {
         let data = Bytes::from_static(b".");
@@ -696,10 +699,10 @@ fn write_waits_if_overlapping_writes_may_still_execute_on_two_paths() {
     }
     assert_eq!(writes_over(&mut core, 3, 2), None);
     core.handle_up(0, Access::Optimized);
-    assert_eq!(sent_over(&mut core), Some(1), "that path ends the old write first");
+    assert_eq!(sent_over(&mut core), Some(1), "the write must use the path with the unresolved write");
 }
 
 #[test]
-fn power_on_counts_as_restart_but_capacity_change_does_not() {
+fn power_on_unit_attention_indicates_a_device_restart() {
     assert!(is_restart(Asc::POWER_ON_RESET) && !is_restart(Asc::CAPACITY_DATA_CHANGED));
 }

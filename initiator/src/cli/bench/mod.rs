@@ -188,8 +188,8 @@ async fn collect_results(
     }
 }
 
-/// Generates the sessions' initiator ports. ISIDs are random rather than taken from path slots, because a
-/// benchmark holds no reservation and must not reinstate one of this node's sessions.
+/// Generates the sessions' initiator ports. Uses random ISIDs instead of this node's persistent ISIDs,
+/// because a benchmark holds no reservation and must not reinstate one of this node's sessions.
 struct Ports {
     name: IscsiName,
     /// The 24 random bits of the ISID.

@@ -65,7 +65,7 @@ pub(super) struct Plan {
     block_len: u32,
     /// Blocks per command.
     blocks: u32,
-    /// Number of command-sized slots in the span.
+    /// The size of the tested range (`--span`), in units of one command's transfer length.
     pub(super) slots: u64,
     sessions: u64,
     seed: u64,
@@ -147,7 +147,7 @@ impl Plan {
     }
 }
 
-/// A session's part of the span, which it traverses repeatedly.
+/// The part of the tested range that one session accesses sequentially, wrapping around at the end.
 #[derive(Debug)]
 struct Sequence {
     begin: u64,

@@ -13,7 +13,7 @@ use super::report::Reporter;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::claim::{self, ClaimKey, Departure, Evidence, Holder, KeyKind, View, named};
 
-/// The pause between two attempts on a LUN in use.
+/// The pause between attempts to claim a LUN that is in use.
 const PAUSE: Duration = Duration::from_millis(250);
 /// The pause between claim attempts under `--early`. It is short because COMMAND's I/O is already waiting.
 const SHORT_PAUSE: Duration = Duration::from_millis(10);

@@ -68,7 +68,8 @@ impl Device {
     pub(super) fn abort(&mut self) {
         if let Some(process) = self.process.take() {
             let _ = kill_process_group(process.group, Signal::KILL);
-            // If the helper cannot be started, `detach` aborts the device later.
+            // Ignore a failure to start the `device abort` process, because `detach` then aborts the I/O
+            // later.
             self.aborting = self.helper("abort", &[]).ok();
         }
     }

@@ -24,7 +24,8 @@ use crate::nbd::{Export, Server};
 /// A claim attempt that is still in progress when COMMAND starts (`--early`).
 pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
 
-/// Runs the command, then parks the claim.
+/// Exports the LUN and runs COMMAND. Then parks the claim, which leaves the LUN reserved but free for the
+/// next owner.
 pub(super) async fn run(
     arguments: &Arguments,
     lun: &Claimed,
@@ -82,7 +83,7 @@ pub(super) async fn run(
         Err(failure) => Err(failure),
     };
     if matches!(&result, Err(failure) if failure.exit == Exit::Lost) {
-        // Some of COMMAND's processes have not exited, so the LUN must not be parked.
+        // Do not offer the LUN to other nodes, because some of COMMAND's processes have not exited.
         return result.map(ExitCode::from);
     }
     if let Some(device) = &mut device {
@@ -99,8 +100,8 @@ pub(super) async fn run(
         () = signals.second() => if !lost { return Err(hurried()) },
     }
     if writes_lost.is_cancelled() {
-        // Reuse the error in `result` if it reports the end of the claim. Otherwise report the lost writes
-        // now, because they may have been detected only by the device's final flush.
+        // If `result` already says that the claim has ended, return that error. Otherwise report the lost
+        // writes now, because only the block device's final flush may have detected them.
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
         // Park the claim, so that any node can claim the LUN and run crash recovery on its data.
@@ -126,7 +127,7 @@ fn export(arguments: &Arguments, lun: &Claimed) -> Result<(Place, Server), Failu
     Ok((place, server))
 }
 
-/// Builds the error for a claim that could not be parked.
+/// Builds the error for a failure to park (give up) the claim, which leaves the LUN reserved for this node.
 fn stays(why: &str) -> Failure {
     let message =
         format!("{why}; unflushed writes may be lost, and the LUN stays reserved for this node's next claim");
@@ -154,7 +155,8 @@ fn hurried() -> Failure {
     stays("interrupted by a second signal")
 }
 
-/// Flushes and parks the LUN if it is claimed. An attempt in progress completes first.
+/// Flushes the LUN and parks the claim, if this node holds one. First waits for any claim attempt in
+/// progress.
 pub(super) async fn leave(
     arguments: &Arguments,
     lun: &Claimed,
@@ -194,7 +196,8 @@ pub(super) async fn leave(
 enum End {
     /// The claim is lost, or another node may have taken it.
     Lost(String),
-    /// The supervisor's lease has expired. The claim itself may still be valid.
+    /// This process did not renew its lease with COMMAND's supervisor process in time. The claim on the LUN
+    /// may still be valid.
     Expired(String),
     /// The target has lost writes that could not be replayed.
     WritesLost,
@@ -246,8 +249,8 @@ impl Disk<'_> {
             self.device.iter_mut().for_each(|device| device.abort());
         }
         job.stop(signals).await;
-        // Prefer the expired supervisor lease to the device failure as the reported error. If this process
-        // was suspended, both occur, because the block device times out too.
+        // If the block device failed and the supervisor's lease also expired, report the expiry. Both happen
+        // when this process is suspended, because the block device then times out.
         if let Some(reason) = job.expiry().filter(|_| device_failed) {
             (failure, parks) = (Some(lost(reason)), true);
         }
@@ -270,8 +273,9 @@ impl Disk<'_> {
         let mut device_events = self.lun.events();
         loop {
             tokio::select! {
-                // Poll in order: if the session dies, report the reason from `DeviceEvent::Dead` rather than
-                // the generic message for `unconfirmed`.
+                // Poll the branches in order, so that a permanently failed session is reported with the
+                // specific reason from `DeviceEvent::Dead` and not with the generic message of the
+                // `unconfirmed` branch.
                 biased;
                 () = self.writes_lost.cancelled() => return End::WritesLost,
                 failure = failed(&mut self.device) => return End::Device(failure),

@@ -28,7 +28,7 @@ pub(super) fn key(key: Key, claim: Option<ClaimKey>) -> Value {
     }
 }
 
-/// The layout of the claim with this key, as `--layout` spells it.
+/// The disk layout that the reservation key encodes, as a value of `--layout`.
 pub(super) fn layout(key: Key) -> &'static str {
     if KeyFlags::of(key).whole_disk { "whole-disk" } else { "last-mib" }
 }
@@ -99,7 +99,8 @@ impl Reporter {
         self.say(&json!({ "event": "migrated", "epoch": epoch, "size": size }), Some(note));
     }
 
-    /// Reports that the claim was granted. If `loud` is set (there is no COMMAND), also prints a note.
+    /// Reports that the claim was granted. `loud` also prints a human-readable note, and is set if there is
+    /// no COMMAND.
     pub(super) fn claimed(
         &self,
         epoch: u32,

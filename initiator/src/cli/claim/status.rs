@@ -78,7 +78,8 @@ pub(super) async fn run(url: &Url, connection: &ConnectionArguments) -> Result<(
     Ok(())
 }
 
-/// Picks the key whose flags determine the LUN's disk layout. On a shared LUN, prefers an unparked key.
+/// Picks the reservation key whose flags give the LUN's disk layout. On a shared LUN, prefers the key of an
+/// active node to the parked key of a node that has left.
 fn deciding_key(view: &View) -> Option<Key> {
     let is_claim = |key: &Key| view.claim(*key).is_some();
     match view.holder {

@@ -54,8 +54,9 @@ async fn ask_node(command: Command, answers: Vec<String>, ends: bool) -> Result<
     result
 }
 
+/// Only the status from a node that has quorum counts as confirmation.
 #[tokio::test]
-async fn stop_succeeds_only_if_quorate_node_reports_group_down() {
+async fn stop_command_succeeds_only_once_the_group_is_confirmed_down() {
     let table = [
         ("down", true, false, None),
         ("online", true, false, Some(Exit::Failure)),

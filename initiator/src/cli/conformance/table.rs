@@ -109,8 +109,8 @@ fn groups(columns: &[Column], of: impl Fn(&str) -> String) -> Vec<String> {
     all
 }
 
-/// The table row that counts a test case: the SCSI command for `matrix/` cases, otherwise the first component
-/// of the case's name.
+/// Maps a test case's name to its row in the summary table. `matrix/` cases are grouped by SCSI command, and
+/// other cases by the first component of their name.
 fn family(name: &str) -> String {
     let mut parts = name.split('/');
     match (parts.next(), parts.next()) {

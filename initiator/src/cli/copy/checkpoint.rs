@@ -150,7 +150,7 @@ mod tests {
         let part = Part { from: 0, to: 512, len: 4096 };
         let mut first = Checkpoint::open(&path, &a, &b, part).unwrap();
         assert_eq!(first.flushed(), 0);
-        assert!(!path.exists(), "nothing is flushed yet");
+        assert!(!path.exists(), "the checkpoint file was created before the first flush");
         first.advance(2048).unwrap();
         assert_eq!(Checkpoint::open(&path, &a, &b, part).unwrap().flushed(), 2048);
         for (source, destination, part, culprit) in [

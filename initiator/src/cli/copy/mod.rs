@@ -226,7 +226,7 @@ fn length(arguments: &Arguments, source: &Arc<dyn BlockDevice>) -> Result<u64, F
     }
 }
 
-/// Runs all checks, without modifying anything.
+/// Validates the copy, loads its checkpoint and prepares EXTENDED COPY if applicable. Modifies nothing.
 async fn prepare(
     arguments: &Arguments,
     ends: &Ends,

@@ -98,7 +98,7 @@ pub(super) async fn verify(ends: &Ends, part: Part, mut done: impl FnMut(u64)) -
 /// Bytes per zeroing request.
 const ZEROES_LEN: u64 = 64 << 20;
 
-/// The source's extents starting at `from`, aligned to both block sizes.
+/// The source's extents starting at byte `from`, aligned to the block sizes of source and destination.
 async fn extents(ends: &Ends, from: u64, len: u64) -> Result<Vec<Extent>, CopyError> {
     let all_data = || vec![Extent { len, kind: ExtentKind::Data }];
     let Some(answer) = ends.source.extents(from..from + len) else { return Ok(all_data()) };

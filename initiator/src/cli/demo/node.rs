@@ -116,7 +116,7 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
                 lun.park().await?;
                 leaves.send_replace(true);
                 print_event(format_args!("left"));
-                // Give the standby nodes time to receive `LEFT`.
+                // Before exiting, give the standby nodes time to receive the `LEFT` heartbeat.
                 sleep(HEARTBEAT_TIMEOUT).await;
                 break;
             }
@@ -152,7 +152,7 @@ fn config(url: &url::Url, number: u8) -> Result<ClaimedConfig, Failure> {
     Ok(ClaimedConfig { watch: Duration::from_millis(100), ..config })
 }
 
-/// Waits as a standby until the LUN is claimed, and returns the epoch.
+/// Waits as a standby until this node has claimed the LUN, and returns the claim's epoch.
 async fn claim(lun: &Claimed, folder: &Path) -> Result<u32, Failure> {
     let mut departure = None;
     loop {

@@ -158,7 +158,7 @@ async fn leave(locks: Option<&Locks>, luns: [Option<&Claimed>; 2]) {
 }
 
 impl Arguments {
-    /// Logs in with an initiator port and a new reservation key for this process.
+    /// Logs in to the LUN without claiming it. This process gets its own initiator port and reservation key.
     async fn open(
         &self,
         url: &Url,
@@ -186,8 +186,8 @@ impl Arguments {
     }
 }
 
-/// Claims the LUN and any lock LUN in shared mode. A claim blocks the writes of other initiators, so the LUNs
-/// are checked before they are claimed.
+/// Claims the data LUN, and the `--lock-lun` if given, in shared mode. Checks first that the LUNs can be used
+/// for locking, because a claim blocks the writes of other initiators.
 async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dyn LockSpace>), Failure> {
     let incarnation = incarnation()?;
     let Some(url) = &arguments.lock_lun else {
@@ -211,8 +211,8 @@ async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dy
 }
 
 async fn share_for_locks(lun: &Claimed) -> Result<(), Failure> {
-    // Fail early if the LUN has no lock area, unless a single holder has reserved it. That reservation may
-    // block reads of the last MiB, so the size of the lock area is known only after claiming.
+    // Fail early if the LUN has no lock area. Skip this check if the LUN has a single-holder reservation,
+    // which may block reads of the last MiB. The lock area's size is then known only after claiming.
     if lun.locks().blocks() == 0 && !matches!(lun.look().await?.holder, Holder::One { .. }) {
         return Err(AcquireError::NoRoom.into());
     }

@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn initiator_ports_round_trip() {
         let text = "iqn.2026-11.org:a,i,0x80000000001f";
-        let TransportId::Port(port) = transport_id(text).unwrap() else { panic!("it has an ISID") };
+        let TransportId::Port(port) = transport_id(text).unwrap() else { panic!("ISID not parsed") };
         assert_eq!(port.to_string(), text);
         assert!(matches!(transport_id("iqn.2026-11.org:a"), Ok(TransportId::Device(_))));
         assert!(transport_id("iqn.2026-11.org:a,i,0x80").is_err());

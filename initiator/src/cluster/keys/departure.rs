@@ -6,7 +6,7 @@
 
 use lunkeep_common::scsi::persistent::Key;
 
-/// The grounds for a [`Departure`].
+/// Why a node is considered to have left the cluster. Part of a [`Departure`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Evidence {
     /// A majority has agreed on a membership view that excludes the node.
@@ -14,15 +14,17 @@ pub enum Evidence {
         /// The view's epoch.
         epoch: u64,
     },
-    /// The cluster has split, and the half without the departed node has won a majority of the coordinators.
+    /// The cluster has split in half, and the half without the departed node has won the tie-break on a
+    /// majority of the coordinator LUNs.
     Coordinators {
         /// The number of coordinators won.
         won: u16,
         /// The total number of coordinators.
         of: u16,
     },
-    /// The reservation key is considered unused. For example, the node that registered it has reported it
-    /// unused, or the claiming node already holds the first LUN of the same resource group.
+    /// The cluster has concluded that the reservation key is stale. For example, the node that registered the
+    /// key reports that it no longer uses it, or the claiming node already owns the first LUN of the same
+    /// resource group.
     Cluster {
         /// The reason, for the log.
         reason: String,
@@ -34,7 +36,8 @@ pub enum Evidence {
     },
 }
 
-/// The proof that a key's holder has left. It does not apply to keys that the node registers later.
+/// Permission to preempt a reservation key, with evidence that the node that registered it has left the
+/// cluster. It does not apply to keys that the node registers later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Departure {
     victim: Key,
@@ -43,7 +46,7 @@ pub struct Departure {
 }
 
 impl Departure {
-    /// Creates the proof for the key `victim`.
+    /// Creates the permission to preempt the reservation key `victim`.
     #[must_use]
     pub const fn new(victim: Key, evidence: Evidence) -> Self {
         Self { victim, evidence, directly: false }
@@ -75,9 +78,9 @@ impl Departure {
     }
 }
 
-/// A source of [`Departure`] proofs.
+/// Decides whether a node has left the cluster and may be fenced. See [`Departure`].
 pub trait Membership {
-    /// Returns the proof that the key's owner has left the cluster, or `None` if it is not known to have
-    /// left.
+    /// Returns permission to preempt the reservation key `victim`, if the node that registered it is known to
+    /// have left the cluster.
     fn departure(&self, victim: Key) -> Option<Departure>;
 }

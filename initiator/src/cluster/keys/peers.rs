@@ -14,7 +14,7 @@ use super::{ClaimKey, KeyKind, NodeId};
 /// A compact fingerprint of a node's initiator ports, which the node reports to the other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Origin {
-    /// The ISID prefix, which is generated with the node's state directory.
+    /// The prefix of the node's ISIDs. It is generated when the node's state directory is created.
     #[serde(rename = "i")]
     isid: u32,
     /// The checksum of the initiator name, for targets that report no ISID.
@@ -42,8 +42,8 @@ fn checksum(name: &IscsiName) -> u32 {
     crc32c::crc32c(name.as_str().as_bytes())
 }
 
-/// Whether an operator parked the LUN with `lunkeep-initiator claim`. The key is recognised by its node ID,
-/// which that command derives from the initiator name.
+/// Whether `claim` is a parked key that an operator's `lunkeep-initiator claim` left behind. Such a key is
+/// recognised by its node ID, which that command derives from the initiator name.
 pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
     let AnyTransportId::Iscsi(port) = port else { return false };
     let (TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) = port;
@@ -61,14 +61,14 @@ struct Origins {
 }
 
 impl Peers {
-    /// Replaces the nodes' current fingerprints. `None` matches any port, and is used for a node whose
-    /// release is too old to report a fingerprint.
+    /// Replaces the initiator port fingerprints of all nodes. `None` matches any port, and is used for a node
+    /// whose Lunkeep version is too old to report a fingerprint.
     pub fn learn(&self, known: BTreeMap<NodeId, Option<Origin>>) {
         self.lock().current = known;
     }
 
-    /// Sets the fingerprints that nodes had before they were reinstalled, because their old ports may still
-    /// hold reservations.
+    /// Sets the initiator port fingerprints that nodes had before they were reinstalled. These are still
+    /// needed because the old ports may hold reservations.
     pub fn set_former(&self, former: impl IntoIterator<Item = (NodeId, Origin)>) {
         self.lock().former = former.into_iter().collect();
     }

@@ -82,7 +82,8 @@ impl Redirected {
         self.shared.lock().owner.way()
     }
 
-    /// The key that holds the LUN for this node: its own or its helper's.
+    /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
+    /// the I/O.
     #[must_use]
     pub fn claim(&self) -> Key {
         self.shared.lock().owner.claim()
@@ -116,14 +117,15 @@ impl Redirected {
     /// See [`Owner::path_is_back`].
     pub fn path_is_back(&self) {
         if matches!(self.way(), Way::Through(_)) {
-            // Flush any writes that the helper replayed after a target restart. Otherwise they would be
-            // reported as lost when I/O returns to the direct path.
+            // Flush before leaving the helper node. Otherwise any writes that it replayed after a target
+            // restart would be reported as lost when I/O returns to the direct path.
             drop(self.submit(Io::Flush));
         }
         self.shared.with(|owner, _| owner.path_is_back());
     }
 
-    /// Forwards the events of the current path's device. This also happens at each completion.
+    /// Forwards pending events from the underlying device to subscribers. This also happens whenever a
+    /// request completes.
     pub(crate) fn forward_events(&self) {
         self.shared.with(|_, _| {});
     }
@@ -136,7 +138,7 @@ impl Redirected {
 }
 
 impl State {
-    /// Abandons the current route.
+    /// Stops using the current underlying device, and cancels the requests in flight on it.
     fn leave(&mut self) {
         (self.device, self.device_events) = (None, None);
         std::mem::take(&mut self.route_cancelled).cancel();

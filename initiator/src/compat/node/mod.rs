@@ -53,7 +53,8 @@ pub mod relay {
         Refused(String),
     }
 
-    /// Sends `plea` to a helper, and returns its claim and a device that forwards I/O to it.
+    /// Asks a helper node to claim the LUN on this node's behalf. Returns the helper's claim, and a device
+    /// that sends I/O through the helper.
     ///
     /// # Errors
     /// Fails if the helper is unreachable or refuses.
@@ -320,7 +321,7 @@ pub mod storage {
     }
 
     impl Storage {
-        /// Starts logging in to the LUNs, using the state directory's path slots from `slot` on. Events are
+        /// Starts logging in to the LUNs, using this node's ISIDs from index `slot` upwards. Events are
         /// tagged with `group`.
         #[must_use]
         pub fn start(
@@ -340,7 +341,7 @@ pub mod storage {
         }
     }
 
-    /// Takes a slot of the state directory, and returns the login settings for a LUN.
+    /// Locks this node's ISID with index `slot`, and returns the lock and the login settings for a LUN.
     ///
     /// # Errors
     /// Fails if the slot is in use or the CHAP secret is unreadable.

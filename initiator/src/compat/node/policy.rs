@@ -73,7 +73,8 @@ impl Failures {
         self.record(now, &group.settings())
     }
 
-    /// Bans the group from this node, and returns the time at which the ban expires.
+    /// Temporarily bans the resource group from running on this node, and returns the time at which the ban
+    /// expires.
     pub fn give_up(&mut self, now: Moment, group: &GroupSpec) -> Moment {
         self.ban(now, &group.settings())
     }
@@ -185,8 +186,8 @@ impl Group {
         fn publish_block(wishes: &mut Wishes) -> bool;
     }
 
-    /// Returns `Some` if a clean-up should begin. The set names the resources whose `stop` is not retried if
-    /// it fails once more.
+    /// Returns `Some` if a clean-up (an attempt to stop leftover resources) should begin. The set names the
+    /// resources for which this is the last attempt.
     pub fn poll_cleanup(&mut self) -> Option<BTreeSet<String>> {
         self.machine.poll_cleanup().map(|request| request.abandon)
     }
@@ -204,8 +205,8 @@ impl Group {
 
 /// Lets the cluster simulation issue an operator's commands.
 impl Wishes {
-    /// Applies an operator's `unblock`, sent to node `by`: a failed stop on `node` no longer keeps other
-    /// nodes from starting the group. Returns whether `node` was blocking the group.
+    /// Applies a `cluster unblock` command that node `by` received, so that the group can start elsewhere
+    /// although it failed to stop on `node`. Returns whether `node` was blocking the group.
     pub fn unblock(&mut self, group: &str, node: NodeId, by: NodeId) -> bool {
         self.block(group, node) == Block::Active && self.set_block(group, node, Block::Waived, by)
     }

@@ -31,7 +31,7 @@ pub struct ClusterSpec {
     pub misses: u32,
     /// The watchdog process kills the node's resources if its lease is not renewed for this long.
     pub self_fence: Duration,
-    /// How long a newly started node waits for a resource group's preferred nodes to become eligible.
+    /// How long a newly started node waits for a resource group's preferred nodes to become able to run it.
     pub join_wait: Duration,
     /// File that holds the shared secret of the nodes.
     pub secret_file: Option<PathBuf>,

@@ -58,7 +58,7 @@ pub(super) struct Row {
     pub(super) write_exclusive_unregistered: Rule,
     pub(super) exclusive_access_unregistered: Rule,
     pub(super) clause: &'static str,
-    /// Whether the command can be sent before the reservation without affecting the test.
+    /// Whether the command can be tried on the unreserved LUN first, without affecting the test.
     pub(super) probe: bool,
     /// Whether the command stops the unit, which must then be started again.
     pub(super) stops: bool,

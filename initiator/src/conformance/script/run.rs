@@ -56,7 +56,8 @@ pub(in super::super) async fn run(lab: &mut Lab, text: &str) -> Result<(), Stop>
 }
 
 impl Interpreter<'_> {
-    /// Creates a port. D shares A's node, and E shares A's ISID.
+    /// Creates the initiator port for a script's port letter. Port D has the same initiator name as port A,
+    /// and port E has the same ISID as port A.
     fn new_port(&self, who: PortId) -> Result<Port, Stop> {
         let (node, isid) = match who.letter {
             'A' => ("a", 1),

@@ -50,14 +50,14 @@ mod tests {
     async fn fires_once_at_earliest_deadline() {
         let (mut alarm, start) = (Alarm::default(), Instant::now());
         let soon = Duration::from_millis(5);
-        assert!(timeout(soon, alarm.fired()).await.is_err(), "it was not set");
+        assert!(timeout(soon, alarm.fired()).await.is_err(), "the alarm fired without being set");
         alarm.set(Some(start + Duration::from_secs(3600)));
         alarm.set(Some(start + soon));
         alarm.set(Some(start + Duration::from_secs(3600)));
         alarm.set(None);
         alarm.fired().await;
         assert!(start.elapsed() >= soon);
-        assert!(timeout(soon, alarm.fired()).await.is_err(), "it rang already");
+        assert!(timeout(soon, alarm.fired()).await.is_err(), "the alarm fired twice");
         alarm.set(Some(start));
         alarm.fired().await;
     }

@@ -94,7 +94,7 @@ mod tests {
         let stream =
             timeout(std::time::Duration::from_secs(60), first_of(vec![closed, silent, address])).await;
         assert_eq!(
-            stream.expect("it does not wait for the silent one").unwrap().peer_addr().unwrap(),
+            stream.expect("blocked on the unresponsive address").unwrap().peer_addr().unwrap(),
             address
         );
         assert_eq!(first_of(vec![closed]).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);

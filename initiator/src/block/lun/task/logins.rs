@@ -127,8 +127,9 @@ impl Task {
         }
     }
 
-    /// Records the new session's target port and portal group. Another group may have a different cache, so a
-    /// change of group counts as a device restart until the cache identifier shows otherwise.
+    /// Records the new session's target port and portal group. Portal groups may have separate write caches,
+    /// so a change of group counts as a device restart, unless the target then reports the same cache ID as
+    /// before.
     fn enter_group(&mut self, wire: &Wire) {
         self.roaming.iter().for_each(|active| active.set(wire.target_port));
         if std::mem::replace(&mut self.group, wire.info.portal_group) != self.group {
@@ -143,8 +144,8 @@ impl Task {
         let (path, now) = (wire.info.portal.to_string(), now());
         info!(%error, "session lost");
         let loss = wire.loss(&error);
-        // If a session that may change portal groups was dropped on purpose, reconnect to the same portal,
-        // because the path has not failed.
+        // If this initiator dropped the session on purpose, the path has not failed. Reconnect to the same
+        // portal in that case, to avoid a needless move to another portal group.
         let renewed =
             self.roaming.is_some() && matches!(error, Error::Lost { cause: LostCause::Renewed, .. });
         let next = wire.successor.or(renewed.then_some(wire.portal));

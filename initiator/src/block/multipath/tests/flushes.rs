@@ -81,8 +81,9 @@ fn flush_waits_for_disconnected_path_with_unflushed_writes() {
     }
 }
 
+/// The device restarts after the path has failed, so the path cannot check whether its writes survived.
 #[test]
-fn flush_fails_after_device_restart_if_dead_path_had_unflushed_writes() {
+fn flush_reports_writes_lost_on_a_permanently_failed_path() {
     let mut core = world(Policy::Failover).core;
     assert!(done(&mut core, 1, write()));
     core.handle_dead(0, "thrown out".into());
@@ -91,8 +92,10 @@ fn flush_fails_after_device_restart_if_dead_path_had_unflushed_writes() {
     assert!(done(&mut core, 3, Io::Flush));
 }
 
+/// Path 0 reports a device restart. Path 1 becomes unusable before its session is checked, and later becomes
+/// active again. No write preceded the restart, so all flushes must succeed.
 #[test]
-fn flush_succeeds_on_path_that_becomes_usable_after_device_restart() {
+fn reactivated_path_does_not_falsely_report_lost_writes() {
     let mut core = world(Policy::Failover).core;
     report_restart(&mut core, 0..1);
     core.handle_access(1, Access::Unusable);

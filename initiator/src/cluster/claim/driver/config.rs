@@ -18,7 +18,7 @@ pub struct ClaimedConfig {
     /// also applies to PREEMPT AND ABORT, which the target may delay while it waits for its storage. On
     /// timeout, a new login terminates the command.
     pub lun: LunConfig,
-    /// The cluster's tag.
+    /// The tag that identifies the cluster in reservation keys.
     pub cluster: NonZeroU16,
     /// This node's number, unique within the cluster.
     pub node: NodeId,
@@ -53,9 +53,9 @@ pub struct ClaimOptions {
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
-    /// Do not park the claim when it ends because the LUN's content was replaced. Set by `--self-fence`:
-    /// parking would let a standby start at once, but the owner may need the full standby timeout to stop its
-    /// COMMAND.
+    /// Set by `--self-fence`. If the claim ends because the LUN's content was replaced, do not mark the LUN
+    /// as free (parked). A standby would then start at once, while this node may need the full standby
+    /// timeout to stop COMMAND.
     pub(crate) self_fences: bool,
 }
 
@@ -86,7 +86,7 @@ impl Status {
     }
 }
 
-/// A command of the latest claim attempt.
+/// The purpose and latency of one command sent during the latest claim attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
     /// The command's purpose: `look`, `register`, `fence` or `record`.

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 /// A gap of this length between samples counts as an outage of the target, in which the owner's session may
 /// have timed out ([`Timing::tight`](crate::iscsi::session::Timing::tight)).
 const OUTAGE: Duration = Duration::from_millis(500);
-/// Extra time for the owner after an outage: up to 1 s until its next connection attempt, and 1 s for the
-/// login.
+/// Extra time for the LUN's owner to reconnect after a target outage: up to 1 s until its next connection
+/// attempt, and 1 s for the login.
 const RECONNECTION: Duration = Duration::from_secs(2);
 /// How many PRGENERATION changes after an outage show that the owner is connected. One is not enough, because
 /// a target that stalled may still be processing old heartbeats.
@@ -127,8 +127,9 @@ mod tests {
         assert_eq!(run.verdict(50), Some(3000));
     }
 
+    /// The normal timeout applies again once three heartbeats have been seen.
     #[test]
-    fn target_outage_extends_timeout_until_three_heartbeats_are_seen() {
+    fn owner_gets_extra_time_to_reconnect_after_a_target_outage() {
         for (beats, verdict) in [(1, 3000), (2, 3000), (3, 1000)] {
             let mut run = Run::connected();
             assert!(!run.after(5000));

@@ -13,7 +13,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::block::{Leave, Occasion, Policy, Reaction};
 use crate::cluster::claim::{Permit, Trigger};
 
-/// The cause of a suspension.
+/// Why I/O on the claimed LUN was suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SuspendCause {
     Disconnect,
@@ -22,7 +22,7 @@ pub(super) enum SuspendCause {
     Conflict,
 }
 
-/// A suspension and its sequence number.
+/// A notification that I/O was suspended, with a sequence number.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspension {
     pub(super) number: u64,
@@ -41,7 +41,8 @@ impl Suspensions {
         (Self { latest: Arc::default(), notice }, received)
     }
 
-    /// A policy that suspends I/O and notifies the machine, which alone decides whether the claim is lost.
+    /// Returns the LUN callback for events that may have ended the claim. It suspends I/O and notifies the
+    /// state machine, which alone decides whether the claim is lost.
     pub(super) fn policy(&self) -> Policy {
         let (latest, notice) = (self.latest.clone(), self.notice.clone());
         Box::new(move |occasion| {
@@ -59,8 +60,8 @@ impl Suspensions {
         })
     }
 
-    /// Returns a predicate that allows I/O while `permit` is live and `last_seen` is still the sequence
-    /// number of the latest suspension.
+    /// Returns a predicate that allows I/O until `permit` is revoked or a suspension newer than number
+    /// `last_seen` occurs. Without a permit, it never allows I/O.
     pub(super) fn io_gate(&self, permit: Option<Permit>, last_seen: u64) -> Leave {
         let latest = self.latest.clone();
         Box::new(move || {
@@ -75,7 +76,7 @@ mod tests {
     use crate::cluster::claim::PermitGate;
 
     #[test]
-    fn io_is_blocked_without_a_permit_or_once_the_claim_is_suspended() {
+    fn io_is_allowed_only_while_the_claim_is_known_to_be_valid() {
         let (suspensions, mut received) = Suspensions::new();
         let mut policy = suspensions.policy();
         let gate = PermitGate::default();

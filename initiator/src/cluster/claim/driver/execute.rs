@@ -29,7 +29,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Returns `None` if revalidation finds that the LUN's content was replaced.
+    /// Executes `command` and returns its result. Returns `None` if the claim is being revalidated and the
+    /// LUN's content turns out to have been replaced.
     pub(super) async fn execute(&self, command: &Command) -> Option<Answer> {
         let result = if *command == Command::LogicalUnitReset {
             self.reset_unit().await.map(Some)
@@ -63,8 +64,8 @@ impl Run {
     async fn send(&self, command: &Command) -> Result<Option<Answer>, Error> {
         Ok(Some(match command {
             Command::ReadFullStatus => {
-                // Read the registrations first, then check whether the LUN's content was replaced. A
-                // replacement after the check raises a new unit attention.
+                // Check whether the LUN's content was replaced only after reading the registrations. A later
+                // replacement is not missed, because it raises a new unit attention.
                 let status = registrations::read(&self.lun).await?;
                 if self.verifying && self.metadata.content_replaced().await? {
                     return Ok(None);

@@ -63,15 +63,16 @@ impl Claimed {
         result
     }
 
-    /// Whether `key` is an unparked claim key with this node's cluster tag and node number.
+    /// Whether `key` has this node's cluster tag and node number, and is not marked as given up (parked).
     fn is_own(&self, key: Key) -> bool {
         ClaimKey::of(key).zip(self.local.as_ref()).is_some_and(|(claim, local)| {
             claim.cluster == self.cluster && claim.node == local.number && claim.kind != KeyKind::Parked
         })
     }
 
-    /// Returns the keys that this node's abandoned claims left registered. The keys are read before the
-    /// ports' file locks are tested, so a claim that starts in between, with a new key, is never included.
+    /// Returns the reservation keys that this node's abandoned claims left registered. A claim that starts
+    /// during this call is never included, because the keys are read before the initiator ports' file locks
+    /// are tested.
     async fn abandoned_keys(&self) -> Vec<Key> {
         let Some(local) = &self.local else { return Vec::new() };
         let claims = claim_registrations(&self.lun).await;

@@ -123,8 +123,8 @@ impl Claimed {
         let parked = ClaimKey { kind: KeyKind::Parked, ..claim };
         let area = self.space.borrow().location.area;
         if let Some(area) = area {
-            // Clear the whole-disk flag in the claim record, so that the target admits nodes of release 0.1.0
-            // again.
+            // Clear the whole-disk flag in the on-disk claim record, so that the target again lets Lunkeep
+            // 0.1.0 initiators claim the LUN.
             let (offset, len) = (area.record() * u64::from(area.block_len()), area.block_len().into());
             let data = ClaimRecord { key: parked.key(), epoch: claim.epoch }.encode(area.block_len()).into();
             let unmark = async {

@@ -43,7 +43,7 @@ impl Location {
 struct Found {
     location: Location,
     content_id: Option<u64>,
-    /// Each copy of the record, with its address.
+    /// The LBA and contents of each on-disk copy of the claim record.
     copies: Vec<(u64, Bytes)>,
 }
 
@@ -62,12 +62,13 @@ impl Metadata {
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where the last successful read found the record.
+    /// Where the last successful `read_record` found the claim record.
     pub(super) fn location(&self) -> Location {
         self.found().location
     }
 
-    /// The content identifier at the last successful read; `None` on targets other than Lunkeep.
+    /// The LUN's content identifier at the last successful `read_record`; `None` on targets other than
+    /// Lunkeep.
     pub(super) fn content_id(&self) -> Option<u64> {
         self.found().content_id
     }
@@ -163,7 +164,8 @@ impl Metadata {
         Ok(Err(Answer::Failed(MOVED.into())))
     }
 
-    /// Runs [`Command::WriteRecord`] on every copy that the last read found.
+    /// Runs [`Command::WriteRecord`]: overwrites every copy of the claim record that `read_record` last
+    /// found.
     pub(super) async fn write_record(&self, new: &[u8]) -> Result<Answer, Error> {
         // Resize the record to one block, because the block size may have been unknown until we reserved the
         // LUN.
@@ -175,8 +177,8 @@ impl Metadata {
                 Answer::Good => {}
                 other => return Ok(other),
             }
-            // Update the cached copy. A unit attention on a later write causes all copies to be written
-            // again, and COMPARE AND WRITE must then expect the new data here.
+            // Remember the data just written. If writing the next copy gets a unit attention, all copies are
+            // written again, and COMPARE AND WRITE must then compare this block with the new data.
             if let Some((_, copy)) = self.found().copies.get_mut(index) {
                 *copy = Bytes::copy_from_slice(new);
             }

@@ -76,7 +76,8 @@ pub struct Claimed {
     lun: Lun,
     cluster: NonZeroU16,
     shared: bool,
-    /// Identifies this node's abandoned claims. `None` without a state directory, and in observer handles.
+    /// Used to recognise claims that this node has abandoned. `None` if there is no state directory, or if
+    /// this handle was created by `observer`.
     local: Option<Arc<LocalNode>>,
     space: watch::Receiver<Space>,
     messages: mpsc::Sender<Message>,
@@ -212,8 +213,8 @@ impl Claimed {
         self.status.clone()
     }
 
-    /// The send time of the latest heartbeat that the target confirmed; `None` before the first one.
-    /// A standby's timeout cannot have started earlier.
+    /// The send time of the latest heartbeat that the target confirmed, if any. A standby node's takeover
+    /// timeout cannot have started before this time.
     #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     pub(crate) fn confirmed_heartbeat(&self) -> watch::Receiver<Option<Instant>> {
         self.heartbeat.clone()

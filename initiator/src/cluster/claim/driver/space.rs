@@ -9,7 +9,7 @@ use super::registrations::look;
 use crate::block::{BlockDevice as _, Cause, Geometry, Io, IoError, Lun, Outcome};
 use crate::cluster::claim::{Answer, DiskLayout, Layout, RecordSite};
 
-/// The layout of the current claim or, without a claim, the expected layout of the next one.
+/// Where the claim's metadata is stored. While no claim is held, this is a prediction for the next claim.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Space {
     pub(super) location: Location,
@@ -20,8 +20,8 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// Predicts the layout that a claim would get now, without modifying the LUN. Falls back to a guess if a
-    /// query fails.
+    /// Predicts where a new claim would store its metadata, without modifying the LUN. Falls back to a guess
+    /// if a query fails.
     pub(super) async fn expected(lun: &Lun, wanted: DiskLayout, cluster: NonZeroU16) -> Self {
         let metadata = Metadata::new(lun.clone());
         let site = look(lun).await.ok().and_then(|view| wanted.site(&view, cluster, None, false).ok());
@@ -30,7 +30,8 @@ impl Space {
             RecordSite::Outside { .. } => false,
             RecordSite::LastMib(_) => match metadata.read_record(site).await {
                 Ok(answer) => matches!(answer, Answer::Block(_)) || wanted == DiskLayout::LastMib,
-                // Guess without the claim record, because an exclusive owner's reservation may block reads.
+                // The claim record cannot be read, perhaps because an exclusive reservation blocks reads, so
+                // guess the layout.
                 Err(_) => site.is_last_mib_for_sure(),
             },
         };
@@ -45,8 +46,8 @@ impl Space {
         Self { location, held: false, content_id: None }
     }
 
-    /// Returns the layout of the current claim. If no claim is held, waits or fails like any other I/O.
-    /// `request` is the request name for errors.
+    /// Returns the disk layout of the current claim. If no claim is held, waits or fails just as a read
+    /// would. `request` names the operation in errors.
     pub(super) async fn held(
         lun: &Lun,
         space: &watch::Receiver<Self>,

@@ -19,13 +19,15 @@ use crate::iscsi::commands::PersistentReadReservation;
 
 /// The delay between claim attempts when there is no owner whose heartbeats can be monitored.
 const RETRY: Duration = Duration::from_millis(100);
-/// Polls need a timeout, because another node's reset can end a command without a response.
+/// The timeout for polling the reservation. It is needed because another node's LUN reset can abort a command
+/// without a response.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of consecutive claim attempts that may fail with a command error.
 const FAILURES_MAX: u32 = 5;
-/// Upper bound of the random delay before a claim attempt. A quarter of the standby timeout also bounds it.
+/// The random delay before a claim attempt is at most this long, and at most a quarter of the standby
+/// timeout.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// How many times in a row a standby backs off for other nodes' claim attempts while the LUN has no owner.
+/// The maximum number of consecutive backoffs while other nodes are trying to claim a free LUN.
 const BACKOFF_ROUNDS: u32 = 4;
 
 /// The progress of [`Claimed::stand_by_with`].
@@ -81,8 +83,8 @@ impl Claimed {
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
         let (mut dead, mut reported, mut failures) = (None, None, 0);
-        // Let a competing standby claim first, but only once per holder: the competitor may have died after
-        // registering.
+        // Yield to a competing standby that has already registered its key. Do so only once for each
+        // reservation holder, because the competitor may have died after registering.
         let mut defers = true;
         loop {
             let departure = dead.take().map(|owner| {
@@ -155,8 +157,8 @@ impl Claimed {
         let mut last = None;
         for _ in 0..BACKOFF_ROUNDS {
             let Some(read) = self.poll().await else { return };
-            // Back off under an all-registrants reservation too. READ RESERVATION always reports key zero for
-            // it, and so does not show whether the LUN is parked or in use.
+            // Treat a LUN with an all-registrants reservation as possibly free. READ RESERVATION always
+            // reports key zero for that type, and so does not show whether the LUN is in use.
             let in_use =
                 read.held.is_some_and(|held| !held.kind.is_all_registrants() && !is_parked(held.key));
             if in_use || last.replace(read.generation) == Some(read.generation) {

@@ -53,7 +53,7 @@ pub(super) struct Task {
     metadata: Arc<Metadata>,
     space: watch::Sender<Space>,
     suspensions: Suspensions,
-    /// The number of the latest suspension that the machine has seen.
+    /// The sequence number of the latest I/O suspension that the state machine has seen.
     last_seen: u64,
     events: broadcast::Sender<Event>,
     status: watch::Sender<Status>,
@@ -62,12 +62,13 @@ pub(super) struct Task {
     /// The purpose and start time of the command in flight.
     began: (&'static str, Instant),
     steps: Arc<Mutex<Vec<Step>>>,
-    /// A new session is up, but the machine is notified only after the running command has ended.
+    /// A new session is up, and the state machine must be notified once the command in flight has completed.
     renewed: bool,
-    /// The drain of earlier requests, which must finish before claiming or parking.
+    /// Waits for outstanding I/O requests, which must complete before the claim is acquired or parked.
     draining: Slot<()>,
     claiming: Option<(Attempt, Reply<u32>)>,
-    /// Whether there was an earlier claim attempt, in which case a shared claim needs a new incarnation.
+    /// Whether this task has tried to claim the LUN before. If so, a shared claim needs a new incarnation
+    /// number in its reservation key.
     claimed_before: bool,
     /// I/O requests are being queued until the first claim is granted (`ClaimedConfig::early`). None has been
     /// sent yet.
@@ -163,8 +164,8 @@ impl Task {
             tokio::select! {
                 biased;
                 (id, answer) = next(&mut self.running) => {
-                    // Handle a unit attention before the response that carried it. If handled later, a unit
-                    // attention from before the claim was granted could end the new claim.
+                    // Handle pending unit attentions before the command's result. Otherwise a unit attention
+                    // from before the claim was granted could be mistaken for the loss of the new claim.
                     while let Ok(notice) = notice.try_recv() {
                         self.handle_suspension(notice);
                     }
@@ -216,14 +217,14 @@ impl Task {
         self.last_seen = number;
         match what {
             SuspendCause::Disconnect => self.machine.disconnected(),
-            // Defer handling the new session until the command in flight completes. Its result shows whether
-            // it was sent on the old session.
+            // Defer handling the new session until the command in flight completes, because only the
+            // command's result shows whether it was sent on the old session.
             SuspendCause::Session if self.running.is_some() => self.renewed = true,
             SuspendCause::Session => self.reconnected(),
             SuspendCause::Attention(asc) => self.machine.attention(asc),
-            // RESERVATION CONFLICT means that this node was fenced, or that the LUN's content was replaced,
-            // in which case our key remains and must be parked. I/O is already suspended, so revalidate the
-            // claim to find out which.
+            // RESERVATION CONFLICT has two possible causes: this node was fenced, or the LUN's content was
+            // replaced. In the second case our key is still registered and must be parked. I/O is already
+            // suspended, so revalidate the claim to find the cause.
             SuspendCause::Conflict if self.machine.phase() == Phase::Verifying => {
                 self.machine.attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
             }
@@ -276,7 +277,7 @@ impl Task {
         }));
     }
 
-    /// Continues the claim or park operation that waited for the drain.
+    /// Starts acquiring or parking the claim, now that all outstanding I/O has completed.
     async fn after_drain(&mut self) {
         match (self.machine.phase(), &self.claiming, &self.leaving) {
             (Phase::Idle | Phase::Lost, Some((attempt, _)), _) => {
@@ -301,7 +302,8 @@ impl Task {
                         self.machine.defer_to_contenders();
                     }
                     self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
-                    // Accept I/O requests during the attempt, but keep them queued by passing no permit.
+                    // Accept I/O requests during the claim attempt. They stay queued, because there is no
+                    // write permit yet.
                     self.lun.go_on_while(self.suspensions.io_gate(None, self.last_seen)).await;
                     self.lun.admit().await;
                 }
@@ -317,7 +319,8 @@ impl Task {
         }
     }
 
-    /// Starts the first queued fence that the machine accepts, and fails the rejected fences ahead of it.
+    /// Starts the next queued request to fence a node. If the state machine rejects a request, fails it and
+    /// tries the following one.
     fn fence(&mut self) {
         while let Some((departure, _)) = self.fences.front() {
             let Err(phase) = self.machine.fence(departure) else { return };
@@ -327,7 +330,7 @@ impl Task {
         }
     }
 
-    /// Applies the machine's events to the request queue, and publishes them.
+    /// Updates the LUN's I/O queue for each event of the state machine, and sends the event to subscribers.
     async fn publish_events(&mut self) {
         while let Some(event) = self.machine.poll_event() {
             match &event {

@@ -83,7 +83,8 @@ impl Machine {
             }
             (Step::Win, Answer::Conflict) => self.send(Step::Refused, Command::ReadFullStatus),
             (Step::Refused, Answer::Status(status)) => match self.view(&status) {
-                // A delayed command of this node has reserved the LUN through another target port. Retry.
+                // Retry, because the conflicting reservation is our own: a delayed command created it through
+                // another target port.
                 view if view.is_held_elsewhere() => self.another_round(),
                 view => self.withdraw(Failure::LostRace { now: view.holder_key() }),
             },
@@ -95,7 +96,8 @@ impl Machine {
             // `Step::Confirm` checks our key later.
             (Step::Purge, Answer::Good | Answer::Conflict) => self.purge(),
             (Step::ReadRecord, Answer::Block(block)) => self.choose_epoch(block),
-            // Read the keys again: nodes with a different disk layout may have joined while our key changed.
+            // Read the registrations again, because nodes with a different disk layout may have joined while
+            // we were changing our reservation key.
             (Step::ChangeEpoch, Answer::Good) if self.is_shared() => {
                 self.send(Step::Inherit, Command::ReadFullStatus)
             }
@@ -158,7 +160,8 @@ impl Machine {
         self.flags.whole_disk = !site.is_last_mib_for_sure();
     }
 
-    /// Sets the key's layout flag according to where the claim record was read.
+    /// Sets the whole-disk flag for our reservation key if the claim record is outside the LUN's last MiB,
+    /// and clears it otherwise.
     fn adopt_site(&mut self) {
         self.flags.whole_disk = matches!(self.site, RecordSite::Outside { .. });
     }
@@ -205,9 +208,8 @@ impl Machine {
         let stranger = self.blocking_foreign_key(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
-            // With `Departure::directly`, the takeover must fail if another node has used the LUN after the
-            // departed owner. Shared claims have no epoch to compare, but the all-registrants reservation
-            // itself proves that the LUN was used.
+            // Fail, because `Departure::directly` requires that no other node has used the LUN since the
+            // departed owner. The all-registrants reservation shows that the LUN has been shared since then.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }
@@ -223,7 +225,8 @@ impl Machine {
         }
     }
 
-    /// Whether another node of this cluster is in the middle of an exclusive claim.
+    /// Whether another node of this cluster has registered a key to claim the LUN exclusively, but has not
+    /// won the reservation yet.
     fn has_contender(&self, view: &View) -> bool {
         let held = view.holder_key().and_then(|key| self.known(view, key)).map(|claim| claim.epoch);
         let keys = view.keys.iter().filter_map(|&key| self.config.known(key));
@@ -231,10 +234,11 @@ impl Machine {
             .any(|claim| Some(claim.epoch) > held)
     }
 
-    /// The registered keys of other clusters and other software, which do not coordinate with this cluster.
-    /// Parked keys are normally skipped.
+    /// The keys registered by other clusters and other software, which do not coordinate with this cluster.
+    /// Omits the parked keys of nodes that have left, unless the claim is forced.
     fn strangers(&self, view: &View) -> impl Iterator<Item = Key> {
-        // Include parked keys if the claim is forced, because a foreign key may look parked by coincidence.
+        // A forced claim includes keys that look parked, because another program's key may match that
+        // encoding by chance.
         let left =
             |key| !self.is_forced() && view.claim(key).is_some_and(|known| known.kind == KeyKind::Parked);
         view.keys.iter().copied().filter(move |&key| self.config.known(key).is_none() && !left(key))
@@ -252,8 +256,8 @@ impl Machine {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
 
-    /// Whether every node that shared the LUN has left and parked its key. Ignores nodes that have only
-    /// registered to attempt an exclusive claim.
+    /// Whether the LUN has an all-registrants reservation, but all nodes that shared it have left (parked
+    /// their keys). Ignores nodes that have registered only to attempt an exclusive claim.
     fn all_left(&self, view: &View) -> bool {
         let left = |key| self.config.known(key).is_some_and(|key| key.kind != KeyKind::Shared);
         matches!(view.holder, Holder::AllRegistrants { .. }) && view.keys.iter().copied().all(left)
@@ -263,7 +267,7 @@ impl Machine {
         self.config.known(key).is_some_and(|key| key.kind == KeyKind::Parked)
     }
 
-    /// Continues an attempt on a LUN whose single holder has `key`.
+    /// Continues a claim attempt on a LUN that is reserved by a single holder, whose key is `key`.
     fn challenge(&mut self, view: &View, key: Key) {
         let known = self.known(view, key);
         // Check the port too, since another nexus with our node number may have the same key.
@@ -280,8 +284,8 @@ impl Machine {
         }
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
-            // Read the claim record to learn the last epoch, which a foreign key does not contain, and to
-            // check that the key's owner has not stored other data in the record's place.
+            // The holder's key is not from this cluster and gives no epoch, so read the last epoch from the
+            // claim record. This also checks that the holder has not stored other data in the record's block.
             None => self.send(Step::ReadEpoch, Command::ReadRecord),
         }
     }
@@ -300,8 +304,8 @@ impl Machine {
         }
     }
 
-    /// Decodes a holder's key if it belongs to this cluster, or if any cluster may take the LUN
-    /// (`View::is_offered`).
+    /// Decodes the reservation holder's key. Returns `None` for a key from outside this cluster, unless the
+    /// LUN was left for any cluster to claim (`View::is_offered`).
     fn known(&self, view: &View, key: Key) -> Option<ClaimKey> {
         view.claim(key).filter(|known| known.cluster == self.config.cluster || view.is_offered())
     }
@@ -344,9 +348,9 @@ impl Machine {
     }
 
     fn probe(&mut self) {
-        // Choose the dummy key that the probe preempts. A Lunkeep target recognises 0.1.0 initiators by the
-        // epoch `u32::MAX` in this key, and denies them whole-disk LUNs. If `layout` is set, this state
-        // machine checks the layout itself, so it uses a different epoch.
+        // Test PREEMPT AND ABORT with a dummy key. If that key has the epoch `u32::MAX`, a Lunkeep target
+        // assumes a 0.1.0 initiator and denies it whole-disk LUNs. So use a different epoch if `layout` is
+        // set, in which case this state machine checks the disk layout itself.
         let victim = self.key_of(KeyKind::Probe, u32::MAX - u32::from(self.layout.is_some()));
         self.preempt(Step::Probe, victim);
     }
@@ -367,8 +371,8 @@ impl Machine {
         }
     }
 
-    /// Checks whether the existing reservation has carried over to our new key. That happens only if this
-    /// nexus is a holder, not if another nexus of this node is.
+    /// Checks whether registering our new key has made us a holder of the existing reservation. A reservation
+    /// that this node holds through a different nexus does not carry over.
     fn inherit(&mut self, view: &View) {
         let exclusive = matches!(self.config.mode, Mode::Exclusive { .. });
         if self.holds(view) {
@@ -397,8 +401,8 @@ impl Machine {
         }
     }
 
-    /// Resets the LUN after winning the reservation. That aborts commands that began while the LUN was
-    /// unreserved, and any that the target failed to abort.
+    /// Resets the LUN after winning the reservation. The reset aborts commands that began while the LUN was
+    /// unreserved, and any commands that survived the preemption.
     fn won(&mut self) {
         self.send(Step::Reset, Command::LogicalUnitReset);
     }
@@ -429,14 +433,16 @@ impl Machine {
             let shares = self.config.known(*key).is_some_and(|known| known.kind == KeyKind::Shared);
             shares && KeyFlags::of(*key).whole_disk != self.flags.whole_disk
         };
-        // Ignore a key with the last-MiB layout that this node left at another target port; it is removed
-        // below. Otherwise two nodes with leftover keys of different layouts would block each other forever.
+        // A node that shares the LUN with a different disk layout makes this claim fail. Exempt this node's
+        // own stale last-MiB key at another target port, which is removed below. Otherwise two nodes with
+        // stale keys could block each other forever.
         let is_leftover =
             |key: &Key| self.flags.whole_disk && self.left_elsewhere(view).any(|own| own == *key);
         if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
             return self.withdraw(Failure::LostRace { now: None });
         }
-        // Record that we have joined the reservation, so that the attempt resumes here after a reconnect.
+        // Key zero records that we have joined the all-registrants reservation, so that the claim attempt
+        // resumes here after a reconnect.
         self.attempt.inherited = Some(Key(0));
         let parked = view.keys.iter().copied().filter(|&key| self.is_parked(key));
         let own = self.left_elsewhere(view).filter(|&key| !self.is_parked(key));
@@ -454,8 +460,8 @@ impl Machine {
 
     fn purge(&mut self) {
         match (self.attempt.strangers.pop(), self.config.mode, self.key) {
-            // Preempt without abort: the parked key's node may be rejoining, and needs the responses to its
-            // commands.
+            // Use PREEMPT instead of PREEMPT AND ABORT, because the node that left this key may be rejoining,
+            // and needs the responses to its commands.
             (Some(victim), Mode::Shared { .. }, Some(own)) if self.is_parked(victim) => {
                 let kind = self.config.mode.kind();
                 self.send(Step::Purge, Command::Preempt { own, victim, kind });
@@ -478,9 +484,9 @@ impl Machine {
         self.attempt.block = block;
         self.adopt_site();
         let Some(own) = self.key else { return self.another_round() };
-        // The record is ours only if this attempt wrote it, with the current epoch. Comparing it with our key
-        // is not enough: an earlier claim may have used the same key before other software held the LUN. An
-        // earlier round of this attempt may also have recorded a higher epoch than the current one.
+        // Treat the claim record as ours only if this attempt wrote it with the current epoch. A matching key
+        // is not enough, because an earlier claim may have used the same key before other software held the
+        // LUN. The epoch is compared because this attempt may have written a higher epoch before it retried.
         let is_ours =
             |last: &ClaimRecord| Some(last.key) == self.attempt.recorded && last.epoch == self.epoch;
         let behind = last.filter(|last| last.epoch >= self.epoch && !is_ours(last));
@@ -499,7 +505,8 @@ impl Machine {
         } else if last.is_some_and(|last| KeyFlags::of(last.key).whole_disk == self.flags.whole_disk) {
             self.send(Step::Confirm, Command::ReadFullStatus);
         } else {
-            // A shared claim has no epoch. It writes the record only to store the layout.
+            // Keep the stored epoch, because a shared claim has none of its own. The claim record is written
+            // only to store the disk layout.
             self.write_record(last.map_or(0, |last| last.epoch));
         }
     }
@@ -554,11 +561,13 @@ impl Machine {
         let new = match view.holder {
             Holder::None => Key(0),
             Holder::One { key, .. } if exclusive && (key != own || !view.is_ours()) => Key(0),
-            // Unregister, which releases our reservation. The LUN was unreserved before this attempt, so
-            // there is no former owner to keep fenced, and a parked key would lock out the LUN's other users.
+            // Unregister, which releases our reservation. The LUN was unreserved before this attempt, so no
+            // former owner needs to stay fenced, and keeping the reservation would lock out the LUN's other
+            // users.
             Holder::One { .. } if exclusive && self.attempt.was_unreserved => Key(0),
             Holder::One { .. } | Holder::AllRegistrants { .. } => {
-                // Copy the disk layout flag from our current key to the parked key.
+                // Stay registered, but mark our key as parked (no longer in use). Preserve its disk layout
+                // flag.
                 self.flags.whole_disk = KeyFlags::of(own).whole_disk;
                 self.key_of(KeyKind::Parked, self.epoch)
             }

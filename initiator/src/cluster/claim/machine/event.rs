@@ -9,29 +9,29 @@ use crate::cluster::keys::{ClaimKey, KeyKind, who};
 /// A change in the state of a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// This node owns the LUN, and permits are available.
+    /// This node owns the LUN and may write to it: write permits are available.
     Owned {
         /// The epoch of an exclusive claim, or the node's incarnation for a shared claim.
         epoch: u32,
     },
     /// The attempt failed, and left this node without a claim.
     Failed(Failure),
-    /// The claim may have been lost, and permits are already revoked. New writes wait. Those in flight have
-    /// an unknown outcome unless they complete.
+    /// The claim may have been lost, so all write permits have been revoked. New writes wait. Writes in
+    /// flight have an unknown outcome unless they complete.
     Suspended,
-    /// The claim was valid throughout, and permits are available again. Writes with an unknown outcome must
-    /// be retried before newer ones.
+    /// The claim stayed valid while it was suspended, and write permits are available again. Writes with an
+    /// unknown outcome must be retried before newer writes.
     Resumed,
     /// A periodic check found the claim unchanged.
     StillOurs,
-    /// The claim is lost, and permits are already revoked.
+    /// The claim is lost. All write permits have already been revoked.
     Lost(Loss),
     /// Parking has begun, and write permits are revoked. Call [`super::Machine::drained`] once no write is in
     /// flight.
     Drain,
     /// The claim was parked. The LUN stays reserved for the next owner.
     Parked {
-        /// The parked key.
+        /// The reservation key left on the LUN, which marks it as free for the next owner.
         key: Key,
     },
     /// Parking failed, and the claim remains in place.

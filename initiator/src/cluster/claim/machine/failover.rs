@@ -67,7 +67,7 @@ impl Machine {
         self.path.port
     }
 
-    /// Whether the claim has yet to move to the session's nexus.
+    /// Whether a path failover is pending: the claim has not yet moved to the current session's I_T nexus.
     #[must_use]
     pub const fn is_failing_over(&self) -> bool {
         self.path.moving
@@ -78,8 +78,8 @@ impl Machine {
         self.send(Step::FailoverLook, Command::ReadFullStatus);
     }
 
-    /// Consumes the result of a path failover command. Returns any other result unchanged, or
-    /// `Answer::Failed` if the failover cannot continue.
+    /// If `step` is part of a path failover, handles its result and returns `None`, or `Answer::Failed` if
+    /// the failover cannot continue. Returns any other result unchanged.
     pub(super) fn failing_over(&mut self, step: Step, answer: Answer) -> Option<Answer> {
         let failed = |reason: &str| Some(Answer::Failed(format!("path failover failed: {reason}")));
         match (step, answer) {
@@ -114,14 +114,14 @@ impl Machine {
         let unverified = &mut self.path.unverified;
         let mut elsewhere = view.elsewhere().filter(|&(_, other)| other == key).map(|(at, _)| at).peekable();
         let is_elsewhere = elsewhere.peek().is_some();
-        // Also treat this nexus's registration as verified if the nexus is the sole reservation holder. A
-        // REGISTER that arrived after this node was fenced could not have made it the holder.
+        // A registration is verified if it cannot have been made after this node was fenced. That is also
+        // true if this nexus is the sole reservation holder, which a late REGISTER could not have achieved.
         let verified_here = here == Some(key)
             && (!unverified.contains(&port) || view.is_ours() && view.holder_key() == Some(key));
         let alive = verified_here || elsewhere.any(|at| !unverified.contains(&at));
         let step = match (alive, here == Some(key)) {
-            // This node was fenced, so remove the new registration. That cannot end a type 7 reservation,
-            // because the node that fenced us is still registered.
+            // This node was fenced, so remove the new registration. Unregistering cannot release an
+            // all-registrants (type 7) reservation here, because the node that fenced us is still registered.
             (false, true) => return Some(Command::ChangeKey { own: key, new: Key(0) }),
             (false, false) => None,
             (true, false) => {

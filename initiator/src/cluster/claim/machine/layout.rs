@@ -11,7 +11,7 @@ use lunkeep_common::scsi::persistent::Key;
 use super::view::{Holder, View};
 use crate::cluster::keys::{KeyFlags, KeyKind};
 
-/// The layout that a node requests.
+/// Whether a claim should expose the whole LUN, or set its last MiB aside for metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiskLayout {
@@ -30,8 +30,8 @@ pub enum DiskLayout {
 pub enum RecordSite {
     /// In the target's metadata area. If the target has none, reads return zeroes and writes do nothing.
     Outside {
-        /// Also consider the epoch of any claim record in the last MiB, which the previous claim may have
-        /// used.
+        /// Also look for a claim record in the LUN's last MiB, because the previous owner may have stored its
+        /// epoch there.
         check_last_mib: bool,
     },
     /// In the LUN's last MiB. If [`LastMib::usable`] fails, reading the record yields
@@ -39,7 +39,7 @@ pub enum RecordSite {
     LastMib(Basis),
 }
 
-/// The evidence that the last MiB holds claim metadata.
+/// The reason to believe that the LUN's last MiB is set aside for claim metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Basis {
     /// The caller requested [`DiskLayout::LastMib`].
@@ -88,8 +88,8 @@ impl LastMib {
         if usable { Ok(()) } else { Err("it is not known to be free".into()) }
     }
 
-    /// Whether the LUN may have been resized while other nodes still use metadata at its old end. A target
-    /// with a metadata area refuses such a resize.
+    /// Whether the LUN may have been resized while other nodes still use the claim metadata in its former
+    /// last MiB. A target that has a separate metadata area refuses such a resize.
     #[must_use]
     pub fn may_have_moved(&self, basis: Basis) -> bool {
         basis == Basis::Sharers && !self.has_metadata && !self.metadata_area
@@ -105,8 +105,8 @@ struct Holders {
 }
 
 impl Holders {
-    /// Summarises the holders' keys in `view`. On a shared LUN, skips `own`, the current attempt's key,
-    /// because it does not show the existing layout.
+    /// Summarises the keys of the reservation holders. On a shared LUN, skips `own`, the key that this claim
+    /// attempt registered, because that key says nothing about the LUN's existing disk layout.
     fn of(view: &View, cluster: NonZeroU16, own: Option<Key>) -> Option<Self> {
         let of_kind = |kind| -> Vec<Key> {
             let keys = view.keys.iter().copied().filter(|&key| Some(key) != own);
@@ -138,7 +138,8 @@ impl DiskLayout {
         }
     }
 
-    /// Chooses the record's location for a LUN in the state `view`. `joins` is set for a shared claim.
+    /// Chooses where to store the claim record, given the LUN's reservation state in `view`. `joins` is set
+    /// for a shared claim.
     ///
     /// # Errors
     /// Returns a message if the requested layout conflicts with that of the LUN's holders.
@@ -168,8 +169,8 @@ impl DiskLayout {
 }
 
 impl RecordSite {
-    /// Whether the claim record is known to be in the last MiB. While that is uncertain, a node registers its
-    /// key with the whole-disk flag, because such a key is harmless if left behind.
+    /// Whether the claim record is known to be in the LUN's last MiB. Until that is known, a node sets the
+    /// whole-disk flag in its reservation key, because a stale key with that flag is harmless.
     pub(crate) const fn is_last_mib_for_sure(self) -> bool {
         matches!(self, Self::LastMib(Basis::Requested | Basis::OwnKeys | Basis::Sharers))
     }
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leftover_claim_record_does_not_prove_last_mib_is_free() {
+    fn stale_claim_metadata_does_not_make_end_of_lun_safe_to_use() {
         let leftover = LastMib { has_metadata: true, metadata_area: true, ..LastMib::default() };
         assert!(leftover.usable(Basis::None).is_err());
         assert_eq!(leftover.usable(Basis::OwnKeys), Ok(()));
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn free_last_mib_is_used_only_if_target_has_no_metadata_area() {
+    fn target_metadata_area_is_preferred_to_free_space_on_the_lun() {
         for (content_fits, metadata_area) in [(false, false), (false, true), (true, false), (true, true)] {
             let found = LastMib { content_fits, metadata_area, ..LastMib::default() };
             for basis in [Basis::None, Basis::OtherKeys] {

@@ -20,8 +20,9 @@ impl Machine {
             }
             (Step::ParkLook, Answer::Status(status)) => {
                 let view = self.view(&status);
-                // Check first whether we still hold the LUN. Finding our parked key does not prove that
-                // parking succeeded: a command delayed on another path may have changed only that path's key.
+                // Check first whether our active key still holds the reservation. The parked key may be
+                // registered even then, because a command delayed on another path may have changed only that
+                // path's key.
                 if self.holds(&view) {
                     self.send(Step::Flush, Command::Flush);
                 } else if self.parked_key().is_some_and(|key| view.has(key)) {
@@ -35,7 +36,7 @@ impl Machine {
         }
     }
 
-    /// The parked key to leave on the LUN.
+    /// The reservation key that marks the LUN as given up (parked) and free for the next owner.
     fn parked_key(&self) -> Option<Key> {
         let node = self.successor.as_ref().map_or(self.config.node, |successor| successor.node);
         let cluster = self.config.cluster;

@@ -79,7 +79,7 @@ pub enum Phase {
     Idle,
     /// An attempt to claim the LUN is in progress.
     Claiming,
-    /// The claim is held, and permits are available.
+    /// The claim is held, and write permits are available.
     Owned,
     /// The claim is suspended until the reservation has been checked.
     Verifying,
@@ -130,17 +130,17 @@ pub(super) enum Step {
 /// The state of a claim attempt.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempt {
-    /// The key that the caller allows this attempt to preempt, from its `Departure`.
+    /// The reservation key that this attempt may preempt, as named in the caller's `Departure`.
     pub(super) proof: Option<Key>,
-    /// Take the LUN only from the claim whose key is `proof`, and not from a later claim even if that is
-    /// parked.
+    /// Fail if another node has claimed the LUN after the owner of the key in `proof`, even if that node has
+    /// since given the LUN up.
     pub(super) directly: bool,
     /// See [`Machine::defer_to_contenders`].
     pub(super) defers: bool,
     /// The holder to preempt: its key, zero for all registrants, or `None` if there is none.
     pub(super) taken: Option<Key>,
-    /// Set if registering may be enough to make this nexus a holder of the existing reservation. The value is
-    /// the key left by an earlier run of this node, or zero for an all-registrants reservation.
+    /// Set if this nexus may become a holder of the existing reservation just by registering. Contains the
+    /// key left by an earlier run of this node, or zero for an all-registrants reservation.
     pub(super) inherited: Option<Key>,
     /// The LUN had no reservation when it was last inspected.
     pub(super) was_unreserved: bool,
@@ -188,7 +188,7 @@ pub struct Machine {
     /// 0.1.0. Shared claims then do not access the claim record.
     pub(super) layout: Option<DiskLayout>,
     pub(super) site: RecordSite,
-    /// The flags of `key`.
+    /// The flag bits encoded in this node's reservation key.
     pub(super) flags: KeyFlags,
     /// The target has passed the capability checks.
     pub(super) fit: bool,
@@ -254,8 +254,8 @@ impl Machine {
         Self { peers, ..self }
     }
 
-    /// Sets the layout of later claims; the default is [`DiskLayout::LastMib`]. The caller must then honour
-    /// [`Machine::record_site`].
+    /// Sets the disk layout for future claims; the default is [`DiskLayout::LastMib`]. After this call, the
+    /// caller must read and write the claim record at [`Machine::record_site`].
     pub const fn set_layout(&mut self, layout: DiskLayout) {
         self.layout = Some(layout);
     }
@@ -267,8 +267,8 @@ impl Machine {
         self
     }
 
-    /// Where [`Command::ReadRecord`] and [`Command::WriteRecord`] access the record. Once the claim is
-    /// granted, this also gives the claim's layout.
+    /// The location of the claim record, for [`Command::ReadRecord`] and [`Command::WriteRecord`]. Once the
+    /// claim is granted, the location also shows which disk layout is in use.
     #[must_use]
     pub const fn record_site(&self) -> RecordSite {
         self.site
@@ -311,14 +311,14 @@ impl Machine {
         self.key
     }
 
-    /// The gate that issues this claim's permits.
+    /// Returns a handle that issues write permits while the claim is valid.
     #[must_use]
     pub fn permits(&self) -> PermitGate {
         self.gate.clone()
     }
 
-    /// Sets the incarnation of the next shared claim. Each claim needs a new incarnation, or a fence aimed at
-    /// the previous key would hit the new claim too. Ignored while there is a claim.
+    /// Sets the incarnation number in the next shared claim's reservation key. Each claim needs a new number,
+    /// or preempting the previous claim's key would fence the new claim too. Ignored while there is a claim.
     pub const fn set_incarnation(&mut self, next: u32) {
         if let (Phase::Idle | Phase::Lost, Mode::Shared { incarnation }) = (self.phase, &mut self.config.mode)
         {
@@ -345,7 +345,7 @@ impl Machine {
     }
 
     /// Gives competing nodes priority over the claim attempt that has just begun. If another node has already
-    /// registered for the next epoch, the attempt changes nothing and fails with
+    /// registered a key to claim the LUN, the attempt changes nothing and fails with
     /// [`Failure::LostRace`](super::Failure::LostRace).
     pub(crate) const fn defer_to_contenders(&mut self) {
         self.attempt.defers = true;
@@ -418,7 +418,7 @@ impl Machine {
         }
     }
 
-    /// Reports the loss of the session, and revokes all permits.
+    /// Reports the loss of the session, and revokes all write permits.
     pub fn disconnected(&mut self) {
         self.connected = false;
         self.rest();
@@ -439,7 +439,8 @@ impl Machine {
         }
     }
 
-    /// Moves the claim to this session's nexus if necessary, then checks the claim's state.
+    /// Continues after a reconnect. Moves the claim to the new I_T nexus if the target port changed, and then
+    /// checks the reservation.
     pub(super) fn resume_on_session(&mut self) {
         match self.phase {
             Phase::Idle | Phase::Owned | Phase::Lost => {}
@@ -468,7 +469,8 @@ impl Machine {
                 self.lose(Loss::Preempted { by: None });
             }
             (Phase::Owned, Trigger::Verify) => self.verify(),
-            // Start over, because the check in progress may predate this event.
+            // Restart the reservation check, because it may have read the state from before this unit
+            // attention.
             (Phase::Verifying, Trigger::Verify) if self.connected && !self.path.moving => {
                 self.send(Step::VerifyReady, Command::TestUnitReady);
             }
@@ -590,7 +592,7 @@ impl Machine {
         }
     }
 
-    /// Starts a fence that was requested while a command was outstanding.
+    /// Starts fencing another node, if that was requested while a command was outstanding.
     fn send_pending_fence(&mut self) {
         if self.victim.is_some() {
             self.send_fence();

@@ -15,7 +15,7 @@ use super::state::Step;
 use super::*;
 
 const KIND: ReservationType = ReservationType::ExclusiveAccess;
-/// The model's nexus number is the node number, plus this offset at the second target port.
+/// The simulated LUN identifies a nexus by its node number. This offset is added for the second target port.
 const NEXT_PORT: u16 = 1000;
 const OCCUPANT: &str = "a file system reaches into it";
 
@@ -46,7 +46,7 @@ struct Unit {
     block: Vec<u8>,
     /// The unit has lost its reservation state.
     lost: bool,
-    /// The last MiB holds other data.
+    /// The LUN's last MiB holds data other than claim metadata.
     occupied: bool,
     resets: u32,
     flushes: u32,
@@ -242,7 +242,7 @@ fn departed(victim: Key) -> Departure {
 }
 
 #[test]
-fn acquire_registers_reserves_resets_then_writes_the_claim_record() {
+fn claiming_a_free_lun_sends_commands_in_the_right_order() {
     let mut bench = Bench::new();
     let owner = bench.owner(1);
     let own = key(1, KeyKind::Exclusive, 1);
@@ -287,7 +287,7 @@ fn claim_epoch_is_not_reused_after_the_reservation_is_cleared() {
 }
 
 #[test]
-fn takeover_from_other_software_increments_the_epoch_stored_on_disk() {
+fn preempting_other_software_increments_the_claim_epoch() {
     let mut bench = Bench::new();
     bench.owner(1);
     bench.unit.registered = BTreeMap::from([(9, Key(0xabc))]);
@@ -311,7 +311,7 @@ fn claim_is_acquired_despite_a_lost_scsi_response() {
         let mut machine = machine(1);
         machine.acquire().unwrap();
         bench.lose_answer(&mut machine, last);
-        assert!(machine.poll_command().is_none(), "nothing is sent while the session is gone");
+        assert!(machine.poll_command().is_none(), "a command was sent while disconnected");
         machine.connected();
         assert_eq!(bench.run(&mut machine), [Event::Owned { epoch: 1 }]);
         assert!(bench.unit.resets > 0);
@@ -399,13 +399,13 @@ fn lost_claim_never_reregisters() {
 }
 
 #[test]
-fn parked_lun_is_claimed_without_takeover() {
+fn lun_stays_reserved_but_claimable_after_its_owner_leaves() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();
     assert!(owner.permits().permit().is_none());
     assert_eq!(bench.run(&mut owner), [Event::Drain]);
-    assert_eq!(bench.unit.flushes, 0, "the flush waits for all requests");
+    assert_eq!(bench.unit.flushes, 0, "flushed before the requests were drained");
     owner.drained();
     let parked = key(1, KeyKind::Parked, 1);
     assert_eq!(bench.run(&mut owner), [Event::Parked { key: parked }]);
@@ -415,7 +415,7 @@ fn parked_lun_is_claimed_without_takeover() {
 }
 
 #[test]
-fn failed_flush_prevents_parking() {
+fn owner_keeps_its_claim_if_the_final_flush_fails() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();
@@ -427,7 +427,7 @@ fn failed_flush_prevents_parking() {
 }
 
 #[test]
-fn claim_is_parked_despite_a_lost_scsi_response() {
+fn owner_gives_up_the_lun_despite_a_lost_scsi_response() {
     for last in
         [(|c| matches!(c, Command::ChangeKey { .. })) as fn(&Command) -> bool, |c| *c == Command::Flush]
     {
@@ -443,7 +443,7 @@ fn claim_is_parked_despite_a_lost_scsi_response() {
 }
 
 #[test]
-fn handover_parks_lun_if_register_and_move_is_unsupported() {
+fn handover_works_with_and_without_register_and_move() {
     for cannot_move in [false, true] {
         let mut bench = Bench::new();
         let mut owner = bench.owner(1);
@@ -534,7 +534,7 @@ fn node_can_fence_another_node_that_shares_the_lun() {
     let resets = bench.unit.resets;
     second.acquire().unwrap();
     assert_eq!(bench.run(&mut second), [Event::Owned { epoch: 20 }]);
-    assert_eq!(bench.unit.resets, resets, "who joins resets nobody");
+    assert_eq!(bench.unit.resets, resets, "a joining node reset the LUN");
 
     let victim = second.key().unwrap();
     first.fence(&departed(victim)).unwrap();
@@ -549,7 +549,7 @@ fn node_can_fence_another_node_that_shares_the_lun() {
 }
 
 #[test]
-fn parked_shared_lun_can_be_claimed_exclusively() {
+fn shared_lun_can_be_claimed_exclusively_after_all_nodes_leave() {
     let mut bench = Bench::new();
     for node in [1, 2] {
         let mut shared = of_mode(node, Mode::Shared { incarnation: 1 });
@@ -565,7 +565,7 @@ fn parked_shared_lun_can_be_claimed_exclusively() {
 }
 
 #[test]
-fn joining_shared_lun_removes_only_parked_keys() {
+fn joining_a_shared_lun_removes_keys_of_nodes_that_left() {
     let mut bench = Bench::new();
     let mut stays = of_mode(1, Mode::Shared { incarnation: 1 });
     stays.acquire().unwrap();
@@ -623,8 +623,9 @@ fn exclusive_takeover_of_shared_lun_removes_all_other_keys() {
     assert_eq!(bench.unit.registered, BTreeMap::from([(3, key(3, KeyKind::Exclusive, 1))]));
 }
 
+/// With `Departure::directly`, the takeover then fails, even though the LUN is free again.
 #[test]
-fn takeover_as_direct_successor_fails_after_an_intervening_owner() {
+fn takeover_detects_that_another_node_owned_the_lun_meanwhile() {
     let mut bench = Bench::new();
     let mut first = bench.owner(1);
     let over = first.key().unwrap();
@@ -633,7 +634,7 @@ fn takeover_as_direct_successor_fails_after_an_intervening_owner() {
     bench.run(&mut first);
     let mut second = machine(2);
     second.take_over(&departed(over).directly()).unwrap();
-    assert_eq!(bench.run(&mut second), [Event::Owned { epoch: 2 }], "the victim itself has parked it");
+    assert_eq!(bench.run(&mut second), [Event::Owned { epoch: 2 }], "the first takeover must succeed");
     second.park(None).unwrap();
     second.drained();
     bench.run(&mut second);
@@ -643,7 +644,7 @@ fn takeover_as_direct_successor_fails_after_an_intervening_owner() {
     let now = Some(key(2, KeyKind::Parked, 2));
     assert_eq!(bench.run(&mut late), [Event::Failed(Failure::LostRace { now })]);
     late.take_over(&departed(over)).unwrap();
-    assert_eq!(bench.run(&mut late), [Event::Owned { epoch: 3 }], "control: a parked unit is free");
+    assert_eq!(bench.run(&mut late), [Event::Owned { epoch: 3 }], "a plain takeover must succeed");
 }
 
 #[test]
@@ -672,7 +673,7 @@ fn response_from_before_a_reconnect_is_ignored() {
 }
 
 #[test]
-fn parked_exclusive_lun_can_be_claimed_in_shared_mode() {
+fn lun_can_be_shared_after_its_exclusive_owner_leaves() {
     let mut bench = Bench::new();
     let mut owner = bench.owner(1);
     owner.park(None).unwrap();
@@ -735,7 +736,7 @@ fn twins(knows_port: bool) -> (Vec<Event>, u32) {
 fn reservation_with_same_key_on_another_port_is_not_treated_as_ours() {
     let (events, resets) = twins(true);
     assert!(matches!(events[..], [Event::Failed(_)]) && resets == 1, "{events:?}");
-    assert_eq!(twins(false).1, 2, "control: without the port the second goes on as if it had won");
+    assert_eq!(twins(false).1, 2, "control: without the port check, both nodes must reset the LUN");
 }
 
 #[test]

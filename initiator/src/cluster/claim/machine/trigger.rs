@@ -7,7 +7,7 @@ use lunkeep_common::scsi::Asc;
 pub enum Trigger {
     /// The claim is lost.
     Lose,
-    /// Permits are revoked until the reservation has been read.
+    /// Writes are suspended until the reservation has been checked again.
     Verify,
     /// The claim is unaffected.
     None,

@@ -139,8 +139,8 @@ impl View {
         Self { holder, keys, ours, namesake: None, offered: false, own: None }
     }
 
-    /// Splits the registrations of the initiator port `port` by target port. Afterwards, only its
-    /// registration at `target_port` counts as ours. Does nothing if the target omits ISIDs.
+    /// Groups the registrations of the local initiator port `port` by target port, so that only the
+    /// registration at `target_port` counts as ours. Does nothing if READ FULL STATUS omits ISIDs.
     pub(super) fn locate(&mut self, status: &Registrations, port: &InitiatorPort, target_port: u16) {
         let Registrations::Each(status) = status else { return };
         let mut own = OwnNexuses::default();
@@ -169,7 +169,7 @@ impl View {
         self.own.as_ref()?.here
     }
 
-    /// The registrations of the same initiator port at other relative target ports.
+    /// The local initiator port's registrations at target ports other than the current session's.
     pub(super) fn elsewhere(&self) -> impl Iterator<Item = (u16, Key)> {
         self.own.iter().flat_map(|own| own.elsewhere.iter().copied())
     }
@@ -201,14 +201,15 @@ impl View {
         Self { namesake, offered, ..self }
     }
 
-    /// Whether a cluster with any tag may claim the LUN. True if `lunkeep-initiator claim` has parked the LUN
-    /// with the default tag and node number, for example after formatting it.
+    /// Whether any cluster may claim the LUN, whatever its cluster tag. True if `lunkeep-initiator claim`
+    /// used the LUN with the default tag and node number, for example to format it, and then gave it up
+    /// (parked it).
     pub(super) const fn is_offered(&self) -> bool {
         self.offered
     }
 
-    /// The holder, if it belongs to another cluster with the same tag. Always `None` unless the initiator
-    /// ports of this cluster's nodes were supplied.
+    /// The reservation holder, if it belongs to a different cluster that uses our cluster tag. Detecting this
+    /// requires the initiator ports of this cluster's nodes; without them, returns `None`.
     #[must_use]
     pub const fn namesake(&self) -> Option<&Namesake> {
         self.namesake.as_ref()
@@ -220,9 +221,10 @@ impl View {
         self.keys.contains(&key)
     }
 
-    /// Decodes `key` as a claim key. Foreign keys can look like claim keys, so this returns `None` if claims
-    /// never use the reservation's type, or if the key belongs to a [`Namesake`]. It also returns `None` for
-    /// a parked key on an unreserved LUN, because parking keeps the reservation.
+    /// Decodes `key` as a claim key. Other software's keys can look like claim keys, so this returns `None`
+    /// if the reservation has a type that claims never use, or if the key looks parked but the LUN is
+    /// unreserved (parking keeps the reservation). Also returns `None` for the key of a different cluster
+    /// with our tag ([`Namesake`]).
     #[must_use]
     pub fn claim(&self, key: Key) -> Option<ClaimKey> {
         let is_namesakes = self.namesake.as_ref().is_some_and(|namesake| namesake.key == key);

@@ -18,7 +18,8 @@ use crate::cluster::lock::{
     Answer, Area, Command, CommandId, Config, Entry, Event, Machine, Mode, Pace, RequestId, Resource, Span,
 };
 
-/// Failure detector: given an unresponsive owner, returns proof of its eviction if it may be fenced.
+/// A failure detector. It receives the reservation key of an unresponsive lock holder, and returns a
+/// `Departure` if that node may be fenced.
 pub type Judge = Box<dyn Fn(Key) -> Option<Departure> + Send>;
 
 /// Callback that repairs a dead node's incomplete work before its locks are granted to others. It may run

@@ -24,7 +24,8 @@ pub struct Area {
 }
 
 impl Area {
-    /// An area of `blocks` blocks of `block_len` bytes; `None` when it is too small for a single name.
+    /// Creates a lock area of `blocks` blocks of `block_len` bytes. Returns `None` if it is too small to
+    /// store any lock.
     #[must_use]
     pub fn new(blocks: u64, block_len: u32) -> Option<Self> {
         let blocks = u32::try_from(blocks).ok().filter(|&blocks| u64::from(blocks) > BELLS + 1)?;
@@ -52,7 +53,8 @@ impl Area {
         1 + BELLS + u64::from(crc32c::crc32c(&resource.bytes())) % names
     }
 
-    /// The doorbell block that an owner polls.
+    /// The doorbell block of the lock owner `owner`. Other nodes write to this block to notify the owner,
+    /// which polls it.
     pub(super) fn bell(self, owner: Key) -> u64 {
         1 + u64::from(crc32c::crc32c(&owner.0.to_be_bytes())) % BELLS
     }
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recovery_lock_and_doorbells_and_buckets_use_separate_blocks() {
+    fn regions_of_the_lock_area_do_not_overlap() {
         assert_eq!((Area::new(5, 512), Area::new(1 << 33, 512)), (None, None));
         let area = Area::new(9, 512).unwrap();
         let mut seen = std::collections::BTreeSet::new();

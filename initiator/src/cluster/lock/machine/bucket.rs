@@ -57,8 +57,8 @@ pub enum Standing {
         mode: Mode,
         /// Liveness probe: set by a waiter, cleared by the owner.
         asked: bool,
-        /// Number of probes acknowledged, modulo 4. With many waiters, one waiter may set `asked` again
-        /// before the others see it cleared. Those waiters see this counter change instead.
+        /// The number of liveness probes that the holder has acknowledged, modulo 4. It lets a waiter see the
+        /// acknowledgement even if another waiter has already set `asked` again.
         answers: u8,
     },
     /// The owner is queued behind the preceding entries.

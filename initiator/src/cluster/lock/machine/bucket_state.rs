@@ -1,4 +1,5 @@
-//! This node's state for one bucket: its leases, with at most one command in flight.
+//! This node's state for one lock block (bucket): the locks that it holds or wants there. At most one command
+//! per block is in flight.
 //!
 //! After every result, the block is compared with the desired state and edited until they match. It therefore
 //! does not matter which node made a change, or whether a write with an unknown outcome executed.
@@ -66,9 +67,9 @@ pub(super) struct BucketState {
     stalled: Option<(u64, Duration)>,
     /// The block must be read again, even if it is cached.
     needs_read: bool,
-    /// Owners that blocked us at the last read.
+    /// The keys of the nodes whose entries blocked our requests when the lock block was last read.
     blockers: BTreeSet<Key>,
-    /// Blockers whose registrations need checking.
+    /// The keys of blocking nodes that may be dead, to be checked with READ KEYS.
     pub(super) suspects: BTreeSet<Key>,
     /// Holders that must be notified of a liveness probe through their doorbell blocks.
     pub(super) rings: BTreeSet<Key>,
@@ -193,11 +194,12 @@ impl BucketState {
                 {
                     continue;
                 }
-                // Fail the request even if it is willing to wait, because holders are never asked to free
-                // space in a full lock block.
+                // Fail even a blocking request if the lock block is full, because holders are never asked to
+                // free space in it.
                 Some(Obstacle::Full(_)) => (Some(0), None),
                 Some(Obstacle::Others(by)) => (impatient, Some(by.clone())),
-                // Nothing on the LUN blocks the request, so report a conflict with a user on this node.
+                // No other node blocks the lock, so a try-lock that is still queued conflicts with another
+                // request on this node.
                 None => (impatient, Some(vec![context.own])),
             };
             let Some(Request { id, .. }) = at.and_then(|at| lease.queue.remove(at)) else { continue };
@@ -210,7 +212,8 @@ impl BucketState {
         events.len() > before
     }
 
-    /// Goes idle, or schedules the next poll if a lease is blocked.
+    /// Ends this round of updates to the lock block, and schedules the next poll if a lock request is still
+    /// blocked.
     fn go_idle(&mut self, obstacles: &[Option<Obstacle>], context: &Context, events: &mut VecDeque<Event>) {
         self.awake = false;
         self.editor.mark_stale();
@@ -232,8 +235,9 @@ impl BucketState {
     fn check_blockers(&mut self, context: &Context, events: &mut VecDeque<Event>) {
         let Some(bucket) = self.editor.bucket() else { return };
         let blockers = |entry: &Entry| self.blockers.contains(&entry.owner);
-        // Count at most two polling intervals towards an owner's timeout. In a longer gap this node was
-        // paused or disconnected, so it may have missed the response, or the owner may have been cut off too.
+        // Count at most two polling intervals towards a holder's liveness timeout. A longer gap means that
+        // this node was paused or disconnected. It may then have missed the acknowledgement, or the holder
+        // may have been disconnected too.
         let seen = context.now.saturating_sub(self.last_check).min(context.pace.look_max * 2);
         self.last_check = context.now;
         self.asked.retain(|_, (question, _)| blockers(question) && bucket.entries.contains(question));
@@ -332,17 +336,18 @@ impl BucketState {
     }
 }
 
-/// Computes the desired contents of a block.
+/// Computes the desired contents of a lock block.
 struct Plan<'a> {
     context: &'a Context,
-    /// Whether to probe the blocking holders.
+    /// Whether to set the liveness probe flag in the entries of conflicting holders.
     ask: bool,
     /// If the block still has this version, skip earlier waiters: they have not taken the free lock in time.
     overtake: Option<u64>,
 }
 
 impl Plan<'_> {
-    /// Returns the edit that `leases` need, and appends each lease's obstacle, if any, to `obstacles`.
+    /// Computes the change to the lock block that acquires and releases locks as `leases` require. For each
+    /// `Lease`, appends to `obstacles` the reason why it is blocked, if any.
     fn edit(&self, bucket: &Bucket, leases: &[Lease], obstacles: &mut Vec<Option<Obstacle>>) -> Edit {
         let Context { own, keep, gone, .. } = self.context;
         let mut new = bucket.clone();
@@ -389,8 +394,8 @@ impl Plan<'_> {
         }
         let overtake = self.overtake == Some(bucket.version);
         let place = bucket.entries.iter().position(ours).unwrap_or(bucket.entries.len());
-        // Holders always take precedence. Earlier waiters do too, unless we are upgrading or they have
-        // stalled.
+        // A conflicting holder always blocks us. So does a waiter ahead of us in the queue, unless we are
+        // upgrading or the waiter has failed to take the free lock in time.
         let before_us =
             |at: usize, entry: &Entry| entry.held().is_some() || (held.is_none() && !overtake && at < place);
         let blockers =
@@ -400,7 +405,8 @@ impl Plan<'_> {
             |standing| Entry { resource: lease.resource.clone(), span: lease.span, owner: own, standing };
         let unchanged = bucket.clone();
         if others.is_empty() {
-            // Remove overtaken waiters. Live ones will queue again.
+            // Remove our old entry and any stalled waiters that we are skipping. Waiters that are still alive
+            // will queue again.
             bucket.entries.retain(|entry| !(ours(entry) || overtake && conflicts(entry)));
             bucket.add(entry(Standing::Holds { mode, asked: false, answers: 0 }));
             if bucket.fits(block_len) {
@@ -413,7 +419,8 @@ impl Plan<'_> {
         if !lease.users.is_empty() || !patient {
             return Some(Obstacle::Others(others));
         }
-        // Give up our cached lock: waiting while holding it could deadlock.
+        // Release our unused, cached hold on this lock before queuing, because waiting while holding it could
+        // deadlock.
         bucket.entries.retain(|entry| !ours(entry) || entry.held().is_none());
         match bucket.entries.iter_mut().find(|entry| ours(entry)) {
             Some(waiting) => waiting.standing = Standing::Waits { mode },

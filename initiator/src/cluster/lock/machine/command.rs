@@ -35,7 +35,7 @@ pub enum Command {
     },
     /// READ KEYS. The result must be read after this command was issued, not taken from a cache.
     ReadKeys,
-    /// PREEMPT AND ABORT of the key of a node that is proven to have been evicted.
+    /// Fence a node that was evicted from the cluster, with PREEMPT AND ABORT.
     Fence {
         /// The key to preempt.
         victim: Key,
@@ -111,14 +111,14 @@ pub enum Event {
         /// The request.
         id: RequestId,
     },
-    /// The request has released its lock. Either the LUN was updated, or this node keeps the lock for the
-    /// next local request.
+    /// The lock was released. It was either released on the LUN, or stays cached on this node for the next
+    /// local request.
     Released {
         /// The request.
         id: RequestId,
     },
-    /// An owner has not acknowledged a probe within [`Pace::silence`](super::Pace::silence). The membership
-    /// layer may decide to evict it.
+    /// A lock holder has not acknowledged a liveness probe within [`Pace::silence`](super::Pace::silence).
+    /// The membership layer may decide to evict that node.
     Silent {
         /// The owner's key.
         owner: Key,

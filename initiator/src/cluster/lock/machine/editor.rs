@@ -21,16 +21,16 @@ pub(super) struct Editor {
     cached: Option<Cached>,
     writing: Option<Cached>,
     reading: bool,
-    /// The version expected by a write whose outcome is unknown.
+    /// If a COMPARE AND WRITE has an unknown outcome, the block version that it compared against.
     unresolved: Option<u64>,
     /// The cached contents were read or written since the last [`Editor::mark_stale`].
     fresh: bool,
 }
 
-/// The caller's decision about a block.
+/// The change that the caller wants to make to a lock block.
 #[derive(Debug)]
 pub(super) enum Edit {
-    /// Write these entries with the next version.
+    /// Write these entries, and increment the block's version.
     Change(Bucket),
     /// No change is needed.
     Nothing,

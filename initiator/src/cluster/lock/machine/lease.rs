@@ -38,7 +38,7 @@ pub(super) struct Lease {
     /// The lock was just acquired on the LUN, so grant it to queued local requests once before yielding to
     /// waiting nodes.
     pub(super) just_acquired: bool,
-    /// The LUN has a waiter entry for this lease.
+    /// This node is in the lock's wait queue on the LUN.
     pub(super) waits: bool,
     /// Requests to notify once their release is written to the LUN.
     pub(super) releasing: Vec<RequestId>,
@@ -60,12 +60,12 @@ impl Lease {
         }
     }
 
-    /// Whether `entry` belongs to this lease.
+    /// Whether `entry` is this node's entry for the same resource and range. `own` is this node's key.
     pub(super) fn owns(&self, entry: &Entry, own: Key) -> bool {
         entry.owner == own && entry.span == self.span && entry.resource == self.resource
     }
 
-    /// Whether the lease has no local requests and no entry on the LUN.
+    /// Whether this node has neither local requests for the lock nor an entry for it on the LUN.
     pub(super) fn is_unused(&self) -> bool {
         let used = !self.users.is_empty() || !self.queue.is_empty() || !self.releasing.is_empty();
         !used && self.held.is_none() && !self.waits
@@ -108,8 +108,8 @@ impl Lease {
         self.users.iter().all(|(_, mode)| Some(*mode) <= held)
     }
 
-    /// Grants queued requests that the held mode allows. Call it only while the cached block is known to be
-    /// accurate.
+    /// Grants queued local requests, as far as the mode in which this node holds the lock allows. Call it
+    /// only while the cached lock block is known to be accurate.
     pub(super) fn grant(&mut self, keep: bool, events: &mut VecDeque<Event>) {
         if let Some(id) = self.upgrade.take_if(|_| self.held == Some(Mode::Exclusive)) {
             // `users` contains only the upgrading request, because later requests stay queued during an

@@ -39,7 +39,7 @@ pub(super) enum Progress {
     Send(Command),
     /// All locks of dead owners are free.
     Done,
-    /// The pass failed and should be retried later.
+    /// Recovery failed and should be retried later.
     Failed(String),
     /// This node is fenced.
     ShutOut,
@@ -60,7 +60,7 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    /// Starts a pass and returns its first command.
+    /// Starts recovering the locks of dead nodes. Also returns the first command, which reads the lock area.
     pub(super) fn new(own: Key, area: Area) -> (Self, Command) {
         let editor = Editor::new(area.of(&Resource::recovery()), area.block_len());
         let (found, dead, blocks) = (Vec::new(), VecDeque::new(), Vec::new());
@@ -131,8 +131,8 @@ impl Recovery {
 
     fn edit(&mut self, stage: Stage, block: u64) -> Progress {
         self.stage = stage;
-        // To free locks, the copy of the block from the initial scan suffices, because a dead owner cannot
-        // have added entries since. The other stages read the block again.
+        // When freeing locks, reuse the block as read in the initial scan, because a dead node cannot have
+        // added entries since. The other stages read the block again.
         let known = self.found.iter().find(|(at, _, _)| *at == block && stage == Stage::Freeing);
         self.editor = match known.cloned() {
             Some((_, raw, bucket)) => Editor::with(block, self.area.block_len(), raw, bucket),

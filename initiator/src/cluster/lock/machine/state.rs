@@ -23,9 +23,10 @@ pub struct Pace {
     pub look_max: Duration,
     /// How often a lock holder polls its doorbell, the block that waiters write to in order to notify it.
     pub bell: Duration,
-    /// How often a waiter probes the holder and checks its registration.
+    /// How often a waiter sends the lock holder a liveness probe and checks that the holder is still
+    /// registered.
     pub ask: Duration,
-    /// How long a probe may go unacknowledged before [`Event::Silent`].
+    /// How long a lock holder may take to acknowledge a liveness probe before [`Event::Silent`] is emitted.
     pub silence: Duration,
     /// How long a waiter may leave a free lock untaken before it loses its place in the queue.
     pub stalled: Duration,
@@ -197,7 +198,8 @@ impl Machine {
         self.step_all();
     }
 
-    /// Fences the owner of `victim` and frees its locks. The caller must have proof of its eviction.
+    /// Fences the node with the reservation key `victim`, and frees its locks. The caller must know that the
+    /// node was evicted from the cluster.
     pub fn depart(&mut self, victim: Key) {
         if !self.lost && victim != self.context.own {
             self.send(Purpose::Fence(victim), Command::Fence { victim });
@@ -362,7 +364,8 @@ impl Machine {
         }
     }
 
-    /// Consumes the events of the internal request for the recovery lock.
+    /// Handles the events for the internal lock that serialises recovery, and removes them from the
+    /// application's event queue.
     fn take_recovery_events(&mut self) {
         let own = |event: &Event| match event {
             Event::Granted { id }

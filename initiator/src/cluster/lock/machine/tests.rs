@@ -344,7 +344,7 @@ fn try_lock_succeeds_if_holder_is_no_longer_registered() {
 }
 
 #[test]
-fn dead_node_is_not_recovered_again_once_one_of_its_locks_is_freed() {
+fn recovery_callback_is_not_repeated_after_a_lock_is_freed() {
     for steps in 0..40 {
         let mut cluster = Cluster::new(3, false);
         for lock in ["a", "b", "c", "d", "e"] {
@@ -416,7 +416,7 @@ fn lock_operations_send_the_expected_number_of_commands() {
     assert_eq!(
         cluster.counted(|cluster| id = cluster.acquire(0, "a", Exclusive, true)),
         2,
-        "read, compare and write"
+        "expected one READ and one COMPARE AND WRITE"
     );
     assert_eq!(cluster.counted(|cluster| cluster.nodes[0].convert(id, Shared)), 0);
     assert_eq!(cluster.counted(Cluster::settle), 1, "downgrade");
@@ -440,7 +440,7 @@ fn lock_operations_send_the_expected_number_of_commands() {
     assert_eq!(
         cluster.counted(|cluster| id = cluster.acquire(0, "a", Exclusive, true)),
         3,
-        "when another has had it since"
+        "wrong command count for reacquiring a lock that another node has used"
     );
 }
 
@@ -490,7 +490,7 @@ fn live_holder_with_many_waiters_is_not_reported_as_unresponsive() {
 }
 
 #[test]
-fn waiter_does_not_report_holder_as_unresponsive_after_own_pause() {
+fn paused_waiter_does_not_report_holder_as_unresponsive() {
     for (offset, waiters) in (0..20).flat_map(|offset| [(offset, 1), (offset, 3)]) {
         for owner_runs in [true, false] {
             let mut cluster = Cluster::new(waiters + 1, false);

@@ -157,7 +157,7 @@ mod tests {
         let error = Memory::open(&path, NodeId::new(1).unwrap()).unwrap_err().to_string();
         assert!(error.contains("write `id = 2`"), "{error}");
         fs::write(&path, r#"{"version": 1, "incarnation": 7, "rounds": 448}"#).unwrap();
-        assert_eq!(read(&path, NODE).unwrap(), Some(durable), "of a version that did not keep the number");
+        assert_eq!(read(&path, NODE).unwrap(), Some(durable), "a file without a node ID must be accepted");
     }
 
     #[test]

@@ -83,7 +83,7 @@ pub enum MemberError {
     Thread(std::io::Error),
 }
 
-/// A state that is longer than [`PEER_STATE_LEN_MAX`].
+/// The data passed to `Member::set_state` is longer than [`PEER_STATE_LEN_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a state of {0} bytes, at most {PEER_STATE_LEN_MAX}")]
 pub struct StateTooLong(pub usize);
@@ -100,7 +100,7 @@ pub fn look(memory: &Path, node: NodeId) -> Result<(), MemoryError> {
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     view: Option<Arc<View>>,
-    /// When the view's lease expires, on the clock of [`now`].
+    /// When the membership view expires unless heartbeats renew it, as a value of [`now`].
     until: Duration,
     /// See [`Member::check_unique`].
     unique: Option<Result<(), Incarnation>>,
@@ -113,7 +113,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The current view, unless its lease has expired.
+    /// The current membership view, unless its lease has expired.
     #[must_use]
     pub fn view(&self) -> Option<&Arc<View>> {
         self.view.as_ref().filter(|_| now() < self.until)
@@ -156,8 +156,8 @@ impl Member {
         Ok((Self { config: of, incarnation, requests: Arc::new(requests), snapshots }, first))
     }
 
-    /// The incarnation with which the node started. A node that had lost its state joins with a higher
-    /// incarnation, as shown in its [`View`].
+    /// The incarnation number with which the node started. If the node had lost its state file, it joins the
+    /// cluster with a higher number, which appears in the membership [`View`].
     #[must_use]
     pub const fn incarnation(&self) -> Incarnation {
         self.incarnation
@@ -174,7 +174,7 @@ impl Member {
         checked.ok().and_then(|snapshot| snapshot.unique).unwrap_or(Ok(()))
     }
 
-    /// The current view, or `None` without quorum.
+    /// The current membership view, or `None` without quorum.
     #[must_use]
     pub fn view(&self) -> Option<Arc<View>> {
         self.snapshots.borrow().view().cloned()

@@ -261,7 +261,7 @@ async fn receive(network: u8, socket: Arc<UdpSocket>, inbox: mpsc::Sender<Receiv
     }
 }
 
-/// Writes the state file, one record at a time, and retries until each write succeeds.
+/// Writes each update from `records` to the state file in turn, and retries until the write succeeds.
 async fn write_state_file(
     memory: Arc<Memory>,
     mut records: mpsc::UnboundedReceiver<Durable>,

@@ -86,7 +86,7 @@ impl Machine {
         2 * votes > self.total_votes || (2 * votes == self.total_votes && self.config.coordinators > 0)
     }
 
-    /// The incarnation of this node or of a linked peer.
+    /// The incarnation of `node`, if it is this node or a peer with a working two-way link.
     fn linked_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         if node == self.config.node {
             return Some(self.incarnation);
@@ -108,7 +108,7 @@ impl Machine {
         hears(a, b) && hears(b, a)
     }
 
-    /// The members of the newest view that this node or a linked peer knows.
+    /// The members of the newest agreed membership view known to this node or to a connected peer.
     fn latest_members(&self) -> Members {
         let own = self.last_view.as_ref().map(|view| (view.epoch, &view.members));
         let reports = self.peers.values().filter(|peer| peer.linked).filter_map(|peer| peer.report.as_ref());
@@ -119,7 +119,7 @@ impl Machine {
         views.max_by_key(|(epoch, _)| *epoch).map(|(_, members)| members.clone()).unwrap_or_default()
     }
 
-    /// The members that this node would propose.
+    /// The nodes that this node would propose for the next membership view.
     fn desired_members(&self, view: &Members) -> Members {
         let me = self.config.node;
         let stays = |peer: &Peer| peer.linked && !peer.report.as_ref().is_some_and(|report| report.leaving);
@@ -140,7 +140,7 @@ impl Machine {
         nodes.into_iter().filter_map(|node| Some((node, self.linked_incarnation(node)?))).collect()
     }
 
-    /// Sums the votes of the nodes that are in both sets with the same incarnation.
+    /// Sums the votes of the nodes that appear in both `members` and `view` with the same incarnation.
     fn common_votes(&self, members: &Members, view: &Members) -> u32 {
         members
             .iter()
@@ -149,7 +149,7 @@ impl Machine {
             .sum()
     }
 
-    /// Accepts the newest acceptable ballot of a peer.
+    /// Votes for the newest acceptable membership proposal (`Ballot`) that a peer has reported.
     fn accept(&mut self) {
         let reports = self.peers.values().filter(|peer| peer.linked).filter_map(|peer| peer.report.as_ref());
         let newer = reports.map(|report| &report.ballot).filter(|ballot| ballot.epoch > self.ballot.epoch);
@@ -168,9 +168,9 @@ impl Machine {
         }
         let view = self.latest_members();
         let desired = self.desired_members(&view);
-        // Accept a peer's proposal only if it retains at least as many votes of current members as our own
-        // proposal does, so that a joining node never displaces a member. If our proposal retains no such
-        // votes, compare the total votes instead.
+        // Reject a proposal in which the current members have fewer votes than in our own proposal, so that a
+        // joining node never displaces a member. If our proposal includes no current voting member, compare
+        // the total votes instead.
         let kept = self.common_votes(&desired, &view);
         let least = if kept > 0 { 0 } else { self.votes(&desired) };
         named.retain(|ballot| {
@@ -189,12 +189,12 @@ impl Machine {
         self.try_install();
     }
 
-    /// Whether this node may move its vote to a proposed view of `members`. Returns false while a node
-    /// outside `members` still has a lease from this node's current or previous incarnation. In that case,
-    /// stops renewing the lease and schedules a retry.
+    /// Whether this node may switch its vote to a proposed view of `members`. It may not while an excluded
+    /// node can still count this node's earlier vote, even one from before a restart. In that case, stops
+    /// renewing that vote and schedules a retry.
     fn may_leave_ballot(&mut self, members: &Members) -> bool {
-        // If an excluded peer has no link to us, wait until any lease granted by our previous incarnation
-        // expires. Peers with a link already know that this node has restarted.
+        // An excluded peer that is unreachable may still count our vote from before this node restarted, so
+        // wait until that vote expires. Connected peers already know about the restart.
         let mut left_out = self.peers.iter().filter(|(node, _)| !members.contains_key(node));
         if self.predecessor_lease > self.now && left_out.any(|(_, peer)| !peer.linked) {
             self.try_at(self.predecessor_lease);
@@ -226,7 +226,7 @@ impl Machine {
         self.propose_at = Some(self.propose_at.map_or(at, |before| before.min(at)));
     }
 
-    /// Installs the ballot as a view once all members have accepted it.
+    /// Makes the accepted proposal the current membership view, once all its members have accepted it.
     fn try_install(&mut self) {
         if self.ballot.status != BallotStatus::Accepted
             || !self.ballot.members.contains_key(&self.config.node)
@@ -279,8 +279,9 @@ impl Machine {
         let Ballot { epoch, members, .. } = self.ballot.clone();
         self.last_view = Some(View { epoch, members, grounds });
         self.desired = None;
-        // Schedule writing the view to the coordinator LUNs, so that any half of its members can win a later
-        // tie-break, even after a restart. The proposer writes at once; other members check after a delay.
+        // Schedule writing the new membership to the coordinator LUNs, so that either half can win the
+        // tie-break if the cluster splits later, even after a restart. The proposer writes it at once, and
+        // the other members check after a delay that it was written.
         let known = matches!(grounds, Grounds::Coordinators { won, of } if won == of);
         let after = if self.is_proposer() { Duration::ZERO } else { self.config.timing.limit() };
         self.record_at = (self.config.coordinators > 0 && !known).then(|| self.now + after);
@@ -319,7 +320,8 @@ impl Machine {
         }
     }
 
-    /// Proposes the desired members if they differ from the view and it is this node's turn.
+    /// Proposes a new membership view if the desired members differ from the current members, once this
+    /// node's `proposal_delay` has passed.
     fn propose(&mut self) {
         let linked = self.peers.iter().filter(|(_, peer)| peer.linked).map(|(&node, _)| node);
         if !self.may_have_quorum(linked.chain([self.config.node]).map(|node| self.votes_of(node)).sum()) {
@@ -351,8 +353,8 @@ impl Machine {
         }
     }
 
-    /// The earliest time to propose `desired`. A proposal is delayed if it repeats the current ballot or
-    /// follows a lost tie-break.
+    /// The earliest time to propose the members `desired`. This node waits one failure timeout after
+    /// accepting an identical proposal, and after losing a tie-break.
     fn not_before(&self, desired: &Members) -> Duration {
         let limit = self.config.timing.limit();
         let under_way = self.ballot.status != BallotStatus::Withdrawn && self.ballot.members == *desired;

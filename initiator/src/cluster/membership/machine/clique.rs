@@ -82,6 +82,6 @@ mod tests {
     #[test]
     fn partly_connected_new_node_does_not_displace_a_member() {
         assert_eq!(wish(2, 3, &[(1, 3)], &[1]), [2, 3]);
-        assert_eq!(wish(2, 5, &[(1, 3), (4, 3)], &[1, 4, 5]), [2, 3, 5], "not even two for one");
+        assert_eq!(wish(2, 5, &[(1, 3), (4, 3)], &[1, 4, 5]), [2, 3, 5], "new nodes displaced a member");
     }
 }

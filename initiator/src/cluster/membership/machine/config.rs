@@ -29,14 +29,15 @@ impl Timing {
         self.interval.saturating_mul(self.misses)
     }
 
-    /// How long an acknowledged heartbeat counts towards this node's lease on its view. It is one interval
-    /// less than the failure timeout, so that an isolated node's view expires before its peers form a new
-    /// view.
+    /// How long a peer's vote for our membership view stays valid after we sent a heartbeat that the peer
+    /// acknowledged. This is one interval less than the failure timeout, so that an isolated node's view
+    /// expires before its peers form a new view.
     pub(super) fn lease(self) -> Duration {
         self.limit().saturating_sub(self.interval)
     }
 
-    /// The time after which a peer's lease has certainly expired, allowing for 2 % of clock drift.
+    /// How long to wait until a peer's membership lease has certainly expired, allowing for 2 % of clock
+    /// drift.
     pub(super) fn release(self) -> Duration {
         self.lease() + self.lease() / 45
     }

@@ -44,7 +44,7 @@ const LEN: usize = 24 + 2 * NODES_MAX;
 pub struct Record {
     /// The cluster's tag.
     pub cluster: NonZeroU16,
-    /// The epoch of the view or proposal that won the coordinator.
+    /// The epoch of the membership view or proposal that was written to this coordinator LUN.
     pub epoch: u64,
     /// The voting nodes.
     pub nodes: BTreeSet<NodeId>,
@@ -108,7 +108,7 @@ pub struct Verdict {
     pub epoch: u64,
     /// The number of coordinator LUNs that store the proposal.
     pub won: u16,
-    /// The highest epoch found in a record, or zero.
+    /// The highest epoch read from any coordinator LUN, or zero.
     pub newest: u64,
 }
 
@@ -129,10 +129,10 @@ pub enum Ask {
         /// The block to write.
         new: Vec<u8>,
     },
-    /// The other half of the split cluster won this coordinator first. Wait for one failure timeout, so that
-    /// the other half can win the remaining coordinators too.
+    /// The other half of the split cluster wrote its proposal to this coordinator LUN first. Wait for one
+    /// failure timeout, so that the other half can win the remaining coordinator LUNs too.
     Yield,
-    /// The race has ended.
+    /// No steps remain. Contains the outcome.
     Done(Verdict),
 }
 
@@ -187,8 +187,8 @@ impl Race {
     /// Returns the next step, which stays the same until [`Race::answer`] is called.
     #[must_use]
     pub fn poll(&self) -> Ask {
-        // Stop once a majority is won or out of reach. In the latter case, this leaves the remaining
-        // coordinators to the other half of the split cluster.
+        // End a tie-break once we have won a majority of the coordinator LUNs, or no longer can. Giving up
+        // early leaves the remaining LUNs to the other half of the split cluster.
         let (of, lost) = (u16::from(self.coordinators), u16::from(self.at).saturating_sub(self.verdict.won));
         let decided = !self.proposal.agreed && (2 * self.verdict.won > of || 2 * lost > of);
         if decided || self.at >= self.coordinators {
@@ -238,8 +238,9 @@ impl Race {
                 last_view.as_ref().filter(|(view, of)| *view > record.epoch && !record.nodes.is_disjoint(of));
             let holders = later.map_or(&record.nodes, |(_, nodes)| nodes);
             if record.epoch >= *epoch || holders.is_disjoint(nodes) {
-                // Our proposal may not replace this coordinator's record. Pause once per race, because the
-                // other half of the split cluster may be about to take the next coordinator.
+                // We have lost this coordinator LUN: our proposal is not allowed to overwrite its record.
+                // Pause after the first such loss, because the other half of the split cluster may be about
+                // to write to the next LUN.
                 self.yielding = !std::mem::replace(&mut self.yielded, true);
                 if !self.yielding {
                     self.next(false);
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn proposal_wins_tie_break_only_if_it_shares_a_node_with_last_winner() {
+    fn tie_break_winner_must_include_a_node_of_the_previous_winner() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2], false)).0.won, 2);
         let (lost, waits) = run(&mut blocks, proposal(6, &[3, 4], false));
@@ -330,17 +331,19 @@ mod tests {
         assert_eq!(run(&mut blocks, proposal(8, &[3, 4], false)).0.won, 2);
     }
 
+    /// The coordinator LUN lists only node 1, at epoch 5. The proposer's last view counts instead, if it is
+    /// newer and includes node 1.
     #[test]
-    fn newer_membership_overrides_coordinator_record_if_they_share_a_node() {
+    fn tie_break_tolerates_a_coordinator_that_missed_an_update() {
         let after = |view: u64, of: &[u16], epoch: u64, numbers: &[u16]| Proposal {
             last_view: Some((view, nodes(of))),
             ..proposal(epoch, numbers, false)
         };
         let cases = [
-            (after(6, &[1, 2], 7, &[2]), 1, "both have accepted it"),
-            (after(4, &[1, 2], 7, &[2]), 0, "node 1 was alone afterwards"),
-            (after(6, &[2, 3], 7, &[2]), 0, "node 1 has accepted nothing"),
-            (after(6, &[1, 2], 7, &[3]), 0, "node 3 had no part in it"),
+            (after(6, &[1, 2], 7, &[2]), 1, "a newer view that includes node 1 must win"),
+            (after(4, &[1, 2], 7, &[2]), 0, "a view older than the record must lose"),
+            (after(6, &[2, 3], 7, &[2]), 0, "a view without node 1 must lose"),
+            (after(6, &[1, 2], 7, &[3]), 0, "a proposer outside the view must lose"),
         ];
         for (proposal, won, why) in cases {
             let mut blocks = vec![vec![0; 512]];
@@ -353,13 +356,15 @@ mod tests {
     fn agreed_membership_is_written_to_all_coordinator_luns() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2, 3], true)).0.won, 3);
-        assert_eq!(run(&mut blocks, proposal(5, &[1, 2, 3], true)).0.won, 3, "it is there already");
+        assert_eq!(run(&mut blocks, proposal(5, &[1, 2, 3], true)).0.won, 3, "repeating the write failed");
         let (late, _) = run(&mut blocks, proposal(4, &[1, 2], false));
         assert_eq!((late.won, late.newest), (0, 5));
     }
 
+    /// A coordinator LUN is unusable if it is unreachable, or holds unrelated data or another cluster's
+    /// record.
     #[test]
-    fn tie_break_does_not_count_unreachable_luns_or_luns_with_foreign_data() {
+    fn tie_break_cannot_be_won_on_unusable_luns() {
         let foreign = Record { cluster: NonZeroU16::MAX, epoch: 1, nodes: nodes(&[1]) }.encode(512);
         let mut blocks = vec![vec![7; 512], Vec::new(), foreign.clone()];
         assert_eq!(run(&mut blocks, proposal(5, &[1], false)).0.won, 0);

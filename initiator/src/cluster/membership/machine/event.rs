@@ -21,7 +21,7 @@ pub struct PeerState {
 /// A change in membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A new view replaces the previous one.
+    /// A new membership view was agreed, and replaces the previous view.
     View(View),
     /// This node no longer has a membership view, so it must not take over any LUN. It may keep its existing
     /// claims.
@@ -44,7 +44,7 @@ pub enum Event {
     },
 }
 
-/// The reason for losing a view.
+/// Why this node no longer has a valid membership view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
     /// Too few members are reachable.

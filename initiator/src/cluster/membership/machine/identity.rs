@@ -28,12 +28,11 @@ use super::view::Incarnation;
 use super::wire::Heard;
 use crate::cluster::keys::NodeId;
 
-/// The epoch of the read-only proposal that checks whether the coordinators are unused. No real proposal uses
-/// this epoch.
+/// A reserved epoch that turns a `Proposal` into a read-only check for blank coordinator LUNs.
 pub(super) const SURVEY_EPOCH: u64 = 0;
 
-/// Progress of the identity check against one peer. The check uses the peer's record of this node to detect a
-/// lost state file or a running clone.
+/// Progress of the identity check with one peer. The check examines what the peer remembers about this node's
+/// ID, to detect that our state file was lost or that a clone of this node is running.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Check {
     /// Nothing has been received from the peer.
@@ -90,9 +89,9 @@ impl Machine {
             return false;
         }
         let watch = check.watch(now, timing);
-        // If the identity check had passed and the peer now reports a higher incarnation, another process has
-        // just taken over this node's ID. Monitor what the peer reports about this ID, even if the peer has
-        // no link to that process yet.
+        // Another process may be running with this node's ID, so monitor the peer's reports about the ID. If
+        // the identity check had already passed, that process has only just started, so monitor it even if
+        // the peer has no link to it yet.
         if let Some(heard) = record.filter(|heard| heard.linked || watch.is_some() || check.has_passed()) {
             let record = (heard.incarnation, heard.echo);
             let started = watch.map_or(now, |watch| watch.started);

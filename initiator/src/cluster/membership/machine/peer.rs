@@ -69,8 +69,8 @@ impl Peer {
                 && before.ballot == report.ballot
                 && links(before) == links(&report)
         });
-        // Forget the peer's published state if its heartbeat lists fewer nodes than before: a reinstalled
-        // peer running release 0.1.1 may reuse its incarnation and its state sequence numbers.
+        // A heartbeat that lists fewer nodes than before may come from a reinstalled peer. Discard the peer's
+        // published state, because Lunkeep 0.1.1 may then reuse its incarnation and state sequence numbers.
         if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
             (self.state, self.fragments) = (0, Fragments::default());
         }
@@ -96,7 +96,7 @@ impl Peer {
         Some(whole.concat().into())
     }
 
-    /// The peer's entry in our heartbeats.
+    /// Builds the entry in our heartbeats that acknowledges what we have received from this peer.
     #[expect(clippy::cast_possible_truncation, reason = "the low halves are meant")]
     pub(super) const fn echo(&self) -> Heard {
         Heard {
@@ -107,13 +107,14 @@ impl Peer {
         }
     }
 
-    /// Whether a heartbeat of this incarnation has arrived.
+    /// Whether a heartbeat has arrived from the peer's current incarnation.
     pub(super) const fn is_known(&self) -> bool {
         self.report.is_some()
     }
 
-    /// The epoch of the ballot that the peer supports, if that ballot includes the given incarnation of
-    /// `node`. The members are checked because a proposer that lost its state file may reuse an epoch.
+    /// The epoch of the proposed view that the peer votes for, if that view includes `node` with
+    /// `incarnation`. The epoch alone does not identify a proposal, because a proposer that lost its state
+    /// file may reuse an epoch.
     pub(super) fn supports(&self, node: NodeId, incarnation: Incarnation) -> Option<u64> {
         let ballot = &self.report.as_ref()?.ballot;
         let includes = ballot.members.get(&node) == Some(&incarnation);
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_state_is_reset_only_by_a_datagram_with_a_newer_incarnation() {
+    fn peer_restart_resets_link_state_but_stale_datagram_does_not() {
         let mut peer = Peer::default();
         assert!(peer.heard(Incarnation(5), 0, Duration::ZERO));
         peer.linked = true;

@@ -22,7 +22,8 @@ use crate::limits::{EPOCHS_AHEAD, PEER_STATE_LEN_MAX, STATE_PART_LEN};
 pub struct Durable {
     /// The node's latest incarnation.
     pub incarnation: u32,
-    /// The highest round (the upper part of an epoch) that may have been used. Zero means unknown.
+    /// An upper bound on the agreement round numbers that this node has used, or zero if unknown. The round
+    /// number forms the high bits of an epoch.
     pub rounds: u64,
 }
 
@@ -48,7 +49,8 @@ pub struct Proposal {
     /// Whether the view has quorum already. If so, the coordinators only record it; otherwise they break the
     /// tie between two halves of the cluster.
     pub agreed: bool,
-    /// The epoch and voting members of the proposer's last view, which some coordinators may have missed.
+    /// The epoch and voting members of the proposer's last membership view, which may not have been written
+    /// to all coordinator LUNs.
     pub last_view: Option<(u64, BTreeSet<NodeId>)>,
 }
 
@@ -107,22 +109,23 @@ pub struct Machine {
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) ballot: Ballot,
     pub(super) accepted_at: Duration,
-    /// When the previous incarnation's lease expires. Until then, peers that have not heard from this
-    /// incarnation may still count the previous one's vote.
+    /// When any vote that this node cast before its restart expires. Until then, peers that are unaware of
+    /// the restart may still count that vote.
     pub(super) predecessor_lease: Duration,
-    /// The timestamp of the last datagram sent before this node withdrew its support for the proposed view.
+    /// If this node has withdrawn its vote for `ballot`, the timestamp of the last datagram sent before the
+    /// withdrawal.
     pub(super) withdrawn: Option<Duration>,
-    /// The last view, kept after its lease has expired.
+    /// The latest agreed membership view, even if it has expired.
     pub(super) last_view: Option<View>,
     /// The members that this node wants to propose, and since when.
     pub(super) desired: Option<(Members, Duration)>,
     pub(super) propose_at: Option<Duration>,
-    /// The highest epoch seen from any peer or coordinator.
+    /// The highest membership epoch seen from any peer or coordinator LUN.
     pub(super) highest: u64,
     pub(super) races: VecDeque<Proposal>,
     pub(super) racing: Option<u64>,
     pub(super) lost_race: Option<Duration>,
-    /// When to write the current view to the coordinators that have not recorded it yet.
+    /// When to write the current membership view to the coordinator LUNs that do not store it yet.
     pub(super) record_at: Option<Duration>,
     /// The cached result of [`Machine::lease`], which is read far more often than it changes.
     lease_until: Option<Duration>,
@@ -152,14 +155,14 @@ impl Machine {
     }
 
     fn start(config: Config, secret: Secret, before: Durable, now: Duration) -> Self {
-        // Wait for the previous incarnation's lease to expire even if there is no stored state, because the
-        // node may have run before and lost its state file.
+        // Assume that peers may still count a vote that this node cast before it restarted. Do so even
+        // without stored state, because the node may have lost its state file.
         let predecessor_lease = now + config.timing.release();
         let survey_at = (before.rounds == 0 && config.can_tie()).then_some(predecessor_lease);
         let rounds = if survey_at.is_some() { 0 } else { before.rounds + EPOCHS_AHEAD };
         let incarnation = before.incarnation.saturating_add(1);
-        // Earlier incarnations may have accepted any epoch up to the stored round, so treat all of those
-        // epochs as used.
+        // Treat all epochs up to the state file's round number as used, because this node may have voted in
+        // any of them before it restarted.
         let ballot = Ballot {
             epoch: epoch(before.rounds, NodeId::MAX),
             members: Members::new(),
@@ -209,8 +212,8 @@ impl Machine {
         }
     }
 
-    /// Restarts the state machine with an incarnation above `known`, the incarnation that a peer remembers
-    /// for this node. The state file's incarnation was out of date, so its round number must be stale too.
+    /// Restarts the state machine with an incarnation above `known`, which a peer has already seen from this
+    /// node. That shows that the state file is out of date, including its agreement round number.
     pub(super) fn reincarnate(&mut self, known: Incarnation) {
         let rounds = if self.config.can_tie() { 0 } else { self.to_store.rounds };
         let before = Durable { incarnation: known.0, rounds };
@@ -242,14 +245,14 @@ impl Machine {
         self.view_until().filter(|&until| now < until).and(self.last_view.as_ref())
     }
 
-    /// When the view's lease expires, unless further heartbeats extend it.
+    /// When the current membership view expires, unless further heartbeats extend its lease.
     #[must_use]
     pub fn view_until(&self) -> Option<Duration> {
         if self.leaving || self.usurped { None } else { self.lease_until }
     }
 
-    /// Returns the proof that the key's owner has left the cluster. Returns `None` if the owner has not left,
-    /// or if this node has no membership view.
+    /// Returns permission to preempt the reservation key `victim`, if the node that registered it has left
+    /// the cluster. Always returns `None` while this node has no membership view.
     #[must_use]
     pub fn departure(&self, now: Duration, victim: Key) -> Option<Departure> {
         self.view(now)?.departure(self.config.cluster, victim)
@@ -331,8 +334,8 @@ impl Machine {
         }
     }
 
-    /// Whether `round` is within the limit stored in the state file. If not, schedules a write that raises
-    /// the limit.
+    /// Whether the agreement round number `round` may be used, which requires that it is within the limit
+    /// stored in the state file. If not, schedules a write that raises the limit.
     pub(super) fn may_use(&mut self, round: u64) -> bool {
         self.reserve_rounds(round);
         let may = self.stored.is_some_and(|stored| round <= stored.rounds);
@@ -385,7 +388,8 @@ impl Machine {
         };
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         if matches!(body, Body::Probe(_)) {
-            // Rate-limit the replies, because anyone can replay a probe from any address.
+            // Rate-limit replies to identity probes, because a captured probe can be replayed from any
+            // address.
             if passed && peer.replied.is_none_or(|at| now >= at + self.config.timing.interval / 2) {
                 (peer.replied, self.reply_due) = (Some(now), true);
             }
@@ -459,8 +463,8 @@ impl Machine {
         self.transmits.pop_front()
     }
 
-    /// The next proposal for the coordinators. It cancels the previous one. Pass the result to
-    /// [`Machine::raced`].
+    /// The next proposal to submit to the coordinator LUNs. It supersedes any proposal still in progress.
+    /// Pass the result to [`Machine::raced`].
     pub fn poll_race(&mut self) -> Option<Proposal> {
         self.races.pop_front()
     }
@@ -512,7 +516,7 @@ impl Machine {
         changed
     }
 
-    /// Emits an event if the view has changed or its lease has expired.
+    /// Emits an event if the membership view has changed or expired.
     fn announce(&mut self) {
         self.lease_until = self.lease();
         let held = self.view(self.now).cloned();
@@ -526,7 +530,7 @@ impl Machine {
             }
             (None, Some(epoch)) => {
                 let since = *self.lapsed_at.get_or_insert(self.now);
-                // Delay `NoView` during a view change, because a new view usually follows.
+                // Delay `Event::NoView` while the membership is changing, because a new view usually follows.
                 let changing = (self.ballot.epoch != epoch || self.ballot.status == BallotStatus::Withdrawn)
                     && !self.leaving
                     && !self.usurped;
@@ -631,7 +635,8 @@ impl Machine {
     }
 }
 
-/// Combines a round with its proposer, so that no two nodes propose the same epoch.
+/// Builds an epoch from an agreement round number and the proposer's node ID, so that no two nodes propose
+/// the same epoch.
 pub(super) const fn epoch(round: u64, proposer: u16) -> u64 {
     round << 12 | proposer as u64
 }

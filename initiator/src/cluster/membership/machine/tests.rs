@@ -115,7 +115,7 @@ impl Cluster {
 }
 
 #[test]
-fn slow_nodes_agree_on_a_view_only_if_datagrams_are_batched() {
+fn batching_datagrams_lets_slow_nodes_agree_on_membership() {
     for batches in [true, false] {
         let mut cluster = Cluster::start(batches);
         cluster.run(4000 * MS);
@@ -129,14 +129,14 @@ fn state_file_writes_run_one_at_a_time() {
     let mut machine = machine(ids().next().unwrap());
     let first = machine.poll_store().unwrap();
     assert!(!machine.may_use(first.rounds + 1));
-    assert_eq!(machine.poll_store(), None, "writes could be reordered");
+    assert_eq!(machine.poll_store(), None, "two state file writes overlap");
     machine.stored(MS, first);
     let second = machine.poll_store().unwrap();
     assert!(second.rounds > first.rounds);
-    assert!(!machine.may_use(first.rounds + 1), "it is not there yet");
+    assert!(!machine.may_use(first.rounds + 1), "a round was usable before its limit was stored");
     machine.stored(2 * MS, second);
     assert!(machine.may_use(first.rounds + 1));
-    assert_eq!(machine.poll_store(), None, "that is on the disk already");
+    assert_eq!(machine.poll_store(), None, "unchanged state was written again");
 }
 
 fn transmits(machine: &mut Machine, at: Duration) -> bool {

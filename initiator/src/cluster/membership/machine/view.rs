@@ -23,7 +23,8 @@ impl fmt::Display for Incarnation {
 pub enum Grounds {
     /// The members have more than half of all votes.
     Majority,
-    /// The members have exactly half of the votes, and won a majority of the coordinators.
+    /// The members have exactly half of the votes, and won the tie-break on a majority of the coordinator
+    /// LUNs.
     Coordinators {
         /// The number of coordinators won.
         won: u16,
@@ -51,8 +52,8 @@ impl View {
         self.members.contains_key(&node)
     }
 
-    /// Returns evidence that `incarnation` of `node` has left the cluster, if the node is not a member or has
-    /// a higher incarnation in this view.
+    /// Checks whether the given incarnation of `node` has left the cluster, and returns the evidence if so.
+    /// It has left if this view omits the node, or lists it with a higher incarnation.
     #[must_use]
     pub fn gone(&self, node: NodeId, incarnation: Incarnation) -> Option<Evidence> {
         let there = self.members.get(&node).is_some_and(|&there| there <= incarnation);
@@ -62,10 +63,11 @@ impl View {
         })
     }
 
-    /// Returns the proof that the owner of one of this cluster's reservation keys has left.
+    /// Returns permission to preempt the reservation key `victim`, if the key has the tag `cluster` and the
+    /// node that registered it has left the cluster.
     ///
-    /// Only keys of shared claims name an incarnation. For other keys there is no proof while any incarnation
-    /// of the node is a member; that node must release the key itself.
+    /// Only the keys of shared claims contain an incarnation number. For other keys, returns `None` while
+    /// their node is a member, even if it has restarted; that node must release the key itself.
     #[must_use]
     pub fn departure(&self, cluster: NonZeroU16, victim: Key) -> Option<Departure> {
         let known = ClaimKey::of(victim).filter(|known| known.cluster == cluster)?;
@@ -89,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn non_members_and_old_incarnations_count_as_departed() {
+    fn only_non_members_and_old_incarnations_may_be_fenced() {
         let members = [(node(1), Incarnation(5)), (node(2), Incarnation(7))].into();
         let view = View { epoch: 9, members, grounds: Grounds::Majority };
         let evidence = Some(Evidence::View { epoch: 9 });
         assert_eq!(view.gone(node(3), Incarnation(1)), evidence);
         assert_eq!(view.gone(node(2), Incarnation(6)), evidence);
         assert_eq!(view.gone(node(2), Incarnation(7)), None);
-        assert_eq!(view.gone(node(2), Incarnation(8)), None, "it has restarted since the view was formed");
+        assert_eq!(view.gone(node(2), Incarnation(8)), None, "a newer incarnation counted as departed");
         let victim = key(3, KeyKind::Exclusive, 2);
         assert_eq!(
             view.departure(NonZeroU16::MIN, victim),

@@ -41,14 +41,14 @@ const WITHDRAWN: u8 = 4;
 /// Nodes and their incarnations.
 pub(super) type Members = BTreeMap<NodeId, Incarnation>;
 
-/// The state of a ballot at its sender.
+/// The status of a proposed membership view (`Ballot`), as seen by the heartbeat's sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum BallotStatus {
-    /// Accepted, but not yet known to be accepted by all members.
+    /// The sender has accepted the proposal, but does not know yet whether all other members have.
     Accepted,
     /// The proposal has been agreed and installed as the membership view.
     Agreed(Grounds),
-    /// The sender has withdrawn its vote for this ballot, and is about to accept another ballot.
+    /// The sender has withdrawn its vote for this proposal, and is about to accept another proposal.
     Withdrawn,
 }
 

@@ -17,8 +17,8 @@ const HELPER_RETRIES: u32 = 3;
 /// An action that the caller must perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Ask a helper to take the LUN from the holder of `over`, on this node's behalf. Report the result to
-    /// [`Owner::asked`].
+    /// Ask a helper node to claim the LUN on this node's behalf, by preempting the key `over`. Report the
+    /// result to [`Owner::asked`].
     Ask {
         /// The helper.
         helper: NodeId,
@@ -27,7 +27,8 @@ pub enum Action {
     },
     /// Notify the helper that no more requests follow. No response is needed.
     Leave,
-    /// Take the LUN directly from the holder of `over`. Report the result to [`Owner::claimed`].
+    /// Claim the LUN over this node's own path, by preempting the key `over`. Report the result to
+    /// [`Owner::claimed`].
     Claim {
         /// The key of the claim to take over.
         over: Key,
@@ -39,8 +40,8 @@ pub enum Action {
 pub struct Continued {
     /// The new claim's key.
     pub key: Key,
-    /// Time since the device last restarted, as far as the new holder knows. The holder flushed the device
-    /// after claiming it.
+    /// Time since the device last restarted, as far as the node that made the new claim knows. That node
+    /// flushed the device after claiming it.
     pub quiet: Duration,
 }
 
@@ -56,9 +57,9 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Classifies a failed attempt to take over the claim `over`. `holder` is the key that was found to hold
-    /// the LUN. The failure is transient if there is no holder, or if `over` was only parked (same node and
-    /// epoch).
+    /// Classifies a failed attempt to preempt the reservation key `over`. `holder` is the key that now holds
+    /// the LUN. The failure is transient if there is no holder, or if the holder has the same node and epoch
+    /// as `over`, as it does after that claim was parked.
     #[must_use]
     pub fn of(over: Key, holder: Option<Key>, reason: String) -> Self {
         let same = |holder: Key| match (ClaimKey::of(over), ClaimKey::of(holder)) {
@@ -92,13 +93,13 @@ pub enum Way {
 #[derive(Debug)]
 pub struct Owner {
     me: NodeId,
-    /// The key that holds the LUN for this node: its own or its helper's.
+    /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
+    /// the I/O.
     claim: Key,
     way: Way,
     /// This node's own claim was preempted.
     preempted: bool,
-    /// Helpers that were asked to take over `claim` and whose response was lost, with their remaining
-    /// retries.
+    /// The number of retries left for each helper node whose response to a redirect request was lost.
     unheard: BTreeMap<NodeId, u32>,
     queue: Queue,
     action: Option<Action>,
@@ -125,7 +126,8 @@ impl Owner {
         self.way
     }
 
-    /// The key that holds the LUN for this node: its own or its helper's.
+    /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
+    /// the I/O.
     #[must_use]
     pub const fn claim(&self) -> Key {
         self.claim
@@ -200,7 +202,7 @@ impl Owner {
         }
     }
 
-    /// Reports that the helper is unresponsive or has stopped forwarding.
+    /// Reports that the helper node is unresponsive or has stopped forwarding this node's I/O.
     pub fn abandoned(&mut self) {
         match self.way {
             Way::Through(_) => {
@@ -213,7 +215,8 @@ impl Owner {
         }
     }
 
-    /// Reports that this node's own claim was preempted, either by its helper or by a new owner.
+    /// Reports that this node's own claim was preempted, either by the helper node that is to forward its I/O
+    /// or by a new owner.
     pub fn preempted(&mut self, reason: &str) {
         self.preempted = true;
         if self.way == Way::Direct {
@@ -261,8 +264,8 @@ impl Owner {
         ClaimKey::of(self.claim).is_some_and(|claim| claim.node == self.me)
     }
 
-    /// Whether `next` is a claim of `node` whose epoch is one above the current claim's. If so, no other node
-    /// held the LUN in between, because epochs only grow and are never reused.
+    /// Whether the reservation key `next` belongs to `node` and has the current claim's epoch plus one. If
+    /// so, no other node held the LUN in between, because epochs only grow and are never reused.
     fn continues(&self, next: Key, node: NodeId) -> bool {
         match (ClaimKey::of(self.claim), ClaimKey::of(next)) {
             (Some(last), Some(next)) => next.node == node && Some(next.epoch) == last.epoch.checked_add(1),

@@ -51,7 +51,7 @@ struct Request {
 #[derive(Debug)]
 pub(super) struct Queue {
     requests: BTreeMap<RequestId, Request>,
-    /// Unblocked requests that have not been sent on the current route.
+    /// Requests that wait for no overlapping write, and have not yet been sent on the current route.
     ready: BTreeSet<RequestId>,
     last: u64,
     way: WayId,
@@ -167,7 +167,7 @@ impl Queue {
         self.admitted = None;
     }
 
-    /// Ends [`Queue::hold`].
+    /// Resumes dispatching requests after [`Queue::hold`].
     pub(super) const fn admit(&mut self) {
         self.admitted = ALL;
     }
@@ -181,8 +181,9 @@ impl Queue {
         self.requests.first_key_value().is_none_or(|(id, _)| self.admitted < Some(*id))
     }
 
-    /// Switches to a new route, once the previous one is fenced. `quiet` is the time since the device last
-    /// restarted: unflushed writes older than that may be lost, and newer ones are now durable.
+    /// Switches to a new route. The previous route must already be fenced. `quiet` is the time since the
+    /// device last restarted: unflushed writes from before the restart may be lost, and later writes are now
+    /// durable.
     pub(super) fn open(&mut self, quiet: Duration, now: Moment) {
         self.way = WayId(self.way.0 + 1);
         self.admitted = ALL;

@@ -71,7 +71,7 @@ fn next_flush_fails_if_the_target_restarted_during_a_route_change() {
 }
 
 #[test]
-fn cache_loss_is_reported_again_if_caller_dropped_the_failed_flush() {
+fn undelivered_flush_error_is_repeated_by_the_next_flush() {
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.submit(write(0), at(10));
     done(&mut owner, at(10));
@@ -111,7 +111,7 @@ fn unfinished_writes_are_resent_in_order_after_redirection() {
 }
 
 #[test]
-fn owner_resumes_direct_io_after_a_refused_redirect_unless_preempted() {
+fn refused_redirect_falls_back_to_direct_io_unless_preempted() {
     let refused = || Refusal::Unreachable("busy".into());
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.redirect(node(2));
@@ -120,8 +120,8 @@ fn owner_resumes_direct_io_after_a_refused_redirect_unless_preempted() {
     owner.asked(Err(refused()), at(2));
     assert_eq!((owner.way(), done(&mut owner, at(2))), (Way::Direct, 1));
 
-    // After a preemption, a refused redirect leaves the owner without a route. It then loses the LUN, because
-    // the holder is not one of its helpers.
+    // If the owner was preempted, it cannot fall back to direct I/O when the redirect is refused. It then
+    // loses the LUN, because the new holder (node 3) is not a node that it asked to forward I/O.
     owner.redirect(node(2));
     owner.preempted("taken");
     owner.asked(Err(refused()), at(3));
@@ -160,14 +160,14 @@ fn redirect_request_is_resent_if_the_helper_nodes_response_is_lost() {
         owner.redirect(node(2));
         assert_eq!(owner.poll_action(), ask(2));
         owner.asked(Err(Refusal::Unheard("the connection broke".into())), at(1));
-        assert_eq!((owner.way(), done(&mut owner, at(1))), (Way::Direct, 1), "its own claim may hold");
+        assert_eq!((owner.way(), done(&mut owner, at(1))), (Way::Direct, 1), "direct I/O must resume");
         owner.submit(write(0), at(2));
         found(&mut owner, taken());
         assert_eq!((owner.poll_action(), done(&mut owner, at(2))), (ask(2), 0));
         owner.asked(Ok(Continued { key: key(2, 6), quiet: LONG }), at(3));
         assert_eq!((owner.way(), done(&mut owner, at(3))), (Way::Through(node(2)), 1));
     }
-    // Each lost response resets the retry count, because the helper may hold the LUN.
+    // The owner keeps retrying while responses are lost, because the helper node may have claimed the LUN.
     let mut owner = Owner::new(node(1), key(1, 5));
     owner.redirect(node(2));
     for _ in 0..20 {
@@ -202,15 +202,17 @@ fn redirect_request_is_resent_if_the_helper_nodes_response_is_lost() {
     assert_eq!(owner.way(), Way::Lost);
 }
 
+/// A gap between the owner's epoch and the helper node's epoch means that another node may have held the LUN.
 #[test]
-fn redirect_fails_unless_helper_node_claims_lun_with_the_next_epoch() {
+fn redirect_requires_consecutive_claim_epochs() {
     for (next, follows) in [(key(2, 6), true), (key(2, 7), false), (key(2, 5), false), (key(3, 6), false)] {
         let mut owner = Owner::new(node(1), key(1, 5));
         owner.redirect(node(2));
         owner.asked(Ok(Continued { key: next, quiet: LONG }), at(1));
         assert_eq!(owner.way() == Way::Through(node(2)), follows, "{next}");
     }
-    // The holder has only parked its claim (same node and epoch), so no other node has taken the LUN.
+    // A parked key with the same node and epoch is a transient failure, because no other node has taken the
+    // LUN.
     let parked = ClaimKey { kind: KeyKind::Parked, ..ClaimKey::of(key(2, 6)).unwrap() }.key();
     assert_eq!(Refusal::of(key(2, 6), Some(parked), String::new()), Refusal::Unreachable(String::new()));
 }

@@ -136,8 +136,9 @@ fn failed_claim_does_not_change_whether_lun_is_reserved() {
     }
 }
 
+/// A stale key of the joining node itself is the exception: it is removed, whatever layout it encodes.
 #[test]
-fn key_with_other_disk_layout_blocks_shared_claim_unless_left_by_this_node() {
+fn nodes_with_different_disk_layouts_cannot_share_a_lun() {
     let mut whole_disk = KeyFlags::default();
     whole_disk.whole_disk = true;
     let sharer = ClaimKey::of(key(2, KeyKind::Shared, 3)).unwrap().key_with(whole_disk);
@@ -164,12 +165,12 @@ fn takeover_in_shared_mode_preempts_all_keys_of_other_software() {
     for victim in [Key(0xa2), Key(0xa3)] {
         let aborts =
             |sent: &Command| matches!(sent, Command::PreemptAndAbort { victim: of, .. } if *of == victim);
-        assert!(bench.sent.iter().any(aborts), "its writes end too");
+        assert!(bench.sent.iter().any(aborts), "a foreign key did not get PREEMPT AND ABORT");
     }
 }
 
 #[test]
-fn foreign_type_8_reservation_blocks_acquire_but_not_takeover() {
+fn foreign_all_registrants_reservation_requires_a_forced_claim() {
     let held = Some((None, ReservationType::ExclusiveAccessAllRegistrants));
     for mut machine in [machine(1), shared(1)] {
         let mut bench = Bench::used(&[(8, Key(0xa1)), (9, Key(0xa2))], held);
@@ -183,7 +184,7 @@ fn foreign_type_8_reservation_blocks_acquire_but_not_takeover() {
 }
 
 #[test]
-fn shared_mode_takeover_from_exclusive_owner_removes_foreign_keys() {
+fn takeover_in_shared_mode_also_removes_foreign_registrations() {
     let mut bench = Bench::new();
     let dead = bench.owner(1).key().unwrap();
     bench.unit.registered.insert(9, Key(0xabc));
@@ -204,12 +205,13 @@ fn foreign_registration_prevents_claiming_unreserved_lun() {
 
         let mut bench = Bench::used(&[(9, key(9, KeyKind::Exclusive, 1))], None);
         let events = bench.acquire(&mut Machine::new(machine.config));
-        assert!(matches!(events[..], [Event::Owned { .. }]), "a node that died as it began: {events:?}");
+        assert!(matches!(events[..], [Event::Owned { .. }]), "blocked by a peer's stale key: {events:?}");
     }
 }
 
+/// The key looks parked, but the LUN is unreserved, whereas parking always keeps the reservation.
 #[test]
-fn foreign_key_on_unreserved_lun_blocks_claim_even_if_it_looks_parked() {
+fn foreign_key_is_not_mistaken_for_a_finished_claim() {
     let looks =
         ClaimKey { cluster: NonZeroU16::new(8).unwrap(), node: id(9), kind: KeyKind::Parked, epoch: 1 };
     for mut machine in [machine(1), shared(1)] {
@@ -222,12 +224,13 @@ fn foreign_key_on_unreserved_lun_blocks_claim_even_if_it_looks_parked() {
 
         let mut bench = Bench::used(&[(9, key(9, KeyKind::Parked, 1))], None);
         let events = bench.acquire(&mut Machine::new(machine.config));
-        assert!(matches!(events[..], [Event::Owned { .. }]), "its own cluster has such keys: {events:?}");
+        assert!(matches!(events[..], [Event::Owned { .. }]), "blocked by a peer's parked key: {events:?}");
     }
 }
 
+/// With `Departure::directly`, the takeover then fails, even though the LUN is free again.
 #[test]
-fn takeover_as_direct_successor_fails_after_an_intervening_shared_claim() {
+fn takeover_detects_that_the_lun_was_shared_meanwhile() {
     let mut bench = Bench::new();
     let over = bench.owner(1).key().unwrap();
     let mut since = shared(2);
@@ -238,7 +241,7 @@ fn takeover_as_direct_successor_fails_after_an_intervening_shared_claim() {
     let now = Some(key(2, KeyKind::Parked, 5));
     assert_eq!(bench.run(&mut late), [Event::Failed(Failure::LostRace { now })]);
     assert_eq!(bench.unit.held, Some((None, SHARED)));
-    assert_eq!(bench.take_over(&mut late, over), [Event::Owned { epoch: 2 }], "control: else it is free");
+    assert_eq!(bench.take_over(&mut late, over), [Event::Owned { epoch: 2 }], "plain takeover failed");
 }
 
 #[test]
@@ -271,7 +274,7 @@ fn claim_fails_instead_of_overwriting_data_in_the_luns_last_mib() {
     let mut bench = Bench::used(&[(9, Key(0xabc))], Some((Some(9), KIND)));
     bench.unit.occupied = true;
     assert_eq!(bench.take_over(&mut machine(1), Key(0xabc)), occupied);
-    assert_eq!(bench.unit.block, vec![0; 512], "nothing was written over it");
+    assert_eq!(bench.unit.block, vec![0; 512], "the claim overwrote data in the last MiB");
 }
 
 #[test]
@@ -289,7 +292,7 @@ fn only_a_forced_claim_succeeds_after_target_lost_its_reservations() {
         assert_eq!(
             bench.take_over(&mut next, old),
             [Event::Failed(Failure::InformationLost)],
-            "of one of them"
+            "a takeover from a single node must not replace the lost reservation"
         );
         assert!(bench.unit.lost);
         let (resets, epoch) = (bench.unit.resets, if shares { 5 } else { 2 });
@@ -334,7 +337,7 @@ fn cloned_cluster_cannot_claim_the_original_clusters_lun() {
 }
 
 #[test]
-fn cluster_node_can_claim_lun_parked_from_the_cli() {
+fn cluster_node_can_claim_lun_after_the_claim_command_exits() {
     let left = ClaimKey {
         node: NodeId::of_name(&port(9).name),
         ..ClaimKey::of(key(9, KeyKind::Parked, 3)).unwrap()
@@ -344,8 +347,9 @@ fn cluster_node_can_claim_lun_parked_from_the_cli() {
     assert_eq!(bench.acquire(&mut machine), [Event::Owned { epoch: 4 }]);
 }
 
+/// `lunkeep-initiator claim` must have parked the LUN with the default cluster tag and node number.
 #[test]
-fn lun_with_other_cluster_tag_is_claimable_only_if_parked_with_cli_defaults() {
+fn any_cluster_can_claim_a_lun_prepared_with_default_cli_options() {
     use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };
@@ -356,7 +360,7 @@ fn lun_with_other_cluster_tag_is_claimable_only_if_parked_with_cli_defaults() {
         events != busy(Some(theirs))
     };
     assert!(takes(offered.key(), Some(peers(0))));
-    assert!(!takes(offered.key(), None), "another `claim` command");
+    assert!(!takes(offered.key(), None), "a claimant with no list of peers took the LUN");
     for refused in [
         ClaimKey { kind: KeyKind::Exclusive, ..offered }.key(),
         ClaimKey { cluster: 0xbeef.try_into().unwrap(), ..offered }.key(),
@@ -384,10 +388,10 @@ fn low_priority_claim_fails_if_another_node_registered_first() {
 }
 
 #[test]
-fn node_with_same_number_as_holder_fails_without_registering() {
+fn claim_with_duplicate_node_id_fails_without_registering() {
     let theirs = key(7, KeyKind::Exclusive, 3);
     let mut bench = Bench::used(&[(1, theirs)], Some((Some(1), KIND)));
     assert_eq!(bench.acquire(&mut machine(7).at(port(7))), busy(Some(theirs)));
     let registers = |sent: &Command| matches!(sent, Command::RegisterAndIgnore { .. });
-    assert!(!bench.sent.iter().any(registers), "each one is written to the target's disk");
+    assert!(!bench.sent.iter().any(registers), "the failed claim registered a key");
 }

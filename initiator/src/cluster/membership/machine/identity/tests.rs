@@ -104,13 +104,13 @@ fn node_that_lost_its_state_rejoins_with_a_higher_incarnation() {
 
 /// Negative control for the test above: skips the identity check at startup, which release 0.1.1 lacks.
 #[test]
-fn incarnation_is_reused_if_the_identity_check_is_skipped() {
+fn reinstalled_node_reuses_its_incarnation_without_the_startup_check() {
     let mut cluster = Cluster::running(1);
     cluster.hosts.pop();
     cluster.boot(1, None, "new");
     cluster.hosts[2].machine.checks.values_mut().for_each(|check| *check = Check::Passed);
     cluster.run(4000);
-    assert_eq!(cluster.admitted(), Some((1, "new".into())), "peers still discard its old state");
+    assert_eq!(cluster.admitted(), Some((1, "new".into())), "expected incarnation 1 with the new state");
 }
 
 #[test]
