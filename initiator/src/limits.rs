@@ -17,8 +17,9 @@ pub const REUSED_LEN_MAX: usize = TRANSFER_LEN_MAX as usize;
 /// data segment length.
 pub const TEXT_ROUNDS_MAX: u32 = 1024;
 
-/// How many connections may be dropped because the same request timed out on them. One more timeout ends the
-/// session: a target that answers pings on three connections, but never the request, has lost the request.
+/// Maximum number of connections that are dropped because the same request timed out on them. One more
+/// timeout ends the session: if the target answers pings on three connections but never answers the request,
+/// it has lost the request.
 pub const CONNECTIONS_GIVEN_UP_MAX: u32 = 2;
 
 /// Delay before a host's next address is tried in parallel, as RFC 8305 §5 recommends.
@@ -40,8 +41,9 @@ pub const REDIRECTS_MAX: u32 = 4;
 /// management prompt.
 pub const OUTPUT_LEN_MAX: usize = 1024 * 1024;
 
-/// Path slots per state directory, and so concurrent sessions per initiator name. Each claimed LUN needs one.
-/// Each open slot uses a socket and a lock file, of typically 1024 descriptors per process.
+/// Numbered initiator ports (path slots) per state directory, and so concurrent sessions per initiator name.
+/// Each claimed LUN needs a port. Each port in use takes a socket and a lock file, and a process is typically
+/// limited to 1024 descriptors.
 pub const SLOTS_MAX: u16 = 256;
 
 /// Retries after unit attentions. Each retry clears one, and targets queue only a few.
@@ -53,7 +55,7 @@ pub const LUNS_MAX: usize = 16384;
 /// Bytes per READ or WRITE in `read`, `write` and the block device, unless the target's limit is lower.
 pub const CHUNK_LEN: u32 = 1024 * 1024;
 
-/// Commands that `read` and `write` keep in flight.
+/// SCSI commands that the `read` and `write` subcommands keep in flight.
 pub const PIPELINE_DEPTH: usize = 8;
 
 /// Sessions per `bench` run: as many as a large cluster's target has, and below the usual limit of 1024 open
@@ -92,8 +94,8 @@ pub(crate) const REPLAY_BATCH_MAX: u64 = 8 << 20;
 /// LUN was restored to an earlier state.
 pub(crate) const WITNESSES_MAX: usize = 32;
 
-/// Blocks that one flush adds to the sample that is read back after an outage (see `WITNESSES_MAX`). The rest
-/// of the sample comes from earlier flushes, in case the newest blocks are overwritten.
+/// Number of blocks per flush that are remembered, to be read back after an outage (see `WITNESSES_MAX`).
+/// Blocks from earlier flushes are kept too, in case the newest blocks are overwritten.
 pub(crate) const WITNESSES_PER_FLUSH: usize = 4;
 
 /// Retries of an aborted or rejected command. Busy statuses are not counted, since they may persist.
@@ -118,7 +120,7 @@ pub const RELOGIN_LIMIT_MIN: Duration = Duration::from_secs(1);
 pub(crate) const ACTIVE_PORT_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const ACTIVE_PORT_POLL: Duration = Duration::from_millis(200);
 
-/// Consecutive unit attentions that a claim's command may receive before it fails.
+/// Consecutive unit attentions after which a command that acquires or maintains a claim is no longer retried.
 pub const CLAIM_ATTENTIONS_MAX: u32 = 32;
 
 /// How many session losses one claim attempt tolerates. A command is repeated after each loss. The caller
@@ -128,8 +130,9 @@ pub const CLAIM_SESSIONS_MAX: u32 = 16;
 /// How many times a claim attempt may start over because other nodes changed the state that it had read.
 pub const CLAIM_ROUNDS_MAX: u32 = 8;
 
-/// Maximum number of parked keys of departed nodes that a node removes when it joins a shared claim. Each
-/// removal makes the target update its reservation state. The next node to join removes the rest.
+/// Maximum number of leftover (parked) reservation keys of departed nodes that a node removes when it starts
+/// sharing a LUN. Each removal makes the target update its reservation state. The next node to join removes
+/// the rest.
 pub const CLAIM_TIDIED_MAX: usize = 64;
 
 /// Maximum number of attempts to get consistent results from READ KEYS and READ RESERVATION. These commands
@@ -173,8 +176,9 @@ pub const CLAIM_EVENTS_KEPT: usize = 256;
 /// Nodes per cluster. A heartbeat lists all of them and must fit in one Ethernet frame.
 pub const NODES_MAX: usize = 64;
 
-/// Former initiator identities that are remembered for each reinstalled node, so that the cluster still
-/// recognises claims made with them. Every node's report lists them.
+/// Number of former initiator identities that are remembered for each reinstalled node, so that the cluster
+/// still recognises the node's old reservations. Every node includes these identities in the state that it
+/// publishes.
 #[cfg(feature = "node")]
 pub(crate) const FORMER_ORIGINS_MAX: usize = 4;
 
@@ -284,8 +288,8 @@ pub const JOURNAL_LEN_MAX: u64 = 8 * 1024 * 1024;
 /// Concurrent clients of the control socket, including watchers.
 pub const CONTROL_CLIENTS_MAX: usize = 64;
 
-/// Length of the socket directory's path. A socket path has at most 107 bytes (unix(7)), of which 14 are
-/// needed within the directory.
+/// Maximum path length of the directory for NBD sockets. A socket path has at most 107 bytes (unix(7)), of
+/// which 14 are reserved for the part after the directory.
 pub const SOCKETS_PATH_MAX: usize = 93;
 
 /// Bytes per request on the control socket.
@@ -297,8 +301,8 @@ pub const OPEN_PAUSE: Duration = Duration::from_millis(500);
 /// Timeout for claiming one LUN. This includes the fence, for which the target waits on its storage.
 pub const CLAIM_LIMIT: Duration = Duration::from_secs(30);
 
-/// Timeout for flushing and parking a LUN. After the timeout the LUN stays reserved, and the next owner asks
-/// this node to confirm that it no longer uses the claim.
+/// Timeout for flushing a LUN and releasing (parking) its claim. After a timeout the LUN stays reserved, and
+/// the next owner must wait for this node to confirm that the reservation is unused.
 pub const PARK_LIMIT: Duration = Duration::from_secs(10);
 
 /// Timeout for a proxy node to accept a connection, identify itself or answer a read. It exceeds any stall
@@ -340,11 +344,12 @@ pub const OUTPUT_LINES_MAX: u32 = 200;
 /// The window of [`OUTPUT_LINES_MAX`].
 pub const OUTPUT_WINDOW: Duration = Duration::from_secs(60);
 
-/// Lease duration of an idle watchdog process. The lease is renewed when half of it has elapsed.
+/// Lease duration of a watchdog process whose resource group is not running on this node. The lease is
+/// renewed when half of it has elapsed.
 pub const GUARD_REST: Duration = Duration::from_secs(60);
 
-/// Delay before an idle watchdog process is started to replace one that exited, so that starting it does not
-/// slow down the group's handover.
+/// Delay before a resource group's exited watchdog process is replaced by an idle one, so that starting the
+/// process does not slow down the group's move to another node.
 pub const GUARD_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long to wait for a member to publish its state before groups are claimed without that information.
@@ -360,7 +365,8 @@ pub const CONTROL_LIMIT: Duration = Duration::from_secs(5);
 /// Bytes per lock name, enough for any file path.
 pub const LOCK_NAME_LEN_MAX: usize = 4096;
 
-/// Longest lock name that is stored verbatim. Six such entries fit in the smallest block.
+/// Longest lock name that is stored verbatim. Six lock entries with names of this length fit in the smallest
+/// disk block.
 pub const LOCK_PLAIN_NAME_LEN_MAX: usize = 64;
 
 /// The default time between SIGTERM and SIGKILL for the COMMAND of `lock`, `claim` and `attach`.
@@ -369,8 +375,9 @@ pub const LOCK_COMMAND_LIMIT: Duration = Duration::from_secs(5);
 /// Bytes of node state per datagram, so that it fits in an Ethernet frame.
 pub const STATE_PART_LEN: usize = 1200;
 
-/// How many membership agreement round numbers are reserved in the state file in advance, so that a view
-/// change rarely waits for a write. A round takes milliseconds, and 2^52 numbers are available.
+/// Number of rounds of the membership protocol that each write of the state file reserves in advance, so that
+/// a membership change rarely waits for the disk. A round takes milliseconds, and 2^52 round numbers are
+/// available.
 pub const EPOCHS_AHEAD: u64 = 64;
 
 /// Maximum retries of COMPARE AND WRITE on one coordinator LUN, after miscompares caused by other nodes'
@@ -393,8 +400,9 @@ pub const FOREIGN_NOTE_PAUSE: Duration = Duration::from_secs(60);
 /// Delay between attempts to write the membership state file.
 pub const MEMORY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a claim's command may go unanswered before TEST UNIT READY checks for a LUN reset, and the
-/// interval of further checks. It is above the normal latency of claim commands, and far below their timeout.
+/// While a command that acquires or maintains a claim is unanswered, TEST UNIT READY is sent at this interval
+/// to detect a LUN reset. The interval is above the normal latency of such commands, and far below their
+/// timeout.
 pub const CLAIM_SILENCE: Duration = Duration::from_millis(300);
 
 /// Retries of a shared claim after losing a race with other starting nodes.

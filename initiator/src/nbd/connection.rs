@@ -234,8 +234,8 @@ async fn write_replies<W: AsyncWrite + Unpin>(mut writer: W, mut replies: mpsc::
         };
         if let Err(error) = written.await {
             debug!(%error, "an NBD client is not reading its replies");
-            // Close the channel before this reply's permits are released, so that no further request is
-            // accepted.
+            // Close the channel before dropping `reply`. Dropping it releases semaphore permits, which would
+            // otherwise let the reader accept another request.
             replies.close();
             return;
         }

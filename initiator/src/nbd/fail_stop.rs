@@ -39,8 +39,8 @@ struct State {
     /// has shown to be harmless.
     warnings: AtomicU64,
     cleared: AtomicU64,
-    /// Counts of the modifying requests that need a flush to become durable: submitted, ended, and covered by
-    /// a successful flush.
+    /// These three fields count the modifying requests that need a flush to become durable: how many were
+    /// submitted, how many have ended, and how many a successful flush has covered.
     submitted: AtomicU64,
     ended: AtomicU64,
     flushed: AtomicU64,
@@ -108,8 +108,8 @@ impl State {
                 Ok(_) => {
                     self.flushed.fetch_max(covers, SeqCst);
                     self.cleared.fetch_max(warnings, SeqCst);
-                    // Check the device's events again, because the LUN's content may have been replaced while
-                    // the flush waited for a session.
+                    // Check the device's events again, because the LUN may have been reverted or restored
+                    // while the flush was waiting for a reconnect.
                     self.count_warnings();
                     self.check("flush", Outcome::Unknown)?;
                 }
@@ -169,12 +169,12 @@ impl FailStop {
         let state = &self.state;
         let warnings = state.count_warnings();
         if warnings > state.cleared.load(SeqCst) {
-            // Flush even if this node has not written: under a shared claim, data that it has read can be
-            // lost too.
+            // Flush even if this node has not written. On a shared LUN, it may have read other nodes'
+            // unflushed writes, which can be lost too.
             if let Err(IoError { cause, .. }) = self.flush().await
                 && state.is_dirty()
-                // Ignore a flush that the target refused. If writes had been lost, the block device would
-                // have failed the flush without sending it to the target.
+                // These errors come from the target, and so show that no writes were lost. After a loss, the
+                // block device fails the flush locally without sending it.
                 && !matches!(cause, Cause::ReservationConflict | Cause::ReadOnly | Cause::NotSupported)
             {
                 return Err(IoError { request, outcome: Outcome::Unknown, cause });
@@ -187,8 +187,8 @@ impl FailStop {
     async fn complete<T>(&self, request: &'static str, result: Result<T, IoError>) -> Result<T, IoError> {
         match &result {
             Ok(_) => self.verify(request).await?,
-            // This is an EIO from another node's NBD export. NBD carries no events that warn of lost writes,
-            // so flush to check for a loss.
+            // A device error without sense data is an EIO from the node that forwards this I/O over NBD. NBD
+            // has no events that warn of lost writes, so flush to check for a loss.
             Err(IoError { cause: Cause::Device { sense: None, .. }, .. }) => {
                 self.state.warnings.fetch_add(1, SeqCst);
                 self.verify(request).await?;
@@ -311,8 +311,9 @@ mod tests {
         }
     }
 
+    /// After each restart, the export flushes to check for lost writes.
     #[tokio::test]
-    async fn export_flushes_and_continues_if_target_restart_lost_no_writes() {
+    async fn export_survives_target_restart_if_no_writes_were_lost() {
         let (device, export) = dirty().await;
         for _ in 0..2 {
             device.announce(RESTART);

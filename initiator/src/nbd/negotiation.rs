@@ -167,7 +167,8 @@ impl<'a> Negotiation<'a> {
             option_reply(out, number, OptionReply::Info, &body);
         };
         put_info(info::EXPORT, &|body| self.put_size_and_flags(export, body));
-        // Sent even if not requested, because unaligned requests fail with EINVAL.
+        // Send the block sizes even if the client has not asked for them, because unaligned requests fail
+        // with EINVAL.
         let sizes = export.block_sizes();
         put_info(info::BLOCK_SIZE, &|body| {
             [sizes.minimum, sizes.preferred, sizes.maximum].into_iter().for_each(|size| body.put_u32(size));

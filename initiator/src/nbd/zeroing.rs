@@ -11,7 +11,8 @@ use tokio::sync::broadcast;
 use super::export::Export;
 use crate::block::{Answer, BlockDevice, Event, Geometry, Io, Refreshed};
 
-/// The name under which every server offers this view of its first export. NBD_OPT_LIST omits it.
+/// The export name that selects a variant of the server's first export on which TRIM always zeroes.
+/// NBD_OPT_LIST omits this name.
 pub(super) const NAME: &str = "lunkeep:trim-zeroes";
 
 pub(super) fn view(export: &Export) -> Export {

@@ -60,27 +60,27 @@ pub(super) struct Cleanup {
     pub(super) directory: PathBuf,
     pub(super) guards: Guards,
     pub(super) listener: Listener,
-    /// Stop records built from the configuration, used to probe resources that have no record on disk. If the
-    /// group has no records on disk at all, a resource is assumed to have been started if its entry here has
-    /// `boot` set.
+    /// Descriptions of how to probe and stop each configured resource, for resources that have no stop record
+    /// in `directory`. If `directory` has no records at all, each resource whose `boot` field is set here is
+    /// assumed to have been started.
     pub(super) configured: Vec<Record>,
-    /// Whether to use `configured` only if `directory` disappeared while the group was running.
+    /// If true, `configured` is ignored unless `directory` disappeared while the group was running.
     pub(super) only_if_lost: bool,
     /// Resources whose `stop` is not retried if it fails once more.
     pub(super) abandon: BTreeSet<String>,
 }
 
 impl Cleanup {
-    /// Runs the clean-up. `stops` has the results that the group's last guard reported. All processes of that
-    /// guard must be dead.
+    /// Stops the group's leftover resources. `stops` has the results of the `stop` commands that the group's
+    /// previous guard process ran. All processes under that guard must be dead.
     pub(super) async fn run(self, stops: Stops) -> Vec<Cleaned> {
         let directory = self.directory.clone();
         let error = match self.try_run(stops).await {
             Ok(outcome) => return outcome,
             Err(error) => error,
         };
-        // If the stop records show no resource started in this boot, ban the group from this node only.
-        // Failing to write the records for probes, for example on a full disk, must not block other nodes.
+        // The clean-up itself failed, for example because the disk is too full to write stop records. If no
+        // resource was started since boot, ban the group from this node but let other nodes start it.
         let records = spawn_blocking(move || Record::list(&directory)).await;
         let is_idle =
             matches!(records, Ok(Ok(records)) if !records.iter().any(|(_, record)| record.is_current()));
@@ -109,7 +109,8 @@ impl Cleanup {
     }
 }
 
-/// Lists the stop records in `directory`, after adding records and raising timeouts from `configured`.
+/// Updates the stop records in `directory` from `configured`, and returns them. Adds records for resources
+/// that must be probed or stopped, and raises stop timeouts that are below the configured value.
 fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf, Record)>> {
     let mut records = Record::list(directory)?;
     let has_records = !records.is_empty();
@@ -119,7 +120,8 @@ fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf
             Some((path, stored)) if stored.stop.timeout < current.stop.timeout => {
                 extend_timeout(directory, path, current.stop.timeout)?;
             }
-            // A `run` process needs no probe, because it cannot outlive its guard and its supervisor.
+            // Add a record if the resource is assumed to be started or must be probed. A `run` resource needs
+            // no probe, because its process cannot outlive its guard and its supervisor.
             None if current.is_current() || (current.probe.is_some() && !current.process) => {
                 let path = directory.join(format!("{}.probe", current.resource));
                 current.write(&path)?;
@@ -131,8 +133,8 @@ fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf
     Ok(records)
 }
 
-/// Raises the timeout in a stored record. A `stop` that timed out under an earlier configuration or release
-/// would otherwise time out at every retry.
+/// Raises the `stop` timeout in the stop record at `path`. Otherwise a timeout that was too short in an
+/// earlier configuration or release would make every retry fail.
 fn extend_timeout(directory: &Path, path: &Path, timeout: Duration) -> io::Result<()> {
     // The guard of an earlier daemon may be reading or removing the record.
     let lock = File::open(directory)?;
@@ -167,8 +169,9 @@ fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> i
 fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     match (record.agent, record.is_current()) {
         _ if record.process || is_abandoned => Consequence::None,
-        // Ignore the failure for plain commands if the resource was not started in this boot: `monitor` may
-        // have seen another node's service, and `stop` may fail for a resource that is not running.
+        // Ignore the failure if the resource uses shell commands and was not started since boot. Its
+        // `monitor` may have detected the service on another node, and its `stop` may fail when nothing is
+        // running.
         (Agent::Commands, false) => Consequence::None,
         (_, true) => Consequence::Reset,
         // Do not reset the node for a resource that was not started in this boot, as that would cause a
@@ -189,8 +192,8 @@ pub(super) async fn former_groups(
     for entry in std::fs::read_dir(directory(folder)).into_iter().flatten().flatten() {
         let group = entry.file_name().to_string_lossy().into_owned();
         if !is_current(&group) {
-            // Do not retry a plain `stop` command that fails. For these groups, only OCF agents and systemd
-            // units are retried, and only when the daemon restarts.
+            // Try a user-defined `stop` command only once. In a group that this node may no longer run, only
+            // OCF agents and systemd units are retried, at the next daemon start.
             let records =
                 Record::list(&entry.path()).unwrap_or_default().into_iter().map(|(_, record)| record);
             let plain = records.filter(|record| record.agent == Agent::Commands);

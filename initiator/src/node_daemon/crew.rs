@@ -66,7 +66,7 @@ pub struct Crew {
     ended: Option<CancellationToken>,
     /// The directory that records how to stop each resource. If `None`, no `stop` command runs after a kill.
     records: Option<PathBuf>,
-    /// Whether the current guard may have resources to stop.
+    /// Whether the current guard process has started a resource that has a `stop` command.
     has_records: bool,
     cleaned: (UnboundedSender<Vec<Cleaned>>, UnboundedReceiver<Vec<Cleaned>>),
     io: watch::Sender<IoState>,
@@ -82,7 +82,8 @@ pub struct Crew {
 }
 
 impl Crew {
-    /// `group` tags the events. `state` is the node's state directory, which holds the stop records.
+    /// Creates the resource runner for the group with index `group`, which is included in each event. `state`
+    /// is the node's state directory, where the runner records how to stop each started resource.
     pub(crate) fn for_group(
         group: usize,
         spec: Arc<GroupSettings>,
@@ -113,14 +114,16 @@ impl Crew {
         }
     }
 
-    /// Stops the resources that have a stop record or that a probe finds running. [`News::Killed`] follows
-    /// with the next generation ([`Crew::life`]). `environment` is for the probes.
+    /// Stops leftover resources: those that are recorded as started, and those that `monitor` finds running
+    /// when it is run with `environment`. Increments the generation ([`Crew::life`]), and sends
+    /// [`News::Killed`] when done.
     pub(super) fn clean(&mut self, environment: &[(String, String)], request: CleanupRequest) {
         let ended = self.end_with(self.cleanup(environment, request));
         self.report_killed(ended);
     }
 
-    /// Takes the results of a finished clean-up. They are available before [`News::Killed`] is sent.
+    /// Returns the per-resource results of stopping leftover resources, once that has finished. The results
+    /// are available before [`News::Killed`] is sent.
     pub(super) fn poll_cleaned(&mut self) -> Option<Vec<Cleaned>> {
         self.cleaned.1.try_recv().ok()
     }
@@ -182,8 +185,8 @@ impl Crew {
         }
     }
 
-    /// Keeps an idle guard ready while the group is not on this node, because starting a guard and moving it
-    /// into its cgroup takes longer than a claim.
+    /// Keeps an idle guard process running while the group is not on this node. This speeds up failover,
+    /// because starting a guard and moving it into its cgroup takes longer than claiming the LUNs.
     pub fn rest(&mut self, now: Moment) {
         let until = now + GUARD_REST;
         if self.guard.is_none() && now >= self.rests_from {
@@ -214,8 +217,8 @@ impl Crew {
         let stop = CancellationToken::new();
         self.stops.insert(resource, stop.clone());
         let record = cleanup::record(&self.spec, resource, &self.environment);
-        // The file name includes this guard's ID, so that the guard of an earlier daemon never stops a
-        // resource that was started later.
+        // Put the guard's PID in the stop record's file name. Otherwise a guard left by an earlier daemon
+        // could mistake the record for its own, and stop the newly started resource.
         let record = self.records.as_ref().zip(record).map(|(directory, record)| {
             let path = directory.join(format!("{}.{}", spec.name, guard.id()));
             (path, Record { boot: Some(Record::this_boot()), ..record })
@@ -250,7 +253,8 @@ impl Crew {
         }
     }
 
-    /// Kills and stops all resources. [`News::Killed`] follows with the next generation ([`Crew::life`]).
+    /// Kills the group's processes and stops its resources. Increments the generation ([`Crew::life`]), and
+    /// sends [`News::Killed`] when done.
     pub fn kill(&mut self) {
         let ended = self.end();
         self.report_killed(ended);
@@ -374,9 +378,9 @@ impl ResourceTask {
         tell(News::Stopped(place, stopped));
     }
 
-    /// Whether a failed `stop` can be ignored. This requires that `start` has failed too, and one of the
-    /// following: `start` could not be executed, the failure is permanent, or the resource has no `monitor`
-    /// to detect leftovers.
+    /// Whether a failed `stop` command can be ignored because `start` had failed too. True only if `start`
+    /// could not be executed, the failure is permanent, or the resource has no `monitor` command that could
+    /// detect a partial start.
     fn has_left_nothing(&self) -> bool {
         let unverifiable = self.start_not_run
             || self.spec.monitor.is_none()
@@ -396,14 +400,15 @@ impl ResourceTask {
             Start::Command(words) => {
                 self.is_starting = true;
                 let started = self.command(Operation::Start, &words).await;
-                // Leave the flag set if `start` timed out, because its process may still be alive.
+                // Leave `is_starting` set if the `start` command timed out, because its process may still be
+                // alive.
                 self.is_starting = self.helper.is_some();
                 started
             }
             Start::Process(words) => {
                 let mut process = self.launch(Operation::Run, &words);
-                // Store the process before waiting for it to start, so that a stop need not wait for the
-                // exec.
+                // Save the process handle before waiting for `exec`, so that the resource can be stopped
+                // during the wait.
                 self.process = Some(process.clone());
                 process.began().await.map_err(|exit| exit.to_string())?;
                 match timeout(limit, self.ready()).await {

@@ -132,7 +132,7 @@ struct Daemon {
     checksum: u32,
     /// The report that was last published.
     report: Report,
-    /// See [`Wishes::origins`].
+    /// The fingerprint of this node's initiator ports; see [`Wishes::origins`].
     origin: Origin,
     peers: Peers,
     wishes: Wishes,
@@ -273,7 +273,8 @@ pub(crate) async fn serve(
         format!("{kept}, process {}", std::process::id()),
     );
     let result = daemon.event_loop(&mut ends, &mut events, &mut crews, &mut storage, &mut orders).await;
-    // After a second signal, wait only briefly: the guards stop their resources even without the daemon.
+    // After a second shutdown signal, wait only briefly for the groups to stop. The guard processes finish
+    // stopping the resources even if the daemon exits.
     let patience = if matches!(result, Err(EndError::Hurried)) { FENCE_SLACK } else { Duration::MAX };
     drop(timeout(patience, daemon.kill()).await);
     daemon.member.leave().await;
@@ -299,7 +300,7 @@ impl Daemon {
         loop {
             tokio::select! {
                 event = events.recv() => {
-                    // Handle all pending events before replanning once.
+                    // Drain all pending membership events, so that `decide` runs only once for the batch.
                     let mut next = event.ok();
                     while let Some(event) = next {
                         match event {
@@ -330,8 +331,9 @@ impl Daemon {
             self.decide();
             if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
                 let waited = now().saturating_sub(*idle_since.get_or_insert_with(now));
-                // Wait for the other members to learn which groups this node blocks after failed stops. The
-                // wait is limited, because nodes of earlier releases never confirm that.
+                // Before exiting, wait until the other members know which groups have resources that failed
+                // to stop here. The wait is limited, because nodes of earlier releases never acknowledge that
+                // state.
                 if (self.are_blocks_known() || waited >= REPORT_WAIT) && !self.may_miss_block(waited) {
                     return self.report_blocks_at_exit();
                 }
@@ -347,16 +349,16 @@ impl Daemon {
         let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
         reports.any(|(node, report)| {
             let mut held = report.groups.iter().filter(|(_, share)| share.phase.holds());
-            // Also wait briefly for nodes that do not report `Leaving`, since they may have begun to shut
-            // down at the same time as this node.
+            // Wait briefly even for a node that does not report `Leaving`. It may have begun to shut down at
+            // the same time as this node, and its report may not have arrived yet.
             let limit =
                 if report.standing == Standing::Leaving { LEAVE_WAIT } else { 2 * self.cluster.heartbeat };
             waited < limit && held.any(|(group, _)| self.wishes.block(group, node) != Block::Active)
         })
     }
 
-    /// Fails if a failed stop on this node blocks a group while the node lacks quorum, because no majority of
-    /// the nodes can then store the block.
+    /// Returns an error if this node is exiting without quorum after a resource failed to stop. A majority of
+    /// the nodes may then be unaware that the group must not start elsewhere.
     fn report_blocks_at_exit(&self) -> Result<(), EndError> {
         let mut groups = self.cluster.groups.iter().map(|group| &group.name);
         match groups.find(|group| self.view.is_none() && self.wishes.block(group, self.me) == Block::Active) {
@@ -398,12 +400,13 @@ impl Daemon {
         }
     }
 
-    /// Whether every resource that should have stopped has.
+    /// Returns false if a resource could not be stopped and the node must be reset to stop it.
     fn is_clean(&self, now: Moment) -> bool {
         !self.slots.iter().any(|slot| slot.group.needs_reset(now))
     }
 
-    /// Reads the current view and reports. A view can expire without an event.
+    /// Reads the current membership view and the nodes' reports. The view must be polled, because it can
+    /// expire without a membership event.
     fn read_reports(&mut self) {
         let snapshot = self.snapshots.borrow_and_update().clone();
         let view = snapshot.view().cloned();
@@ -454,7 +457,8 @@ impl Daemon {
             }
             self.reports.insert(node, (state, report));
         }
-        // Include nodes that send a valid report but publish no initiator port. They run an older version.
+        // Nodes of older releases publish no initiator port. Add them to `peers` anyway if they send a valid
+        // report.
         let older =
             self.reports.iter().filter(|(_, (_, report))| report.is_some()).map(|(node, _)| (*node, None));
         let known = self.wishes.origins().map(|(node, origin)| (node, Some(origin)));
@@ -589,7 +593,8 @@ impl Daemon {
             if group.overtakes(self.wishes.place(&spec.name)) {
                 overtaken.push(spec.name.clone());
             }
-            // Renew the lease first, since starting a resource needs it.
+            // Renew the guard process's lease before executing any actions, because resources can start only
+            // under a valid lease.
             if !group.is_away() {
                 crew.lease(group.lease());
                 crew.observe_claim(now, group.confirmed_at());
@@ -628,8 +633,8 @@ impl Daemon {
                 }
             }
             if crew.is_stuck(now) {
-                // A guard that is still stuck here is idle and has started no resources, so just shut it
-                // down.
+                // If the guard process is still hung at this point, it has started no resources, so it can
+                // simply be shut down.
                 tokio::spawn(crew.end());
             }
         }
@@ -652,7 +657,8 @@ impl Daemon {
             *shown = status;
             differs
         });
-        // Idle guards start last, so that they delay nothing urgent.
+        // Start guard processes in advance for the groups that are not running here. Do this last, so that it
+        // delays nothing urgent.
         let away = self.slots.iter_mut().filter(|slot| slot.storage.is_some() && slot.group.is_away());
         away.filter(|_| self.standing == Standing::Ready).for_each(|slot| slot.crew.rest(now));
     }
@@ -677,7 +683,7 @@ impl Daemon {
     }
 }
 
-/// The environment variables that say where a resource runs.
+/// The environment variables that identify a resource's cluster, node and group.
 fn names(cluster: &ClusterSettings, me: NodeId, group: &str) -> [(String, String); 5] {
     [
         ("LUNKEEP_CLUSTER", cluster.name.clone()),
@@ -757,7 +763,8 @@ async fn listen(place: &StorageContext, slots: &[Slot]) -> Result<JoinSet<()>, E
     Ok(listening)
 }
 
-/// Builds the coordinators' login settings, and takes a path slot for each session, starting at `first`.
+/// Builds the login settings for the coordinator (tie-breaker) LUNs, and locks an initiator port for each
+/// session. The ports have consecutive slot numbers, starting at `first`.
 fn coordinators(place: &StorageContext, first: u16) -> Result<(Vec<PathSlot>, Vec<CoordinatorUnit>), String> {
     let units = (first..).zip(&place.cluster.coordinators).map(|(number, spec)| {
         let (slot, config) = storage::login_config(place, number, spec)?;

@@ -91,8 +91,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Counts the event, and returns whether it reports a refused claim with the same reason as the previous
-    /// refusal. Repeats are common, since claims are retried several times a second.
+    /// Counts the event. Returns true if it reports that claiming the group's LUNs failed for the same reason
+    /// as last time. Such repeats are common, since claims are retried several times a second.
     fn note(&mut self, record: &Entry) -> bool {
         let Some(group) = &record.group else { return false };
         *self.counts.entry((record.event, group.clone(), record.resource.clone())).or_default() += 1;
@@ -311,8 +311,9 @@ fn append(path: &Path) -> io::Result<File> {
 mod tests {
     use super::*;
 
+    /// Kinds added after release 0.1.1 use an older kind in `event`, and their own name in `subtype`.
     #[test]
-    fn event_kinds_added_after_0_1_1_use_the_subtype_field() {
+    fn new_event_kinds_are_serialized_backward_compatibly() {
         for (event, fields) in [
             (EventKind::Lost, r#""event":"lost""#),
             (EventKind::WritesLost, r#""event":"lost","subtype":"writes_lost""#),
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_claim_refusal_with_same_reason_is_detected() {
+    fn identical_claim_failures_are_marked_as_repeats() {
         let mut inner = Inner::default();
         let (refused, claimed) = (EventKind::Refused, EventKind::Claimed);
         let events = [(refused, "x"), (refused, "x"), (refused, "y"), (claimed, ""), (refused, "y")];

@@ -16,8 +16,8 @@ use crate::cluster::membership::driver;
 use crate::iscsi::engine::state::StateFolder;
 use crate::nbd::Socket;
 
-/// Runs the checks without changing anything, and returns the addresses whose port is in use. With
-/// `elsewhere` the node may belong to another machine, so its addresses need not exist here.
+/// Checks that `node` can start, without changing anything, and returns its addresses whose port is already
+/// in use. If `elsewhere` is true, the node may run on another machine, so its addresses need not exist here.
 ///
 /// Fails with [`EndError::Local`] if a later start may succeed, and with [`EndError::Wrong`] otherwise.
 pub(crate) fn check(

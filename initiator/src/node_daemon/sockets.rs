@@ -30,7 +30,7 @@ pub(super) enum SocketsError {
     Name(PathBuf),
 }
 
-/// The directory, which is private to this user and is removed on drop.
+/// The directory for the node's NBD sockets. It is private to this user, and is removed on drop.
 #[derive(Debug)]
 pub(super) struct Sockets {
     path: PathBuf,

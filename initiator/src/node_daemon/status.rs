@@ -57,8 +57,9 @@ pub struct GroupStatus {
     /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` after `cluster stop`, or
     /// [`UNKNOWN`].
     pub state: String,
-    /// The node that holds or blocks the group. Of several such nodes, the node in the most advanced phase is
-    /// shown; [`GroupStatus::holders`] lists all holders.
+    /// The node that holds the group, or on which a resource failed to stop. If several nodes hold it, the
+    /// newest exclusive claim is preferred, then the most advanced phase; [`GroupStatus::holders`] lists all
+    /// holders.
     pub node: Option<String>,
     /// The node through which `node` reaches the LUNs, if it does not reach them directly.
     pub through: Option<String>,
@@ -150,7 +151,7 @@ impl GroupStatus {
         self.nodes.iter().filter(|share| share.state == UNKNOWN).map(|share| share.name.as_str())
     }
 
-    /// Explains why the group is blocked and how to proceed, if it is.
+    /// If a failed stop prevents the group from starting, returns a message with the cause and the remedy.
     pub(crate) fn explain_block(&self) -> Option<String> {
         let ShareStatus { name: node, trouble, .. } = self.blockers().next()?;
         Some(format!(
@@ -170,14 +171,14 @@ impl GroupStatus {
         let share = |node: &NodeId| -> Option<&Share> {
             situation.members.get(node).and_then(|report: &Report| report.groups.get(&group.name))
         };
-        // Do not show a node as blocked while it still has the claim: it is retrying the stop, which may yet
-        // succeed.
+        // After a failed stop, show the node as `blocked` only once it has released the LUNs. Until then it
+        // is retrying the stop, which may yet succeed.
         let is_blocked = |node: NodeId| {
             situation.wishes.block(&group.name, node) == Block::Active
                 && share(&node).is_none_or(|share| share.epoch.is_none())
         };
-        // A report is stale if another node has since taken over the group, unless the report already shows
-        // the group as stopping.
+        // Distrust a node's report if another node has since taken over the group. A report in the `Stopping`
+        // phase is still used.
         let is_stale = |node: NodeId| {
             absent.is_superseded(&group.name, node)
                 && share(&node).is_some_and(|share| share.phase != Phase::Stopping)
@@ -188,7 +189,8 @@ impl GroupStatus {
         let shares = shares.filter(|(node, _)| !is_blocked(*node) && !is_stale(*node));
         let there = shares.filter(|(_, share)| share.phase != Phase::Away).max_by_key(|(node, share)| {
             let rank = [Phase::Claiming, Phase::Stopping, Phase::Starting, Phase::Online];
-            // Ignore the epochs of a shared group, because they do not order its nodes' claims.
+            // Compare claim epochs only for an exclusive group. In a shared group, a higher epoch does not
+            // mean a newer claim.
             let epoch = share.epoch.filter(|_| !group.is_shared());
             (epoch, rank.iter().position(|phase| *phase == share.phase), std::cmp::Reverse(*node))
         });

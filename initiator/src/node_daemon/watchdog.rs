@@ -8,7 +8,7 @@ use std::path::Path;
 use super::policy::Moment;
 use crate::limits::WATCHDOG_INTERVAL;
 
-/// An armed device. It stays armed when this is dropped.
+/// An armed watchdog device. Dropping this value does not disarm the device.
 pub(super) struct Watchdog {
     device: File,
     next: Moment,
@@ -16,7 +16,7 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Opening the device starts its timer.
+    /// Opens the watchdog device, which starts its timer.
     pub(super) fn arm(path: &Path) -> io::Result<Self> {
         Ok(Self { device: File::options().append(true).open(path)?, next: Moment::ZERO, is_failing: false })
     }

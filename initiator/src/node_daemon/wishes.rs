@@ -73,7 +73,8 @@ pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
     })
 }
 
-/// After a failure, tries again every [`RETRY`] and once more at the end.
+/// Writes the states received from `asked` to `path`. A failed write is retried every [`RETRY`], and once
+/// more when the channel closes.
 async fn write(path: PathBuf, mut asked: UnboundedReceiver<Asked>) {
     let mut unstored: Option<Wishes> = None;
     loop {

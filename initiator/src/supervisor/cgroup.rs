@@ -58,7 +58,8 @@ impl Cgroups {
         let run = getrandom::u32().map_err(|error| format!("cannot get random bytes: {error}"))?;
         let prefix = own.join(format!("lunkeep-{run:08x}-"));
         let prefix = prefix.to_str().ok_or_else(|| at(&own, &"the name is not valid UTF-8"))?.to_owned();
-        // Record the prefix before the first cgroup exists.
+        // Store the name prefix before creating any cgroup, so that the next daemon can find them all after a
+        // crash.
         fs::write(&memo, &prefix).map_err(|error| at(&memo, &error))?;
         let cgroups = Self { prefix, next: Arc::default() };
         let first = cgroups.create("trial").map_err(|error| at(&own, &error))?;
@@ -214,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truncated_cgroup_name_prefix_is_rejected() {
+    fn incomplete_cgroup_name_prefix_is_rejected() {
         let prefix = "/sys/fs/cgroup/system.slice/lunkeep-node.service/lunkeep-0123abcd-";
         assert!(is_prefix(prefix));
         for len in 0..prefix.len() {

@@ -20,7 +20,8 @@ fn known() -> MutexGuard<'static, Vec<Pid>> {
 /// Makes this process a subreaper. Its existing children, for example children inherited from a shell through
 /// `exec`, do not count as orphans.
 pub(crate) fn adopt_orphans() -> io::Result<()> {
-    // Scan /proc only if this process already has children, which is rare.
+    // Record any existing descendants as known. Test for children with `waitid` first, because there are
+    // rarely any and listing them scans /proc.
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok() {
         let mut known = known();
         let present = tree::below(getpid(), &known)?;
@@ -29,7 +30,7 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
     tree::become_subreaper()
 }
 
-/// Starts a child. It and its descendants do not count as orphans until [`forget`] is called.
+/// Spawns a child process. `orphans` omits the child and its descendants until [`forget`] is called for it.
 pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     // Lock the list before spawning, so that a concurrent scan cannot mistake the new child for an orphan.
     let mut known = known();

@@ -32,8 +32,8 @@ pub(crate) struct Program {
     pub(crate) arguments: Vec<OsString>,
     /// Variables to add to the environment that the program inherits.
     pub(crate) environment: Vec<(String, OsString)>,
-    /// Whether to stay in the owner's process group, so that the program can read the terminal and gets its
-    /// signals.
+    /// Whether the program stays in the calling process's process group, so that it can read from the
+    /// terminal and receives signals such as Ctrl-C.
     pub(crate) foreground: bool,
 }
 
@@ -49,17 +49,17 @@ pub(crate) fn main() -> io::Result<()> {
         let child =
             command.spawn().map_err(|error| io::Error::other(format!("{}: {error}", name.display())))?;
         if foreground {
-            // The program has inherited the owner's process group. Leave that group, so that Ctrl-Z cannot
-            // stop the supervisor. Leave the session too, or the supervisor would affect whether the owner's
-            // process group counts as orphaned.
+            // The program has now inherited the process group of the supervisor's parent. Move the supervisor
+            // out of that group, so that Ctrl-Z cannot stop it. Use a new session, because otherwise the
+            // supervisor would affect whether the group counts as orphaned.
             let _ = setsid();
         }
         Ok(child)
     })
 }
 
-/// Passes the owner's standard input over the control socket (unix(7)). The supervisor cannot inherit it,
-/// because its own standard input is that socket.
+/// Passes this process's standard input to the supervisor over the control socket (unix(7)). The supervisor
+/// cannot inherit the descriptor, because its own standard input is that socket.
 fn send_input(socket: &std::os::unix::net::UnixStream) -> io::Result<()> {
     let input = io::stdin();
     let descriptors = [input.as_fd()];
@@ -84,7 +84,7 @@ fn receive_input() -> io::Result<OwnedFd> {
 /// What [`Supervised::next`] reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The lease has expired, and the tree is being stopped.
+    /// The lease was not renewed in time, so the program and its descendants are being terminated.
     Expired(Lease),
     /// The whole tree has exited.
     Ended(Status),
@@ -119,8 +119,8 @@ impl Supervised {
         let reply = loop {
             match timeout(RESUME_INTERVAL, this.receive()).await {
                 Ok(reply) => break reply,
-                // Resume the supervisor, in case the program has started and sent it a stop signal before it
-                // could reply.
+                // No reply yet. Send SIGCONT to the supervisor, in case the newly started program has
+                // suspended it with a signal.
                 Err(_) => this.resume(),
             }
         };
@@ -141,7 +141,8 @@ impl Supervised {
 
     /// Sends SIGCONT to the supervisor, in case a signal has stopped it.
     fn resume(&self) {
-        // The supervisor is not reaped before the cleanup, so its PID cannot have been reused.
+        // Signal the supervisor only before cleanup has begun. Cleanup reaps it, after which its PID could be
+        // reused.
         if self.cleanup.is_none() {
             let _ = kill_process(self.supervisor, Signal::CONT);
         }
@@ -195,14 +196,14 @@ fn spawn_supervisor(foreground: bool) -> io::Result<(Pid, UnixStream)> {
     Ok((Pid::from_child(&child), UnixStream::from_std(ours)?))
 }
 
-/// A shell that kills the program if its standard input closes before it has read a line. The owner and the
-/// supervisor have the same executable and similar names, so a kill by name hits both and leaves only this
-/// shell.
+/// A shell that kills the program if both this process and the supervisor die. They have the same executable
+/// and similar names, so a kill by name hits both. The shell acts if its standard input closes before it has
+/// read a line.
 struct Backstop(Child);
 
 impl Backstop {
-    /// Starts the shell, or returns `None` if that fails. `victim` is the PID to kill, or a process group if
-    /// negative.
+    /// Starts the shell, or returns `None` if that fails. `victim` is the PID that the shell is to kill, or a
+    /// negated process group ID.
     fn start(victim: i32) -> Option<Self> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", "trap '' HUP INT TERM; read -r _ || kill -s KILL -- \"$0\"", &victim.to_string()]);

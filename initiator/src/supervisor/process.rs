@@ -40,7 +40,8 @@ pub(crate) fn ignore_signals() -> io::Result<Vec<unix::Signal>> {
     kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0).map(signal).collect()
 }
 
-/// Supervises one program for the owner at the other end of standard input. `spawn` starts it, and may block.
+/// Supervises one program on behalf of the parent process, which sends requests over the socket on standard
+/// input. `spawn` starts the program, and may block.
 pub(crate) fn serve<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Child>) -> io::Result<()> {
     set_name(c"lunkeep-warden")?;
     tree::become_subreaper()?;
@@ -172,7 +173,8 @@ impl Schedule {
         self.lease.terminate_at.min(self.lease.kill_at)
     }
 
-    /// Returns the lease if it has just expired.
+    /// If the lease has expired, schedules SIGTERM and SIGKILL and returns the lease. Each expiry is returned
+    /// only once.
     fn expire(&mut self, now: Duration) -> Option<Lease> {
         let lease =
             (now >= self.lease_end()).then(|| std::mem::replace(&mut self.lease, Lease::UNLIMITED))?;

@@ -10,12 +10,12 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// The owner's first message.
+/// The first message to a supervisor, which names the program to run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Start<P> {
     pub(crate) program: P,
-    /// The grace time for descendants that remain when the program exits by itself. With `None` they keep
-    /// running, as children of the owner.
+    /// The time between SIGTERM and SIGKILL for descendants that remain when the program exits by itself.
+    /// With `None` they keep running, as children of the supervisor's parent.
     pub(crate) leftovers: Option<Duration>,
     pub(crate) lease: Lease,
 }
@@ -32,7 +32,8 @@ pub(crate) enum Request {
     Kill,
 }
 
-/// The times at which the supervisor signals the tree unless the lease is renewed, as readings of [`now`].
+/// The times, on the clock of [`now`], at which the supervisor sends SIGTERM and SIGKILL to the process tree
+/// unless the lease is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) terminate_at: Duration,
@@ -52,7 +53,8 @@ pub(crate) enum Reply {
     Failed(String),
     /// This lease was not renewed in time, and the tree is being stopped.
     Expired(Lease),
-    /// The program has exited, and so have all descendants that are not kept. This is the last reply.
+    /// The program has exited. So have its descendants, unless `Start::leftovers` lets them keep running.
+    /// This is the last reply.
     Ended(Status),
 }
 

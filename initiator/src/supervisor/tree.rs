@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn zombie_with_threads_is_alive() {
         assert!(has_ended('Z', 1) && has_ended('X', 0));
-        assert!(!has_ended('Z', 2), "the first thread alone has ended");
+        assert!(!has_ended('Z', 2), "a zombie with a live thread counts as exited");
         assert!(!has_ended('S', 1) && !has_ended('D', 1));
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// The number of attempts that are skipped after a call that took exactly the time limit. A slower call
-/// causes proportionally more skips.
+/// After a slow call, the number of attempts to skip is this constant times the ratio of the call's duration
+/// to the time limit.
 const SKIPS_PER_LIMIT: u32 = 16;
 const SKIPS_MAX: u32 = 1024;
 

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_buffer_keeps_its_guard_until_last_slice_is_dropped() {
+    fn guard_is_dropped_with_the_last_slice_of_a_buffer() {
         let guard = std::sync::Arc::new(());
         let slice = Buffer::new(512).freeze(guard.clone()).slice(1..2);
         assert_eq!(std::sync::Arc::strong_count(&guard), 2);

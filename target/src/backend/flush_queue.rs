@@ -48,8 +48,8 @@ impl FlushQueue {
         }
     }
 
-    /// Flushes once for all waiting requests. A further round is queued as a new job, so that a busy LUN does
-    /// not monopolise the thread.
+    /// Flushes once for all waiting requests. If more requests arrive meanwhile, their flush is queued as a
+    /// new job, so that a busy LUN does not monopolise the thread.
     fn run(self: Arc<Self>) {
         let round = self.lock().next_round.take();
         let Some(Round { disk, requests }) = round else { return };

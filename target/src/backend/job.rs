@@ -100,8 +100,8 @@ impl Job {
         }
     }
 
-    /// Reads the host blocks that a buffered write covers only in part. Otherwise the write would read them
-    /// while holding the inode's lock, which serialises such reads.
+    /// Before a buffered write, reads any partly overwritten file system blocks into the page cache.
+    /// Otherwise the kernel would read them while holding the inode's lock, which serialises such reads.
     fn cache_partial_blocks(&self) {
         if self.is_direct || matches!(self.op, Op::Read { .. }) {
             return;

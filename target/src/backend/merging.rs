@@ -24,8 +24,8 @@ const SCAN: u64 = 256 << 20;
 #[derive(Debug)]
 pub(crate) struct MergingDisk {
     child: Arc<dyn Disk>,
-    /// The merge destination, open for writing. With [`Part::Own`] it also serves as the child's parent for
-    /// reads.
+    /// The merge destination, open for writing. In a merge into the child's own parent ([`Part::Own`]), the
+    /// child also reads through this disk.
     parent: Arc<dyn Disk>,
     part: Part,
     /// The offset up to which the parent matches the child, or the error that stopped the merge. The lock is
@@ -90,8 +90,8 @@ impl Disk for MergingDisk {
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.change(offset, len, || {
-            // The child may skip zeroing a range that is deallocated in the parent. Flush the parent first,
-            // so that the deallocation is durable.
+            // The child may skip zeroing a range that is deallocated in the parent, and rely on the parent's
+            // zeros. Flush the parent first, so that a crash cannot undo that deallocation.
             if self.part == Part::Own {
                 self.parent.flush()?;
             }

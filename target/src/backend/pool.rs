@@ -24,7 +24,8 @@ use crate::limits::TASKS_NEEDED;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Number of threads kept alive while a server runs. Enough to run two jobs on one device.
+/// Number of threads kept alive while a server runs: enough for two jobs on one storage device, plus the
+/// threads that the scheduler keeps free for more urgent jobs.
 const RESERVED_THREADS: usize = SPARE_MAX + 2;
 
 /// After a thread has failed to start, the pool shrinks by this much for [`SHORTAGE_TIME`], so that the rest
@@ -157,9 +158,9 @@ struct State {
     scheduler: Scheduler<Job>,
     threads: usize,
     idle: usize,
-    /// A thread is about to check the queues.
+    /// Whether a thread is already being woken or started to check the queues.
     waking: bool,
-    /// Number of [`ReservedThreads`].
+    /// Number of live [`ReservedThreads`] guards.
     reservations: usize,
     /// The time of the last failure to start a thread, and the reduced pool size that applies afterwards.
     shortage: Option<(Instant, usize)>,
@@ -304,8 +305,9 @@ mod tests {
         }
     }
 
+    /// The hung queues occupy all `SHARED_THREADS`.
     #[test]
-    fn job_runs_while_hung_queues_occupy_all_shared_threads() {
+    fn healthy_queue_makes_progress_while_many_queues_hang() {
         let gate = Arc::new(RwLock::new(()));
         let closed = gate.write().unwrap();
         let mut hung = Vec::new();

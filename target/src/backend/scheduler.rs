@@ -103,7 +103,8 @@ impl<J> Scheduler<J> {
         })
     }
 
-    /// Starts the next job. Call [`Scheduler::finish`] with the returned queue when it has ended.
+    /// Dequeues the next job and counts it as running. Returns its queue ID and the job. When the job has
+    /// ended, pass that ID to [`Scheduler::finish`].
     pub(super) fn pop(&mut self, threads: usize) -> Option<(u64, J)> {
         let (group_at, queue_at) = self.find(threads)?;
         let group = self.waiting.remove(group_at)?;
@@ -173,8 +174,9 @@ mod tests {
         assert_eq!(hang(scheduler, usize::MAX, data(1), 1..2, 8), UNIT_THREADS);
     }
 
+    /// Both I/O to other devices and access to stored LUN state must still get a thread.
     #[test]
-    fn hung_device_does_not_starve_other_devices_or_lun_state_io() {
+    fn hung_device_leaves_threads_for_other_jobs() {
         let (scheduler, state) = (&mut Scheduler::default(), Group { class: Class::State, storage: 1 });
         assert_eq!(hang(scheduler, 10, data(1), 0..50, 4), 6);
         let others: usize = (2..9).map(|id| hang(scheduler, 10, data(id), 100 + id..101 + id, 4)).sum();

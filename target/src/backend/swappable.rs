@@ -40,7 +40,8 @@ pub type Exchanged<T, E> = (Option<Arc<dyn Disk>>, Result<T, E>);
 pub struct SwappableDisk {
     state: Mutex<State>,
     changed: Condvar,
-    /// Tracks the mapped extents of the current disk that are still in use.
+    /// Tracks the extents that `Disk::map` has returned and that are still in use. A disk swap waits for
+    /// them.
     pins: Loans,
     has_extents: AtomicBool,
     /// Whether the current or last disk is an NBD export.
@@ -78,8 +79,8 @@ struct IoGuard<'a> {
 
 impl Drop for IoGuard<'_> {
     fn drop(&mut self) {
-        // Drop the reference before decrementing the count, so that a waiting exchange gets the last
-        // reference.
+        // Drop the disk's `Arc` before decrementing `users`, so that a waiting disk swap gets the only
+        // remaining reference.
         self.disk = None;
         let mut state = self.medium.lock();
         state.users -= 1;
@@ -129,7 +130,8 @@ impl SwappableDisk {
         }
     }
 
-    /// Reports this physical block size for every disk, unless its logical blocks are larger.
+    /// Overrides the reported physical block size, including for disks that are swapped in later. The
+    /// reported size is never below the logical block size.
     pub(crate) fn physical_block(self, physical_block: Option<u32>) -> Self {
         Self { physical_block, ..self }
     }
@@ -155,8 +157,8 @@ impl SwappableDisk {
         self.try_enter()?.disk.as_deref().and_then(NbdBackend::of).map(work)
     }
 
-    /// Submits a request directly to an NBD export, bypassing the thread pool. An exchange of the disk waits
-    /// for the request.
+    /// If the disk is an NBD export, submits a request directly to it, bypassing the thread pool. A disk swap
+    /// waits for the request to end.
     pub(super) fn submit<T>(&self, submit: impl FnOnce(&NbdBackend) -> Request<T>) -> Option<Request<T>> {
         self.with_nbd(|backend| submit(backend).counted_in(&self.submitted))
     }
@@ -234,7 +236,8 @@ impl SwappableDisk {
             };
         }
         drop(state);
-        // Dropping an extent or a request sends no notification, so poll.
+        // Wait until no mapped extent or NBD request is in use. Poll, because dropping them sends no
+        // notification.
         while self.pins.any(0) || Arc::strong_count(&self.submitted) > 1 {
             if Instant::now() >= until {
                 self.resume();
@@ -340,7 +343,8 @@ impl Disk for SwappableDisk {
         entered.disk().ok()?.map(offset, len, access)?.pinned(&self.pins, 0)
     }
 
-    /// Waits for running operations, so it may be called while the disk is served.
+    /// Switches the cache mode once in-flight I/O has drained, so it is safe to call while the disk is
+    /// served.
     fn set_direct_io(&self, direct: bool) -> io::Result<()> {
         if direct == self.is_direct_io() {
             return Ok(());

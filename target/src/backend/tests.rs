@@ -216,7 +216,7 @@ fn short_transfer_is_an_error() {
 }
 
 #[test]
-fn image_block_is_not_deallocated_while_mapped_for_io() {
+fn image_block_is_not_deallocated_while_io_is_using_it() {
     for (format, in_use) in
         [(Format::Vhd, true), (Format::Vhd, false), (Format::Vhdx, true), (Format::Vhdx, false)]
     {
@@ -232,8 +232,9 @@ fn image_block_is_not_deallocated_while_mapped_for_io() {
     }
 }
 
+/// Opening a backend for the adapter must also return the original backend.
 #[test]
-fn backend_wrapped_as_disk_serves_io_and_can_be_unwrapped() {
+fn disk_adapter_forwards_io_to_its_backend() {
     let backend = open(&new_image(Format::Vhdx).1, IoEngine::Auto);
     let disk = into_disk(backend.clone());
     disk.write_at(&[IoSlice::new(&[3; 512]), IoSlice::new(&[4; 512])], 512).unwrap();

@@ -21,7 +21,7 @@ use crate::image::Extent;
 /// completions that overflow it.
 const ENTRIES: u32 = 512;
 
-/// `user_data` of the poll on the doorbell.
+/// The `user_data` value of the request that polls the wake-up eventfd.
 const DOORBELL: u64 = u64::MAX;
 
 /// The memory of a request.
@@ -50,7 +50,7 @@ struct InFlight<T> {
 /// A ring that belongs to the thread that created it.
 pub(super) struct Uring<T> {
     ring: IoUring,
-    /// An eventfd that wakes the thread blocked in [`Uring::wait`].
+    /// An eventfd that other threads write to in order to interrupt [`Uring::wait`].
     doorbell: Arc<OwnedFd>,
     polls_doorbell: bool,
     /// Indexed by `user_data`.
@@ -150,7 +150,8 @@ impl<T> Uring<T> {
         }
     }
 
-    /// Appends the requests that have completed to `finished`, and releases their extents.
+    /// Appends the completed requests to `finished`, and drops the `Extent` that kept each request's file
+    /// open.
     pub(super) fn reap(&mut self, finished: &mut Vec<Finished<T>>) {
         for completion in self.ring.completion() {
             if completion.user_data() == DOORBELL {

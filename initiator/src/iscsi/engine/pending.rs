@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn yield_to_ready_runs_a_woken_task_before_returning() {
+    async fn yielding_lets_a_woken_task_run_first() {
         let (reply, answer) = oneshot::channel();
         let (asks, mut asked) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_sent_during_task_exit_fails_instead_of_hanging() {
+    async fn request_to_an_exiting_task_fails_instead_of_hanging() {
         for lets_go in [true, false] {
             let (asks, mut asked) = mpsc::channel(1);
             let place = asks.reserve().await.unwrap();

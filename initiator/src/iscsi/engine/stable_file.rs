@@ -85,8 +85,9 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    /// The simulated rename deletes its destination before it fails, as can happen on SMB.
     #[test]
-    fn old_content_is_readable_after_a_failed_rename_deletes_the_file() {
+    fn old_content_survives_a_failed_rename() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("state");
         replace(&path, b"old").unwrap();

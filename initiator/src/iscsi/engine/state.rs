@@ -54,7 +54,7 @@ pub enum StateError {
         /// What is wrong.
         error: NameError,
     },
-    /// Another process has this slot.
+    /// Another process has locked the initiator port with this slot number.
     #[error("path slot {slot} of {} is used by another process", path.display())]
     SlotTaken {
         /// The state directory.
@@ -62,7 +62,7 @@ pub enum StateError {
         /// The slot.
         slot: u16,
     },
-    /// Other processes have all slots.
+    /// Other processes have locked all initiator ports (slots).
     #[error("all {SLOTS_MAX} path slots of {} are used by other processes", path.display())]
     NoSlot {
         /// The state directory.
@@ -104,8 +104,9 @@ struct Locks {
     _port: File,
 }
 
-/// Marks an initiator port as in use by a claim, whose handles hold this guard. Dropping the guard marks the
-/// port as idle at once, although the session keeps the port until it has logged out.
+/// Marks an initiator port as in use for claiming a LUN. The handles to that claim keep this guard alive.
+/// Dropping the guard marks the port as idle at once, although the port stays locked until its session has
+/// logged out.
 #[derive(Debug)]
 pub(crate) struct ClaimGuard {
     pub(crate) state: StateFolder,
@@ -166,15 +167,16 @@ impl StateFolder {
         &self.name
     }
 
-    /// The initiator name and ISID prefix that this node's path slots share. `name` overrides the initiator
-    /// name.
+    /// A fingerprint of the initiator name and ISID prefix that this node's numbered initiator ports (slots)
+    /// share. `name` overrides the initiator name.
     #[must_use]
     pub fn origin(&self, name: Option<&IscsiName>) -> Origin {
         let name = name.unwrap_or(&self.name).clone();
         Origin::of(&InitiatorPort { name, isid: isid(self.seed, 0) })
     }
 
-    /// Takes the path slot `wanted`, or the first free one if that is `None`.
+    /// Locks one of this node's numbered initiator ports (slots), so that no other process logs in with the
+    /// same ISID. `wanted` is the slot number; `None` selects the first free slot.
     ///
     /// # Errors
     /// Fails if the slot is out of range or in use, if all slots are in use, or if the lock file cannot be
@@ -190,35 +192,37 @@ impl StateFolder {
         self.take_free_slot(&[])
     }
 
-    /// Takes the first free path slot whose ISID is not among `skipped`.
+    /// Locks the first free initiator port (slot) whose ISID is not in `skipped`.
     pub(crate) fn take_free_slot(&self, skipped: &[Isid]) -> Result<Slot, StateError> {
         let slots = (0..SLOTS_MAX).map(|number| (number, isid(self.seed, number)));
         self.lock_first(slots.filter(|(_, isid)| !skipped.contains(isid)))
     }
 
-    /// Locks an initiator port whose ISID is derived from `purpose`, for use by a claim. Concurrent claims
-    /// with the same purpose get different ports.
+    /// Locks an initiator port from which to claim a LUN. Its ISID is derived from a hash of `purpose`, so it
+    /// is stable across restarts. Concurrent callers with the same `purpose` get different ports.
     pub(crate) fn take_claim_port(&self, purpose: &[u8]) -> Result<Slot, StateError> {
         let [a, b, c, d] = crc32c::crc32c_append(crc32c::crc32c(&self.seed), purpose).to_be_bytes();
         let ports = (0..=u8::MAX).map(|index| (index.into(), Isid([0x80, a, b, c, d, index])));
         let port = self.lock_first(ports)?;
-        // Sync the directory: the lock file proves that the port belongs to this node, so it must survive a
-        // power failure.
+        // Sync the directory so that the lock file survives a power failure. The file's existence shows that
+        // this ISID belongs to this node.
         let synced = File::open(&self.path).and_then(|directory| directory.sync_all());
         synced.map(|()| port).map_err(|source| io_error(&self.path, source))
     }
 
-    /// Whether `isid` was allocated from this state directory, and no running claim can be using it.
+    /// Whether `isid` was allocated from this state directory, and no running process can be using it to
+    /// claim a LUN.
     pub(crate) fn is_abandoned(&self, isid: Isid) -> bool {
         matches!(is_locked(&self.file(isid, "lock")), Ok(false)) || self.is_idle(isid)
     }
 
-    /// Whether the process that has locked this initiator port has marked it as not used by any claim.
+    /// Whether this initiator port is locked by a process that has declared that it claims no LUN through the
+    /// port.
     fn is_idle(&self, isid: Isid) -> bool {
         matches!(is_locked(&self.file(isid, "idle")), Ok(true))
     }
 
-    /// As [`Self::is_idle`], for a path slot.
+    /// Like [`Self::is_idle`], but identifies the initiator port by its slot number.
     pub(crate) fn is_slot_idle(&self, slot: u16) -> bool {
         self.is_idle(isid(self.seed, slot))
     }
@@ -281,7 +285,7 @@ impl Slot {
         &self.identity
     }
 
-    /// Declares that this process will not claim a LUN through the slot.
+    /// Declares to other processes that this process will not claim a LUN through this initiator port.
     pub(crate) fn mark_idle(&self) {
         self.locks.mark_idle();
     }
@@ -394,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_isids_do_not_depend_on_allocation_order() {
+    fn derived_isids_do_not_depend_on_allocation_order() {
         let directory = tempfile::tempdir().unwrap();
         let state = fixed(directory.path());
         let take = |purposes: [&[u8]; 3]| {
@@ -406,16 +410,17 @@ mod tests {
         assert_eq!(take([b"b", b"a", b"a"]), [b, a, second_a]);
     }
 
+    /// An ISID is unused once no process claims a LUN through it, even if its session is still logging out.
     #[test]
-    fn isid_is_abandoned_only_if_this_node_owns_it_and_no_claim_uses_it() {
+    fn only_unused_local_isids_count_as_abandoned() {
         let directory = tempfile::tempdir().unwrap();
         let state = fixed(directory.path());
-        assert!(!state.is_abandoned(Isid([0x80, 9, 9, 9, 0, 0])), "another node's");
+        assert!(!state.is_abandoned(Isid([0x80, 9, 9, 9, 0, 0])), "a foreign ISID counts as abandoned");
         for port in [state.take_slot(None).unwrap(), state.take_claim_port(b"a").unwrap()] {
             let (isid, guard) = (port.identity().isid, port.claim_guard());
             assert!(!state.is_abandoned(isid));
             drop(guard);
-            assert!(state.is_abandoned(isid), "its session is logging out");
+            assert!(state.is_abandoned(isid), "the ISID is still in use after its claim ended");
             drop(port);
             assert!(state.is_abandoned(isid));
         }

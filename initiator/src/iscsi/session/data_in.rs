@@ -62,8 +62,8 @@ impl DataInBuffer {
         self.first.len() + self.all.len()
     }
 
-    /// If `header` is the next PDU in order, returns an empty buffer for its data, directly after the data
-    /// received so far.
+    /// If `header` is the next PDU in order, returns the unfilled part of the reassembly buffer, so that the
+    /// PDU's data can be received without a copy.
     pub(super) fn place(&mut self, header: &DataIn, memory: &mut Memory) -> Option<BytesMut> {
         let here = self.len();
         if header.data_sn != self.next_sn || header.buffer_offset as usize != here {
@@ -78,7 +78,8 @@ impl DataInBuffer {
         if self.all.is_empty() && self.all.capacity() < limit {
             self.all = memory.take(limit);
         }
-        // This allocates only if a buffer from `place` was dropped because its PDU was lost.
+        // The capacity is normally sufficient. It falls short only if `place` split off the rest of the
+        // buffer for a PDU that was then lost.
         self.all.reserve(limit.saturating_sub(self.all.len()));
         self.all.extend_from_slice(&std::mem::take(&mut self.first));
         &mut self.all

@@ -189,7 +189,8 @@ impl FullFeature {
             return self.log_out_if_idle(now);
         };
         let under_way = task.abort.is_some();
-        // A timeout overrides an earlier abort by the caller.
+        // Overwrite any earlier cause, so that a task that times out during the caller's abort is reported as
+        // timed out.
         task.abort = Some(cause);
         let lun = task.lun;
         if !under_way {

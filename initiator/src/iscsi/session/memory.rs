@@ -81,10 +81,10 @@ mod tests {
         let first = filled(&mut memory, 1 << 20);
         let place = first.as_ptr();
         let second = filled(&mut memory, 1 << 20);
-        assert_ne!(second.as_ptr(), place, "the first is still in use");
+        assert_ne!(second.as_ptr(), place, "reused a buffer that is still in use");
         let part = first.slice(10..20);
         drop(first);
-        assert_ne!(memory.take(1 << 20).as_ptr(), place, "a part of it is still in use");
+        assert_ne!(memory.take(1 << 20).as_ptr(), place, "reused a buffer that has a live slice");
         drop(part);
         let again = memory.take(1 << 20);
         assert_eq!((again.as_ptr(), again.len()), (place, 0));

@@ -22,8 +22,9 @@ const BLOCK_LEN_MIN: u64 = 512;
 const DELAY_MAX: Duration = Duration::from_millis(100);
 /// The pause between a probe's response and the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
-/// Bytes added to a full pacing window for each NOP-Out probe that is answered promptly, so that a stalled
-/// command does not block other commands. At one probe per [`PROBE_INTERVAL`], this allows 20 Mbit/s.
+/// Bytes by which the pacing window grows if it is full and a NOP-Out probe is answered promptly. This keeps
+/// a stalled command from blocking other commands. At one probe per [`PROBE_INTERVAL`], the growth alone
+/// allows 20 Mbit/s.
 const PROBE_GROWTH: u64 = 64 << 10;
 /// The idle time after which the pacing window returns to its initial size, because network conditions may
 /// have changed (RFC 5681 §4.1).
@@ -109,8 +110,8 @@ impl Pacer {
         let delay = self.delay(now).unwrap_or_default();
         (self.probe, self.next_probe) = (None, now + PROBE_INTERVAL);
         if delay > DELAY_MAX {
-            // Shrink the window only by the ratio of the excess queueing delay (above `DELAY_MAX`) to the
-            // command latency. The rest of the window is needed to keep the storage busy.
+            // Shrink the window by the fraction `(delay - DELAY_MAX) / latency`, which removes just the
+            // excess queueing. The rest of the window is needed to keep the storage busy.
             let latency = self.latency.max(delay);
             let kept = latency.saturating_sub(delay.saturating_sub(DELAY_MAX));
             let fitting = u128::from(self.window.min(self.in_flight)) * kept.as_nanos() / latency.as_nanos();
@@ -136,8 +137,8 @@ pub(super) fn data_len(request: &Request) -> u64 {
 }
 
 impl FullFeature {
-    /// Enables [`FullFeature::has_data_room`]. Call it before the first command, because it measures the
-    /// round-trip time of the idle link.
+    /// Starts limiting the data in flight; see [`FullFeature::has_data_room`]. Call this before the first
+    /// command, because it sends a ping to measure the round-trip time of the idle link.
     pub(crate) fn start_pacing(&mut self, now: Instant) {
         self.pacer = Some(Pacer::new(now));
         self.ping(self.main_cid(), now);
@@ -158,8 +159,8 @@ impl FullFeature {
     pub(super) fn probe_if_due(&mut self, now: Instant) {
         if self.probe_time().is_some_and(|at| at <= now) {
             let tag = self.ping(self.main_cid(), now);
-            // Extend the probe's deadline by `timing.silence`, the idle time that precedes a keepalive ping.
-            // Otherwise pacing would make the session give up on a silent target sooner.
+            // A keepalive ping would be sent only after `timing.silence` of idle time, so add that time to
+            // the probe's deadline. Otherwise pacing would shorten the timeout for an unresponsive target.
             if let Some(exchange) = self.exchanges.get_mut(&tag) {
                 exchange.deadline += self.timing.silence;
             }

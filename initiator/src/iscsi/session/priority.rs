@@ -20,7 +20,8 @@ fn has_priority(request: &Request) -> bool {
 }
 
 impl FullFeature {
-    /// Queues a task that is about to be added. Only SIMPLE tasks are reordered (SAM-5 §8.6).
+    /// Inserts a new task's tag into the send queue. PERSISTENT RESERVE commands overtake queued tasks, but
+    /// only tasks with the SIMPLE attribute (SAM-5 §8.6).
     pub(super) fn enqueue(&mut self, tag: InitiatorTaskTag, request: &Request) {
         if !has_priority(request) {
             return self.queue.push_back(tag);

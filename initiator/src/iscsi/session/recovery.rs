@@ -119,8 +119,8 @@ impl FullFeature {
             self.forget_connection(cid);
             return Ok(());
         }
-        // During a session logout, recovery is needed only if this connection carried the Logout Request.
-        // Nothing else is outstanding, and the logout also cleans up the lost connection.
+        // During a session logout, recover the lost connection only if it carried the Logout Request. No
+        // other request is outstanding, and the logout makes the target discard the lost connection anyway.
         let asked_here = |exchange: &Exchange| matches!(exchange.kind, Kind::Logout) && exchange.cid == cid;
         let logging_out = self.phase == Phase::LoggingOut;
         let needed = !logging_out || self.exchanges.values().any(asked_here);
@@ -163,7 +163,7 @@ impl FullFeature {
         self.lost.last().map(|&(cid, _)| cid)
     }
 
-    /// When the removal of a lost connection is due.
+    /// When to send the next Logout Request that removes a lost connection for recovery.
     pub(super) fn next_removal(&self) -> Option<Instant> {
         self.lost.iter().map(|&(_, due)| due).min().filter(|_| !self.links.is_empty())
     }
@@ -304,8 +304,8 @@ impl FullFeature {
         self.arm(now);
     }
 
-    /// After a Data-In, requests missing data, sends a pending acknowledgement, and ends the task if it is
-    /// complete.
+    /// Continues a task after a Data-In PDU: sends a SNACK for any missing data, sends a DataACK if the
+    /// target has requested it, and ends the task if it is complete.
     pub(super) fn after_data_in(&mut self, cid: Cid, itt: InitiatorTaskTag) -> Result<(), SessionError> {
         let Some(task) = self.tasks.get_mut(&itt) else { return Ok(()) };
         let end = task.response.as_ref().map(|(response, _)| response.exp_data_sn);
@@ -351,8 +351,8 @@ impl FullFeature {
     /// Whether a Reject only means that a PDU must be resent, or was a duplicate.
     pub(super) fn is_recoverable_reject(&mut self, rejected: &InitiatorHeader, reason: RejectReason) -> bool {
         match (rejected, reason) {
-            // Do not resend now. The recovery timer resends commands and requests, and the target detects
-            // missing data itself.
+            // Do not resend the rejected PDU now. The recovery timer resends commands and other requests, and
+            // the target detects missing Data-Out itself.
             (_, RejectReason::DataDigestError | RejectReason::TaskInProgress) => {}
             // Ignore a rejected SNACK: the PDU that it requested was already on its way.
             (InitiatorHeader::SnackRequest(_), _) => {}

@@ -102,8 +102,8 @@ impl Task {
         self.bursts.clear();
     }
 
-    /// Accepts an R2T, or returns false for a duplicate. With `recovers` (error recovery), an earlier R2T may
-    /// have been lost, and the new R2T replaces any previous one.
+    /// Accepts an R2T, or returns false for a duplicate. `recovers` is true above error recovery level 0,
+    /// where gaps in R2TSN are allowed and the new R2T replaces any previous R2T.
     pub(super) fn solicit(
         &mut self,
         r2t: &R2t,

@@ -64,7 +64,8 @@ impl FullFeature {
         Ok(())
     }
 
-    /// Whether the exchange's connection is open. An exchange without a connection cannot time out.
+    /// Whether the connection that carries this request is open. A request does not time out while it has no
+    /// connection.
     fn has_connection(&self, exchange: &Exchange) -> bool {
         self.link(exchange.cid).is_some()
     }

@@ -73,8 +73,8 @@ pub(super) fn attach(
     Ok((Path::new("/dev").join(format!("nbd{index}")), relay))
 }
 
-/// Disconnects the device if it is still connected for `id`, which fails the requests in flight. The device
-/// is not opened, because an open can wait for those requests.
+/// Disconnects NBD device `index` if it is still connected with the backend identifier `id`. This fails its
+/// requests in flight. The device node is not opened, because `open` can block on those requests.
 pub(super) fn detach(index: u32, id: &str) -> io::Result<()> {
     let (family, index) = (Family::find("nbd")?, attribute(ATTR_INDEX, &index.to_ne_bytes()));
     // An empty reconfiguration changes nothing, but fails if the device is already disconnected. Such a

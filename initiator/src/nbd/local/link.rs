@@ -59,14 +59,15 @@ impl Link {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             folder => folder?,
         };
-        // Use the directory's inode, because one path can name different links in different mount namespaces.
+        // Derive the ID from the directory's inode instead of its path, because the same path can refer to
+        // different symbolic links in different mount namespaces.
         let metadata = folder.metadata()?;
         let place = [&metadata.dev().to_le_bytes(), &metadata.ino().to_le_bytes(), name.as_bytes()].concat();
         let id = format!("lunkeep-{}", HEXLOWER.encode(&Sha256::digest(place)[..8]));
         Ok(Some(Self { path: parent.join(name), folder, id }))
     }
 
-    /// The name by which the kernel's device is found again in sysfs.
+    /// The ID with which this link's NBD or loop device is tagged, so that the device can be found in sysfs.
     pub(super) fn id(&self) -> &str {
         &self.id
     }

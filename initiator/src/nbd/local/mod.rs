@@ -61,8 +61,8 @@ pub(crate) async fn run(
         result = provide(&link, server, silence, &listener) => result,
         () = interrupted => Ok(()),
     };
-    // `release` cannot block on the NBD server, because dropping the `provide` future has stopped the relay
-    // or nbdfuse.
+    // Dropping the `provide` future has stopped the I/O forwarding (socket relay or nbdfuse), so `release`
+    // cannot block on a hung NBD server.
     result.and(release(&link))
 }
 
@@ -124,8 +124,9 @@ enum Provider {
     Ready(BufReader<UnixStream>),
 }
 
-/// Queries the process that provides the device, waiting if the device is still being set up. Connection
-/// errors that match `is_early` are retried for up to `START_LIMIT`.
+/// Queries the process that serves the block device through its control socket, waiting if the device is
+/// still being set up. Connection errors for which `is_early` returns true are retried for up to
+/// `START_LIMIT`.
 async fn provider(
     link: &Link,
     server: Option<&Path>,
@@ -212,8 +213,8 @@ async fn lock_after_exit(link: &Link) -> io::Result<Socket> {
     }
 }
 
-/// Removes the link and frees the devices that were made for it. A device that is still open, as by a mount,
-/// is freed when it is closed.
+/// Removes the symbolic link, and detaches the NBD or loop devices that were created for it. A device that is
+/// still open, for example because it is mounted, is freed when it is closed.
 fn release(link: &Link) -> io::Result<()> {
     link.remove()?;
     for name in devices(link)? {
@@ -232,7 +233,7 @@ fn release(link: &Link) -> io::Result<()> {
     fuse::unmount(link)
 }
 
-/// The kernel's names of the devices that were made for the link.
+/// The names in `/sys/block` of the NBD or loop devices that were created for this symbolic link.
 fn devices(link: &Link) -> io::Result<Vec<String>> {
     let names = fs::read_dir("/sys/block")?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     Ok(names.filter(|name| is_made_for(name, link)).collect())

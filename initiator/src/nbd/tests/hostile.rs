@@ -19,7 +19,7 @@ async fn send_raw(mut client: Client, bytes: &[u8]) -> Result<(), ConnectionErro
     drop(writer.shutdown().await);
     let ended = tokio::time::timeout(Duration::from_secs(60), &mut client.served).await;
     drop(reading.await);
-    ended.expect("it ends").unwrap()
+    ended.expect("the server hung").unwrap()
 }
 
 /// Random mixtures of protocol messages and garbage.

@@ -138,7 +138,7 @@ impl Client {
     /// Cookie, type and payload of the only chunk of a structured reply.
     async fn chunk(&mut self) -> (u64, u16, Vec<u8>) {
         let head = self.read(20).await;
-        assert_eq!(head[..6], [0x66, 0x8e, 0x33, 0xef, 0, 1], "done with one chunk");
+        assert_eq!(head[..6], [0x66, 0x8e, 0x33, 0xef, 0, 1], "expected a structured reply with DONE set");
         let kind = u16::from_be_bytes(head[6..8].try_into().unwrap());
         let cookie = u64::from_be_bytes(head[8..16].try_into().unwrap());
         let len = u32::from_be_bytes(head[16..].try_into().unwrap());
@@ -158,7 +158,7 @@ impl Client {
     /// Closes the client's end, and returns the server's result.
     async fn ended(self) -> Result<(), ConnectionError> {
         drop(self.stream);
-        tokio::time::timeout(Duration::from_secs(30), self.served).await.expect("it ends").unwrap()
+        tokio::time::timeout(Duration::from_secs(30), self.served).await.expect("the server hung").unwrap()
     }
 }
 

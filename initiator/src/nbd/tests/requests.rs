@@ -114,7 +114,7 @@ async fn invalid_requests_fail_without_disconnect() {
     // The payload of a rejected write is still consumed.
     client.request(0, WRITE, 3, size, 512, &[1; 512]).await;
     assert_eq!(client.chunk().await.2[..4], 28_u32.to_be_bytes());
-    assert_eq!(device.log().len(), before, "nothing reached the device");
+    assert_eq!(device.log().len(), before, "an invalid request reached the device");
     assert_eq!(client.errno(0, READ, 0, 512).await, 0);
 }
 

@@ -14,7 +14,7 @@ fn socket_has_mode_0600_and_is_removed_on_drop() {
     let path = folder.path().join("nbd.sock");
     let socket = Socket::bind(&path).unwrap();
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left in the folder");
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "bind left temporary files behind");
     drop(socket);
     assert!(!path.exists());
 }
@@ -58,7 +58,7 @@ fn overlong_path_is_rejected() {
     drop(socket);
     let deep = folder.path().join("d".repeat(room - 2));
     std::fs::create_dir(&deep).unwrap();
-    Socket::bind(&deep.join("s")).expect("no name beside it has room");
+    Socket::bind(&deep.join("s")).expect("cannot bind in a directory with the longest allowed path");
     let error = Socket::bind(&folder.path().join("s".repeat(room + 1))).unwrap_err();
     assert!(matches!(error, SocketError::Long(_)), "{error}");
 }

@@ -97,7 +97,8 @@ async fn settle(path: PathBuf, record: Record) -> PathBuf {
     path
 }
 
-/// Returns `None` if there was nothing to stop.
+/// Runs the resource's `stop` command. Returns `None` if the command cannot be executed and the resource was
+/// not started since boot, so that there is nothing to stop.
 async fn stop_one(record: &Record) -> Option<Result<(), String>> {
     let result = match execute(record, Operation::Stop, &record.stop).await {
         Ok(Exit::NotStarted(_)) if !record.is_current() => return None,
@@ -115,8 +116,8 @@ async fn stop_one(record: &Record) -> Option<Result<(), String>> {
 async fn is_stopped(record: &Record) -> bool {
     let Some(probe) = &record.probe else { return false };
     match execute(record, Operation::Probe, probe).await {
-        // The monitor could not run. Count that as stopped only if the resource was not started in this boot:
-        // its programs may be on the group's storage, and so unavailable on this node.
+        // The `monitor` command could not be executed, perhaps because it is on the group's storage and so
+        // unavailable on this node. Treat the resource as stopped only if it was not started since boot.
         Ok(Exit::NotStarted(_)) => !record.is_current(),
         Ok(Exit::Code(NOT_EXECUTABLE..=LAST_SIGNAL)) if record.is_current() => false,
         Ok(Exit::Code(code)) => record.agent.means_stopped(code),
@@ -158,7 +159,8 @@ fn cut(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
-/// Sends the report to the daemon if that does not block, and to the log otherwise.
+/// Sends `report` to the daemon without blocking. If sending fails, a failed stop is logged instead, and any
+/// other report is dropped.
 fn report(report: &Report) {
     let mut line = serde_json::to_vec(report).unwrap_or_default();
     line.push(b'\n');

@@ -100,8 +100,8 @@ impl Guards {
         self.cgroups.is_some()
     }
 
-    /// Kills the cgroup of a guard that has exited, and all orphans that belong to no other guard. Blocks
-    /// until they are dead.
+    /// Cleans up after a guard has exited: kills the processes in its cgroup, and all orphaned processes that
+    /// belong to no other guard. Blocks until they are dead.
     fn ended(&self, guard: Pid, cgroup: Option<&Cgroup>) {
         // Send all signals before waiting, since one process may be unkillable.
         if let Some(cgroup) = cgroup {
@@ -189,7 +189,8 @@ impl Guard {
         self.launch(name, Launch { words, environment, ..Launch::default() }, whole, None)
     }
 
-    /// As [`Guard::run`]. `record` is stored before the program starts.
+    /// Like [`Guard::run`], but first writes `record`, which describes how to stop the resource, to the given
+    /// path.
     pub(crate) fn launch(
         &self,
         name: String,
@@ -219,7 +220,8 @@ impl Guard {
         self.stops().await
     }
 
-    /// Makes an idle guard stop the resources described by the given stop record files.
+    /// Makes a guard that runs no programs stop leftover resources and exit. `records` lists the files that
+    /// describe how to stop those resources.
     pub(crate) async fn adopt(self, records: Vec<PathBuf>) -> Stops {
         self.ask(GuardRequest::Adopt(records));
         self.stops().await
@@ -234,7 +236,8 @@ impl Guard {
     pub async fn kill(self) {
         let shared = Arc::clone(&self.shared);
         let gone = self.watch();
-        // Kill the descendants first: once the guard is dead, they can no longer be found below it.
+        // Kill the guard's descendants before the guard. Once it is dead they are reparented, and can no
+        // longer be found through its PID.
         if !*shared.gone.borrow() {
             let dead = tokio::task::spawn_blocking(move || {
                 if let Some(cgroup) = &shared.cgroup {

@@ -29,9 +29,11 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The stop records of the resources that the guard must stop when it exits.
 #[derive(Default)]
 struct Records {
-    /// The path of each stop record, with a copy of the record if this guard started the resource.
+    /// The stop records by file path. The value is an in-memory copy of the record, or `None` if this guard
+    /// did not start the resource.
     all: BTreeMap<PathBuf, Option<Record>>,
-    /// The records of resources whose `start` command is still running, by the program's number.
+    /// The stop record path of each resource whose `start` command is still running, keyed by that command's
+    /// `run` number.
     starting: BTreeMap<u32, PathBuf>,
 }
 
@@ -53,8 +55,8 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // Half-close the socket to tell the daemon that the guard is exiting and must not be interrupted. Unlike
     // sending a message, this cannot block.
     let _ = shutdown(io::stdin(), Shutdown::Write);
-    // Shutting the runtime down closes the pipes, which frees descriptors for scanning /proc. It also keeps a
-    // supervisor that is still starting from being sent a program to run.
+    // Shut down the runtime first. This closes the programs' output pipes, which frees descriptors for
+    // scanning /proc. It also ensures that no new program is sent to a supervisor that is still starting.
     runtime.shutdown_background();
     if let Some(cgroup) = &cgroup {
         // Leave the cgroup before killing it. If leaving fails, the guard dies too and the daemon cleans up.
@@ -64,8 +66,9 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // Children may have moved to other cgroups. Kill them before waiting for this cgroup, which a hung LUN
     // can keep populated.
     if !kill_children_within(KILL_WAIT) {
-        // A `start` command that is blocked in the kernel may still take effect. Stop only the other
-        // resources now. Once the command is dead, its resource is stopped too, and failed stops are retried.
+        // Some processes have not exited yet. Stop the resources now, except those with a `start` command
+        // that could still take effect. The second `cleanup::stop` below stops the skipped resources, and
+        // retries any failed stops.
         let mut started = records.all.clone();
         started.retain(|path, _| !records.starting.values().any(|starting| starting == path));
         cleanup::stop(&started);

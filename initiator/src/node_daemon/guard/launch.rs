@@ -53,7 +53,7 @@ impl Launch {
         joined?.map_err(|_| io::Error::other("the thread that starts the program panicked"))?
     }
 
-    /// The account of `user`.
+    /// Looks up the user that the program is to run as. Returns `None` if no user is configured.
     pub(crate) fn account(&self) -> io::Result<Option<User>> {
         let find = |name: &String| {
             User::from_name(name)?.ok_or_else(|| io::Error::other(format!("there is no user {name:?}")))

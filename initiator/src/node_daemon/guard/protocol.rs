@@ -78,7 +78,8 @@ impl Exit {
         if *self == Self::Code(0) { Ok(()) } else { Err(self.to_string()) }
     }
 
-    /// As [`Exit::good`], by the conventions of `agent`.
+    /// Converts the exit status to a result like [`Exit::good`], but interprets the exit code by the
+    /// conventions of `agent`.
     pub(crate) fn judge(&self, agent: Agent, operation: Operation) -> Result<(), String> {
         let Self::Code(code) = *self else { return self.good() };
         match agent.meaning(code) {

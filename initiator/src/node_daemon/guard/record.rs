@@ -26,7 +26,8 @@ pub(crate) struct Record {
     pub(crate) agent: Agent,
     /// Whether this is a `run` resource, which has stopped once its process has exited.
     pub(crate) process: bool,
-    /// The ID of the boot in which the resource was started. `None` if it only needs to be probed.
+    /// The host's boot ID when the resource was started. `None` if the resource is not known to have been
+    /// started, and only needs to be probed.
     pub(crate) boot: Option<String>,
     pub(crate) stop: Step,
     pub(crate) probe: Option<Step>,

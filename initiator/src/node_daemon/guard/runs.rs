@@ -67,8 +67,8 @@ pub(super) async fn watch(
     Err(io::Error::other("the subreaper of a program exited before the program"))
 }
 
-/// Forwards the daemon's requests to the supervisor. The guard enforces the group's lease, and the daemon
-/// enforces the grace time.
+/// Forwards the daemon's requests to the program's supervisor. The supervisor gets an unlimited lease and
+/// SIGTERM grace period, because the guard enforces the lease and the daemon enforces the grace period.
 async fn relay(
     mut writer: OwnedWriteHalf,
     mut asked: mpsc::UnboundedReceiver<GuardRequest>,

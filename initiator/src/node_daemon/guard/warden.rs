@@ -25,7 +25,8 @@ pub(super) struct Program {
     pub(super) record: Option<Box<(PathBuf, Record)>>,
 }
 
-/// Starts a warden. Blocks until it is loaded, which on a slow disk can take longer than a lease.
+/// Starts a supervisor process (warden). Blocks until `exec` completes, which on a slow disk can outlast the
+/// guard's lease.
 pub(super) fn start() -> io::Result<Warden> {
     let (ours, theirs) = Socket::pair()?;
     ours.set_nonblocking(true)?;
@@ -36,8 +37,8 @@ pub(super) fn start() -> io::Result<Warden> {
     Ok((ours, reader))
 }
 
-/// Whether the warden is alive and still waiting for a program, in which case its socket is open but has no
-/// data.
+/// Whether the supervisor process (warden) is alive and still waiting for a program to run. In that state, a
+/// read from its socket would block.
 pub(super) fn waits((socket, _): &Warden) -> bool {
     matches!((&*socket).read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }

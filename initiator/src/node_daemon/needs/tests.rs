@@ -18,7 +18,7 @@ fn cluster(address: &str) -> (ClusterSettings, NodeId) {
 }
 
 #[test]
-fn check_reports_problems_and_creates_nothing() {
+fn startup_check_reports_problems_without_creating_files() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path().join("lab/a");
     let told = |address: &str, elsewhere| {
@@ -35,7 +35,7 @@ fn check_reports_problems_and_creates_nothing() {
     assert_eq!(told(&address, false), "");
     // No host has an address in TEST-NET-1 (RFC 5737).
     assert!(told("192.0.2.1:7410", false).contains("does not exist on this host"));
-    assert_eq!(told("192.0.2.1:7410", true), "", "it may be that of another machine");
+    assert_eq!(told("192.0.2.1:7410", true), "", "a remote node's address was rejected");
     assert!(!folder.path().join("lab").exists());
     std::fs::create_dir_all(&state).unwrap();
     std::fs::write(membership_memory(&state), r#"{"version": 1, "node": 3, "incarnation": 7, "rounds": 1}"#)
@@ -46,8 +46,9 @@ fn check_reports_problems_and_creates_nothing() {
     assert!(told(&address, false).contains("this is a file"));
 }
 
+/// The file is `wishes.json`, which stores operators' commands.
 #[test]
-fn startup_check_fails_if_operator_command_file_is_unreadable() {
+fn startup_check_fails_if_state_file_is_corrupt_or_unreadable() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, node) = cluster("127.0.0.1:7410");
     let told = || check(&cluster, node, folder.path(), false);
@@ -60,7 +61,7 @@ fn startup_check_fails_if_operator_command_file_is_unreadable() {
     std::fs::remove_file(&wishes).unwrap();
     std::fs::create_dir(&wishes).unwrap();
     let unreadable = told().unwrap_err();
-    assert!(matches!(unreadable, EndError::Local(_)), "the next start may read it: {unreadable}");
+    assert!(matches!(unreadable, EndError::Local(_)), "expected a transient error: {unreadable}");
 }
 
 #[test]
@@ -83,7 +84,7 @@ fn unusable_state_directory_is_refused() {
         let _ = set_thread_uid(Uid::from_raw(65534));
         let state = folder.path().join("lab/a");
         assert!(told("127.0.0.1:7410", &state).contains("cannot be written: Permission denied"));
-        assert_eq!(told("192.0.2.1:7410", &state), "", "another machine has another folder");
+        assert_eq!(told("192.0.2.1:7410", &state), "", "a remote node's directory was checked locally");
     };
     std::thread::scope(|scope| scope.spawn(as_nobody).join()).unwrap();
 }

@@ -12,8 +12,8 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
 pub struct Absent {
     /// The absent nodes that are known not to run the group.
     without: BTreeMap<String, BTreeSet<NodeId>>,
-    /// For each group: the nodes whose last report still lists them as its holder after a takeover, and the
-    /// claim epoch in that report.
+    /// For each group: the nodes that still report holding it although another node has taken it over. Each
+    /// maps to the claim epoch in its outdated report.
     superseded: BTreeMap<String, BTreeMap<NodeId, u32>>,
 }
 
@@ -67,17 +67,18 @@ impl Absent {
         }
     }
 
-    /// Whether the node's report of the group predates a takeover, for example a report from before a
-    /// reinstallation.
+    /// Whether `node`'s report is outdated because another node has since taken over `group`. For example,
+    /// the report may date from before `node` was reinstalled.
     pub(crate) fn is_superseded(&self, group: &str, node: NodeId) -> bool {
         self.superseded.get(group).is_some_and(|nodes| nodes.contains_key(&node))
     }
 
-    /// Whether a node that does not report the group may nevertheless hold it, or be about to.
+    /// Whether `node` may be running `group` or about to start it, although no current report shows that.
     #[must_use]
     pub fn may_have(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
         match situation.members.get(&node) {
-            // A member may still start the group if it has not received the latest operator command.
+            // A cluster member may still start the group if the latest operator command, such as `stop`, has
+            // not reached that member yet.
             Some(report) => {
                 // Exclude members that do not have the group configured, because they discard operator
                 // commands for that group.

@@ -31,9 +31,9 @@ impl Names {
         claim.to_string().replacen(&format!("node {}", claim.node), &self.node(claim.node), 1)
     }
 
-    /// Replaces each [`who`] description of this cluster's keys in `message` with the node's name and epoch.
-    /// This works on text because errors arrive as text, some from other nodes. Foreign keys are left
-    /// unchanged, since nothing else identifies their owner.
+    /// Finds this cluster's reservation keys in `message`, as formatted by [`who`], and replaces each with a
+    /// node name and epoch. It edits text because errors arrive as strings, some from other nodes. Other keys
+    /// are left unchanged, since nothing else identifies their owner.
     pub(super) fn substitute(&self, message: &str) -> String {
         let keys = message.split("0x").filter_map(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
         keys.map(Key).fold(message.to_owned(), |message, key| match ClaimKey::of(key) {
@@ -52,7 +52,7 @@ mod tests {
     use crate::cluster::keys::KeyKind;
 
     #[test]
-    fn messages_show_node_names_only_for_known_reservation_keys() {
+    fn known_reservation_keys_are_replaced_with_node_names() {
         let (tag, node) = (NonZeroU16::new(0xabcd).unwrap(), NodeId::new(2).unwrap());
         let names = Names { tag, nodes: [(node, "beta".to_owned())].into() };
         let claim = ClaimKey { cluster: tag, node, kind: KeyKind::Exclusive, epoch: 2 };

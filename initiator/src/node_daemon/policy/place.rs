@@ -79,8 +79,8 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
         let running = chosen.iter().filter(|node| holds(**node)).count();
         let last = chosen.is_empty() && holds(me) && fit(me);
         let best = chosen.first().copied();
-        // Nodes that are still stopping the group count against the `nodes_at_once` limit, because a stop may
-        // yet fail and block the group.
+        // Nodes that are still stopping the group count against the `nodes_at_once` limit, because the stop
+        // may fail and leave a resource active there.
         let may_block = group.resources.iter().any(can_block);
         let is_occupying = |node: &&NodeId| blockers.contains(node) || (may_block && holds(**node));
         let occupied = group.nodes.iter().filter(|node| !chosen.contains(node)).filter(is_occupying).count();

@@ -21,8 +21,8 @@ pub struct Report {
     /// Whether the node keeps the resources of each group in a cgroup.
     #[serde(rename = "k", default, skip_serializing_if = "std::ops::Not::not")]
     pub cgroups: bool,
-    /// The state of each group that the node may run, by name. Also lists any other group in which the node
-    /// offers an unused claim for preemption (`Share::disowns`).
+    /// The state of each group that the node may run, by name. A group that the node may not run is included
+    /// if the node has a leftover claim on it that other nodes may preempt (`Share::disowns`).
     #[serde(rename = "g")]
     pub groups: BTreeMap<String, Share>,
     /// The node's copy of the state that all nodes replicate, such as operators' commands.
@@ -80,8 +80,8 @@ pub struct Share {
     /// The existing claim on a LUN that prevents the node from claiming the group.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub wants: Option<Held>,
-    /// A claim that the node no longer uses and that other nodes may preempt. It is published in response to
-    /// another node's `wants`.
+    /// A claim that the node no longer uses and that other nodes may preempt. It is set when another node
+    /// reports, in its `wants` field, that it is waiting for this claim.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub disowns: Option<Held>,
     /// The state of each resource, while the claim is held.
@@ -105,8 +105,8 @@ impl Share {
     }
 }
 
-/// A claim on a disk. A node's claims on different disks can have the same key, since each disk counts its
-/// own epochs.
+/// Identifies a claim by its reservation key and disk. The key alone is ambiguous: each disk has its own
+/// sequence of epochs, so a node can have the same key on several disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     /// The reservation key.

@@ -102,8 +102,9 @@ impl Resources {
         self.slots.iter().all(|slot| slot.state == state)
     }
 
-    /// Picks the next resource to start or stop. The goal is to run all resources if `up`, and otherwise to
-    /// stop them all. Nothing starts unless the claim is confirmed (`sure`).
+    /// Picks the next resource to start or stop. The goal is to run all resources if `up` is true, and
+    /// otherwise to stop them all. Resources start only if `sure` is true, meaning that the target has
+    /// confirmed this node's claim.
     pub(super) fn next(
         &mut self,
         specs: &[ResourceSettings],

@@ -40,8 +40,9 @@ fn cluster(more: &str) -> ClusterSettings {
     settings::parse("test", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// One letter for each node's report: `.` able, `o` able and online, `p` no path, `f` failed, `F` failed and
-/// still there, `l` leaving, `L` leaving and online, `d` drained, `D` drained and online, `-` not a member.
+/// Builds a cluster state from one character per node: `.` eligible, `p` no path, `f` group failed there, `l`
+/// leaving, `d` drained, `-` not a member. `o`, `F`, `L` and `D` are like `.`, `f`, `l` and `d`, with the
+/// group online on that node.
 fn situation(nodes: &str) -> Situation {
     let mut situation = Situation { quorate: true, complete: true, ..Situation::default() };
     for (number, letter) in (1..).zip(nodes.chars()) {
@@ -64,7 +65,7 @@ fn situation(nodes: &str) -> Situation {
 }
 
 #[test]
-fn shortened_node_report_omits_error_messages() {
+fn short_form_of_node_report_omits_error_messages() {
     let failed = Share { fitness: Fitness::Failed, epoch: Some(7), trouble: None, ..Share::default() };
     let explained = Share { trouble: Some("x".repeat(1 << 20)), ..failed.clone() };
     let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
@@ -102,7 +103,7 @@ fn all_nodes_choose_the_same_owner() {
         situation.wishes.set_place("g", wish, node(1));
         for (me, report) in &situation.members {
             let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
-            assert_eq!(placement.owner.map(NodeId::number), expected, "{nodes} {wish:?}, as {me} sees it");
+            assert_eq!(placement.owner.map(NodeId::number), expected, "{nodes} {wish:?}: wrong on node {me}");
         }
     }
 }
@@ -124,7 +125,7 @@ fn shared_group_stays_on_its_current_nodes() {
         let situation = situation(nodes);
         let mine = |(me, report): (&NodeId, &Report)| {
             let placement = choose(&cluster.groups[0], &situation, *me, &report.groups["g"]);
-            assert_eq!(placement.holder, None, "nobody waits for another one");
+            assert_eq!(placement.holder, None, "a shared group has an exclusive holder");
             (placement.owner == Some(*me)).then(|| ["", "a", "b", "c"][usize::from(me.number())])
         };
         let owners: String = situation.members.iter().filter_map(mine).collect();
@@ -187,7 +188,7 @@ fn latest_operator_command_wins_regardless_of_merge_order() {
 }
 
 #[test]
-fn command_accepted_by_majority_overrides_isolated_nodes_commands() {
+fn majority_partition_wins_if_operator_commands_conflict() {
     let [before, after] = [7, 8].map(|round| (round << 12) | 1);
     let mut others = Wishes::default();
     others.set_place("g", Place::On(1), Voice { node: node(1), view: before });
@@ -198,8 +199,8 @@ fn command_accepted_by_majority_overrides_isolated_nodes_commands() {
     others.set_place("g", Place::Nowhere, Voice { node: node(1), view: after });
     assert!(!others.merge(&cut_off) && cut_off.merge(&others));
     assert_eq!(cut_off.place("g"), Place::Nowhere);
-    // View numbers restart when all nodes have lost their state. A new command must take effect despite its
-    // lower view number.
+    // Membership view numbers start over if all nodes lose their state. A new operator command must then take
+    // effect despite its lower view number.
     cut_off.set_place("g", Place::On(2), Voice { node: node(3), view: 1 });
     assert!(others.merge(&cut_off));
 }
@@ -273,7 +274,8 @@ fn largest_node_report_fits_the_membership_payload_limit() {
         report.wishes.set_origin(node(number), Origin::of(&InitiatorPort { name, isid }));
     }
     let bytes = report.bytes();
-    // Leave room for each command version and each count of cleared failures to grow by nine digits.
+    // The report's counters (versions of operator commands, and counts of cleared failures) grow over time.
+    // Allow nine more digits for each counter.
     let orders = 2 * (crate::limits::GROUPS_MAX + crate::limits::NODES_MAX);
     let longest = bytes.len() + 9 * orders;
     assert!(longest <= crate::limits::PEER_STATE_LEN_MAX, "{longest} bytes");
@@ -367,8 +369,10 @@ fn killed_to_start_again(now: Duration) -> Group {
     group
 }
 
+/// The group's processes are being killed for a restart when the LUN becomes unreachable. After `path_wait`,
+/// the node gives up the group instead.
 #[test]
-fn group_being_killed_moves_if_its_lun_is_unreachable() {
+fn path_loss_cancels_a_pending_local_restart_of_the_group() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     group.suspended();
@@ -379,7 +383,7 @@ fn group_being_killed_moves_if_its_lun_is_unreachable() {
 }
 
 #[test]
-fn operator_stop_cancels_restart_of_a_group_being_killed() {
+fn operator_stop_command_cancels_a_pending_group_restart() {
     let now = Duration::from_secs(5);
     let mut group = killed_to_start_again(now);
     let mut stopped = situation("o..");
@@ -389,7 +393,7 @@ fn operator_stop_cancels_restart_of_a_group_being_killed() {
 }
 
 #[test]
-fn resources_restart_only_after_hung_watchdog_is_killed() {
+fn hung_watchdog_process_is_killed_before_resources_restart() {
     let cluster = cluster(r#"resource = [{ name = "a", run = "x" }, { name = "b", run = "x" }]"#);
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -406,8 +410,10 @@ fn resources_restart_only_after_hung_watchdog_is_killed() {
     assert_eq!(actions(&mut group), [Action::Start { resource: 0 }, Action::Start { resource: 1 }]);
 }
 
+/// A node that has left the cluster is preempted without consent. A key of another cluster is never
+/// preempted.
 #[test]
-fn claim_is_preempted_only_if_its_node_left_or_gave_it_up() {
+fn cluster_member_is_not_preempted_without_its_consent() {
     let cluster = cluster("");
     let now = Duration::from_secs(5);
     let key = |number, cluster| {
@@ -429,8 +435,8 @@ fn claim_is_preempted_only_if_its_node_left_or_gave_it_up() {
     group.plan(now, &situation("..."));
     assert_eq!(actions(&mut group), []);
     assert_eq!(group.share(now).wants, Some(held(theirs)));
-    // The key may be preempted only if its node has given up the claim on this disk (7), not on another disk
-    // (8).
+    // Node 2's key on disk 7 may be preempted only if node 2 gives up its claim on that disk. Giving up the
+    // same key on disk 8 is not enough.
     for (disk, expected) in [(8, None), (7, Some(Action::Claim { over: Some(theirs) }))] {
         let mut answered = situation("...");
         let share = answered.members.get_mut(&node(2)).unwrap().groups.get_mut("g").unwrap();
@@ -461,7 +467,7 @@ fn error_for_lost_reservations_suggests_a_recovery_command() {
 }
 
 #[test]
-fn node_allows_preemption_of_its_claim_only_if_the_disk_is_unused() {
+fn claim_is_not_offered_for_preemption_while_disk_is_in_use() {
     let (cluster, now) = (cluster(""), Duration::from_secs(100));
     let kind = crate::cluster::keys::KeyKind::Exclusive;
     let key = crate::cluster::keys::ClaimKey { cluster: cluster.tag, node: node(2), kind, epoch: 1 }.key().0;
@@ -477,7 +483,7 @@ fn node_allows_preemption_of_its_claim_only_if_the_disk_is_unused() {
 }
 
 #[test]
-fn status_shows_node_with_newer_claim_if_two_nodes_hold_a_group() {
+fn status_shows_newer_owner_if_two_nodes_report_a_group() {
     let cluster = cluster("");
     let mut situation = situation("oo.");
     for (number, epoch) in [(1, 3), (2, 4)] {
@@ -489,7 +495,7 @@ fn status_shows_node_with_newer_claim_if_two_nodes_hold_a_group() {
 }
 
 #[test]
-fn resource_failure_caused_by_claim_loss_does_not_ban_the_node() {
+fn resource_failure_is_not_counted_if_the_lun_was_preempted() {
     let cluster = cluster("restarts = 0\nresource = [{ name = \"server\", run = \"x\" }]");
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
@@ -554,7 +560,7 @@ fn group_status_is_unknown_while_an_absent_node_may_run_it() {
         absent.update(&cluster, situation, |_| Some(last));
         Status::build(&cluster, node(1), Some(1), situation, absent).groups[0].state.clone()
     };
-    // Each case is node b's last report before it went silent, and the expected state.
+    // Each case has the last report that node `b` sent before it disappeared, and the expected group status.
     for (last, expected) in
         [(&had, "unknown"), (&report(Share::default()), "unknown"), (&ended, "offline"), (&told, "offline")]
     {
@@ -576,13 +582,14 @@ fn group_status_is_unknown_while_an_absent_node_may_run_it() {
 
     let mut ordered = situation("...");
     ordered.wishes = told.wishes.clone();
-    assert_eq!(state(&mut absent, &had, &ordered), "unknown", "nobody has heard it yet");
+    assert_eq!(state(&mut absent, &had, &ordered), "unknown", "before members received the stop command");
     ordered.members.values_mut().for_each(|report| report.wishes = told.wishes.clone());
     assert_eq!(state(&mut absent, &had, &ordered), "down");
 }
 
+/// The former owner rejoins, and its report still shows the group as online from before a takeover.
 #[test]
-fn group_status_is_unknown_if_holders_report_predates_a_takeover() {
+fn outdated_node_report_makes_group_status_unknown() {
     let cluster = cluster("");
     let with_epochs = |nodes, epochs: [Option<u32>; 3]| {
         let mut situation = situation(nodes);

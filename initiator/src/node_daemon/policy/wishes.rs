@@ -31,8 +31,8 @@ pub enum Place {
 pub(crate) enum Block {
     #[serde(rename = "c")]
     Cleared,
-    /// An operator has overridden the block with `unblock`. The node clears the entry once its resources have
-    /// stopped.
+    /// An operator has run `unblock`, so other nodes may start the group. The node on which the stop failed
+    /// clears this entry once its resources have stopped.
     #[serde(rename = "w")]
     Waived,
     #[serde(rename = "a")]
@@ -55,7 +55,7 @@ impl From<NodeId> for Voice {
 }
 
 impl Voice {
-    /// The lowest version for an update made in this membership view.
+    /// The lowest version number that a `Wishes` entry can get when it is updated in this membership view.
     ///
     /// A node that has just been isolated still accepts commands that the other nodes never receive. Each
     /// view therefore starts 1024 versions higher, so that its commands override those of earlier views.
@@ -85,7 +85,7 @@ struct BlockEntry {
     by: u16,
     #[serde(rename = "t")]
     value: Block,
-    /// Checksum of the node's boot ID at the time it blocked the group.
+    /// Checksum of the node's boot ID when the stop failed, used to detect that the node has since rebooted.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     boot: Option<u32>,
 }
@@ -104,10 +104,12 @@ pub struct Wishes {
     /// The initiator port from which each node claims LUNs.
     #[serde(rename = "o", skip_serializing_if = "BTreeMap::is_empty")]
     origins: BTreeMap<u16, Versioned<Origin>>,
-    /// Whether a failed stop blocks a group, by group name and node number.
+    /// By group name and node number: whether a resource failed to stop on that node, which prevents other
+    /// nodes from starting the group.
     #[serde(rename = "b", skip_serializing_if = "BTreeMap::is_empty")]
     blocks: BTreeMap<String, BTreeMap<u16, BlockEntry>>,
-    /// The initiator ports that each node used before it was reinstalled, each with its entry's version.
+    /// By node number: the initiator ports that the node used before it was reinstalled, each with the
+    /// version that it had in `origins`.
     #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
     former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
 }
@@ -131,7 +133,7 @@ impl Wishes {
         self.pardons.get(group).copied().unwrap_or(0)
     }
 
-    /// The initiator ports that the nodes have published.
+    /// Lists each node with the fingerprint (`Origin`) of the initiator ports from which it claims LUNs.
     pub fn origins(&self) -> impl Iterator<Item = (NodeId, Origin)> {
         self.origins.iter().filter_map(|(node, entry)| Some((NodeId::new(*node)?, entry.value)))
     }
@@ -206,14 +208,15 @@ impl Wishes {
         self.blocks.get(group)?.get(&node.number())
     }
 
-    /// The nodes that block the group.
+    /// The nodes on which a resource failed to stop, and which therefore prevent the group from starting
+    /// elsewhere.
     pub(crate) fn blockers(&self, group: &str) -> impl Iterator<Item = NodeId> {
         let entries = self.blocks.get(group).into_iter().flatten();
         entries.filter(|(_, entry)| entry.value == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
     }
 
-    /// Sets whether `node` blocks the group, and returns whether the entry has changed. The version increases
-    /// by only one, so that a delayed `unblock` cannot override the entry of a later failed stop.
+    /// Sets the group's `Block` entry for `node`, and returns whether it has changed. The entry's version
+    /// increases by only one, so that a delayed `unblock` command cannot override a later stop failure.
     pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
         self.write_block(group, node, block, by, None)
     }
@@ -241,12 +244,13 @@ impl Wishes {
         differs
     }
 
-    /// If `node` blocks the group, the checksum of the boot ID under which it began to do so.
+    /// If a resource of the group failed to stop on `node`, the checksum of that node's boot ID at the time.
     pub(crate) fn block_boot(&self, group: &str, node: NodeId) -> Option<u32> {
         self.block_entry(group, node)?.boot
     }
 
-    /// A blocked group that is not configured, and a node that blocks it.
+    /// Finds a group that is blocked by a failed stop but is missing from the configuration. Returns its name
+    /// and a node on which the stop failed.
     pub(crate) fn orphaned_block(&self, cluster: &ClusterSettings) -> Option<(&str, NodeId)> {
         let mut groups = self.blocks.keys().filter(|group| cluster.group(group).is_none());
         groups.find_map(|group| Some((group.as_str(), self.blockers(group).next()?)))
@@ -257,8 +261,8 @@ impl Wishes {
         self.blocks.keys().all(|group| other.block_entry(group, node) >= self.block_entry(group, node))
     }
 
-    /// Drops other nodes' `Block::Cleared` entries, to shorten a report. Each node still publishes its own
-    /// entries.
+    /// Drops other nodes' `Block::Cleared` entries, to shorten the report that this node publishes. Each node
+    /// still publishes the entries about itself.
     pub(crate) fn drop_cleared_blocks(&mut self, me: NodeId) {
         self.blocks.retain(|_, entries| {
             entries.retain(|node, entry| *node == me.number() || entry.value != Block::Cleared);

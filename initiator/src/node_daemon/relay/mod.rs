@@ -50,14 +50,15 @@ pub(crate) enum Reply {
     Granted {
         /// The key of the helper's claim.
         key: u64,
-        /// [`Continued::quiet`] in milliseconds.
+        /// Milliseconds since the target last restarted, as far as the helper knows ([`Continued::quiet`]).
         quiet: u64,
-        /// The content identifier of the helper's claim. Releases 0.1.0 and 0.1.1 neither send nor read it.
+        /// The ID of the LUN's content as the helper found it, used to detect a revert or restore. Releases
+        /// 0.1.0 and 0.1.1 neither send nor read it.
         content_id: Option<u64>,
     },
-    /// [`Refusal::Taken`].
+    /// Another node holds or has held the LUN ([`Refusal::Taken`]).
     Taken(String),
-    /// [`Refusal::Unreachable`].
+    /// A transient failure; a later request may succeed ([`Refusal::Unreachable`]).
     Refused(String),
 }
 
@@ -140,8 +141,8 @@ pub(crate) async fn ask(
     }
 }
 
-/// Fails if the LUN's content identifier has changed between two claims. The LUN may have been reverted or
-/// restored even if their epochs are consecutive.
+/// Fails if the LUN's content identifier has changed between two claims, which indicates a revert or restore.
+/// Consecutive claim epochs do not rule that out.
 pub(super) fn check_content(expected: Option<u64>, found: Option<u64>) -> Result<(), Refusal> {
     match expected.zip(found) {
         Some((expected, found)) if expected != found => {
@@ -183,7 +184,8 @@ pub async fn listen(
                 Ok(Err(error)) => tracing::info!(%from, %error, "rejected a redirect request"),
                 Err(_) => tracing::info!(%from, "a relay client connected but sent no request"),
             }
-            // The permit only covers the handshake. Accepted requests are bounded by the number of LUNs.
+            // The semaphore limits only concurrent handshakes. Established redirections need no permit,
+            // because the number of LUNs bounds them.
             drop(permit);
         });
     }

@@ -134,13 +134,13 @@ fn resource(resource: &ResourceSettings) -> String {
         start_timeout,
         stop_timeout,
         interval,
-        // See `resource_options`.
+        // `resource_options` adds these fields to the checksum.
         agent: _,
         needs_quorum: _,
         user: _,
         directory: _,
         environment: _,
-        // See `later_keys`.
+        // `later_keys` adds this field to the checksum.
         on_stop_failure: _,
         // Excluded from the checksum, because nodes may have different versions of an OCF agent.
         advertised: _,
@@ -162,7 +162,8 @@ fn resource(resource: &ResourceSettings) -> String {
     )
 }
 
-/// The keys that release 0.1.1 added, if the group uses any.
+/// Formats the resource settings that release 0.1.1 introduced. Returns `None` if the group uses none of
+/// them.
 fn group_options(group: &GroupSettings) -> Option<String> {
     let options = group.resources.iter().filter_map(|it| Some((&it.name, resource_options(it)?)));
     let options: BTreeMap<_, _> = options.collect();

@@ -228,8 +228,9 @@ fn portals_must_be_valid_and_for_a_configured_target() {
     }
 }
 
+/// The parser must recognize each key in `KEYS`, and list it in the error for an unknown key.
 #[test]
-fn all_config_keys_are_recognized_and_listed_in_unknown_key_error() {
+fn list_of_config_keys_matches_the_parser() {
     for (table, keys) in tables::KEYS {
         let header = match table {
             "" => String::new(),

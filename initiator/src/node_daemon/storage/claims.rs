@@ -19,8 +19,8 @@ impl Task {
         for number in 0..self.units.len() {
             let own = match first {
                 None => over.clone(),
-                // Once this node has the first LUN, it may take the remaining LUNs without proof that their
-                // holder has left.
+                // The node that claims the first LUN owns the whole group. It may therefore preempt the
+                // remaining LUNs without evidence that their holder has left the cluster.
                 Some(_) => None,
             };
             match self.claim_one(number, own, first.is_some()).await {
@@ -81,8 +81,8 @@ impl Task {
             Ok(Err(ClaimError::Failed(Failure::Busy { holder: None }))) if self.shared => Err(Refusal::Raced),
             Ok(Err(error)) => Err(refusal(error, disk)),
             Err(_) => {
-                // A claim attempt cannot be cancelled, so reopen the LUN. If the timed-out attempt did
-                // acquire the reservation, the next attempt adopts it.
+                // The claim attempt has timed out and cannot be cancelled, so replace the LUN's session. If
+                // the attempt did acquire the reservation, the next attempt reuses that reservation.
                 self.open(number, Duration::ZERO);
                 Err(Refusal::Unreachable(format!("no claim within {} s", CLAIM_LIMIT.as_secs())))
             }
@@ -140,7 +140,7 @@ pub(super) async fn continue_claim(claimed: &Claimed, over: Key, reason: &str) -
         if let Interrupted::Taken(_) = last {
             break;
         }
-        // Retry, because the holder was in the middle of parking the LUN.
+        // Retry, because the holder was in the middle of releasing (parking) its claim.
     }
     Err(last)
 }
@@ -150,8 +150,8 @@ fn refusal(error: ClaimError, disk: u32) -> Refusal {
         ClaimError::Failed(Failure::Busy { holder: Some(key) }) => Refusal::Held(Held { key: key.0, disk }),
         ClaimError::Failed(failure @ Failure::Namesake(_)) => Refusal::Namesake(failure.to_string()),
         ClaimError::Failed(Failure::InformationLost) => Refusal::Forgotten,
-        // `ClaimError::Phase` means that this node still holds the LUN on behalf of another node, which no
-        // longer needs its I/O forwarded.
+        // Treat `ClaimError::Phase` as a race too. It means that this node has not yet released a claim that
+        // it made to forward another node's I/O.
         ClaimError::Failed(Failure::LostRace { .. }) | ClaimError::Phase(_) => Refusal::Raced,
         ClaimError::Failed(Failure::Command { reason }) => Refusal::Failed(reason),
         error

@@ -22,7 +22,7 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
 pub(crate) enum StorageEvent {
     /// `Ok` if every LUN has a session, or else the reason why one has none.
     Path(Result<(), String>),
-    /// Identifies one of the group's disks by a checksum of its identity.
+    /// Reports which disk is behind one of the group's LUNs, as a checksum of the disk's identity.
     Disk(u32),
     /// All LUNs are claimed.
     Claimed {
@@ -81,8 +81,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Starts the storage task, which logs in to each LUN. The sessions use consecutive path slots (which
-    /// determine their ISIDs), starting at `slot`. Events go to `reports`, tagged with `group`.
+    /// Starts the storage task, which logs in to each LUN. Each session uses its own initiator port (ISID),
+    /// numbered consecutively from `slot`. Events go to `reports`, tagged with `group`.
     pub(crate) fn spawn(
         context: StorageContext,
         group: usize,

@@ -120,8 +120,9 @@ impl Task {
         Ok((claimed, key.ok_or_else(|| refused("it has lost the claim again"))?))
     }
 
-    /// If `plea` repeats a request that was already granted, returns the claim made for it. That claim has
-    /// carried no I/O: had the owner received the first response, `plea` would name the new key.
+    /// If `plea` is a duplicate of a request that this node has already granted, returns the existing claim.
+    /// No I/O has used that claim: if the requester had received the first reply, `plea.over` would be the
+    /// claim's key.
     fn existing_proxy_claim(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
         let unit = self.units.get_mut(plea.lun)?;
         let claimed = unit.claimed.clone()?;
@@ -132,7 +133,8 @@ impl Task {
         Some((claimed, loan.key))
     }
 
-    /// Handles the owner's clean disconnect from a redirection.
+    /// Handles a clean disconnect by the node whose I/O this node was forwarding. Does nothing unless `loan`
+    /// is the sequence number of the LUN's current redirection.
     pub(super) async fn returned(&mut self, number: usize, loan: u64) {
         let this = |unit: &super::Unit| unit.loan.as_ref().is_some_and(|known| known.number == loan);
         if self.units.get(number).is_some_and(this) {
@@ -145,7 +147,7 @@ impl Task {
         self.report_proxy_claims();
     }
 
-    /// Ends all redirections through this node.
+    /// Stops forwarding I/O for other nodes, and releases the LUNs that were claimed for that purpose.
     pub(super) async fn recall(&mut self) {
         for number in 0..self.units.len() {
             if self.units.get(number).is_some_and(|unit| unit.loan.is_some()) {

@@ -16,7 +16,8 @@ use crate::iscsi::engine::{Config, chap, secret};
 use crate::iscsi::session::Timing;
 use crate::node_daemon::settings::LunSettings;
 
-/// Reserves a path slot, which determines the ISID, and builds the login settings for a LUN.
+/// Locks this node's initiator port (ISID) number `slot`, and builds the settings for logging in to a LUN
+/// from that port.
 ///
 /// # Errors
 /// Fails if the slot cannot be taken or the CHAP secret cannot be read. The message names the target or the

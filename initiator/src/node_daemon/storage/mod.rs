@@ -67,7 +67,8 @@ struct Unit {
     /// The disk's SCSI designator. Later logins must find the same designator, because a different disk at
     /// this address may belong to another group.
     designator: Option<String>,
-    /// The LUN's content identifier when the group started, used to detect a later revert or restore.
+    /// The ID of the LUN's content when the group started. A different ID later means that the LUN was
+    /// reverted or restored.
     content_id: Option<u64>,
     history: witnessed::WriteHistory,
     /// The LUN has a session.
@@ -86,7 +87,8 @@ struct Unit {
     loan: Option<help::ProxyClaim>,
     /// The lock manager of a shared LUN.
     locks: Option<Locks>,
-    /// The time of the device's last known restart. `device_events` is used to detect further restarts.
+    /// When the target was last known to restart. Further restarts are detected from the unit attentions in
+    /// `device_events`.
     restarted: Instant,
     device_events: Option<broadcast::Receiver<DeviceEvent>>,
 }
@@ -127,7 +129,7 @@ impl Unit {
         crc32c::crc32c(identity.cloned().unwrap_or_else(address).as_bytes())
     }
 
-    /// Time since the device last restarted.
+    /// Time since a unit attention last indicated that the target had restarted.
     fn quiet(&mut self) -> Duration {
         while let Some(device_events) = &mut self.device_events {
             match device_events.try_recv() {
@@ -169,7 +171,7 @@ enum UnitEvent {
     Reclaimed(Key, Result<u32, Refusal>),
     /// A periodic check of the direct path to the target is due. The helper node, if any, is responsive.
     Look,
-    /// The helper is unresponsive.
+    /// The helper node, which forwards this node's I/O, is unresponsive.
     Abandoned,
     /// The node whose I/O this node was forwarding has disconnected cleanly. The value is the redirection's
     /// sequence number.
@@ -189,7 +191,7 @@ struct Task {
     holds: bool,
     redirects: bool,
     shared: bool,
-    /// Number of redirections granted so far.
+    /// Number of times that this node has agreed to forward another node's I/O.
     loans: u64,
     /// The group's programs are being killed, and will not be restarted.
     dying: bool,
@@ -207,8 +209,8 @@ impl Task {
         for unit in 0..self.units.len() {
             self.open(unit, Duration::ZERO);
         }
-        // `free` completes when the LUNs can be released. Until then the loop keeps handling requests and
-        // events.
+        // `Command::Release` replaces `free` with a future that completes once the LUNs are unused. The loop
+        // keeps handling requests and events while it waits for that future.
         let mut free: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(pending());
         loop {
             tokio::select! {
@@ -276,8 +278,8 @@ impl Task {
     async fn handle_event(&mut self, number: usize, event: UnitEvent) {
         let Some(unit) = self.units.get_mut(number) else { return };
         let name = unit.spec.url.target.clone();
-        // Determine the I/O route: events of this node's own claim affect the resources only while their I/O
-        // is not redirected.
+        // Check whether I/O goes directly to the target. While it goes through a helper node, changes to this
+        // node's own claim do not affect the resources.
         let way = unit.device.as_ref().map_or(Way::Direct, Redirected::way);
         let direct = matches!(way, Way::Direct | Way::Asking(_));
         unit.device.iter().for_each(Redirected::forward_events);
@@ -297,15 +299,16 @@ impl Task {
             UnitEvent::Device(DeviceEvent::PathUp { .. }) => unit.up = true,
             UnitEvent::Device(DeviceEvent::PathLost { reason, .. }) => {
                 (unit.up, unit.trouble) = (false, format!("{name}: {reason}"));
-                // If the path fails while this node is reclaiming the LUN, report I/O as suspended: no helper
-                // can take over until the outcome is known.
+                // The path failed while this node was taking the LUN back from a helper node. Report I/O as
+                // suspended, because it cannot be redirected again until the outcome of that attempt is
+                // known.
                 if way == Way::Returning {
                     unit.suspended = true;
                     self.report(StorageEvent::Suspended);
                 }
             }
-            // The disk is gone. Report the claim as lost, so that the group's programs do not wait for the
-            // disk.
+            // The LUN has failed permanently or is now a different disk. Report the claim as lost, so that
+            // the group's programs do not keep waiting for their I/O.
             UnitEvent::Device(DeviceEvent::Dead { reason } | DeviceEvent::Replaced { reason }) => {
                 unit.trouble = format!("{name}: {reason}");
                 if self.holds && direct {
@@ -332,8 +335,8 @@ impl Task {
                 });
                 match way {
                     Way::Lost => self.report(StorageEvent::Lost(reason)),
-                    // Only suspend I/O while a redirection request is pending, because the helper may be the
-                    // node that took the LUN.
+                    // Report I/O as suspended instead of reporting the claim as lost. This node has asked a
+                    // helper node to forward its I/O, so the preemption may have come from that helper.
                     Way::Asking(_) => {
                         unit.suspended = true;
                         self.report(StorageEvent::Suspended);

@@ -56,10 +56,11 @@ impl Task {
                 });
             }
             Action::Claim { over } => {
-                // This drops the monitor's connection to the helper.
+                // Stop the task that probes the helper node, which drops that task's connection to the
+                // helper.
                 unit.set_monitor(None);
-                // Fail at once if the target is still unreachable, so that a helper node can forward the I/O.
-                // A claim attempt would block.
+                // If the target is still unreachable, fail without trying to claim the LUN. The attempt would
+                // block, and so delay redirecting the I/O through a helper node.
                 let claimed = unit.claimed.clone().filter(is_back);
                 tokio::spawn(async move {
                     let result = match claimed {
@@ -100,7 +101,8 @@ impl Task {
                 self.confirm();
             }
             Way::Lost => self.report(StorageEvent::Lost(reason)),
-            // Wait for the response of another helper, which may already hold the LUN.
+            // A request to another helper node is now pending. Wait for its response, because that helper may
+            // already hold the LUN.
             Way::Asking(_) => {}
             way => {
                 if way == Way::None {
@@ -117,8 +119,7 @@ impl Task {
         let Some(unit) = self.units.get_mut(number) else { return };
         let quiet = unit.quiet();
         let Some(device) = unit.device.clone() else { return };
-        // If the session was replaced during the attempt, report the attempt to the `Redirected` device as
-        // failed.
+        // If the session was replaced while this node was reclaiming the LUN, treat the attempt as failed.
         let claimed = unit.claimed.clone().ok_or_else(|| Refusal::Unreachable("no session".into()));
         let key =
             |epoch| ClaimKey::of(over).map(|last| ClaimKey { node, kind: KeyKind::Exclusive, epoch, ..last });
@@ -135,8 +136,8 @@ impl Task {
         }));
         match device.way() {
             Way::Direct => {
-                // Read the claim's current phase: the path may have failed again while claim events were
-                // being ignored.
+                // Check whether the claim is still confirmed. Its events were ignored while I/O was
+                // redirected, so the path may have failed again unnoticed.
                 let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
                 unit.suspended = phase != Some(Phase::Owned);
                 if unit.suspended {
@@ -226,7 +227,8 @@ fn is_back(claimed: &Claimed) -> bool {
     claimed.lun().session().is_some() && matches!(phase, Phase::Idle | Phase::Lost)
 }
 
-/// Takes a LUN back from the helper node, and flushes the writes that the helper acknowledged.
+/// Moves the claim on a LUN from the helper node back to this node, and flushes the writes that were
+/// forwarded through the helper.
 ///
 /// There is no timeout, because a claim attempt cannot be cancelled. Once the attempt has succeeded, no
 /// helper can take over the previous claim.
@@ -240,8 +242,8 @@ async fn reclaim(
     relay::check_content(content_id, claimed.content_id())?;
     history.verify(&claimed).await?;
     match claimed.submit(Io::Flush).await {
-        // Ignore `CacheLost`, because the redirection queue itself tracks which writes a target restart may
-        // have lost.
+        // Treat `CacheLost` as success, because the `Redirected` device does its own tracking of the writes
+        // that a target restart may have lost.
         Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => Ok(epoch),
         Err(error) => Err(Refusal::Taken(error.to_string())),
     }

@@ -98,7 +98,8 @@ impl Task {
         trouble.join("; ")
     }
 
-    /// Stops serving one LUN, to resources or to another node, and parks it.
+    /// Stops exporting one LUN, whether to local resources or to another node, and releases (parks) its
+    /// claim.
     pub(super) async fn leave_unit(&mut self, number: usize) {
         self.leave_units(number..number + 1).await;
     }
@@ -124,7 +125,7 @@ impl Task {
 }
 
 impl Unit {
-    /// Stops serving the LUN and parks it. See [`park`] for the result.
+    /// Stops exporting the LUN and releases (parks) its claim. Returns the result of [`park`].
     fn leave(&mut self) -> impl Future<Output = Result<Option<String>, String>> + Send + 'static {
         self.set_monitor(None);
         let (device, server, locks, loan) =
@@ -133,8 +134,8 @@ impl Unit {
             (self.claimed.clone(), self.suspended, self.spec.url.target.to_string());
         async move {
             if let Some(device) = device.as_ref().filter(|device| device.way() != Way::Direct) {
-                // Fail the redirected requests first: they may be waiting for a route, and their callers have
-                // exited.
+                // Fail redirected requests before stopping the NBD server. They may be waiting for a path to
+                // the target, and the programs that issued them have exited.
                 device.end("this node has released the claim");
             }
             if let Some((end, server)) = server {
@@ -158,8 +159,8 @@ impl Unit {
     }
 }
 
-/// Parks a LUN if it is claimed. `Ok(Some(_))` describes lost writes. After an error the LUN must be
-/// reopened.
+/// Flushes a claimed LUN and parks it, so that another node can claim it. Returns `Ok(Some(message))` if the
+/// flush revealed lost writes. After an error the LUN must be reopened.
 async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, String> {
     let phase = claimed.status().borrow().phase;
     if claimed.lun().session().is_none() && !matches!(phase, Phase::Idle | Phase::Lost) {

@@ -25,8 +25,8 @@ struct State {
     /// A logical clock that advances when a modifying request is submitted and when a completed write is
     /// recorded.
     position: u64,
-    /// The ranges of each modifying request in flight, and whether it has overlapped another request. After
-    /// an overlap, the resulting data is unknown.
+    /// For each modifying request in flight: its ranges, and whether a concurrent request has overlapped
+    /// them. Overlapping requests leave unpredictable data.
     changes: BTreeMap<u64, (Vec<Range<u64>>, bool)>,
 }
 

@@ -26,7 +26,8 @@ fn overdue() -> MutexGuard<'static, Vec<(PathBuf, Weak<()>)>> {
 pub(crate) struct Call<T> {
     path: PathBuf,
     deadline: Instant,
-    /// `None` if an earlier call for the path is overdue.
+    /// `None` if the call was not started, because an earlier call for the same path has timed out and is
+    /// still blocked.
     running: Option<(Receiver<T>, Weak<()>)>,
 }
 

@@ -41,7 +41,8 @@ impl Extent {
     }
 }
 
-/// `None` for a device that the kernel does not identify.
+/// Identifies the storage behind the file or block device at `path`. Returns `None` for a device that has no
+/// unique ID in sysfs.
 pub(crate) fn identify(path: &Path) -> Option<Extent> {
     let found = path.metadata().ok()?;
     if found.is_file() {

@@ -85,12 +85,13 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
     }
 }
 
-/// Records on `parent` that it has a child in `folder`. Release 0.1.1 relies on this record, and it is also
-/// needed if the parent is moved on its own. Does nothing without extended attributes.
+/// Records in an extended attribute of the image `parent` that it has a child image in `folder`. Release
+/// 0.1.1 relies on this attribute, and it is also needed if the parent is moved without its children. Does
+/// nothing if extended attributes are unsupported.
 pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
-    // Record `folder` only if a search for children could miss it: if it differs from the parent's directory,
-    // or if the parent has several hard links.
+    // A search for children covers the parent's own directory. Record `folder` only if it is a different
+    // directory, or if the parent has several hard links.
     if folder_of(&parent) != folder || parent.metadata().is_ok_and(|found| found.nlink() > 1) {
         let value = folder.as_os_str().as_bytes();
         let name = format!("{CHILD_FOLDER}{:08x}", crc32c::crc32c(value));
@@ -101,7 +102,7 @@ pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     }
 }
 
-/// The directories recorded by [`note_folder`].
+/// The directories that may contain child images of `parent`, as recorded by [`note_folder`].
 pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     let (mut names, mut value) = (vec![0; ATTRIBUTE_LEN_MAX], vec![0; ATTRIBUTE_LEN_MAX]);
     let len = match listxattr(parent, &mut names[..]) {

@@ -86,7 +86,8 @@ pub enum HostFileError {
     },
 }
 
-/// The remedy for a file that `holder` has open, when `access` was requested.
+/// Advice to append to the error message when a file cannot be opened with `access` because the process
+/// `holder` has locked it.
 fn remedy(holder: Option<&str>, access: Access) -> &'static str {
     match access {
         _ if holder == Some(&lock_holder::this_process()) => {
@@ -135,11 +136,12 @@ pub struct HostFile {
     cannot_zero: AtomicBool,
     /// Whether the file may have a sidecar.
     has_companion: AtomicBool,
-    /// The path of a sidecar file that was adopted for this image, and so is not named after its inode.
+    /// The path of a metadata sidecar file that was matched to this image by its content, instead of by the
+    /// inode number in its name.
     adopted: Mutex<Option<PathBuf>>,
-    /// Whether asynchronous I/O is safe. A request can outlive a killed process, and the next process must
-    /// not complete a fence while that request is in flight. Only the file lock ensures this, because the
-    /// kernel holds it until the request ends.
+    /// Whether io_uring may access the file. An asynchronous write can outlive a killed process, and a
+    /// restarted target must not complete a fence while that write is in flight. This requires a file lock,
+    /// which the kernel holds until the write ends.
     has_extents: bool,
     direct: Direct,
     /// Whether the file is on NFS, which reports a failed writeback to the next write, and then not to the
@@ -169,8 +171,9 @@ impl HostFile {
             options.custom_flags(OFlags::EXCL.bits().cast_signed());
         }
         let file = Self::locked(host_lock::open(&options, path).map_err(io)?, path, access)?;
-        // Check that the file was not replaced before it was locked; a process that replaces it holds the
-        // lock until done. The old file may now be a parent image, which must not be written.
+        // Check that `path` still refers to the locked file. Another process may have replaced the file,
+        // under its own lock, between our open and our lock. The old file may now be a parent image, which
+        // must not be written.
         if file.is_at(path) { Ok(file) } else { Err(HostFileError::Replaced { path: path.to_owned() }) }
     }
 
@@ -227,8 +230,8 @@ impl HostFile {
         found.device_number = if found.device.is_some() { metadata.rdev() } else { metadata.dev() };
         let file_system = fstatfs(&found.file).ok().filter(|_| found.device.is_none()).map(|fs| fs.f_type);
         found.is_on_nfs = file_system == Some(NFS_SUPER_MAGIC);
-        // On ramfs, a plain read of a hole allocates memory. On NFS, writes must go through this `HostFile`,
-        // so that it sees their errors.
+        // Do not use io_uring on ramfs, where reading a hole allocates memory, or on NFS, where this
+        // `HostFile` must see every write error.
         found.has_extents = file_system
             .is_some_and(|kind| !WITHOUT_RING.contains(&(i128::from(kind) & 0xffff_ffff)))
             && lock_holder::is_locked(&found.file)

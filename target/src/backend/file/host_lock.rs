@@ -42,8 +42,8 @@ type Bytes = (FlockType, off_t, off_t);
 /// A writer locks all bytes, so that every lock that QEMU tries fails.
 const WRITER: &[Bytes] = &[(FlockType::WriteLock, 0, 0)];
 
-/// A reader takes the same locks as a read-only QEMU. They are taken before the other ranges are unlocked, so
-/// that a downgrade from writer never leaves the file unlocked.
+/// A reader takes the same byte-range locks as a read-only QEMU. The list takes these locks before it unlocks
+/// the other ranges, so that downgrading a write lock never leaves the file unlocked.
 const READER: &[Bytes] = &[
     (FlockType::ReadLock, DENIED + WRITE, 1),
     (FlockType::ReadLock, DENIED + RESIZE, 1),
@@ -52,8 +52,8 @@ const READER: &[Bytes] = &[
     (FlockType::Unlocked, DENIED + RESIZE + 1, 0),
 ];
 
-/// A reader's lock on the file's data, which conflicts with a writable [`BackingLock`]. A `BackingLock` that
-/// ends before this range conflicts with [`READER`] instead.
+/// A read lock from byte 512 onwards, which excludes a writer that uses the file through a loop device
+/// ([`BackingLock`]). A loop device that ends before that byte conflicts with [`READER`] instead.
 const READER_DATA: Bytes = (FlockType::ReadLock, 512, 0);
 
 /// Opens a file that is to be locked.
@@ -76,8 +76,8 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
     };
     let smb = is_smb(fstatfs(file));
     if smb {
-        // An SMB server can neither convert nor split a lock. Unlocking here releases our lock on the server,
-        // while the local kernel keeps it.
+        // Release any previous lock first, because an SMB server can neither convert nor split a lock. This
+        // call releases the lock only on the server; the local kernel keeps it.
         let _ = flock(file, FlockOperation::Unlock);
     } else if !taken(flock(file, operation))? {
         return Ok(false);
@@ -88,8 +88,9 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
             return Ok(false);
         }
     }
-    // On SMB, `flock` normally fails with EACCES, because it conflicts with the ranges just locked. A `nobrl`
-    // mount has local locks instead, which fail with EWOULDBLOCK, and there the `flock` is needed too.
+    // An SMB mount with `nobrl` keeps its locks locally, and needs the `flock` too. Detect that case with a
+    // trial `flock`: on a normal SMB mount it conflicts with the ranges just locked and fails with EACCES,
+    // whereas local conflicts give EWOULDBLOCK.
     if smb
         && flock(file, FlockOperation::NonBlockingLockExclusive) != Err(Errno::ACCESS)
         && !taken(flock(file, operation))?
@@ -134,8 +135,9 @@ impl Drop for BackingLock {
 /// Releases the locks. Closing the file is not enough while a child process that is being spawned still holds
 /// a copy of the descriptor.
 pub(super) fn release(file: &File) {
-    // Errors are ignored, since the file is about to be closed. Skip the byte-range unlock on SMB, where it
-    // would also remove the locks of other processes that share the handle. The `flock` removes only ours.
+    // Errors are ignored, since the file is about to be closed. On SMB, unlock only with `flock`, which
+    // removes just this process's locks. A byte-range unlock would also remove the locks of other processes
+    // that share the SMB handle.
     if !is_smb(fstatfs(file)) {
         let _ = lock(file, (FlockType::Unlocked, 0, 0));
     }
@@ -182,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_only_lock_conflicts_only_with_locks_of_writers() {
+    fn read_lock_conflicts_with_writers_but_not_with_readers() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let other = file.reopen().unwrap();
         for (bytes, is_free) in [

@@ -34,7 +34,7 @@ pub(super) const NAMES_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub struct ParentFolders {
     folders: Vec<PathBuf>,
-    /// Golden images: the files that the user has named with `from`.
+    /// Golden images: the base images that the user has named in a LUN's `from` setting.
     goldens: Mutex<HashSet<PathBuf>>,
     open: Mutex<HashMap<FileKey, Weak<dyn Disk>>>,
     pub(crate) files: super::open_parents::OpenParents,
@@ -65,14 +65,15 @@ impl ParentFolders {
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
     }
 
-    /// Whether `parent` is in a directory that is allowed for `child`, ignoring the exception for golden
-    /// images. Both paths are canonical.
+    /// Whether `parent` is below the directory of `child` or below a configured parent directory. Golden
+    /// images, which are allowed anywhere, get no special treatment here. Both paths are canonical.
     pub(crate) fn allows(&self, child: &Path, parent: &Path) -> bool {
         let mut folders = self.folders.iter().map(PathBuf::as_path).chain(child.parent());
         folders.any(|folder| parent.starts_with(folder))
     }
 
-    /// The nearest open ancestor of `child` that is allowed as a golden image.
+    /// Follows the open parent images of `child`, and returns the path of the first that was registered with
+    /// `allow_golden`.
     pub(crate) fn golden_of(&self, child: Option<Arc<HostFile>>) -> Option<PathBuf> {
         let chain = std::iter::successors(child, |file| self.files.of(file.key().ok()?));
         let ancestors: Vec<PathBuf> =
@@ -81,7 +82,8 @@ impl ParentFolders {
         ancestors.into_iter().find(|path| goldens.contains(path))
     }
 
-    /// Creates the `Lineage` through which the parent images of `child` are opened.
+    /// Creates the context (`Lineage`) that an image format needs to find and open the parent images of
+    /// `child`.
     ///
     /// # Errors
     /// Fails if the child's path or inode cannot be determined.
@@ -182,7 +184,7 @@ enum Name {
     Relative(PathBuf),
     /// An absolute path on this host.
     Absolute(PathBuf),
-    /// The last component of a path with a drive, volume or server.
+    /// The file name from a Windows path that starts with a drive, volume or server.
     Foreign(PathBuf),
 }
 
@@ -258,7 +260,8 @@ impl HostParents {
         Ok((file, Self { named_folder: named.with_file_name(""), ..parents }))
     }
 
-    /// Records that the image file of `parent` is the parent of this resolver's image file.
+    /// Records the parent-child relation between two open images. `self` belongs to the child image, and
+    /// `parent` to its parent image.
     pub(crate) fn link(&self, parent: &Self) {
         self.folders.files.link(self.child, parent.child);
     }
@@ -451,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_record_contains_relative_and_absolute_paths() {
+    fn parent_image_reference_has_relative_and_absolute_paths() {
         let lab = lab(&["vm/a/parent", "vm/b/x", "odd\\name/p"]);
         let record =
             |parent: &str, folder: &str| record(&lab.root.join(parent), &lab.root.join(folder), Uuid::nil());

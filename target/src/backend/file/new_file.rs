@@ -97,8 +97,8 @@ impl NewFile {
         HostFile::sync_folder_of(&path).map_err(failed)
     }
 
-    /// Syncs the file and renames it over the old one. `self` must outlive [`replace`], whose rollback
-    /// restores the temporary name.
+    /// Syncs the new file and renames it over the old file. `self` must outlive the call to [`replace`],
+    /// because a rollback renames the new file back to its temporary name.
     pub(crate) fn install(&self, swap: &mut Swap) -> io::Result<()> {
         self.file.sync_data()?;
         swap.install(&self.temporary)
@@ -186,8 +186,8 @@ fn backup_name(path: &Path, old: FileKey) -> PathBuf {
         1 => path.with_file_name(format!("{stem}{BACKUP}")),
         _ => path.with_file_name(format!("{stem}{BACKUP}-{number}")),
     };
-    // Reuse an existing backup name only if it is a hard link to the image, as left by an interrupted
-    // replacement. Any other file may still be needed.
+    // If a backup name is taken, delete that file only if it is a hard link to the current image, left by an
+    // interrupted replacement. Any other file may still be needed.
     let reclaim =
         |name: &Path| leads_to(name, old) && leads_to(path, old) && std::fs::remove_file(name).is_ok();
     (1..).map(numbered).find(|name| !name.exists() || reclaim(name)).unwrap_or_default()
@@ -364,8 +364,9 @@ mod tests {
         assert_eq!(names(folder.path()), ["a.raw"]);
     }
 
+    /// A leftover backup that is only a hard link to the current file is removed.
     #[test]
-    fn old_backup_is_removed_only_if_hard_linked_to_the_image() {
+    fn replacing_a_file_preserves_backups_of_older_versions() {
         let folder = tempfile::tempdir().unwrap();
         let [path, first, second] =
             ["a.raw", "a.raw.lunkeep-old", "a.raw.lunkeep-old-2"].map(|name| folder.path().join(name));

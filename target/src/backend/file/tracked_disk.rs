@@ -20,7 +20,8 @@ pub(crate) struct TrackedDisk {
 }
 
 impl TrackedDisk {
-    /// `disk` must have been opened in `file` after [`HostFile::track_cache`].
+    /// Wraps `disk`, which is stored in `file`. [`HostFile::track_cache`] must have been called before `disk`
+    /// was opened.
     pub(crate) const fn new(disk: Arc<dyn Disk>, file: Arc<HostFile>) -> Self {
         Self { disk, file, is_closed: AtomicBool::new(false) }
     }
@@ -50,8 +51,8 @@ impl Disk for TrackedDisk {
         self.file.reset_cache_id();
     }
 
-    /// Refuses to map a write while the file's record of its cache identifier is due for renewal. Renewal can
-    /// block, so the write must go through [`Disk::write_at`].
+    /// Returns `None` for a write if the extended attribute that stores the cache identifier must be renewed
+    /// first. Renewal can block, so the caller must fall back to [`Disk::write_at`].
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
         if access == Access::ReadWrite && self.file.is_cache_record_due() {
             return None;

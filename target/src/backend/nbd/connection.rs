@@ -59,7 +59,7 @@ struct State {
     /// these have been flushed.
     changes: u64,
     flushed: u64,
-    /// The value of `changes` after the latest change that may exist only in the server's memory.
+    /// The value of `changes` after the last request whose effect may exist only in the NBD server's memory.
     last_volatile: u64,
     allocated: AllocatedClusters,
     /// Whether writes are no longer safe. After a failed sync, a later sync may succeed although data was
@@ -91,9 +91,9 @@ impl State {
         self.queued.pop_front()
     }
 
-    /// Counts a change that has completed without FUA, and records whether it may exist only in the server's
-    /// memory. An overwrite of allocated qcow2 clusters is never volatile in this way: QEMU caches only the
-    /// image's tables, and writes data to the page cache before it replies.
+    /// Counts a modifying request that has completed without FUA, and records whether its effect may exist
+    /// only in the NBD server's memory. That is never so for an overwrite of allocated qcow2 clusters: QEMU
+    /// caches only the image's tables, and writes data to the page cache before it replies.
     fn count_change(&mut self, job: &Job, export: &Export) {
         self.changes += 1;
         let is_volatile = match (job.clusters(export), &job.action) {
@@ -108,9 +108,10 @@ impl State {
         }
     }
 
-    /// Whether a background flush is due. Changes that may be only in the server's memory need one at once.
-    /// Overwrites can wait until no write is pending, since each completed write triggers another check. They
-    /// are still flushed, so that the LUN can be reopened without an error if QEMU is killed later.
+    /// Whether a background flush is due. Changes that may be only in the server's memory need a flush at
+    /// once. For overwrites of allocated clusters, the flush is deferred until no write is pending; this is
+    /// checked after each write. Flushing overwrites lets the LUN be reopened without an error if QEMU is
+    /// killed later.
     fn needs_flush(&self) -> bool {
         let is_writing = || self.sent.values().chain(&self.queued).any(Job::changes_data);
         self.last_volatile > self.flushed || (self.changes > self.flushed && !is_writing())
@@ -200,7 +201,8 @@ impl Connection {
         }
     }
 
-    /// Closes the connection once it is idle. `done` completes when the server can no longer write.
+    /// Closes the connection once it is idle. `done` completes when the NBD server can no longer modify the
+    /// disk.
     pub(super) fn disconnect(self: &Arc<Self>, done: Completer<()>) {
         let mut state = self.lock();
         if state.is_over {
@@ -356,8 +358,8 @@ impl Connection {
         let queued = if has_failed { std::mem::take(&mut state.queued) } else { VecDeque::new() };
         self.wake_sender(state);
         if has_failed {
-            // Submit the queued jobs again, so that writes and flushes fail if the connection is now
-            // poisoned.
+            // This failure may have set `is_poisoned`. Pass the queued jobs through `submit` again, which
+            // then rejects writes and flushes.
             queued.into_iter().for_each(|job| self.submit(job));
             return job.fail_as_replied();
         }
@@ -391,8 +393,10 @@ mod tests {
         state.needs_flush()
     }
 
+    /// Allocating writes, trims and zeroing make a flush due at once, as does any write to an export that is
+    /// not known to be qcow2.
     #[test]
-    fn background_flush_is_deferred_only_after_writes_to_allocated_clusters() {
+    fn overwriting_allocated_clusters_defers_background_flush() {
         let mut export = Export {
             size: 1 << 30,
             flags: 0,

@@ -48,7 +48,8 @@ pub(super) enum Action {
     Trim {
         done: Done,
     },
-    /// `covers` is the number of modifying requests that had completed when the flush was sent.
+    /// A flush. `covers` is the number of modifying requests that had completed when it was sent, and that it
+    /// therefore makes durable.
     Flush {
         covers: u64,
         done: Done,

@@ -62,8 +62,9 @@ pub(super) trait Server: Send + Sync {
     /// See [`Backend::cache_id`].
     fn cache_id(&self) -> Option<NonZeroU128>;
 
-    /// Called before requests are sent and after replies have arrived. `writes` is true if the requests may
-    /// make the server write. Fails if its replies cannot be trusted. May block.
+    /// Checks that the server's replies can still be trusted. Called before requests are sent and after
+    /// replies have arrived. `writes` is true if the requests may make the server write to the image. May
+    /// block.
     fn check(&self, _writes: bool) -> io::Result<()> {
         Ok(())
     }
@@ -356,8 +357,8 @@ impl Backend for NbdBackend {
         Request::ready(Err(DiskError::Write(error)))
     }
 
-    /// Unflushed writes can be volatile, because the NBD server may be killed together with this process and
-    /// lose the changes in its memory.
+    /// Returns true if a background flush is due. The NBD server may be killed together with this process,
+    /// and would then lose any unflushed changes in its memory.
     fn is_volatile(&self) -> Request<bool> {
         Request::ready(Ok(self.connection.needs_flush() && self.is_intact()))
     }

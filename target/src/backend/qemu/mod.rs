@@ -51,7 +51,8 @@ impl Chain {
         }
         self.own_files().try_for_each(|file| file.check_lock_inheritance()).map_err(failed)?;
         self.files().iter().skip(1).for_each(|other| image.compare_with_record(other));
-        // Declare the cache unrecoverable, because QEMU's in-memory metadata is lost if QEMU is killed.
+        // Never reuse the cache identifier after an unclean shutdown, because QEMU's in-memory metadata is
+        // lost if QEMU is killed.
         image.track_cache(|| false);
         image.renew_cache_record();
         // Truncate any data that an interrupted write left after the last block of a VDI image. QEMU maps a

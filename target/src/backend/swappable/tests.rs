@@ -25,7 +25,7 @@ fn swap_replaces_the_disk_and_updates_geometry() {
     let medium = SwappableDisk::new(disk(1 << 20));
     medium.write_at(&[IoSlice::new(&[1; 512])], 0).unwrap();
     let kept = medium.exchange(TIMEOUT, |old| {
-        assert_eq!(Arc::strong_count(&old), 1, "nobody else has it");
+        assert_eq!(Arc::strong_count(&old), 1, "the old disk is still referenced during the swap");
         (Some(disk(2 << 20)), Ok::<_, ()>(7))
     });
     assert_eq!(kept.unwrap(), 7);
@@ -48,7 +48,7 @@ fn read_during_disk_swap_waits_and_uses_new_disk() {
             })
         });
         begun.1.recv().unwrap();
-        assert!(!medium.read_cached_at(&mut [0; 512], 0).unwrap(), "it would have to wait");
+        assert!(!medium.read_cached_at(&mut [0; 512], 0).unwrap(), "a cached read succeeded mid-swap");
         let reader = scope.spawn(move || first_byte(medium));
         may_end.0.send(()).unwrap();
         exchange.join().unwrap().unwrap();
@@ -87,7 +87,7 @@ fn swap_waits_until_no_range_is_mapped_for_io() {
 }
 
 #[test]
-fn old_disk_stays_in_use_if_failed_swap_returns_it() {
+fn failed_swap_can_keep_serving_the_old_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
     let failed = medium.exchange(TIMEOUT, |old| (Some(old), Err::<(), _>("no")));
     assert!(matches!(failed, Err(ExchangeError::Work("no"))));

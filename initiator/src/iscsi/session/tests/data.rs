@@ -28,7 +28,7 @@ fn arriving(header: &DataIn) -> Bhs {
 }
 
 #[test]
-fn in_place_receive_returns_correct_data_even_after_a_lost_pdu() {
+fn zero_copy_receive_recovers_from_a_lost_pdu() {
     for lost in [None, Some(0), Some(1), Some(2)] {
         let mut peer = Peer::new();
         let ticket = peer.submit(Transfer::In(1500));
@@ -51,7 +51,7 @@ fn in_place_receive_returns_correct_data_even_after_a_lost_pdu() {
         peer.respond(itt, Status::Good, b"");
         let found = peer.result(ticket).unwrap().data;
         assert_eq!(found, data, "{lost:?}");
-        assert!(lost.is_some() || Some(found.as_ptr()) == first, "it was copied");
+        assert!(lost.is_some() || Some(found.as_ptr()) == first, "the received data was copied");
     }
 }
 
@@ -76,9 +76,9 @@ fn read_completes_only_after_damaged_data_in_is_resent() {
     let damaged = data_in(itt, 1, 500, None);
     peer.session.handle_damaged(Cid(0), &arriving(&damaged), peer.now).unwrap();
     peer.send(data_in(itt, 2, 1000, good(Residual::None)), data.slice(1000..)).unwrap();
-    assert_eq!(peer.event(), None, "a third of the data is missing");
+    assert_eq!(peer.event(), None, "the read completed although data is missing");
 
-    let pdu = peer.pdu().expect("a SNACK was due");
+    let pdu = peer.pdu().expect("no SNACK was sent");
     let InitiatorHeader::SnackRequest(snack) = pdu.header else { panic!("{pdu:?}") };
     assert_eq!((snack.kind, snack.beg_run, snack.run_length), (SnackKind::DataOrR2t, 1, 1));
     assert_eq!(snack.exp_stat_sn, StatSn(500), "acknowledging the status would release the data");
@@ -252,8 +252,9 @@ fn large_writes_interleave_with_commands() {
     assert_eq!(peer.pdu(), None);
 }
 
+/// The first write's R2T arrives while its unsolicited data is still being sent.
 #[test]
-fn data_out_stays_round_robin_after_r2t_during_unsolicited_data() {
+fn early_r2t_does_not_break_round_robin_between_writes() {
     let unsolicited = SessionParameters { immediate_data: false, first_burst_length: 2048, ..parameters() };
     let mut peer = Peer::with(unsolicited);
     peer.submit(Transfer::Out(pattern(4096)));
@@ -289,5 +290,5 @@ fn unsent_write_data_is_dropped_when_status_arrives() {
     assert_eq!(&peer.result(ticket).unwrap().sense[..], [0x70, 0, 5]);
     assert_eq!(peer.pdu(), None);
     peer.send(r2t(itt, 1, 3072, 100), Bytes::new()).unwrap();
-    assert_eq!(peer.pdu(), None, "an R2T that crossed the response on its way asks for nothing");
+    assert_eq!(peer.pdu(), None, "the session answered an R2T for a completed task");
 }

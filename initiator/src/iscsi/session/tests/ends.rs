@@ -17,7 +17,7 @@ fn timeout_aborts_command() {
     assert_eq!(peer.pdu(), None);
     peer.tick(30).unwrap();
     let abort = peer.management();
-    assert_eq!(peer.event(), None, "its fate is not known yet");
+    assert_eq!(peer.event(), None, "the command ended before its abort was confirmed");
     peer.send(managed(abort.itt, TaskManagementResult::FunctionComplete), Bytes::new()).unwrap();
     assert_eq!(peer.result(ticket), Err(TaskFailure::TimedOut { sent: true }));
 }
@@ -34,7 +34,7 @@ fn queued_command_times_out_while_the_window_is_closed() {
     nop_in_at(&mut peer, 29);
     peer.tick(30).unwrap();
     assert_eq!(peer.result(ticket), Err(TaskFailure::TimedOut { sent: false }));
-    assert_eq!(peer.event(), None, "those that were sent wait for their aborts");
+    assert_eq!(peer.event(), None, "a sent command ended before its abort was confirmed");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn ping_response_resets_idle_timer() {
 }
 
 fn logout_request(peer: &mut Peer) -> LogoutRequest {
-    let pdu = peer.pdu().expect("a logout was due");
+    let pdu = peer.pdu().expect("no Logout Request was sent");
     let InitiatorHeader::LogoutRequest(header) = pdu.header else { panic!("{pdu:?}") };
     header
 }
@@ -256,7 +256,7 @@ fn out_of_order_stat_sn_ends_session() {
 }
 
 #[test]
-fn next_command_acknowledges_a_response_in_exp_stat_sn() {
+fn exp_stat_sn_advances_after_a_response() {
     let mut peer = Peer::new();
     peer.submit(Transfer::None);
     let command = peer.command().header;
@@ -321,7 +321,7 @@ fn with_two_connections(level: u8) -> Peer {
 }
 
 fn logout_on(peer: &mut Peer, cid: Cid) -> LogoutRequest {
-    let pdu = peer.session.poll_pdu(cid).expect("a logout was due");
+    let pdu = peer.session.poll_pdu(cid).expect("no Logout Request was sent");
     let InitiatorHeader::LogoutRequest(request) = pdu.header else { panic!("{pdu:?}") };
     request
 }
@@ -333,7 +333,7 @@ fn session_logout_succeeds_even_if_second_connection_is_lost() {
         peer.session.logout(peer.now);
         let request = logout_on(&mut peer, Cid(0));
         peer.session.lose_connection(Cid(1), peer.now).unwrap();
-        assert_eq!(peer.pdu(), None, "nothing is to be recovered");
+        assert_eq!(peer.pdu(), None, "the session began connection recovery during logout");
         let answer = LogoutResponse {
             response: LogoutResult::Closed,
             itt: request.itt,
@@ -380,7 +380,7 @@ fn unanswered_ping_drops_only_its_connection() {
 }
 
 #[test]
-fn recovery_logout_is_resent_if_its_connection_is_lost_too() {
+fn recovery_logout_is_resent_after_a_second_connection_loss() {
     let mut peer = with_two_connections(2);
     peer.submit(Transfer::In(512));
     peer.command();
@@ -403,6 +403,6 @@ fn recovery_logout_is_resent_if_its_connection_is_lost_too() {
     assert_eq!(
         (again.itt, again.cid),
         (removal.itt, Cid(0)),
-        "the tasks of the first connection wait for it"
+        "the recovery logout for the first connection was not resent"
     );
 }

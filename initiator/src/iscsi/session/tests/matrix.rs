@@ -350,7 +350,7 @@ fn play(case: &mut Case, what: Input) -> String {
         });
     }
     if let Err(error) = taken {
-        // Do not list the queued PDUs, because they are not sent after an error.
+        // Return without listing the session's queued PDUs, because a failed session never sends them.
         out.push(format!("the session ends: {error}"));
         return out.join(", ");
     }

@@ -107,26 +107,26 @@ impl Peer {
     }
 
     fn command(&mut self) -> Pdu<ScsiCommand> {
-        let pdu = self.pdu().expect("a command was due");
+        let pdu = self.pdu().expect("no SCSI command was sent");
         let InitiatorHeader::ScsiCommand(header) = pdu.header else { panic!("{pdu:?}") };
         self.exp_cmd_sn = header.cmd_sn.next();
         Pdu::with_data(header, pdu.data)
     }
 
     fn data_out(&mut self) -> Pdu<DataOut> {
-        let pdu = self.pdu().expect("Data-Out was due");
+        let pdu = self.pdu().expect("no Data-Out was sent");
         let InitiatorHeader::DataOut(header) = pdu.header else { panic!("{pdu:?}") };
         Pdu::with_data(header, pdu.data)
     }
 
     fn nop_out(&mut self) -> NopOut {
-        let pdu = self.pdu().expect("NOP-Out was due");
+        let pdu = self.pdu().expect("no NOP-Out was sent");
         let InitiatorHeader::NopOut(header) = pdu.header else { panic!("{pdu:?}") };
         header
     }
 
     fn management(&mut self) -> TaskManagementRequest {
-        let pdu = self.pdu().expect("a task management function was due");
+        let pdu = self.pdu().expect("no task management request was sent");
         let InitiatorHeader::TaskManagementRequest(header) = pdu.header else { panic!("{pdu:?}") };
         header
     }
@@ -181,7 +181,7 @@ impl Peer {
     fn result(&mut self, ticket: Ticket) -> Result<Completion, TaskFailure> {
         match self.event() {
             Some(Event::Command { ticket: ended, result }) if ended == ticket => result,
-            other => panic!("the end of {ticket:?} was due: {other:?}"),
+            other => panic!("expected the completion of {ticket:?}, got {other:?}"),
         }
     }
 }

@@ -93,7 +93,7 @@ fn aborted_command_ends_only_after_the_target_confirms() {
         assert_eq!((abort.referenced_task_tag, abort.ref_cmd_sn), (command.itt, command.cmd_sn));
         assert_eq!(peer.event(), None);
         peer.session.abort(ticket, peer.now);
-        assert_eq!(peer.pdu(), None, "one abort is enough");
+        assert_eq!(peer.pdu(), None, "a second ABORT TASK was sent");
         peer.send(managed(abort.itt, result), Bytes::new()).unwrap();
         assert_eq!(peer.result(ticket), Err(TaskFailure::Aborted));
     }

@@ -23,8 +23,9 @@ impl Group {
             && placement.owner == Some(self.me)
             && placement.holder.is_none()
             && self.detour.lent.is_none()
-            // If the previous owner has left the cluster, wait until `is_gone` allows a takeover. That node
-            // may still be running the group, even if a helper node held the claim on its behalf.
+            // If the previous owner has left the cluster, wait for the takeover delay (`is_gone`). The
+            // previous owner may still be running the group, even if its I/O went through a helper node that
+            // held the claim.
             && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
             && !self.expects_better(now, situation);
         if !due {
@@ -51,11 +52,11 @@ impl Group {
         let mut before_me = self.spec.nodes.iter().take_while(|node| **node != self.me);
         young
             && before_me.any(|node| match situation.members.get(node) {
-                // Wait for an absent node only if it has not joined yet. If it joined and then left, it has
-                // failed.
+                // Wait for an absent node only if it has not joined the cluster yet. A node that joined and
+                // then left is considered failed.
                 None => !self.met.contains(node),
-                // Wait for a member that has not yet logged in to the LUNs, but not for a member that has
-                // lost its sessions.
+                // Wait for a cluster member only if it has never had a path to the LUNs, since it may still
+                // be logging in.
                 Some(_) => !self.seen_able.contains(node),
             })
     }
@@ -77,7 +78,8 @@ impl Group {
         }
     }
 
-    /// Whether a node has been absent long enough for a takeover, given the group's `isolated` setting.
+    /// Whether `node` has been absent long enough for this node to take over the group. With
+    /// `Isolated::Stop`, the absent node must have had time to stop the group.
     fn is_gone(&self, now: Moment, node: NodeId, situation: &Situation) -> bool {
         let wait = match self.spec.isolated {
             Isolated::Run => Duration::ZERO,

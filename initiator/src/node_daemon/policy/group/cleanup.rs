@@ -58,8 +58,8 @@ impl Cleaned {
 pub(crate) struct CleanupRequest {
     /// Resources whose `stop` is not retried if it fails once more.
     pub(crate) abandon: BTreeSet<String>,
-    /// Applies if the group has no stop records at all: assume that each resource is active if `can_block` is
-    /// true for it.
+    /// Whether to assume that resources are running if the group has no files that record started resources
+    /// (stop records). Applies only to resources for which `can_block` is true.
     pub(crate) assume_started: bool,
 }
 
@@ -67,8 +67,8 @@ pub(crate) struct CleanupRequest {
 pub(super) struct Leftovers {
     /// Checksum of the ID of this boot.
     boot: u32,
-    /// Whether this daemon may clear the node's `Block` entry for the group. True if it set the entry itself,
-    /// or has requested a clean-up for an entry that an earlier daemon set.
+    /// Whether this daemon may mark the group as no longer blocked by a failed stop on this node. True if
+    /// this daemon recorded the failure, or has requested a clean-up after an earlier daemon recorded it.
     owns_block: bool,
     /// A clean-up is requested or running while this node does not hold the group.
     pub(super) cleaning: bool,
@@ -79,8 +79,8 @@ pub(super) struct Leftovers {
     failed: Option<FailedStop>,
     /// Whether the operator has cleared the group's failures since the stop failed.
     pardoned: bool,
-    /// An operator has run `unblock` for this node. Other nodes may start the group, but this node still may
-    /// not.
+    /// An operator has overridden this node's failed stop with `unblock`. Other nodes may now start the
+    /// group, but this node may not.
     waived: bool,
     /// An operator has run `unblock`, and the failed stop has not been retried since.
     newly_waived: bool,
@@ -136,8 +136,9 @@ impl Group {
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
         let waived = self.leftovers.waived;
-        // Select the resources whose `stop` is not retried if it fails again. A resource with plain commands
-        // and no `monitor` cannot be checked, so trust an operator's `unblock` that it has stopped.
+        // Select the resources whose `stop` is not retried if it fails again. A resource that uses shell
+        // commands instead of an agent, and has no `monitor`, cannot be probed, so an operator's `unblock` is
+        // accepted as proof that it has stopped.
         let gives_up = |name: &&String| match self.resource_named(name) {
             Some(resource) if resource.agent != Agent::Commands => false,
             Some(resource) => !can_block(resource) || (waived && resource.monitor.is_none()),
@@ -187,13 +188,13 @@ impl Group {
         }
     }
 
-    /// Records in `wishes` whether a failed stop on this node blocks the group, and returns whether the entry
-    /// has changed. Call this after [`Group::plan`].
+    /// Updates this node's `Block` entry in `wishes`, which keeps other nodes from starting the group after a
+    /// resource has failed to stop. Returns whether the entry has changed. Call this after [`Group::plan`].
     pub(crate) fn publish_block(&self, wishes: &mut Wishes) -> bool {
         let leftovers = &self.leftovers;
         let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
-        // Leave the entry unchanged during a clean-up: a restarted daemon does not know which resources are
-        // active until its first clean-up has finished.
+        // Do not change the `Block` entry while leftover resources are being stopped. A restarted daemon does
+        // not know which resources are active until that clean-up has finished.
         if leftovers.cleaning || (may_be_active && leftovers.waived) {
             return false;
         }
@@ -228,7 +229,8 @@ impl Group {
         }
     }
 
-    /// Detects an operator's `unblock`, and logs when any node starts or stops blocking the group.
+    /// Checks `wishes` for an operator's `unblock` command. Logs an event whenever a failed stop on any node
+    /// blocks the group, and when that block is removed.
     pub(super) fn observe_blocks(&mut self, wishes: &Wishes) {
         let waived = wishes.block(&self.spec.name, self.me) == Block::Waived;
         self.leftovers.newly_waived = waived && (self.leftovers.newly_waived || !self.leftovers.waived);
@@ -249,8 +251,8 @@ impl Group {
         }
     }
 
-    /// The resource states for this node's report. While the node blocks the group, resources that could not
-    /// be stopped are reported as `Broken`.
+    /// The resource states that this node publishes. Resources that could not be stopped are reported as
+    /// `Broken` for as long as they prevent other nodes from starting the group.
     pub(super) fn reported_states(&self) -> Vec<ResourceState> {
         let mut states = self.resources.states();
         if let Some(failed) = self.leftovers.failed.as_ref().filter(|_| self.leftovers.is_blocking()) {
@@ -275,7 +277,8 @@ impl Group {
             || self.leftovers.killing_since.is_some_and(|since| now.saturating_sub(since) > limit)
     }
 
-    /// Retries a failed stop when it is due. Returns whether the group must not be claimed.
+    /// Retries a failed stop when the retry is due. Returns true if resources may still be active on this
+    /// node, in which case it must not claim the group.
     pub(super) fn plan_cleanup(&mut self, now: Moment) -> bool {
         let Leftovers { cleaning, failed, pardoned, newly_waived, killing_since, .. } = &mut self.leftovers;
         *killing_since = matches!(self.stage, Stage::Killing { .. }).then(|| killing_since.unwrap_or(now));
@@ -311,13 +314,16 @@ mod tests {
         Group::new(&cluster, Arc::new(cluster.groups[0].clone()), cluster.node("a").unwrap())
     }
 
+    /// Clearing a group's failures retries a failed stop at once. This must not apply to a stop that fails
+    /// afterwards.
     #[test]
-    fn clearing_failures_does_not_trigger_retry_of_a_later_failed_stop() {
+    fn clearing_failures_does_not_affect_later_failures() {
         let (mut group, now) = (group(), Moment::ZERO);
         let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
         group.cleaned(now, &failure);
         group.leftovers.pardon();
-        // A retry that was already in progress stops the resource. Then a later stop fails.
+        // A retry that began before the failures were cleared succeeds. A new stop then fails, and must wait
+        // for its normal retry time.
         group.cleaned(now, &[]);
         group.cleaned(now, &failure);
         assert!(group.plan_cleanup(now));

@@ -20,8 +20,8 @@ impl Group {
         self.no_path = path.err();
     }
 
-    /// Records that the LUNs have been claimed. `epoch` is the first LUN's claim epoch, and `is_member` is
-    /// whether this node had quorum after claiming.
+    /// Records that the LUNs have been claimed. `epoch` is the epoch of the claim on the first LUN.
+    /// `is_member` is true if this node had quorum after it had claimed the LUNs.
     ///
     /// Without quorum a shared group is released again. The other nodes list an absent node's keys only once,
     /// when they fence it, so a key that this node registered later would escape the fence.

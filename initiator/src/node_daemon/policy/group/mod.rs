@@ -47,8 +47,8 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated};
 /// An action for the caller to execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Claim the LUNs, preempting the key `over` if it holds them. Answered by `Group::claimed` or
-    /// `Group::refused`.
+    /// Claim the LUNs, preempting the reservation key `over` if it holds their reservations. Report the
+    /// result to `Group::claimed` or `Group::refused`.
     Claim {
         /// The reservation key to preempt. Its node no longer uses the claim.
         over: Option<Key>,
@@ -63,8 +63,8 @@ pub enum Action {
         /// The resource's index in the group.
         resource: usize,
     },
-    /// Kill every process of the group and stop its resources, then call `Group::killed`. Results of earlier
-    /// actions are no longer needed.
+    /// Kill every process of the group and stop its resources, then call `Group::killed`. The caller need not
+    /// report the results of earlier actions.
     Kill {
         /// Whether to keep the claim and restart the resources afterwards.
         again: bool,
@@ -134,8 +134,8 @@ pub(crate) struct Group {
     resources: Resources,
     leftovers: Leftovers,
     failures: Failures,
-    /// A copy of `failures` from when the target last confirmed the claim. It is restored if the claim or
-    /// unflushed writes are lost.
+    /// A copy of `failures` from when the target last confirmed the claim. If the claim or unflushed writes
+    /// are lost, `failures` is reset to this copy, so that the resulting resource failures do not count.
     proven: Failures,
     pardons: Option<u32>,
     trouble: Option<String>,
@@ -149,15 +149,15 @@ pub(crate) struct Group {
     detour: RedirectState,
     /// When the target last confirmed the claim.
     confirmed: Moment,
-    /// When the claim last became uncertain, because the daemon stalled or the group was killed unexpectedly.
-    /// No resource starts until the target has confirmed the claim again.
+    /// The last time that this node may have lost its claim without noticing, because the daemon stalled or
+    /// the group was killed unexpectedly. No resource starts until the target has confirmed the claim again.
     doubted: Moment,
     /// The time of the last `plan`.
     planned: Moment,
     /// When the node last had quorum.
     quorate: Moment,
-    /// The existing claim on a LUN that prevents this node from claiming the group. It is published so that
-    /// its holder can disown it.
+    /// The existing claim on a LUN that prevents this node from claiming the group. This node publishes it,
+    /// so that the claim's holder can allow preemption if it no longer uses the LUN.
     wants: Option<Held>,
     /// An unused claim that this node offers for preemption, because another node is waiting for it.
     disowns: Option<Held>,
@@ -250,8 +250,8 @@ impl Group {
             // A node that holds the group stays eligible even without a path to the LUNs. `handle_lost_path`
             // decides when it gives up the group.
             () if !self.path && !phase.holds() => Fitness::NoPath,
-            // Report this node as ineligible during a clean-up, so that the group does not move here from a
-            // healthy node. A stop may still fail and block the group.
+            // Report this node as ineligible while it is stopping leftover resources, so that the group does
+            // not move here from a healthy node. If a stop then failed, the group could start nowhere.
             () if self.leftovers.cleaning => Fitness::NoPath,
             () => Fitness::Able,
         };
@@ -292,8 +292,8 @@ impl Group {
         (proof + self.self_fence).min(self.quorum_lease())
     }
 
-    /// Whether an operator's `move` to another node is obsolete, because the group has since come online on
-    /// this node.
+    /// Whether `place`, set by an operator's `move` command, is obsolete: it names another node, but the
+    /// group has since come online on this node.
     pub(crate) fn overtakes(&self, place: Place) -> bool {
         self.stage == Stage::Up
             && self.online.is_some()
@@ -328,7 +328,8 @@ impl Group {
         self.actions.push_back(Action::Kill { again });
     }
 
-    /// Starts or stops resources as the stage requires.
+    /// Issues the next start and stop actions. The goal is to run all resources in `Stage::Up`, and none in
+    /// `Stage::Down`.
     fn advance(&mut self, now: Moment) {
         let up = match self.stage {
             Stage::Up => true,

@@ -8,7 +8,8 @@ use crate::node_daemon::policy::{EventKind, Fitness, Held, Moment, Placement, Sh
 use crate::node_daemon::settings::Failback;
 
 impl Group {
-    /// Replans the group.
+    /// Decides from the cluster state whether to claim, keep or release the group, and queues the resulting
+    /// actions.
     pub(crate) fn plan(&mut self, now: Moment, situation: &Situation) {
         self.observe(now, situation);
         self.fence(situation);
@@ -35,8 +36,8 @@ impl Group {
             Stage::Killing { again: true } if placement.owner != Some(self.me) => {
                 self.kill("it is no longer assigned to this node", false);
             }
-            // Handle path loss during a kill too, because a process that is blocked on an unreachable LUN
-            // cannot die.
+            // Handle path loss even while the group's processes are being killed, because a process that is
+            // blocked on an unreachable LUN cannot exit.
             Stage::Killing { again: true } => self.handle_lost_path(now, situation),
             _ => {}
         }
@@ -51,8 +52,8 @@ impl Group {
             self.doubted = now;
         }
         if slept || !*quorate {
-            // Restart the absence timers: an absent node may have had quorum meanwhile, and so have renewed
-            // its guard's lease.
+            // Restart the takeover delay for all absent nodes. While this node was stalled or lacked quorum,
+            // they may have had quorum, and renewed the leases that keep their resources running.
             self.absent.clear();
         }
         self.planned = now;
@@ -80,15 +81,16 @@ impl Group {
         let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
         let seen = held.filter_map(|(node, share)| Some((node, share.epoch?))).next_back();
         if let Some((node, epoch)) = seen.filter(|_| !self.spec.is_shared()) {
-            // Another node now holds the group, so stop waiting for the earlier claim to be disowned.
+            // Another node now holds the group, so withdraw this node's request to preempt the previous
+            // claim.
             self.wants = None;
             (self.last, self.predecessor) = (Some(node), Some(node));
             self.seen = Some(ClaimKey { cluster: self.cluster, node, kind: KeyKind::Exclusive, epoch }.key());
         }
     }
 
-    /// Offers an unused claim of this node for preemption if another node is waiting for it. This applies
-    /// even if the group is no longer allowed on this node.
+    /// If another node is waiting for a LUN that this node has claimed but no longer uses, allows that node
+    /// to preempt the claim. This applies even if the group is no longer allowed on this node.
     ///
     /// The claim is not offered if any group on this node uses the disk, because the LUN's address may refer
     /// to another group's disk.
@@ -159,8 +161,8 @@ impl Group {
     fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Fitness::Failed, ..Share::default() };
         let other = self.suspended.then(|| {
-            // Exclude nodes that hold this shared group but have paused their own I/O. They report themselves
-            // as eligible although they cannot reach the LUNs.
+            // When looking for a node that can reach the LUNs, skip nodes that also run this shared group and
+            // have paused their I/O. They report themselves as eligible although they have no path.
             let mut situation = situation.clone();
             situation
                 .members

@@ -122,8 +122,8 @@ impl Group {
         self.kill(why, self.stage == Stage::Up);
     }
 
-    /// Counts an unexpected kill of the whole group as one failure. The count is undone if the claim turns
-    /// out to be lost.
+    /// Records one failure after all of the group's processes were killed unexpectedly. The failure is
+    /// forgotten if this node turns out to have lost its claim on the LUNs.
     fn count_kill(&mut self, now: Moment) {
         (self.online, self.doubted) = (None, now);
         match self.failures.record(now, &self.spec) {

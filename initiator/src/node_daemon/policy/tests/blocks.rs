@@ -57,7 +57,7 @@ fn with_report(group: &Group, wishes: Wishes) -> Situation {
 }
 
 #[test]
-fn first_failed_stop_blocks_group_until_a_retry_succeeds() {
+fn successful_retry_of_a_failed_stop_unblocks_the_group() {
     let (mut group, mut wishes) = stopping(RESOURCE);
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
     finish_cleanup(&mut group, &[]);
@@ -87,13 +87,15 @@ fn blocked_group_state_round_trips_through_json() {
     assert_eq!(serde_json::to_string(&wishes).unwrap(), stored);
 }
 
+/// Older releases ignore `Block` entries, so the phase in the node's report must be enough.
 #[test]
-fn failed_stop_also_blocks_group_on_nodes_of_older_releases() {
+fn node_of_older_release_does_not_take_over_after_failed_stop() {
     assert!(!b_claims(&with_report(&failed(RESOURCE).0, Wishes::default())));
 }
 
+/// The group is unblocked only if the new daemon succeeds in stopping the leftover resources.
 #[test]
-fn group_stays_blocked_after_daemon_restart_until_cleanup_succeeds() {
+fn daemon_restart_alone_does_not_clear_a_failed_stop() {
     for (outcome, expected) in [(&failure()[..], Block::Active), (&[], Block::Cleared)] {
         let (cluster, mut wishes) = (cluster(RESOURCE), failed(RESOURCE).1);
         let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
@@ -104,8 +106,9 @@ fn group_stays_blocked_after_daemon_restart_until_cleanup_succeeds() {
     }
 }
 
+/// If only the daemon has restarted, it must stop the leftover resources before the group is unblocked.
 #[test]
-fn group_blocked_before_daemon_restart_is_unblocked_by_cleanup_or_reboot() {
+fn node_reboot_clears_a_failed_stop() {
     let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
     raised.raise_block("g", node(1), crc32c::crc32c(b"first"));
     for (boot, expected) in [("first", Block::Active), ("second", Block::Cleared)] {
@@ -118,8 +121,9 @@ fn group_blocked_before_daemon_restart_is_unblocked_by_cleanup_or_reboot() {
     }
 }
 
+/// This takes both `unblock` and a later `start` command, which clears the group's failures.
 #[test]
-fn failed_stop_is_abandoned_only_after_unblock_and_start_commands() {
+fn operator_can_end_the_retries_of_a_failed_stop() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
@@ -153,7 +157,7 @@ fn node_cannot_take_a_group_while_cleaning_up_its_resources() {
 }
 
 #[test]
-fn stale_unblock_command_does_not_override_a_newer_stop_failure() {
+fn delayed_unblock_command_does_not_clear_a_newer_failure() {
     let mut own = failed(RESOURCE).1;
     let mut remote = own.clone();
     own.set_block("g", node(1), Block::Cleared, node(1));
@@ -165,7 +169,7 @@ fn stale_unblock_command_does_not_override_a_newer_stop_failure() {
 }
 
 #[test]
-fn blocked_group_stays_on_its_nodes_and_does_not_fail_over() {
+fn group_does_not_move_after_a_resource_fails_to_stop() {
     // A failed stop on node `a` blocks the group, and an operator has requested a move to node `c`.
     for (keys, nodes, expected) in [
         ("", "-..", ""),
@@ -202,7 +206,7 @@ fn shared_group_starts_on_new_node_only_after_old_node_stops() {
 }
 
 #[test]
-fn removing_the_failed_node_from_a_group_unblocks_the_group() {
+fn failed_stop_is_forgotten_when_node_is_removed_from_group() {
     let (mut cluster, mut wishes) = (cluster(RESOURCE), failed(RESOURCE).1);
     wishes.prune(&cluster);
     assert_eq!(wishes.blockers("g").count(), 1);
@@ -212,7 +216,7 @@ fn removing_the_failed_node_from_a_group_unblocks_the_group() {
 }
 
 #[test]
-fn status_shows_group_as_blocked_even_if_failed_node_is_absent() {
+fn status_still_shows_failed_stop_after_the_node_disappears() {
     let (group, wishes) = failed(RESOURCE);
     for (situation, resource) in [
         (with_report(&group, wishes.clone()), "broken"),

@@ -8,7 +8,8 @@ fn ms(millis: u64) -> Moment {
     Duration::from_millis(10_000 + millis)
 }
 
-/// A group with a server and an address that needs quorum. It was claimed at `ms(0)`, and the server runs.
+/// Creates a group with two resources: `server`, which is running, and `address`, which has `needs_quorum`
+/// and has not started. The group's LUNs were claimed at `ms(0)`.
 fn claimed(nodes: &str) -> Group {
     let cluster = cluster(
         r#"resource = [{ name = "server", run = "x" }, { name = "address", start = "y", needs_quorum = true }]"#,
@@ -32,7 +33,7 @@ fn online() -> Group {
     assert_eq!(
         step(&mut group, 0, &situation("o..")),
         [START_ADDRESS],
-        "no delay while all nodes are members"
+        "the start was delayed although no node is absent"
     );
     group.started(ms(0), 1, Ok(()));
     group
@@ -50,7 +51,7 @@ fn resource_start_is_delayed_after_a_node_disappears() {
 }
 
 #[test]
-fn resource_starts_only_after_other_member_has_stopped_it() {
+fn resource_does_not_start_until_stopped_on_the_other_node() {
     let mut group = claimed("...");
     let (running, stopped) = (ResourceState::Running, ResourceState::Stopped);
     for (phase, address, expected) in [
@@ -78,7 +79,7 @@ fn resource_survives_membership_change_but_stops_on_quorum_loss() {
 }
 
 #[test]
-fn watchdog_lease_is_shorter_while_a_resource_requires_quorum() {
+fn running_a_quorum_dependent_resource_shortens_watchdog_lease() {
     assert_eq!(claimed("...").lease(), ms(3000));
     assert_eq!(online().lease(), ms(800));
 }

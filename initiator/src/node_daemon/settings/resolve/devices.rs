@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn all_other_resources_depend_on_the_block_devices() {
+    fn configured_resources_implicitly_depend_on_block_devices() {
         let cluster = with(["true", "\"links/log\""]).unwrap();
         let resources = &cluster.groups[0].resources;
         let order: Vec<_> =

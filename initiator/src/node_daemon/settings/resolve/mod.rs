@@ -49,7 +49,7 @@ impl Resolver<'_> {
         self.problems.push(Problem::new(Some(at), message, help));
     }
 
-    /// Records an error, and continues without the value.
+    /// Converts `result` to an `Option`, recording any error as a configuration problem at position `at`.
     fn keep<T>(&mut self, at: Range<usize>, result: Result<T, String>) -> Option<T> {
         result.map_err(|error| self.problem(at, error, "")).ok()
     }

@@ -87,15 +87,15 @@ impl Record {
         [&head[..], &self.id.get().to_be_bytes(), &self.identity, &self.expiry.to_be_bytes()].concat()
     }
 
-    /// Whether `file` last changed before the record expired.
+    /// Whether the ctime of `file` is earlier than this record's expiry time.
     fn covers(&self, file: &Metadata) -> bool {
         change_time(file) < self.expiry
     }
 
     /// Whether the ctime of `file` is too recent to have been caused by the process that wrote this record.
     fn excludes(&self, file: &Metadata) -> bool {
-        // Allow for a delayed write only if mtime equals ctime, as it does after a write. They differ after
-        // `cp -a`, which restores an old mtime together with an old record.
+        // Allow extra time for a killed process's delayed write only if mtime equals ctime, as it does after
+        // a write. The two differ after `cp -a`, which restores an old mtime along with an old cache record.
         let may_be_late_write =
             !self.is_closed && (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
         change_time(file) >= self.expiry.saturating_add(if may_be_late_write { LATE_WRITE_MS } else { 0 })
@@ -133,8 +133,8 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis().try_into().unwrap_or(0))
 }
 
-/// Waits until new file timestamps are at least `time`, which is at most `ahead` ms from now. They come from
-/// a clock that advances every 1 to 10 ms (`current_time` in Linux).
+/// Waits until the kernel's clock for file timestamps reaches `time`, which is at most `ahead` ms from now.
+/// That clock advances only every 1 to 10 ms (`current_time` in Linux).
 fn wait_for_file_clock(time: u64, ahead: u64) {
     let file_clock = || Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).unwrap_or_default();
     for _ in (0..ahead + 20).take_while(|_| file_clock() < Duration::from_millis(time)) {
@@ -159,8 +159,8 @@ fn identity(file: &Metadata, mount: Mount, boot: uuid::Uuid) -> Option<[u8; 16]>
 }
 
 impl HostFile {
-    /// Assigns the cache identifier of a file that is about to be opened for writing, unless it has one.
-    /// `is_recoverable` returns whether the format can recover all that a killed process had in memory.
+    /// Assigns a cache identifier to an image that is about to be opened for writing; later calls do nothing.
+    /// `is_recoverable` returns whether the image format can recover all unflushed state of a killed process.
     pub(crate) fn track_cache(&self, is_recoverable: impl FnOnce() -> bool) {
         if !self.cache.is_tracked.swap(true, Ordering::Relaxed) {
             *lock(&self.cache.id) = new_id();
@@ -177,8 +177,9 @@ impl HostFile {
         }
     }
 
-    /// Adopts the identifier from a valid record. Returns `None` if the file cannot have a record, so that
-    /// its identifier lasts only as long as this process.
+    /// Reuses the previous process's cache identifier if the file's cache record (an extended attribute) is
+    /// still valid. Returns `None` if the file cannot have such a record, in which case the identifier lasts
+    /// only as long as this process.
     fn continue_cache_record(&self, is_recoverable: impl FnOnce() -> bool) -> Option<()> {
         let mount = Mount::of(&self.file).filter(|_| self.device.is_none())?;
         let found = self.file.metadata().ok()?;
@@ -191,8 +192,9 @@ impl HostFile {
         if record.is_some_and(|record| record.excludes(&found) || self.was_changed_elsewhere()) {
             self.cache.changed_elsewhere.store(true, Ordering::Relaxed);
         } else if record != closed {
-            // Remove the record first. The checks clear the errors that they detect, so after a kill during
-            // them the next process would find nothing wrong.
+            // Remove the cache record before checking for write-back errors. The kernel reports each error
+            // only once, so if this process were killed during the checks, the next process would wrongly
+            // trust the record.
             fremovexattr(&self.file, ATTRIBUTE).ok()?;
         }
         let stayed_in_memory = super::sys::mark_inode(&self.file);
@@ -223,14 +225,14 @@ impl HostFile {
         *lock(&self.cache.id)
     }
 
-    /// Whether another process has changed the file, or its attributes, since a target last served it. False
-    /// if the file has no record.
+    /// Whether another process has changed the file, or its attributes, since a target last served it. Always
+    /// false if the file has no cache record, the extended attribute that is needed to detect this.
     pub(crate) fn was_changed_elsewhere(&self) -> bool {
         self.cache.changed_elsewhere.load(Ordering::Relaxed)
     }
 
-    /// Clears the mark that another process has changed the file. Call this only after ending the claims that
-    /// were made on the earlier content.
+    /// Resets `was_changed_elsewhere` to false. Call this only after invalidating the claims that initiators
+    /// made on the LUN before its content changed.
     pub(crate) fn acknowledge_changes(&self) {
         let _writing = lock(&self.cache.writing);
         self.cache.changed_elsewhere.store(false, Ordering::Relaxed);
@@ -270,8 +272,8 @@ impl HostFile {
         }
     }
 
-    /// Records that all writes are durable. Waits for the record to expire before returning, so that any
-    /// later change of the file invalidates it.
+    /// Marks the cache record as cleanly closed, meaning that all writes are durable. Then waits until the
+    /// record's expiry time, so that any later change of the file is detected by its ctime.
     pub(crate) fn close_cache_record(&self) {
         let _writing = lock(&self.cache.writing);
         if self.cache.renewed.load(Ordering::Acquire) == 0 {
@@ -304,7 +306,7 @@ impl HostFile {
         }
     }
 
-    /// Drops the identifier, because acknowledged writes may have been lost.
+    /// Discards the file's cache identifier. Call this if acknowledged writes may have been lost.
     pub(crate) fn revoke_cache_id(&self) {
         self.replace_cache_id(None);
     }
@@ -330,7 +332,8 @@ impl HostFile {
             && let Err(error) = (Record { is_closed, id, identity, expiry }).write(&self.file)
         {
             tracing::debug!(image = %self.path.display(), %error, "cannot write the cache record");
-            // Remove any older record, which could wrongly indicate a clean close.
+            // The update failed, so remove the previous cache record, which could wrongly indicate a clean
+            // close.
             let _ = fremovexattr(&self.file, ATTRIBUTE);
         }
         self.cache.renewed.store(if is_closed { 0 } else { now }, Ordering::Release);
@@ -343,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_version_1_is_accepted() {
+    fn cache_record_with_unknown_version_is_rejected() {
         let mut bytes = *b"\x01\x00\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x09iiiiiiiiiiiiiiii\0\0\0\0\0\0\x01\x02";
         let id = NonZeroU128::new(9).unwrap();
         let record = Record { is_closed: false, id, identity: [b'i'; 16], expiry: 258 };

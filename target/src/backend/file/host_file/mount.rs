@@ -50,7 +50,8 @@ impl Mount {
         syncfs_reports_errors(&release).then_some(Self::Disk(directory.metadata().ok()?.ino()))
     }
 
-    /// Whether everything written before `written` has been written back without an error.
+    /// Whether all data that was written to `file` before the time `written` has reached the disk without a
+    /// write-back error.
     ///
     /// Linux records an error in both the inode and the superblock (`mapping_set_error`). Both are checked,
     /// because either can be lost: the first is cleared by any fsync, even of a killed process, or when the
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writeback_check_rejects_old_kernels_and_unknown_file_systems() {
+    fn writeback_error_detection_requires_supported_kernel_and_fs() {
         let releases = ["4.19.0-27", "5.4.0", "", "5.8-rc1", "5.15.0-91-generic", "6.1.0"];
         assert_eq!(releases.map(syncfs_reports_errors), [false, false, false, true, true, true]);
         assert_eq!(Mount::of(&File::open("/proc/self/status").unwrap()), None);

@@ -35,8 +35,8 @@ fn long_name(ImageId { inode, born }: ImageId) -> Option<String> {
 }
 
 impl HostFile {
-    /// Sets whether the format may keep a sidecar, which protects its unflushed metadata against a process
-    /// kill.
+    /// Sets whether the image format may save its unflushed metadata in a sidecar file, so that the metadata
+    /// survives if this process is killed.
     pub fn allow_companion(&self, allowed: bool) {
         self.has_companion.store(allowed && self.device.is_none(), Ordering::Relaxed);
     }
@@ -111,8 +111,9 @@ impl HostFile {
         Ok(())
     }
 
-    /// Switches from an adopted sidecar to a private copy, which the image format code may modify and remove.
-    /// The original sidecar is kept, because this file may be a copy of an image that still needs it.
+    /// If `adopt_sidecar` found a sidecar file under another name, switches to a private copy that the image
+    /// format may modify and remove. The original sidecar is kept, because this image may be a copy of
+    /// another image that still needs it.
     pub(crate) fn copy_adopted_sidecar(&self) -> io::Result<()> {
         let Some(original) = self.adopted().take() else { return Ok(()) };
         let own = self.companion_path()?;

@@ -158,7 +158,7 @@ fn read_only_lock_lets_qemu_read_but_not_write() {
     let second = HostFile::open(&path, Access::ReadOnly).unwrap();
     assert!(refused());
     drop(first);
-    assert!(refused(), "the other one still reads it");
+    assert!(refused(), "QEMU was not locked out by the remaining reader");
     assert_eq!(qemu_opens(&path, &["-r"]), "");
     drop(second);
     let written = HostFile::open(&path, Access::ReadWrite).unwrap();
@@ -235,24 +235,26 @@ fn unusable_paths_are_refused() {
     assert!(matches!(HostFile::create_new(&path), Err(HostFileError::Io { .. })));
 }
 
-/// Records a page filled with `byte` that was previously filled with `before`.
+/// Saves a metadata page in the sidecar. The page's new content is all `byte`, and its old content is all
+/// `before`.
 fn keep(remnant: &Remnant, page: u64, byte: u8, before: u8) {
     let [words, old] = [byte, before].map(|byte| [u64::from_le_bytes([byte; 8]); PAGE_WORDS]);
     remnant.keep(page, &words, 0, &old);
 }
 
+/// A sidecar is stale if its session ID, host boot ID or flush count does not match.
 #[test]
-fn sidecar_from_another_image_open_or_host_boot_is_ignored() {
+fn stale_sidecar_file_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
     let remnant = || Remnant::new(file.clone(), 10_000);
     let [session, boot, other] = [1, 2, 3].map(Uuid::from_u128);
     let mark = Mark { session, boot, flush: 7 };
     remnant().begin(mark);
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nobody allowed it");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "sidecar created while disabled");
     file.allow_companion(true);
     remnant().begin(Mark { boot: Uuid::nil(), ..mark });
-    assert!(!file.was_left(), "a reboot could not be detected");
+    assert!(!file.was_left(), "a sidecar was created without a boot ID");
     let killed = remnant();
     killed.begin(Mark { flush: 5, ..mark });
     for (page, byte, before) in [(0, 1, 0), (9_999, 2, 0), (4096, 3, 0), (0, 4, 1)] {
@@ -260,7 +262,7 @@ fn sidecar_from_another_image_open_or_host_boot_is_ignored() {
     }
     killed.flushes(mark.flush).unwrap();
     drop(killed);
-    assert_eq!(remnant().go_on(Mark { flush: 6, ..mark }).unwrap().len(), 3, "the flush was begun only");
+    assert_eq!(remnant().go_on(Mark { flush: 6, ..mark }).unwrap().len(), 3, "pages lost mid-flush");
     let found = remnant();
     let bytes_of = |page| found.page(page).map(|bytes| (page, bytes[0], bytes[4095])).unwrap();
     let left: Vec<_> = found.go_on(mark).unwrap().into_iter().map(bytes_of).collect();
@@ -299,7 +301,7 @@ fn sidecar_is_found_by_image_inode_not_by_path() {
     std::fs::rename(path("data/disk"), path("data/moved")).unwrap();
     assert!(was_left("data/moved"));
     std::fs::rename(path("data/copy"), path("data/disk")).unwrap();
-    assert!(!was_left("data/disk"), "another file has the name");
+    assert!(!was_left("data/disk"), "a copy at the image's old path got its sidecar");
 }
 
 #[test]
