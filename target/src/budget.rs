@@ -58,8 +58,8 @@ pub(crate) struct Budget(Mutex<State>);
 struct State {
     pools: [Pool; 2],
     accounts: FxHashMap<u64, Usage>,
-    /// The oldest waiting request of each session and class. The request with the highest `Rank` is served
-    /// next.
+    /// The oldest waiting request for each combination of session and `Class`. The request with the highest
+    /// `Rank` is served next.
     waiting: BTreeSet<Rank>,
     last_id: u64,
     /// The sum of [`Usage::promised`].
@@ -197,7 +197,7 @@ impl Usage {
         }
     }
 
-    /// The inverse of [`Usage::add`], except for the class's queue.
+    /// The inverse of [`Usage::add`], except that it does not update the entry in `classes`.
     fn remove(&mut self, pools: &mut [Pool; 2], (kind, owner): Class, bytes: u64) {
         let pool = &mut pools[kind.pool()];
         pool.used -= bytes;
@@ -210,7 +210,8 @@ impl Usage {
         }
     }
 
-    /// Updates this session's entries in `waiting`. Must be called after every change.
+    /// Updates this session's entries in `waiting`. Call it whenever the session's memory usage or waiting
+    /// requests change.
     fn update_ranks(&mut self, id: u64, pools: &[Pool; 2], waiting: &mut BTreeSet<Rank>) {
         self.ranks.drain(..).for_each(|rank| _ = waiting.remove(&rank));
         if self.waiters == 0 {

@@ -42,8 +42,8 @@ pub(super) const IMAGE_OPTIONS: [(&str, &str); 4] = [
     ("rbd_non_blocking_aio", "true"),
 ];
 
-/// The option that sends reads to the primary OSD. If a pool or an image overrides it, each read is confirmed
-/// by a [`Probe`](super::Probe).
+/// The option that sends reads to the primary OSD. If a pool or an image overrides it, each read needs a
+/// [`Probe`](super::Probe) to confirm that this client is not blocklisted.
 pub(super) const PRIMARY_READS: (&str, &str) = ("rbd_read_from_replica_policy", "default");
 
 const CLIENT_OPTIONS: [(&str, &str); 6] = [

@@ -30,8 +30,9 @@ impl Client {
 
     fn visit_placement_groups(&self, pool: &IoCtx) -> Result<()> {
         let failed = |errno: Errno| errno.during("send the OSD map to the placement groups");
-        // Split the object listing into equal parts and contact each part. The listing is ordered by
-        // bit-reversed hash, so each placement group covers one or two whole parts.
+        // To reach every placement group, split the pool's object listing into equal ranges and send one
+        // request for each. The listing is ordered by bit-reversed hash, so each placement group covers one
+        // or two whole ranges.
         let parts = self.placement_groups(pool).map_err(failed)?.next_power_of_two();
         let visit = |first| {
             (first..parts).step_by(VISITORS).try_for_each(|part| pool.visit(part * ((1 << 31) / parts)))
@@ -78,8 +79,8 @@ impl Client {
         }
     }
 
-    /// Tests whether this client reaches the header and the data pool of `image`, and with `write` whether it
-    /// may change them. Changes nothing.
+    /// Tests whether this client may read the header and the data pool of `image` or, if `write` is set,
+    /// write to them. Changes nothing.
     pub(crate) fn check_data_access(&self, image: &Image, write: bool) -> Result<()> {
         let check = |pool: &IoCtx, object: &str| {
             let never = [Change::ExpectXattr("lunkeep", b"never set"), Change::SetXattr("lunkeep", b"")];

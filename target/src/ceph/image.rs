@@ -303,15 +303,16 @@ fn read(
     rbd.read(offset, Buffer::new(len), move |result, buffer| {
         done(match result {
             Ok(read) if read == len => Ok(buffer),
-            // The image has shrunk. The rest of the buffer holds the data of an earlier request.
+            // Fail a short read, which means that the image has shrunk. The unfilled part of the buffer still
+            // holds an earlier request's data.
             Ok(_) => Err(DiskError::Read(io::ErrorKind::UnexpectedEof.into())),
             Err(errno) => Err(read_error(errno)),
         });
     });
 }
 
-/// COMPARE AND WRITE in two steps. That is atomic because the caller excludes other writes of the range, and
-/// only one gateway has the image open.
+/// Implements COMPARE AND WRITE as a read followed by a write. This is atomic because the caller blocks other
+/// writes to the range, and only one gateway has the image open.
 fn read_compare_write(
     rbd: Arc<Handle>,
     offset: u64,

@@ -107,7 +107,8 @@ impl Probe {
         let own = self.sent.fetch_add(1, SeqCst) + 1;
         let (client, image, locked) = (self.client.clone(), self.image.clone(), self.locked);
         let probe = move || {
-            // Ignore errors: until the options have been read again, every read is confirmed by a probe.
+            // Ignore errors. Until the image's options are reread successfully, every read gets a fencing
+            // probe, which is safe.
             drop(image.recheck_options());
             if locked { client.read_header(&image.id()) } else { client.check_image(&image.id()) }
         };

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn converting_from_compat_type_preserves_shared_luns_and_file_locks() {
+    fn into_current_keeps_luns_shared_and_transfers_file_locks() {
         let folder = tempfile::tempdir().unwrap();
         let text = "[[target]]\nname = 'iqn.2026-11.org.example:a'\nlun = [{ path = 'a.raw', size = '1M' }]\n\
                     [[target]]\nname = 'iqn.2026-11.org.example:b'\nlun = [{ same_as = 'iqn.2026-11.org.example:a/0' }]";

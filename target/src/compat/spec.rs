@@ -170,7 +170,8 @@ impl ServeSpec {
             return Err("`chap_algorithms` is supported only by `lunkeep-target serve`");
         }
         if spec.images().any(|lun| lun.from.is_some()) {
-            // If `from` were dropped, `size` would create an empty disk in place of the clone.
+            // Reject the `from` option. If it were ignored, the `size` option would create an empty disk
+            // instead of a clone.
             return Err("`from` is supported only by `lunkeep-target serve`");
         }
         if !spec.discovery_sources.is_any()

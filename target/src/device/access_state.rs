@@ -68,7 +68,8 @@ impl LogicalUnit {
         self.access.refusal()
     }
 
-    /// The sense data for I/O that failed because this process lost ownership; `None` for other failures.
+    /// The sense data for I/O that failed because this gateway no longer owns the LUN; `None` for other
+    /// failures.
     pub(super) fn not_served(&self, failure: MediaFailure) -> Option<Sense> {
         matches!(failure, MediaFailure::NotServed(_))
             .then(|| self.access_refusal().unwrap_or_else(|| failure.into()))

@@ -157,8 +157,8 @@ impl UnitAttentions {
         *reported
     }
 
-    /// Number of conditions reported to the nexus. If this number has grown since a command arrived, the
-    /// command predates the latest report.
+    /// Number of unit attentions reported to the nexus so far. Used to detect that one was reported after a
+    /// command arrived.
     pub(super) fn reports(&self, slot: Slot) -> u64 {
         self.slots.get(slot.0).map_or(0, |pending| pending.reports)
     }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_sorted_and_unique() {
+    fn unit_attentions_are_prioritized_and_deduplicated() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         assert_eq!(all(&mut attentions, slot), [Asc::POWER_ON_RESET]);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_condition_replaces_conditions_of_lower_precedence() {
+    fn reset_unit_attention_supersedes_lower_priority_ones() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         attentions.establish(Asc::BUS_DEVICE_RESET, |_| true);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_survive_logout() {
+    fn unit_attention_raised_while_logged_out_is_reported_after_login() {
         let mut attentions = UnitAttentions::default();
         let slot = attentions.attach(nexus(1));
         all(&mut attentions, slot);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn full_table_evicts_oldest_nexus_without_a_session() {
+    fn oldest_logged_out_nexus_is_evicted_when_table_is_full() {
         let mut attentions = UnitAttentions::default();
         let limit = u32::try_from(NEXUSES_REMEMBERED_MAX).unwrap();
         let slots: Vec<_> = (0..limit).map(|number| attentions.attach(nexus(number))).collect();
@@ -258,11 +258,11 @@ mod tests {
         attentions.detach(slots[5]);
         attentions.detach(slots[3]);
         let new = attentions.attach(nexus(limit));
-        assert_eq!((new, attentions.slots.len()), (slots[3], NEXUSES_REMEMBERED_MAX), "attached before 5");
+        assert_eq!((new, attentions.slots.len()), (slots[3], NEXUSES_REMEMBERED_MAX), "wrong eviction");
         assert_eq!(all(&mut attentions, new), [Asc::POWER_ON_RESET]);
         assert_eq!(all(&mut attentions, slots[5]), [Asc::NEXUS_LOSS]);
         let back = attentions.attach(nexus(3));
-        assert_eq!(all(&mut attentions, back), [Asc::POWER_ON_RESET], "what it missed is unknown");
+        assert_eq!(all(&mut attentions, back), [Asc::POWER_ON_RESET], "evicted nexus must get a reset");
     }
 
     #[test]

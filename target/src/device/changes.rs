@@ -88,8 +88,8 @@ impl LogicalUnit {
         if let Some(sense) = self.access_refusal() {
             return Step::Done(Completion::check_condition(sense));
         }
-        // Return BUSY while another state change is pending. In particular, a fence that is already in
-        // progress would not wait for this erasure.
+        // Return BUSY during a reservation change, a parameter save or a medium change. In particular, a
+        // fence that has already started would not wait for this erasure's writes.
         if self.reservations.is_changing() || self.state.saving || self.state.exchange != Exchange::None {
             return Step::Done(Completion::without_data(Status::Busy));
         }

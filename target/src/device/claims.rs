@@ -28,7 +28,7 @@ pub(super) struct Claims {
     is_unreadable: bool,
     /// The sessions that held a claim when the disk's content was replaced, with their reservation keys.
     ended: Vec<(NexusId, Key)>,
-    /// The last node rejected by `check`, kept until it is logged.
+    /// The initiator port that `check` rejected last, kept until it is logged.
     pub(super) rejected: Option<InitiatorPort>,
 }
 
@@ -66,7 +66,8 @@ impl Claims {
     }
 }
 
-/// Decodes `key` if it belongs to a claim that stores its metadata in the disk's last MiB.
+/// Decodes a reservation key that a Lunkeep initiator uses to claim the disk. Returns `None` unless that
+/// claim stores its metadata in the disk's last MiB.
 fn last_mib_key(key: Key) -> Option<ClaimKey> {
     ClaimKey::of(key).filter(|known| known.kind != KeyKind::Probe && known.key() == key)
 }
@@ -124,7 +125,7 @@ impl LogicalUnit {
         }
     }
 
-    /// Changes the cache identifier of the VPD page.
+    /// Sets the cache identifier that the `ClaimSupport` VPD page reports.
     pub fn set_cache_id(&mut self, cache_id: Option<NonZeroU128>) {
         self.claims.support.iter_mut().for_each(|support| support.cache_id = cache_id);
     }

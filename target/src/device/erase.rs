@@ -18,7 +18,7 @@ use super::nexus::Nexus;
 use super::parameters::{EraseKind, SavedParameters};
 use super::step::{NexusId, TaskId};
 
-/// Pseudo task ID with which a fence waits for a running erasure.
+/// Pseudo task ID that represents a running FORMAT UNIT or SANITIZE in a fence's list of tasks to drain.
 pub(crate) const ERASURE: TaskId = TaskId(u64::MAX);
 
 /// Progress and cancellation flag of an erasure, shared between the logical unit and the erasing thread.

@@ -140,8 +140,8 @@ impl LogicalUnit {
         self.state.saved = saved;
     }
 
-    /// Adopts the stored content identifier. It differs if the previous owner replaced the content, for
-    /// example by a rollback.
+    /// Applies the content identifier that the gateways share. A new value means that the LUN's previous
+    /// owner replaced the disk's content, for example by a rollback.
     pub(crate) fn adopt_content_id(&mut self, id: u64) {
         if self.claims.support(&self.config.medium).is_some_and(|support| support.content_id != id) {
             self.set_content_id(id);

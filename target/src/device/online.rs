@@ -58,7 +58,7 @@ pub enum ChangeRefusal {
     Reserved,
 }
 
-/// The commands affected by a change.
+/// The commands affected by a change to the LUN, such as a medium change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interrupted {
     /// Commands that the caller must fail. They have started no I/O, or only reads.
@@ -247,7 +247,7 @@ impl LogicalUnit {
         Interrupted { refused, finishing }
     }
 
-    /// The completion for commands that a change interrupted.
+    /// The CHECK CONDITION for commands interrupted by a change of the medium or of the owning gateway.
     #[must_use]
     pub fn interrupted(&self) -> Completion {
         let refusal = self.state.exchange.refusal();

@@ -29,7 +29,7 @@ impl Properties {
 }
 
 impl LogicalUnit {
-    /// Reports the identifiers of `properties` in place of the `generated` ones, and sets RMB. Tasks,
+    /// Overrides the `generated` INQUIRY identifiers with those in `properties`, and updates RMB. Tasks,
     /// reservations and mode parameters are not affected.
     pub(crate) fn set_properties(&mut self, generated: &Identity, properties: &Properties) {
         let mut identity = Identity { serial: properties.serial.clone(), ..generated.clone() };

@@ -252,7 +252,7 @@ impl TaskSet {
         }
     }
 
-    /// Removes a task that waits for an erasure; `None` if it was aborted.
+    /// Removes a FORMAT UNIT or SANITIZE task and returns its nexus; `None` if the task was aborted.
     pub(super) fn take_erase(&mut self, task: TaskId) -> Option<NexusId> {
         if !matches!(self.tasks.get(&task)?.phase, Phase::Erase) {
             return None;
@@ -364,8 +364,8 @@ impl TaskSet {
                 }
                 Phase::Medium { changes_medium, aborted: already, .. } => {
                     if std::mem::replace(already, true) {
-                        // The task was already aborted once, and either abort may end it. Send TASK ABORTED
-                        // only if both aborts require that status.
+                        // This is a second abort of the task, and either abort may finish first. Send TASK
+                        // ABORTED only if both aborts require that status.
                         entry.status = entry.status.and(task.status);
                     } else {
                         task.status = entry.status;
@@ -421,8 +421,8 @@ impl TaskSet {
             match &mut task.phase {
                 Phase::Medium { changes_medium: true, .. } => finishing.push(id),
                 Phase::Medium { aborted, .. } => {
-                    // Mark the task as aborted, so that the result of its I/O is discarded. Have the caller
-                    // fail it only if it was not already aborted, since an aborted task gets no response.
+                    // Mark the task as aborted, so that the result of its I/O is discarded. Leave a
+                    // previously aborted task out of `refused`, since it must get no response.
                     if !std::mem::replace(aborted, true) {
                         refused.push(entry);
                     }

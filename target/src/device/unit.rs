@@ -280,7 +280,7 @@ impl LogicalUnit {
         self.order.awaits_initiator(task, awaits);
     }
 
-    /// Removes a task from the task order. Needed for tasks that end without returning a final `Step`.
+    /// Stops a task from blocking others in `TaskOrder`. Needed for tasks that end without a final `Step`.
     pub(super) fn leave_order(&mut self, task: TaskId) {
         self.order.leave(task);
     }
@@ -328,7 +328,8 @@ impl LogicalUnit {
         if saves {
             self.state.saving = false;
         }
-        // A completed save takes effect even if its command was aborted.
+        // Discard the result of an aborted command, unless it has already saved parameters. Those must still
+        // take effect.
         if aborted && !(saves && matches!(result, Ok(MediaReply::Done))) {
             return Step::Aborted;
         }
@@ -385,8 +386,8 @@ impl LogicalUnit {
         aborted
     }
 
-    /// Simulates power-on after a power failure. If given, `reservations` replaces the record, to simulate
-    /// the loss of state that should have persisted. No session may be attached.
+    /// Simulates power-on after a power failure. If given, `reservations` replaces the current reservations,
+    /// to simulate the loss of state that should have persisted. No session may be attached.
     pub fn power_on(&mut self, reservations: Option<Record>) -> Aborted {
         if let Some(record) = reservations {
             self.reservations.replace(record);
@@ -424,7 +425,7 @@ impl LogicalUnit {
         self.attentions.establish(Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, |slot| cleared.contains(&slot));
     }
 
-    /// The unit attention slots of the nexuses, other than `by`, whose tasks were aborted.
+    /// Returns the index into `UnitAttentions` of each nexus, other than `by`, whose tasks were aborted.
     pub(super) fn slots_of_others(&self, by: NexusId, aborted: &Aborted) -> Vec<Slot> {
         let others = aborted.all().filter(|task| task.nexus != by);
         others.filter_map(|task| self.nexuses.get(&task.nexus)).map(|attached| attached.slot).collect()
@@ -518,8 +519,8 @@ impl LogicalUnit {
 
     fn after_medium(&mut self, then: Continuation, reply: MediaReply) -> Outcome {
         match (then, reply) {
-            // Report cancelled I/O as a conflict. Aborted commands never get here, so the cause was a
-            // reservation.
+            // Report cancelled I/O as RESERVATION CONFLICT. Aborted commands never get here, so a reservation
+            // change must have cancelled it.
             (_, MediaReply::GivenUp) => Refusal::Conflict.into(),
             (
                 Continuation::Complete

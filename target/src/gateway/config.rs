@@ -53,8 +53,8 @@ pub(crate) struct LunConfig {
 }
 
 impl LunConfig {
-    /// The name under which this server is a member. Servers without `--gateway` all use the same name, and
-    /// so exclude each other.
+    /// This server's name in the LUN's member list. Servers without `--gateway` all use the same name, so
+    /// only one of them can serve the LUN at a time.
     pub(super) fn member(&self) -> &str {
         self.gateway.as_deref().unwrap_or(SINGLE_SERVER)
     }
@@ -77,9 +77,9 @@ impl LunConfig {
         state.group = self.settings.get(GROUP).cloned();
     }
 
-    /// Returns the configuration to compare with `state`: `in_group` if the LUN is restricted to this
-    /// server's gateway group, and otherwise a full copy. The restriction starts with the group's first
-    /// configuration change; until then the LUN can be shared with gateways outside the group.
+    /// Returns the configuration that must match the shared `state`: the result of `in_group` if the LUN is
+    /// restricted to this server's gateway group, and otherwise a clone of `self`. A LUN becomes restricted
+    /// at the group's first configuration change. Until then, gateways outside the group may serve it too.
     pub(super) fn adapted_to(&self, state: &Lun) -> Self {
         if self.is_named_by(state) { self.in_group() } else { self.clone() }
     }

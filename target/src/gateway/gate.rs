@@ -24,8 +24,8 @@ use crate::image::{BlockStatus, DiskError, Geometry};
 
 const STATES: [AccessState; 3] = [AccessState::Active, AccessState::Standby, AccessState::Unavailable];
 
-/// The ALUA access state of this gateway's ports. A `Link` that has been marked as lost cannot make the ports
-/// standby or active again.
+/// The ALUA access state of this gateway's ports. Once a group membership (`Link`) is lost, its attempts to
+/// set the state to standby or active are ignored.
 #[derive(Debug, Default)]
 pub(super) struct Access {
     /// An index into [`STATES`].
@@ -76,12 +76,11 @@ pub(super) struct OpenImage {
 pub(super) struct Gate {
     pub(super) access: Arc<Access>,
     open: RwLock<Option<OpenImage>>,
-    /// If set, a request that arrives while the image is closed waits until this token is cancelled before it
-    /// fails.
+    /// If set, requests that arrive while the image is closed do not fail until this token is cancelled.
     hold: Mutex<Option<CancellationToken>>,
     /// The last known geometry, reported while the image is closed here.
     geometry: Mutex<Geometry>,
-    /// Set while the image is a mix of a snapshot and later data.
+    /// Set while a snapshot rollback is unfinished, so that the image mixes snapshot data with later data.
     pub(super) is_reverting: AtomicBool,
     unmap_zeroes: bool,
     /// The runtime for requests that are submitted from outside a tokio runtime.
@@ -139,7 +138,7 @@ impl Gate {
         lock(&self.hold).take().iter().for_each(CancellationToken::cancel);
     }
 
-    /// As [`Gate::enter`], but blocks while requests are held.
+    /// Like [`Gate::enter`], but if the image is closed and `hold` is set, waits before returning `None`.
     pub(super) fn enter_or_wait(&self) -> Option<(OpenImage, TaskTrackerToken)> {
         let entered = self.enter();
         let hold = lock(&self.hold).clone().filter(|_| entered.is_none());
@@ -233,8 +232,8 @@ impl Backend for Gate {
         self.submit(false, |image| image.write(offset, data, fua), |_, ()| true)
     }
 
-    /// Without librbd's cache a write is durable when it completes, so a flush may succeed even on a former
-    /// owner or while the image is closed.
+    /// A flush may succeed even if the image is closed or this gateway no longer owns the LUN. librbd's cache
+    /// is disabled, so completed writes are already durable.
     fn flush(&self) -> Request<()> {
         if self.with(|_| ()).is_none() {
             Request::ready(Ok(()))

@@ -76,7 +76,7 @@ impl record::Record for Revision {
     const VERSION: u32 = 1;
 }
 
-/// The attribute in which a gateway reports its progress.
+/// A gateway's progress in applying the configuration, stored in an attribute of the configuration object.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
@@ -180,7 +180,7 @@ impl GroupStore {
         if revision.version < marked { Err(unusable("an older copy")) } else { Ok(revision) }
     }
 
-    /// The current version, with its secrets.
+    /// Reads the current configuration, including its CHAP secrets.
     pub(crate) fn read(&self) -> Result<Revision> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let mut revision = self.read_without_secrets()?;
@@ -283,7 +283,7 @@ impl GroupStore {
         Ok(swapped.then_some(next.head()))
     }
 
-    /// The current version, and the reports by gateway.
+    /// Reads the current configuration version and each gateway's progress report.
     pub(crate) fn poll(&self) -> Result<(Head, BTreeMap<String, Report>)> {
         let attributes = match self.client.xattrs(&self.object()) {
             Err(error) if error.is_not_found() => BTreeMap::new(),
@@ -294,8 +294,9 @@ impl GroupStore {
         let report = |(name, json): (&String, &Vec<u8>)| {
             let (name, report) =
                 (name.strip_prefix(REPORT_PREFIX)?, serde_json::from_slice::<Report>(json).ok()?);
-            // If a gateway reports the current or a later version number with the wrong ID, treat it as
-            // having applied nothing. It may have been paused since before version numbering restarted.
+            // If a gateway reports the current or a later version number but a different `Head::id`, treat it
+            // as having applied no configuration. It may have been paused while the group's objects were lost
+            // and version numbers started over.
             let is_obsolete = report.applied >= version && report.id != head.id;
             Some((name.to_owned(), if is_obsolete { Report { applied: 0, ..report } } else { report }))
         };
@@ -303,8 +304,8 @@ impl GroupStore {
     }
 
     fn list_luns(&self, version: u64, mut list: LunList) -> Result<()> {
-        // If the marker object is missing, earlier LUN lists may have been lost with it, so add every LUN
-        // that gateways have recorded for these targets.
+        // The object `lunkeep.founded.NAME` lists the LUNs of earlier configuration versions. If it is
+        // missing, those lists may be lost, so add every LUN that gateways have recorded for these targets.
         if self.marked_version()? == 0 {
             let targets = list.luns.iter().map(|(target, ..)| target.clone()).collect();
             list.luns.extend(numbers::luns_of(&self.client, targets)?);
@@ -325,13 +326,14 @@ impl GroupStore {
         }
     }
 
-    /// Removes a LUN list. Errors are ignored, because a leftover list only causes a repeated check.
+    /// Removes the `LunList` stored in `attribute`. Errors are ignored, because a leftover list only causes
+    /// its LUNs to be checked again.
     pub(crate) fn remove_lun_list(&self, attribute: &str) {
         drop(self.client.remove_xattr(&self.marker(), attribute));
     }
 
-    /// Stores a gateway's progress report. Call it only after a poll has found a version, because the write
-    /// would create a missing object.
+    /// Stores a gateway's progress report. Call it only after `poll` has found a stored configuration,
+    /// because the write would otherwise create an empty configuration object.
     pub(crate) fn report(&self, gateway: &str, report: &Report) -> Result<()> {
         let json = serde_json::to_vec(report).map_err(refused)?;
         Ok(self.client.set_xattr(&self.object(), &format!("{REPORT_PREFIX}{gateway}"), &json)?)

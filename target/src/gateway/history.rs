@@ -18,7 +18,7 @@ use crate::ceph::{Client, ClientConfig, ImageName};
 use crate::store::Naa;
 use crate::store::record::{self, Fault};
 
-/// Maximum number of bindings. The oldest are dropped first.
+/// Maximum number of `Binding` entries. The oldest are dropped first.
 const BINDINGS_MAX: usize = 100_000;
 const LEN_MAX: usize = 80 << 20;
 const ATTEMPTS_MAX: u32 = 50;
@@ -37,7 +37,7 @@ pub(crate) struct Binding {
     pub(crate) naa: Naa,
     pub(crate) block_len: u32,
     /// Whether the LUN number may be assigned to another disk after a restart, as in Lunkeep 0.1.1. True if
-    /// the gateway that recorded the binding never redirects logins.
+    /// the gateway that stored this entry never redirects logins.
     pub(crate) until_restart: bool,
 }
 
@@ -47,7 +47,7 @@ impl Binding {
         naa == Some(self.naa) && block_len.is_none_or(|len| len == self.block_len)
     }
 
-    /// Explains why `image` may not take this disk's place.
+    /// The error message that explains why `image` may not reuse this disk's LUN number.
     pub(crate) fn conflict(&self, target: &IscsiName, image: &Path) -> String {
         format!(
             "{} may know LUN {} of {target} as {}, through any gateway; its writes would go to {}{}",
@@ -85,7 +85,8 @@ impl record::Record for Stored {
     const VERSION: u32 = 1;
 }
 
-/// The history of one target. Every call connects to Ceph, and blocks.
+/// The history of which disks a target has served under each LUN number. Every method connects to Ceph and
+/// blocks.
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) client: ClientConfig,
@@ -128,8 +129,8 @@ impl History {
         search::everywhere(&Client::connect(&self.client, first)?, &self.homes, timeout, load)
     }
 
-    /// Reads the bindings from all pools. Fails if a pool does not respond, unless `enough` accepts the
-    /// bindings from the others.
+    /// Reads the `Binding` entries from all pools. Fails if a pool does not respond, unless `enough` returns
+    /// true for the entries from the pools that did.
     pub(crate) fn read(self, enough: impl Fn(&[Binding]) -> bool + Send + 'static) -> Result<Vec<Binding>> {
         bounded(TIMEOUT, move || {
             let mut timeout = search::TIMEOUT;
@@ -152,8 +153,8 @@ impl History {
         })
     }
 
-    /// Calls `change` with the bindings of each history object, and with whether that object is in the
-    /// namespace of an image in `homes`. Returns whether any binding changed.
+    /// Applies `change` to the entries of each history object. The closure's second argument is true if the
+    /// object is in the namespace of an image in `self.homes`. Returns whether any entry changed.
     pub(crate) fn update(self, change: impl Fn(&mut Vec<Binding>, bool) + Send + 'static) -> Result<bool> {
         bounded(TIMEOUT, move || {
             let mut has_changed = false;

@@ -24,7 +24,8 @@ pub(super) fn create_state(object: &StateObject, image_id: &str, size: u64, bloc
     Ok(())
 }
 
-/// Joins the group, evicting conflicting members that are dead. `previous` is this process's last instance.
+/// Joins the LUN's gateway group, evicting conflicting members that are dead. When rejoining, `previous` is
+/// the ID of this process's previous membership.
 pub(super) fn join(
     object: StateObject,
     config: &LunConfig,

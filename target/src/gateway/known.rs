@@ -24,7 +24,7 @@ use crate::store::known_disks::Disks;
 use crate::store::record::{self, Fault};
 
 const LEN_MAX: usize = 80 << 20;
-/// How long an exchange waits for Ceph. A later exchange collects slower results.
+/// How long `KnownRecord::exchange` waits for Ceph. Results that arrive later are collected by a later call.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The disks that each initiator last used, keyed by initiator name.
@@ -36,7 +36,7 @@ struct Use {
     /// one replaces.
     at: u64,
     gateway: String,
-    /// Identifies the disk, in the same way as in [`Disks`].
+    /// A fingerprint of the disk's NAA designator and block size, as in [`Disks`].
     disk: u64,
 }
 
@@ -90,7 +90,8 @@ pub(crate) struct KnownRecord {
     workers: BTreeMap<ImageName, Worker>,
 }
 
-/// A thread that synchronizes the copy in one namespace, so that a stalled pool does not delay other copies.
+/// A thread that synchronizes the `lunkeep.known.TARGET` object of one namespace. Each namespace has its own
+/// thread, so that a stalled pool does not delay the other pools.
 #[derive(Debug)]
 struct Worker {
     requests: Sender<(Client, Stored)>,
@@ -112,7 +113,7 @@ impl Worker {
         Ok(Self { requests, results, deadline: None })
     }
 
-    /// Starts a request, unless one is in progress.
+    /// Starts synchronizing `entries` with Ceph, unless the worker is still busy.
     fn submit(&mut self, client: &Client, entries: &Stored) {
         if self.deadline.is_none() && self.requests.send((client.clone(), entries.clone())).is_ok() {
             self.deadline = Some(Instant::now() + EXCHANGE_TIMEOUT);
@@ -139,7 +140,7 @@ impl Places {
     }
 }
 
-/// Reads one copy of the record. A missing or damaged object is treated as empty, and is overwritten later.
+/// Reads one known-disks object. A missing or damaged object is treated as empty, and is overwritten later.
 fn load(client: &Client, object: &str) -> Result<Stored> {
     match client.read(object, 0, LEN_MAX).map(|bytes| record::decode(&bytes)) {
         Err(error) if error.is_not_found() => Ok(Stored::default()),
@@ -176,14 +177,14 @@ fn synchronize(
 }
 
 impl KnownRecord {
-    /// An empty record, which the first exchange fills.
+    /// Creates an empty record. The first call to `exchange` fills it from Ceph.
     pub(crate) fn new(target: &IscsiName, gateway: String) -> Self {
         let (latest, taken, workers) = Default::default();
         Self { object: format!("lunkeep.known.{target}"), gateway, latest, taken, workers }
     }
 
-    /// Reads and merges the record's copies from all pools, since an earlier configuration may have used
-    /// different pools. Blocks.
+    /// Reads and merges the target's known-disks objects from all pools, since an earlier configuration may
+    /// have used different pools. This call blocks.
     pub(crate) fn read(target: &IscsiName, gateway: String, places: &Places) -> Result<Self> {
         let mut record = Self::new(target, gateway);
         let (name, known) = (record.object.clone(), Vec::from_iter(places.0.keys().cloned()));
@@ -208,7 +209,8 @@ impl KnownRecord {
         outcome.and(self.collect(using))
     }
 
-    /// Merges the workers' results, and then `using`, which overrides them.
+    /// Merges in the entries that the worker threads have read, and then the disks that local sessions are
+    /// `using`, which take precedence.
     fn collect(&mut self, using: &InitiatorDisks) -> Result<()> {
         let mut outcome = Ok(());
         for (entries, result) in self.workers.values_mut().filter_map(Worker::result) {
@@ -247,7 +249,7 @@ impl KnownRecord {
         news
     }
 
-    /// The entries that a gateway with this name recorded, as initiator, LUN number and disk.
+    /// The entries recorded under this gateway's name, as (initiator, LUN number, disk fingerprint).
     pub(crate) fn own_entries(&self) -> impl Iterator<Item = (&String, u16, u64)> {
         let own = self.latest.uses().filter(|(.., it)| it.gateway == self.gateway);
         own.map(|(initiator, number, it)| (initiator, number, it.disk))

@@ -92,8 +92,8 @@ impl StateObject {
         })
     }
 
-    /// Applies `change` to the current state, whose version is already incremented. `change` may run several
-    /// times.
+    /// Updates the shared state by compare-and-swap. `change` receives the state with its version already
+    /// incremented, and runs again after each conflict.
     pub(super) fn update(&self, change: impl FnMut(&mut State) -> Result<()>) -> Result<State> {
         run_blocking(protocol::replace(self, change))
     }

@@ -150,7 +150,8 @@ impl GatewayLun {
         })
     }
 
-    /// Whether an initiator is logged in to any gateway, or was when that gateway went down.
+    /// Whether any gateway has a logged-in initiator. A gateway that is down counts if it had one when it
+    /// went down.
     pub(crate) fn has_initiators(&self) -> bool {
         self.shared.local.has_initiators.load(Ordering::Relaxed)
     }
@@ -162,8 +163,8 @@ impl GatewayLun {
         let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
             link.may_write.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
         });
-        // Check only those earlier RADOS clients of this gateway that the shared state still lists. The rest
-        // are already blocklisted.
+        // Of this gateway's former RADOS clients, check only those still listed as members or in
+        // `to_blocklist`. The rest are already blocklisted.
         let (state, former) = (self.shared.state(), lock(&self.shared.former_clients));
         let listed = state.instances().map(|(_, instance)| &instance.address).chain(&state.to_blocklist);
         is_ending || listed.filter_map(|address| former.get(address)).any(FormerClient::may_write)

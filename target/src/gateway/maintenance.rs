@@ -31,7 +31,7 @@ impl GatewayLun {
         image.and_then(|image| work(&image)).map_err(|error| error.to_string())
     }
 
-    /// Makes this gateway the owner, which alone can [revert](Self::revert). Blocks.
+    /// Makes this gateway the LUN's owner, since only the owner can [revert](Self::revert). This call blocks.
     pub(crate) fn take_over(&self) -> Result<(), String> {
         if self.status().access == AccessState::Active {
             Ok(())
@@ -138,7 +138,8 @@ impl GatewayLun {
         Ok(())
     }
 
-    /// Unprotects the snapshots that reverts have protected, unless a revert is unfinished. Blocks.
+    /// Unprotects the RBD snapshots that were protected for a rollback. Does nothing while a rollback is
+    /// unfinished. This call blocks.
     pub(crate) fn release_snapshots(&self) -> Result<(), GatewayError> {
         let link = self.shared.link()?;
         let (client, image_id) = (&link.object.client, &self.shared.image_id);
@@ -186,8 +187,8 @@ impl GatewayLun {
             recovery::record_revert(client, &self.shared.image_id, snapshot)?;
             open.link.update(change).map(drop)
         };
-        // Block I/O before recording the revert, because the record may be stored even if its write reports
-        // failure.
+        // Block I/O before marking the revert in the shared state, because that update may take effect even
+        // if it returns an error.
         gate.is_reverting.store(true, Ordering::SeqCst);
         let reverted: Result<bool, GatewayError> = record(Some(snapshot)).and_then(|()| {
             open.image.roll_back(snapshot)?;

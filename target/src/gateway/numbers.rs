@@ -73,7 +73,8 @@ fn search(client: &Client, config: &LunConfig) -> Result<Entries> {
     Ok(found.into_iter().flatten().collect())
 }
 
-/// Refuses a LUN that would take the place of another disk. `state` is the LUN's shared state, if it has one.
+/// Fails if initiators may have seen a different disk under this LUN's number. `state` is the LUN's shared
+/// state, if it exists.
 pub(super) fn check_history(config: &LunConfig, state: Option<&State>) -> Result<()> {
     let block_len = config.block_len.or(state.map(|it| it.block_len));
     match config.predecessors.iter().find(|old| !old.is(state.map(|it| it.naa), block_len)) {
@@ -157,7 +158,7 @@ pub(super) fn forget_name(client: &Client, target: &IscsiName, name: &ImageName)
     Ok(!attributes.is_empty())
 }
 
-/// Records that `name` is served under the LUN's number.
+/// Records that the image `name` is served under the LUN's number.
 pub(super) fn record_name(
     client: &Client,
     config: &LunConfig,

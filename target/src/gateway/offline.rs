@@ -29,7 +29,7 @@ type Result<T> = std::result::Result<T, GatewayError>;
 
 const STATE_PREFIX: &str = "lunkeep.lun.";
 const CLAIMS_PREFIX: &str = "lunkeep.claims.";
-/// The name recorded as the sender when a restore marks the reservations as lost.
+/// The name to which the reservation change is attributed when `restore` marks the reservations as lost.
 const RESTORE_NAME: &str = "lunkeep-restore";
 
 #[derive(Serialize, Deserialize)]
@@ -139,7 +139,7 @@ impl Objects {
     }
 }
 
-/// The state objects of an existing image, and the origin recorded in its metadata.
+/// Returns the LUN state objects of an existing image, and the state location stored in its RBD metadata.
 fn find(client: &Client, name: &str) -> Result<(Objects, Option<ImageName>)> {
     let image = client.open_image(name, 512, true)?;
     Ok((Objects::new(client.clone(), &image.id()), origin::recorded(&image)?))
@@ -260,8 +260,9 @@ pub(crate) fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>>
     record::encode(&Export { image: objects.location.to_string(), state, claims }, 0).map_err(refused)
 }
 
-/// Gives the image the identity in `file`, and marks its reservations as lost, because those in the file may
-/// admit a node that was fenced since. `force` replaces a state that is intact.
+/// Restores the LUN's identity from the exported state in `file`. The reservations are marked as lost,
+/// because the exported ones may give access to a node that has since been fenced. An intact existing state
+/// is overwritten only with `force`.
 pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], force: bool) -> Result<()> {
     let Export { image, mut state, claims } = record::decode(file).map_err(|fault| match fault {
         Fault::Version(found) => GatewayError::Newer(found),
@@ -293,7 +294,7 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
         std::time::UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0));
     state.version = now.max(state.version.max(version.unwrap_or(0)).saturating_add(1));
     lose_reservations(&mut state)?;
-    // A new content identifier ends all current claims.
+    // Choose a new content identifier, which invalidates the initiators' current claims on the disk.
     state.content_id = getrandom::u64().map_err(refused)?;
     objects.fill_claims(&claims)?;
     if version.is_none() {
@@ -415,8 +416,9 @@ pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Re
     unlisted.into_iter().map(decide).collect()
 }
 
-/// Finds possible migration targets: images that record an origin but have no state, keyed by that origin.
-/// Searches all pools that the Ceph user may read.
+/// Finds possible destinations of an RBD migration: images that have no LUN state of their own, but whose
+/// metadata names a state location. The result is keyed by that location. Searches all pools that the Ceph
+/// user may read.
 fn heirs(client: &Client) -> Result<BTreeMap<ImageName, ImageName>> {
     fn or_unreadable<T: Default>(result: Result<T>) -> Result<T> {
         match result {

@@ -19,8 +19,8 @@ fn location(config: &LunConfig, image: &Image) -> ImageName {
     ImageName { image: image.id(), ..config.image.clone() }
 }
 
-/// The location of the LUN state that `image`'s metadata records. A clone, copy or migration target inherits
-/// that of its source.
+/// Reads the location of the LUN state from `image`'s metadata. A clone, copy or migration destination
+/// inherits this value from its source image.
 pub(super) fn recorded(image: &Image) -> Result<Option<ImageName>> {
     Ok(image.metadata(KEY)?.and_then(|text| text.parse().ok()))
 }
@@ -72,7 +72,8 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
     Ok((image, false))
 }
 
-/// Checks that `image`, which has no state, may get a new identity.
+/// Checks that `image`, which has no LUN state yet, may be served as a new disk. Fails if it may have been
+/// migrated from another LUN's image.
 fn check(config: &LunConfig, image: &Image) -> Result<()> {
     let own = location(config, image);
     let Some(origin) = recorded(image)?.filter(|origin| *origin != own) else { return Ok(()) };

@@ -70,7 +70,8 @@ impl Client {
         }
     }
 
-    /// Runs `config-key VERB KEY`. The value is not part of the command, which the monitors may log.
+    /// Runs the monitor command `config-key VERB KEY`. `value` is sent as input data, because the monitors
+    /// may log the command itself.
     pub(crate) fn config_key(&self, verb: &str, key: &str, value: Vec<u8>) -> Result<String> {
         let command = json!({ "prefix": format!("config-key {verb}"), "key": key }).to_string();
         self.ask_monitors(move |io| io.monitor_command(&command, &value))

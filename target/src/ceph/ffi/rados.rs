@@ -202,8 +202,8 @@ impl IoCtx {
         }
     }
 
-    /// Applies all changes or none. This works on a full pool too, where fences and takeovers must still be
-    /// recorded.
+    /// Applies `changes` atomically. This works even if the pool is full, so that fences and takeovers can
+    /// still be recorded.
     pub(in super::super) fn change(&self, object: &str, changes: &[Change<'_>]) -> Result<()> {
         let (api, object) = (self.api, c_string(object)?);
         // SAFETY: the operation is live until it is released, and it copies every name and value.

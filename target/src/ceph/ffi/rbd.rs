@@ -87,7 +87,7 @@ struct Closer {
     io: Arc<IoCtx>,
     raw: Raw,
     handle_dropped: Mutex<mpsc::Receiver<()>>,
-    /// Incremented by librbd until the watch is removed.
+    /// Counts librbd's image update notifications, until `update_watch` is removed.
     updates: Arc<AtomicU64>,
     update_watch: Option<u64>,
 }
@@ -305,7 +305,7 @@ impl Handle {
     }
 
     pub(in super::super) fn lock_owners(&self) -> Result<Vec<String>> {
-        // An exclusive lock has one owner, and librbd has no other kind yet.
+        // 16 entries are enough: librbd supports only exclusive locks so far, and these have one owner.
         let mut entries = [null_mut::<c_char>(); 16];
         let (mut mode, mut len) = (0, entries.len());
         // SAFETY: librbd fills at most `len` entries and allocates their strings, which are copied before it

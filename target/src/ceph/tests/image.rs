@@ -173,8 +173,9 @@ fn snapshots_are_listed_and_image_grows_but_cannot_shrink() {
     assert_eq!((image.size().unwrap(), image.geometry().size), (16 * MIB, 16 * MIB));
 }
 
+/// Reads from a clone or from replicas need the check regardless of their data.
 #[test]
-fn read_skips_fencing_check_only_if_each_stripe_unit_has_nonzero_data() {
+fn read_of_all_zero_stripe_unit_needs_blocklist_check() {
     let Some(lab) = Lab::shared() else { return };
     let probe = |name| {
         let client = lab.client();

@@ -126,8 +126,8 @@ impl CloneArgs {
         Ok(disk)
     }
 
-    /// Returns `golden` if it names a LUN, that is, if it parses as a LUN number or address and no file has
-    /// that name.
+    /// Returns the source argument (`golden`) if it refers to a LUN: it must parse as NUMBER or
+    /// TARGET/NUMBER, and must not name an existing file.
     fn origin(&self) -> Option<&str> {
         let is_lun = |text: &&str| text.parse::<u16>().is_ok() || text.parse::<LunAddress>().is_ok();
         self.golden.to_str().filter(is_lun).filter(|_| !self.golden.exists())
@@ -175,8 +175,9 @@ impl CloneArgs {
         let request =
             AddLun { target, force: self.force, lun: NewLun { number: self.number, ..new_lun(&disk)? } };
         let cloned = context.change("/v1/luns", &request, show::lun_changed("cloned"));
-        // If cloning failed, delete the snapshot again. That cannot harm a clone that was in fact created:
-        // the server refuses to delete its parent file, and Ceph keeps a clone's data.
+        // If the clone request failed, delete the snapshot taken for it. This is safe even if the clone was
+        // created after all: the server refuses to delete a clone's parent file, and Ceph keeps a clone's
+        // data.
         let delete =
             |snapshot| context.send::<SnapshotChanged>(Method::POST, "/v1/snapshots/delete", Some(snapshot));
         if let Some(snapshot) = taken.as_ref().filter(|snapshot| cloned.is_ok() || delete(*snapshot).is_err())

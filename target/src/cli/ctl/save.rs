@@ -27,8 +27,8 @@ impl CtlContext {
         self.once()?;
         let save = |request: Save, outcome: &str| {
             self.send::<Saved>(Method::POST, ROUTE, Some(&request)).map_err(|failure| match failure {
-                // The gateway group has stored the change, although one gateway cannot apply it. Do not
-                // append `outcome`, which assumes that nothing was saved.
+                // This error means that the change was saved in the group's configuration, but a gateway
+                // cannot apply it. Omit the `outcome` text, which assumes that nothing was saved.
                 Failure::Refused(reason) if reason.contains(STORED) => Failure::Refused(reason),
                 Failure::Refused(reason) => Failure::Refused(format!("{reason}\n{outcome}")),
                 other => other,

@@ -146,7 +146,8 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
         )
     });
     if let Err(error) = merged {
-        // Record the image as a child again, since the failed merge may have changed the parent's identity.
+        // Add the image to its parent's list of children again, since the failed merge may have changed the
+        // parent's identity.
         drop(opened.format.identity(&lock).map(|now| dependents::record(&parent, now, &path)));
         return Err(image.failed(error));
     }

@@ -40,7 +40,7 @@ fn execute(args: &[&str], paths: &[&Path]) -> Result<(), String> {
         Command::Rebase(args) => rebase::rebase(&args, &AtomicBool::new(false)),
         Command::Measure(args) => measure::measure(&args, &AtomicBool::new(false)),
         Command::Forget(args) => dependents::forget(&args),
-        Command::State(_) => unreachable!("it needs Ceph, and is tested with it"),
+        Command::State(_) => unreachable!("`image state` is tested with Ceph, not here"),
     }
 }
 
@@ -166,8 +166,9 @@ fn write(path: &Path, at: u64, bytes: &[u8]) {
     disk.close().unwrap();
 }
 
+/// Snapshot and merge preserve the content. Reset reverts it to that of the parent.
 #[test]
-fn data_survives_snapshot_and_merge_but_reset_discards_changes() {
+fn snapshot_merge_and_reset_produce_expected_content() {
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(format!("{name}.{extension}"));
@@ -244,7 +245,7 @@ fn compact_reclaims_zeroed_blocks() {
         let used = || std::fs::metadata(&image).unwrap().blocks() * 512;
         let before = used();
         execute(&["compact"], &[&image]).unwrap();
-        assert!(before > 19 << 20 && used() < 6 << 20, "{name}: {before} and {}", used());
+        assert!(before > 19 << 20 && used() < 6 << 20, "{name}: {before} bytes before, {} after", used());
         execute(&["check"], &[&image]).or_else(|e| if e == "Leaks" { Ok(()) } else { Err(e) }).unwrap();
     }
 }
@@ -380,7 +381,7 @@ fn compact_and_rebase_keep_children_valid() {
         let before = folder.path().join("before.raw");
         execute(&["create", &parent(&path("child"))], &[&path("grandchild")]).unwrap();
         execute(&["convert"], &[&path("grandchild"), &before]).unwrap();
-        // The child has zeroed blocks to reclaim.
+        // Compact the child, which has zeroed blocks to reclaim.
         execute(&["compact"], &[&path("child")]).unwrap();
         execute(&["check"], &[&path("grandchild")]).unwrap();
         execute(&["rebase", &parent(&path("other"))], &[&path("child")]).unwrap();
@@ -410,8 +411,9 @@ fn merge_grows_smaller_parent() {
     }
 }
 
+/// The child has been grown beyond the size of its parent.
 #[test]
-fn reset_does_not_shrink_a_child_larger_than_its_parent() {
+fn resetting_child_image_keeps_its_size() {
     for extension in ["vhd", "vhdx"] {
         let (folder, path) = family(extension);
         let larger = folder.path().join("larger.raw");
@@ -546,12 +548,12 @@ fn create_and_rebase_recover_unflushed_writes_of_parent() {
     let (folder, path) = family("vhdx");
     let (before, copy) = (folder.path().join("before.raw"), folder.path().join("copy.raw"));
     execute(&["convert"], &[&path("child"), &before]).unwrap();
-    // Each write allocates a new block.
+    // Use 1 MiB blocks, so that each write below allocates a new block.
     execute(&["create", "--size=20M", "--block-size=1M"], &[&path("killed")]).unwrap();
     write_and_be_killed(&path("killed"), 9 << 20, &[7; 4096]);
     execute(&["create", &parent(&path("killed"))], &[&path("new")]).unwrap();
     execute(&["convert"], &[&path("new"), &copy]).unwrap();
-    assert_eq!(std::fs::read(&copy).unwrap()[9 << 20], 7, "what the killed server had acknowledged");
+    assert_eq!(std::fs::read(&copy).unwrap()[9 << 20], 7, "an acknowledged write was lost");
     write_and_be_killed(&path("killed"), 10 << 20, &[8; 4096]);
     execute(&["rebase", &parent(&path("killed"))], &[&path("child")]).unwrap();
     execute(&["check", "--repair"], &[&path("killed")]).unwrap();
@@ -559,7 +561,7 @@ fn create_and_rebase_recover_unflushed_writes_of_parent() {
 }
 
 #[test]
-fn unsafe_rebase_keeps_unflushed_writes_of_killed_server() {
+fn unsafe_rebase_recovers_unflushed_writes_after_crash() {
     let (folder, path) = family("vhdx");
     write_and_be_killed(&path("child"), 3 << 20, &[8; 4096]);
     std::fs::rename(path("base"), path("moved")).unwrap();
@@ -570,8 +572,8 @@ fn unsafe_rebase_keeps_unflushed_writes_of_killed_server() {
     assert_eq!((bytes[0], bytes[3 << 20], bytes[12 << 20]), (1, 8, 5));
 }
 
-/// A shrink writes the new footer before it truncates the file, so a kill leaves that footer inside the old
-/// disk's data.
+/// Shrinking writes the new footer before it truncates the file. If the process is killed in between, the new
+/// footer is left in the data area of the disk, which still has its old size.
 #[test]
 fn interrupted_vhd_shrink_can_be_retried() {
     let folder = tempfile::tempdir().unwrap();
@@ -586,7 +588,7 @@ fn interrupted_vhd_shrink_can_be_retried() {
     killed[at..at + 512].copy_from_slice(footer);
     std::fs::write(&path, &killed).unwrap();
     let error = shrink("--size=1M").unwrap_err();
-    assert!(error.contains("data at byte 2097152"), "another size was not begun: {error}");
+    assert!(error.contains("data at byte 2097152"), "wrong error for a different size: {error}");
     shrink("--size=2M").unwrap();
     assert!(std::fs::read(&path).unwrap() == shrunk);
 }
@@ -628,7 +630,7 @@ fn convert_keeps_sector_size() {
 }
 
 #[test]
-fn merge_with_replace_keeps_file_mode_and_parent() {
+fn merge_with_replace_flag_keeps_permissions_and_base_image_link() {
     use std::os::unix::fs::PermissionsExt;
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();
@@ -641,7 +643,7 @@ fn merge_with_replace_keeps_file_mode_and_parent() {
         std::fs::set_permissions(path("tree/disk"), PermissionsExt::from_mode(0o600)).unwrap();
         execute(&["merge", "--replace"], &[&path("tree/disk")]).unwrap();
         assert_eq!(path("tree/disk").metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        // Only the relative parent locator is valid now.
+        // Move the whole directory tree, so that the parent can be found only by its relative locator.
         std::fs::rename(folder.path().join("tree"), folder.path().join("moved")).unwrap();
         execute(&["compare"], &[&path("moved/disk"), &path("moved/old/base")]).unwrap();
     }

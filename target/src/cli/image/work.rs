@@ -55,7 +55,7 @@ pub(super) fn progress_bar(size: u64) -> ProgressBar {
     bar
 }
 
-/// Runs `step` with a callback that advances a progress bar and breaks when `stop` is set.
+/// Runs `step` with a callback that advances a progress bar, and returns `Break` once `stop` is set.
 pub(super) fn with_progress<T>(
     size: u64,
     stop: &AtomicBool,
@@ -70,7 +70,7 @@ pub(super) fn with_progress<T>(
     done
 }
 
-/// As [`with_progress`], for a `step` that has any number of activities, each with its own bar.
+/// Like [`with_progress`], for a `step` with several phases. The progress bar restarts for each phase.
 pub(super) fn with_activities<T>(stop: &AtomicBool, step: impl FnOnce(Report<'_>) -> T) -> T {
     let mut shown: Option<ProgressBar> = None;
     let result = step(&mut |Progress { activity, done, total }| {

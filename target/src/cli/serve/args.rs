@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn disks_are_numbered_in_order() {
         let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().settings(false).unwrap();
-        let [target] = &spec.targets[..] else { panic!("one target") };
+        let [target] = &spec.targets[..] else { panic!("expected exactly one target") };
         let luns: Vec<_> = target
             .luns
             .iter()

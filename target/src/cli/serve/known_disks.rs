@@ -15,7 +15,8 @@ use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
 
-/// The interval between background saves. A change is saved immediately if a login is waiting for it.
+/// The interval between background saves of the known disks. A save starts immediately if a login is waiting
+/// for one.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stored record of which disk each initiator has seen under each LUN number. There is one copy per

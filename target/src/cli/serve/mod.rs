@@ -115,8 +115,8 @@ pub(super) fn launch(args: Launch) -> Exit {
         return Exit::Failure;
     }
     resources::raise_open_files();
-    // Reserve the spare descriptors before opening any image, so that they stay usable even if the limit is
-    // lowered later.
+    // Reserve the spare file descriptors before opening any image, so that they get low numbers and stay
+    // usable even if RLIMIT_NOFILE is lowered later.
     descriptors::reserve();
     let runtime = match resources::runtime() {
         Ok(runtime) => runtime,
@@ -395,7 +395,8 @@ fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: 
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
     let mut facts =
         Facts::of(prepared, &spec.discovery, &portals, &addresses::of_host(), doors, |format| format);
-    // `prepared` has only initiator names, so take rules with source addresses from the settings.
+    // If the access rules restrict source addresses, report the rules from `spec`, because `prepared` has
+    // only the initiator names.
     for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {
         if access.others == Others::Deny && access.entries.keys().any(|selector| !selector.from.is_empty()) {
             shown.initiators = Some(access.entries.keys().map(ToString::to_string).collect());
@@ -482,7 +483,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn shutdown_without_second_signal_does_not_override_exit_code() {
+    async fn uninterrupted_shutdown_does_not_force_an_exit_code() {
         for complete in [true, false] {
             assert_eq!(stop(ready(ShutdownReport { sessions: 1, complete }), pending()).await, None);
         }

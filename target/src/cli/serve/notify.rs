@@ -31,7 +31,7 @@ impl ServiceManager {
         let own = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
         let watchdog = number("WATCHDOG_USEC").filter(|micros| own && *micros > 0).map(Duration::from_micros);
         let socket = UnixDatagram::unbound().ok()?;
-        // A send to a manager that does not read would block once its queue is full.
+        // Use a non-blocking socket, so that sending cannot hang if the service manager stops reading.
         socket.set_nonblocking(true).ok()?;
         Some(Self { socket, address: address.ok()?, watchdog })
     }

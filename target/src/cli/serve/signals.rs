@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rapid_signals_count_once() {
+    fn signals_in_quick_succession_count_as_one() {
         let start = Instant::now();
         let mut repetition = Repetition::default();
         let news: Vec<_> =

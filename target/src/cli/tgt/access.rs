@@ -23,15 +23,16 @@ pub(super) struct Account {
     pub(super) secret: String,
 }
 
-/// The bindings of a target, or of discovery, in the order in which they were made.
+/// The addresses, initiator names and CHAP accounts that `tgtadm` has bound to a target or to discovery, in
+/// the order in which they were bound.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Rules {
     pub(super) addresses: Vec<String>,
     pub(super) names: Vec<String>,
     pub(super) incoming: Vec<Account>,
     pub(super) outgoing: Option<Account>,
-    /// `tgtd` rejected the target's only incoming account. The target then denies all logins, so that a script
-    /// that ignores the error does not expose it without CHAP.
+    /// Set if `tgtd` rejected the target's only incoming CHAP account. All logins are then denied, so that a
+    /// script that ignores the error does not expose the target without CHAP.
     pub(super) lacks_account: bool,
 }
 
@@ -44,7 +45,7 @@ struct Entry {
     from: Vec<String>,
 }
 
-/// The rules in force.
+/// The server's current access rules, as the control API reports them.
 #[derive(Deserialize)]
 struct InForce {
     #[serde(default)]

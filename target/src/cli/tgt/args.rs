@@ -196,7 +196,7 @@ impl Options {
         }
     }
 
-    /// The request, and the letters of the options that it takes.
+    /// Builds the request for `--mode` and `--op`. Also returns the short options that the request accepts.
     fn operation(&self, mode: &str, op: &str) -> Result<(Request, &'static str)> {
         let bind = op == "bind";
         let user = || self.needed('u', "'user' option is necessary");

@@ -81,8 +81,8 @@ impl Store {
         if !self.is_device() {
             return Ok(());
         }
-        // Remove other links to the same device, or the server would use the state directories of those
-        // links.
+        // Remove other symbolic links to this device, so that the server does not use a state directory that
+        // belongs to one of them.
         let node = self.path.canonicalize()?;
         self.unlink_devices(|link| link.read_link().is_ok_and(|to| to == node))?;
         if !self.disk.is_identified {
@@ -91,9 +91,9 @@ impl Store {
         set_link(&self.root, &self.opened_as, &node)
     }
 
-    /// Checks that serving this store as `name` would not let a fenced initiator write again. If a new blank
-    /// file has replaced the old file, renames the old state directory. Returns a note for the user if the
-    /// store keeps existing registrations.
+    /// Checks that serving this backing store as `name` would not let a fenced initiator write again. If a
+    /// new blank file has replaced the old file, renames the old state directory. Returns a note for the user
+    /// if existing registrations are kept.
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
         self.check_extent()?;
         self.may_take(name)?;
@@ -132,11 +132,12 @@ impl Store {
         real(folder) == real(&self.folder)
     }
 
-    /// The other disks that the index lists under `name`. Their reservations would not apply to this store.
+    /// The other disks that `tgtd_index` lists under `name`. Their reservations would not protect this
+    /// backing store.
     fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
-        // Exclude an index entry with this store's NAA, because it refers to the former location of this
-        // store's own state. Do so only if the store has registrations, since state without registrations may
-        // be an old copy.
+        // An index entry with this backing store's NAA is the same disk before its state directory was moved,
+        // so skip it. Do so only if the current state has registrations, because otherwise that state may be
+        // an outdated copy.
         let moved = LunFolder::registered_in(&self.folder).and_then(|_| self.naa());
         let mut holders = self.index(name).holders()?;
         holders
@@ -144,9 +145,9 @@ impl Store {
         Ok(holders)
     }
 
-    /// Whether this backing store is known to be neither another disk that was served as `name` nor a copy of
-    /// such a disk. That is the case if it contains only zeros, or if it passed this check before and no
-    /// other disk has had the name since. The store's own registrations prove nothing, since they may be
+    /// Whether this backing store is certainly unrelated to the other disks that were served as `name`,
+    /// rather than one of them renamed or copied. True if it contains only zeros, or if it passed this check
+    /// before and no other disk has used `name` since. Its own registrations prove nothing, since they may be
     /// outdated.
     fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
         let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
@@ -195,7 +196,7 @@ impl Store {
         lost.map_or(Ok(()), |lost| self.may_follow(&self.disk.extent, lost, &lost.mark))
     }
 
-    /// Checks that serving this store as `name` does not bypass the reservations of another disk that
+    /// Checks that serving this backing store as `name` does not bypass the reservations of another disk that
     /// initiators knew by that name.
     pub(super) fn may_take(&self, name: &Name) -> io::Result<()> {
         // Skip disks that are still served: they have only changed their LUN number.
@@ -203,8 +204,8 @@ impl Store {
         fenced.map_or(Ok(()), |fenced| self.may_follow(name, &fenced, &self.index(name).folder()))
     }
 
-    /// Checks that this store may take over `name` from `fenced`, a disk with registrations. The user can
-    /// override a refusal by deleting `record`.
+    /// Checks that this backing store may reuse `name`, which belonged to `fenced`, a disk that still has
+    /// registrations. The user can override a refusal by deleting the path `record`.
     fn may_follow(&self, name: &Name, fenced: &Holder, record: &Path) -> io::Result<()> {
         if self.is_another_disk(name)? {
             return Ok(());
@@ -225,15 +226,16 @@ impl Store {
         )))
     }
 
-    /// Instructions for moving the state directory `other` to this store. `None` means that its location
-    /// is unknown.
+    /// Tells the user how to transfer the state directory `other` to this backing store. `other` is `None` if
+    /// its location is unknown.
     fn advise_move(&self, other: Option<&Path>) -> String {
         let command =
             move_command(other.unwrap_or(Path::new("THAT-DIRECTORY")), &self.opened_as, &self.location);
         format!("run `{command}`")
     }
 
-    /// Refuses a file that `serve` has used as an image of another format. Initiators would overwrite its headers.
+    /// Rejects a file that `serve` has served in a format other than raw. `tgtd` would serve it as raw, and
+    /// initiators would overwrite the image's headers.
     pub(super) fn refuse_image(&self) -> io::Result<()> {
         let (state, path, access) = (&self.location, &self.opened_as, Access::ReadOnly);
         let id = ImageId::of(&path.metadata()?);
@@ -257,7 +259,7 @@ impl Store {
         }
     }
 
-    /// Records in the index that this store is served as `name`.
+    /// Records in `tgtd_index` that this backing store is served as `name`.
     pub(super) fn record(&self, name: &Name) -> io::Result<()> {
         let naa =
             self.naa().ok_or_else(|| io::Error::other(format!("cannot read {}", self.folder.display())))?;
@@ -266,8 +268,8 @@ impl Store {
             .try_for_each(|name| self.index(name).record(&self.disk.key, naa, &self.folder))
     }
 
-    /// Removes this store's links once it is no longer served. Its index entries stay if it has
-    /// registrations.
+    /// Removes the symbolic links of a backing store that is no longer served. Its `tgtd_index` entries are
+    /// kept if it has registrations.
     pub(super) fn forget(&self, names: &[Name]) {
         if self.is_device() {
             drop(fs::remove_file(&self.opened_as));

@@ -6,8 +6,8 @@ use super::api::Api;
 use super::args::number;
 use super::error::{Error, Result};
 
-/// How a parameter maps to the control API: the name of its field in `login`, or for `Fixed` the only
-/// supported value.
+/// How an iSCSI parameter maps to the control API. The string is the field name in the API's `login` object,
+/// except for `Fixed`, where it is the only supported value.
 #[derive(Clone, Copy)]
 enum Key {
     Number(&'static str),

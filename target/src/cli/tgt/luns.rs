@@ -35,8 +35,8 @@ pub(super) struct Unit {
     /// The backing store's path as the server reports it.
     real_path: PathBuf,
     store: Store,
-    /// The LUN's names in `tgtd_index`. Empty if the LUN was opened read-only, since a fenced initiator
-    /// cannot write to it anyway.
+    /// The keys under which `tgtd_index` tracks this LUN's reservations. Empty if the LUN was opened
+    /// read-only, since a fenced initiator cannot write to it anyway.
     names: Vec<Name>,
     /// Whether a removable medium is loaded.
     online: bool,
@@ -156,8 +156,8 @@ impl Unit {
         let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
         let note = note.map_err(|error| self.failed(error))?.flatten();
         api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })?;
-        // Check for overlap again, because a concurrent request may have added the same blocks to another
-        // target.
+        // Check again that the backing store overlaps no other disk, because a concurrent request may have
+        // added the same blocks to another target.
         let record = |name| self.store.record(name).and_then(|()| self.store.check_extent());
         if let Err(error) = name.iter().try_for_each(record) {
             remove(api, target, self.number)?;

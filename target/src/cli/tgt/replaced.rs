@@ -17,8 +17,9 @@ use crate::store::claims::ImageId;
 use crate::store::lun_folder::transfer::retired_name;
 use crate::store::{LunFolder, StateLocation};
 
-/// If the canonical `path` is a new disk, renames the previous file's state directory to `old-NAA.lunkeep`
-/// and returns true. Unreadable state is left in place, so that the server rejects it.
+/// If a new, all-zero file has replaced the file last served at the canonical `path`, renames the old state
+/// directory to `old-NAA.lunkeep` and returns true. Unreadable state is left in place, so that the server
+/// rejects it.
 pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> {
     let Ok(Some(identity)) = LunFolder::peek(state, path, Access::ReadWrite) else { return Ok(false) };
     let served = ImageId { inode: identity.inode, born: identity.born };
@@ -31,8 +32,8 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
     fs::rename(&folder, retired_name(&folder, identity.naa)).map(|()| true)
 }
 
-/// Searches the directory of `path` for a state directory, under any name, with registrations for that file.
-/// This finds registrations made through `serve` or on another host.
+/// Searches the `*.lunkeep` directories next to `path` for one that has registrations for that file. This
+/// finds registrations made through `serve` or on another host.
 pub(super) fn state_by_other_name(path: &Path) -> Option<PathBuf> {
     let id = ImageId::of(&path.metadata().ok()?);
     let mut folders = folder_of(path).read_dir().ok()?.flatten().map(|entry| entry.path());
@@ -41,8 +42,8 @@ pub(super) fn state_by_other_name(path: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Whether the file `id` is still at `path`, or has another name in the same directory and so may be renamed
-/// back.
+/// Whether the file with identity `id` is still at `path` or elsewhere in the same directory, from where it
+/// could be renamed back.
 fn is_near(path: &Path, id: ImageId) -> io::Result<bool> {
     let is_it = |path: &Path| {
         let found = path.metadata().map(|found| ImageId::of(&found));

@@ -41,9 +41,9 @@ pub(in super::super) fn encode_extents(
     Ok(data_in(encode(&descriptors), allocation_length))
 }
 
-/// Merges the extents from `lba` into runs of (end LBA, mapped). Runs end at multiples of the unmap
-/// granularity or at the end of the medium, because Windows rounds descriptors up to that. A unit counts as
-/// deallocated only if all of it is; "mapped" includes "unknown" (SBC-3 §5.4.2.2).
+/// Merges the extents from `lba` into runs of (end LBA, mapped). Each run ends at an unmap granule boundary
+/// or at the end of the medium, because Windows rounds descriptors up to whole granules. A partly deallocated
+/// granule is reported as mapped, a status that also covers "unknown" (SBC-3 §5.4.2.2).
 fn whole_units(medium: &MediumShape, lba: u64, parts: &[(u64, bool)]) -> Vec<(u64, bool)> {
     let block = u64::from(medium.logical_block);
     let unit = u64::from(medium.unmap_granularity()) * block;

@@ -14,7 +14,7 @@ type Parameters = fn(&Counters) -> Vec<Parameter>;
 pub(super) const PAGES: &[(u8, Parameters)] = &[
     (log::WRITE_ERROR_COUNTERS, |c| errors(c.written_bytes, c.write_errors)),
     (log::READ_ERROR_COUNTERS, |c| errors(c.read_bytes, c.read_errors)),
-    // Read errors during VERIFY are counted on the read page.
+    // The verify page reports only bytes processed. Read errors during VERIFY go to the read error page.
     (log::VERIFY_ERROR_COUNTERS, |c| vec![Parameter::counter(log::TOTAL_BYTES_PROCESSED, c.verified_bytes)]),
     // No informational exception; temperature unknown (FFh).
     (log::INFORMATIONAL_EXCEPTIONS, |_| {

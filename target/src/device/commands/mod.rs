@@ -354,8 +354,8 @@ const fn invalid_block_count(form: Form) -> Sense {
     Sense::invalid_field_in_cdb(byte, None)
 }
 
-/// The expected or actual data length does not match the CDB. RFC 7143 has no code for this, but iSCSI
-/// initiators know the one from FCP-4 §9.4.2.
+/// The sense data for an expected or actual data length that does not match the CDB. RFC 7143 defines no
+/// sense code for this, but iSCSI initiators recognize the code from FCP-4 §9.4.2.
 const fn invalid_data_length() -> Sense {
     Sense::illegal_request(Asc::INVALID_FIELD_IN_INFORMATION_UNIT)
 }

@@ -62,13 +62,13 @@ impl Request {
     }
 }
 
-/// Permits a copy operation to access one logical unit, until the tasks of the copy's nexus are aborted on
-/// that unit.
+/// A third-party copy's permission to access one logical unit. It becomes invalid when that unit aborts the
+/// tasks of the nexus that sent the copy command.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyPass {
     nexus: NexusId,
     aborts: u64,
-    /// The geometry of the logical unit that issued this pass.
+    /// The geometry of the logical unit to be accessed.
     pub medium: MediumShape,
 }
 
@@ -221,8 +221,8 @@ impl LogicalUnit {
         self.copy_goes_on(task)
     }
 
-    /// Returns whether the copy may do its next write. If so, an abort of `task` must wait until the caller
-    /// calls this method again, `copy_reads` or [`LogicalUnit::copy_done`].
+    /// Returns whether the copy may start its next write. If so, `task` counts as a write in flight, which
+    /// aborts wait for, until the next call to this method, `copy_reads` or [`LogicalUnit::copy_done`].
     pub fn copy_writes(&mut self, task: TaskId) -> bool {
         let goes_on = self.copy_goes_on(task);
         self.tasks.set_changing(task, goes_on);

@@ -119,7 +119,7 @@ mod tests {
         };
         assert_eq!(pieces(0, &[(0, 35)]), [(100, 0, 10), (300, 10, 20), (50, 30, 5)]);
         assert_eq!(pieces(12, &[(0, 6), (900, 15)]), [(302, 0, 6), (308, 900, 12), (50, 912, 3)]);
-        assert_eq!(pieces(34, &[(0, 2)]), [(54, 0, 1)], "no more than there is");
+        assert_eq!(pieces(34, &[(0, 2)]), [(54, 0, 1)], "the copy must stop at the end of the source");
         assert_eq!(pieces(10, &[(7, 1)]), [(300, 7, 1)]);
         assert_eq!((pieces(35, &[(0, 1)]), pieces(99, &[(0, 1)]), pieces(0, &[])), (vec![], vec![], vec![]));
     }

@@ -176,11 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn final_status_is_reported_once() {
+    fn status_of_finished_copy_is_reported_once() {
         let mut records = CopyRecords::default();
         for (task, status, sense) in [(1, CopyStatus::Completed, vec![]), (2, CopyStatus::Failed, vec![9])] {
             assert!(records.begin(ONE, ListId::One(7), TaskId(task), 0));
-            assert_eq!(records.failure(ONE, 7), None, "it runs");
+            assert_eq!(records.failure(ONE, 7), None, "a running copy must have no failure details");
             records.status_reported(ONE, 7);
             records.end(TaskId(task), status, Status::Good, sense, None);
             assert_eq!(records.status(ONE, 7).unwrap().status, status);
@@ -202,6 +202,6 @@ mod tests {
         }
         assert_eq!(records.records.len(), COPY_RECORDS_MAX);
         let reported = |id| records.token_information(ONE, id, 512).is_some();
-        assert_eq!((reported(0), reported(1), reported(2)), (true, false, true), "the first one still runs");
+        assert_eq!((reported(0), reported(1), reported(2)), (true, false, true), "wrong record evicted");
     }
 }

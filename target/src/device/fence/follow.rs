@@ -19,8 +19,8 @@ use super::{FenceFailure, Followed, Resumed};
 const RETRIES_MAX: u32 = 16;
 
 impl LogicalUnit {
-    /// Applies another gateway's change like a local command, including the drain. It runs after earlier
-    /// remote changes and before queued local commands. Its task belongs to no session.
+    /// Applies another gateway's reservation change, draining I/O as for a local command. The change runs
+    /// after earlier remote changes and before queued local commands. `task` belongs to no session.
     pub fn follow(&mut self, task: TaskId, followed: Followed) -> Step {
         let nexus = Arc::new(followed.event.nexus.clone());
         let origin = Origin { task, id: GATEWAY, nexus, rule: ReservationRule::Always, retries: 0 };
@@ -45,14 +45,15 @@ impl LogicalUnit {
         self.run_queue(steps)
     }
 
-    /// Completes a command that was [committed](Self::committed).
+    /// Completes a [committed](Self::committed) reservation command once the wait for the other gateways has
+    /// ended.
     pub(super) fn published(&mut self, task: TaskId, outcome: Result<(), FenceFailure>) -> Vec<Resumed> {
         let publishing = &mut self.reservations.publishing;
         let Some((_, nexus)) = publishing.extract_if(.., |(own, _)| *own == task).next() else {
             return Vec::new();
         };
-        // After a failure, make the next command store the record even if it changes nothing. Otherwise a
-        // retry of this command would succeed without waiting for the other gateways.
+        // After a failure, make the next reservation command store the reservations even if they are
+        // unchanged. Otherwise a retry of this command would succeed without waiting for the other gateways.
         self.reservations.suspect |= outcome.is_err();
         let alive = self.tasks.end_medium(task).is_some_and(|aborted| !aborted);
         let step = self.answer(alive, outcome);

@@ -33,7 +33,7 @@ pub(super) struct Gate {
 pub(super) struct Fencing {
     pub(super) origin: Origin,
     pub(super) request: Request,
-    /// The state that the command would produce from the current record.
+    /// The reservation state that would result if the command took effect now.
     pub(super) next: Gate,
     /// The nexuses that would lose their registration or the reservation.
     losers: Vec<Nexus>,
@@ -82,13 +82,14 @@ pub(in super::super) struct Reservations {
     pub(super) suspect: bool,
     /// A save of the reservation record has timed out but is still running, so no new save may start.
     pub(super) overdue: bool,
-    /// No other gateway reports this unit's PRGENERATION, so a claim heartbeat, which changes only that
-    /// counter, need not be stored.
+    /// Whether this is the LUN's only gateway. If so, a heartbeat REGISTER, which changes only PRGENERATION,
+    /// need not be stored, because no other gateway reports that counter.
     pub(super) sole_gateway: bool,
     known: RelationCache,
 }
 
-/// Caches each nexus's relation to the record. Every command needs it, and a lookup compares port names.
+/// Caches whether each nexus is the reservation holder, a registrant or unregistered. Every command needs
+/// this, and an uncached lookup compares port names.
 #[derive(Default)]
 struct RelationCache {
     /// The reservation record that the cached relations were computed from. Holding the `Arc` prevents the
@@ -121,7 +122,8 @@ impl RelationCache {
 }
 
 impl Gate {
-    /// Checks a command of nexus `id`. `relation` looks up that nexus's relation to the record.
+    /// Returns the error to send if the reservations forbid a command from nexus `id`. `relation` returns
+    /// whether that nexus is the holder, a registrant or unregistered.
     pub(super) fn refuses(
         &self,
         id: NexusId,
@@ -214,8 +216,8 @@ impl Reservations {
     ) -> Option<Refusal> {
         let known = &mut self.known;
         let refusal = self.gate.refuses(id, rule, |_| known.relation(&self.gate.record, id, nexus));
-        // Do not check reservation commands against the pending state. Each is evaluated against the record
-        // that is current when it runs.
+        // Exempt reservation commands from the check against a pending change, because they are evaluated
+        // later, against the reservations in effect when they run.
         let decided_later = matches!(
             rule,
             ReservationRule::PersistentIn
@@ -246,7 +248,8 @@ impl Reservations {
         &self.ports
     }
 
-    /// Replaces the record without a fence. The caller ensures that no logged-in nexus gains or loses access.
+    /// Replaces the reservation record without draining I/O. The caller ensures that no logged-in nexus gains
+    /// or loses access.
     pub(in super::super) fn replace(&mut self, record: Record) {
         self.gate.record = Arc::new(record);
     }
@@ -256,7 +259,7 @@ impl Reservations {
         self.fencing.is_some() || self.recording.is_some()
     }
 
-    /// Whether a remote change has arrived but not yet taken effect.
+    /// Whether another gateway's reservation change has arrived but not yet taken effect here.
     pub(super) fn is_behind(&self) -> bool {
         let first = self.waiting.front().map(|waiting| &waiting.request);
         let fencing = self.fencing.as_ref().map(|fencing| &fencing.request);
@@ -308,9 +311,9 @@ impl Reservations {
         }
     }
 
-    /// Handles a heartbeat: a REGISTER of a claim's heartbeat key that changes only PRGENERATION. It is not
-    /// stored, logged or queued. Returns false for any other command, because other software may rely on
-    /// PRGENERATION surviving restarts.
+    /// Fast path for a heartbeat: a REGISTER whose key has Lunkeep's heartbeat flag, and which changes only
+    /// PRGENERATION. A heartbeat is not stored, logged or queued. Returns false for any other command,
+    /// because other software may rely on PRGENERATION surviving restarts.
     pub(super) fn heartbeat(&mut self, nexus: &Nexus, request: &Request) -> bool {
         let Request::Out(out) = request else { return false };
         let same_key = KeyFlags::of(out.key()).heartbeat && out.key() == out.service_action_key();
@@ -335,7 +338,8 @@ impl Reservations {
         true
     }
 
-    /// Turns a change into the actions to take, or `None` if it has no effect.
+    /// Converts the result of evaluating a PERSISTENT RESERVE OUT into the actions to take. Returns `None` if
+    /// there is nothing to do.
     pub(super) fn decided(&self, out: &PrOut, change: Change) -> Option<Decided> {
         let old = &self.gate.record;
         let persists = self.persists(&change.record);
@@ -415,8 +419,9 @@ mod tests {
         }
     }
 
+    /// The cache must notice both a reservation change and the reuse of a `NexusId` by another nexus.
     #[test]
-    fn cached_registration_status_is_refreshed_if_record_or_nexus_changes() {
+    fn registration_cache_never_returns_stale_status() {
         let mut known = RelationCache::default();
         let (first, other) = (nexus(2), nexus(3));
         let registered = Arc::new(record());
@@ -426,7 +431,7 @@ mod tests {
         assert_eq!(
             known.relation(&registered, NexusId(5), &other),
             Relation::Stranger,
-            "another came under its number"
+            "stale cache entry for a reused nexus ID"
         );
         assert_eq!(known.relation(&registered, NexusId(5), &first), Relation::Registrant);
         let mut preempted = record();

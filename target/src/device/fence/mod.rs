@@ -95,9 +95,9 @@ pub enum FenceFailure {
     /// While waiting for I/O to drain, the command was aborted, or was invalidated by a later reservation
     /// command that ran ahead of it.
     GivenUp,
-    /// The record could not be made durable. The store may hold the old or the new version.
+    /// The reservation record could not be saved durably. Either the old or the new version may be stored.
     Persist,
-    /// Another gateway changed the record first. Nothing was written.
+    /// Another gateway changed the reservations first. Nothing was written.
     Replaced,
     /// This gateway has left the LUN's gateway group. Nothing was written.
     NotMember,
@@ -118,7 +118,7 @@ pub struct ReservationEvent {
     pub removed: Vec<(Nexus, Key)>,
     /// Number of commands aborted, including the sender's own.
     pub aborted: usize,
-    /// The resulting record.
+    /// The registrations and reservation after the change.
     pub record: Arc<Record>,
 }
 
@@ -129,7 +129,7 @@ pub struct ReservationSetup {
     pub ports: Vec<ExportPort>,
     /// Persist the record regardless of APTPL.
     pub force_persist: bool,
-    /// The record loaded from the store.
+    /// The registrations and reservation loaded from persistent storage.
     pub record: Record,
 }
 
@@ -207,8 +207,8 @@ impl LogicalUnit {
         }
     }
 
-    /// Whether this task's fence is still draining. False once its command was aborted, or was invalidated by
-    /// a command that overtook it.
+    /// Whether the reservation command `task` is still waiting for I/O to drain. False once it was aborted,
+    /// or was invalidated by a later command that ran ahead of it.
     #[must_use]
     pub fn waits_with(&self, task: TaskId) -> bool {
         self.reservations.fencing.as_ref().is_some_and(|fencing| fencing.origin.task == task)
@@ -258,8 +258,8 @@ impl LogicalUnit {
         })
     }
 
-    /// Reports that [`Step::Record`] of `task` timed out. The command fails, and so does every change that
-    /// needs the store until [`Self::overdue_record_ended`].
+    /// Reports that [`Step::Record`] of `task` timed out. The command fails, as do further persistent
+    /// reservation changes until [`Self::overdue_record_ended`] is called.
     pub(crate) fn record_overdue(&mut self, task: TaskId) -> Vec<Resumed> {
         self.reservations.overdue = true;
         self.recorded(task, Err(FenceFailure::Persist))
@@ -287,8 +287,8 @@ impl LogicalUnit {
     }
 
     /// Whether a task's I/O may start, that is, the command was neither aborted nor fenced since
-    /// [`Step::Media`]. If not, reply with [`MediaReply::GivenUp`](super::MediaReply::GivenUp). This keeps a
-    /// nexus from delaying its fence with queued I/O.
+    /// [`Step::Media`]. If not, reply with [`MediaReply::GivenUp`](super::MediaReply::GivenUp), so that a
+    /// fence need not wait for the fenced nexus's queued I/O.
     pub fn may_begin(&mut self, task: TaskId) -> bool {
         let admitted = self.tasks.on_medium(task);
         admitted.is_some_and(|(nexus, rule)| self.check_reservations(nexus, rule).is_none())
@@ -386,7 +386,8 @@ impl LogicalUnit {
         Ok(self.fence_or_record(fencing, decided))
     }
 
-    /// Aborts and drains the tasks that `decided` excludes. If there is nothing to drain, records the change.
+    /// Aborts or drains the tasks that lose access through the reservation change `decided`. If there is
+    /// nothing to drain, proceeds directly to `Step::Record`.
     fn fence_or_record(&mut self, mut fencing: Fencing, decided: Decided) -> Step {
         let Origin { task, id, rule, .. } = fencing.origin;
         let aborted = self.abort_of(task, id, &decided.abort);
@@ -463,7 +464,7 @@ impl LogicalUnit {
         }
     }
 
-    /// Ends the draining fence without changing the record.
+    /// Ends the reservation command that is waiting for I/O to drain, and leaves the reservations unchanged.
     fn end_fencing(&mut self, step: Step) -> Option<Resumed> {
         let fencing = self.reservations.fencing.take()?;
         let Origin { task, id: nexus, .. } = fencing.origin;
@@ -473,7 +474,8 @@ impl LogicalUnit {
         Some(Resumed { nexus, task, step })
     }
 
-    /// Advances the fence if it has drained, then starts the queued commands that can run.
+    /// Continues the pending reservation command if its I/O drain has finished, then starts the queued
+    /// reservation commands that can run.
     fn run_queue(&mut self, mut steps: Vec<Resumed>) -> Vec<Resumed> {
         if self.reservations.recording.is_none()
             && let Some(fencing) = self.reservations.fencing.take_if(|fencing| fencing.drained)
@@ -523,8 +525,8 @@ impl LogicalUnit {
         self.attentions.establish(Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, |slot| cleared.contains(&slot));
     }
 
-    /// Evaluates a command against the current record. Returns its completion as `Err` if there is nothing to
-    /// record.
+    /// Evaluates a reservation command against the current reservations. Returns its completion as `Err` if
+    /// it fails or there is no change to store.
     fn decide(&self, origin: &Origin, request: &Request) -> Result<Decided, Completion> {
         let Origin { id, nexus, rule, .. } = origin;
         let gate = &self.reservations.gate;

@@ -12,7 +12,7 @@ use super::record::{Holder, Record, Registration, Reservation};
 use super::request::{Parameters, PrOut};
 use crate::limits::REGISTRATIONS_MAX;
 
-/// The context, besides the record, in which a command is evaluated.
+/// The target and initiator ports needed to evaluate a PERSISTENT RESERVE OUT.
 #[derive(Clone, Copy, Debug)]
 pub struct World<'a> {
     /// The LUN's target ports, to resolve ALL_TG_PT and RELATIVE TARGET PORT IDENTIFIER.
@@ -24,7 +24,7 @@ pub struct World<'a> {
 /// The new record and the side effects of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The next record.
+    /// The registrations and reservation after the command.
     pub record: Record,
     /// The unit attentions to raise.
     pub attentions: Vec<(Nexus, Asc)>,

@@ -11,11 +11,11 @@ use super::request::PrOut;
 /// The effect of a PREEMPT, which depends on the reservation and on the service action key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Plan {
-    /// Remove the registrations with the key, including the sender's. The reservation is unchanged.
+    /// Remove all registrations with the preempted key, including the sender's. The reservation is unchanged.
     RemoveMatching,
     /// Like `RemoveMatching`, but keep the sender, which is a holder of an all-registrants reservation.
     RemoveMatchingOthers,
-    /// Remove the registrations with the key, except the sender's, and take over the reservation.
+    /// Remove the registrations with the preempted key, except the sender's, and take over the reservation.
     TakeOver,
     /// Remove all registrations except the sender's, and take over the reservation.
     TakeOverFromAll,

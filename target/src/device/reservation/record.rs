@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn information_lost_state_survives_power_failure() {
+    fn lost_reservations_stay_marked_as_lost_after_power_failure() {
         assert!(Record::lost().survivor(false).lost && Record::lost().survivor(true).lost);
         assert!(!Record::default().survivor(false).lost);
     }

@@ -73,7 +73,7 @@ impl PrOut {
         if self.scope == SCOPE_LOGICAL_UNIT { Ok(()) } else { Err(Sense::invalid_field_in_cdb(2, Some(7))) }
     }
 
-    /// The checks that do not depend on the record (SPC-4 tables 220 and 222).
+    /// Runs the field checks that do not depend on the current reservations (SPC-4 tables 220 and 222).
     pub(super) fn check_fields(&self) -> Result<(), Sense> {
         use OutAction::*;
         match self.action {

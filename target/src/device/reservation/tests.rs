@@ -55,7 +55,7 @@ fn move_to(to: u8, key: u64, service_action_key: u64, unregister: bool) -> PrOut
 }
 
 #[test]
-fn renumbering_target_ports_keeps_rest_of_record() {
+fn renumbering_target_ports_preserves_keys_and_reservation() {
     let record = |number: u16, holder: Holder| {
         let mut record = Record { generation: 9, activate_persist: true, ..Record::default() };
         for (node, group) in [(0, 1), (0, 2), (1, 2)] {
@@ -76,7 +76,7 @@ fn renumbering_target_ports_keeps_rest_of_record() {
 }
 
 #[test]
-fn unregister_from_unregistered_nexus_leaves_aptpl_set() {
+fn no_op_unregister_does_not_clear_aptpl() {
     let mut record = Record { activate_persist: true, ..Record::default() };
     record.registrations.insert(nexus(0), Registration { key: Key(1), all_target_ports: false });
     let ports = ports();

@@ -140,9 +140,9 @@ proptest! {
     }
 }
 
-/// Control: omitting any one rule is detected.
+/// Negative control: the comparison with the model must fail if any one ordering rule is omitted.
 #[test]
-fn negative_control_detects_omitted_rule() {
+fn model_check_fails_if_an_ordering_rule_is_omitted() {
     let comes = Event::Comes;
     let scripts: [(Fault, &[Event]); 3] = [
         (Fault::OrderedIsSimple, &[comes(1, Simple), comes(2, Ordered)]),

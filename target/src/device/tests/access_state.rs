@@ -55,7 +55,7 @@ fn unavailable_port_allows_only_basic_queries() {
 }
 
 #[test]
-fn write_awaiting_data_fails_after_ownership_loss() {
+fn write_fails_if_port_enters_standby_during_data_out() {
     let mut bench = Bench::new();
     let (task, step) = bench.begin(&write_cdb(Form::Ten, 0, 1)[..10], 512);
     assert!(matches!(step, Step::DataOut(512)));

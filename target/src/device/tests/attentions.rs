@@ -60,7 +60,7 @@ fn unit_attention_takes_precedence_over_cdb_errors() {
 }
 
 #[test]
-fn nexus_that_made_a_change_gets_no_unit_attention() {
+fn unit_attention_skips_the_originating_nexus() {
     let mut bench = Bench::new();
     bench.attach(2);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, Some(NexusId(1)));

@@ -114,7 +114,7 @@ fn write_with_too_little_data_stores_the_blocks_received() {
     assert_eq!(bench.medium[10 * 512..11 * 512], [0; 512]);
     bench.ops.clear();
     good(bench.run_out(&write_cdb(Form::Ten, 8, 3), &[]));
-    assert_eq!(bench.ops, [], "nothing announced, nothing written");
+    assert_eq!(bench.ops, [], "a WRITE without data-out caused I/O");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn write_with_excess_data_is_rejected() {
     let (task, step) = bench.begin(&write_cdb(Form::Ten, 0, 1), 1024);
     assert!(matches!(step, Step::DataOut(512)));
     let Step::Done(completion) = bench.unit.data_out(task, vec![Bytes::from(vec![1; 1024])]) else {
-        panic!("not over")
+        panic!("the command did not complete")
     };
     assert_eq!(sense(completion), illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT));
 }
@@ -168,7 +168,9 @@ fn media_failure_maps_to_sense() {
         let mut bench = Bench::new();
         let (task, step) = bench.begin(&read_cdb(Form::Ten, 0, 1), 0);
         assert!(matches!(step, Step::Media(_)));
-        let Step::Done(completion) = bench.unit.media_done(task, Err(failure)) else { panic!("not over") };
+        let Step::Done(completion) = bench.unit.media_done(task, Err(failure)) else {
+            panic!("the command did not complete")
+        };
         assert_eq!(sense(completion).to_string(), expected);
         assert_eq!(bench.unit.task_count(), 0);
     }
@@ -179,7 +181,7 @@ fn command_fails_if_backend_reply_has_wrong_type() {
     let mut bench = Bench::new();
     let (task, _) = bench.begin(&read_cdb(Form::Ten, 0, 1), 0);
     let Step::Done(completion) = bench.unit.media_done(task, Ok(MediaReply::Done)) else {
-        panic!("not over")
+        panic!("the command did not complete")
     };
     assert_eq!(sense(completion), Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE));
 }

@@ -23,12 +23,12 @@ fn synchronize_cache_waits_for_flush() {
             let (task, step) = bench.begin(&sync(form, 0, 0, immediate), 0);
             assert!(matches!(step, Step::Media(MediaOp::Flush)), "{step:?}");
             let Step::Done(completion) = bench.unit.media_done(task, Ok(MediaReply::Done)) else {
-                panic!("not over")
+                panic!("the command did not complete")
             };
             good(completion);
             let (task, _) = bench.begin(&sync(form, 0, 0, immediate), 0);
             let Step::Done(completion) = bench.unit.media_done(task, Err(MediaFailure::Write)) else {
-                panic!("not over")
+                panic!("the command did not complete")
             };
             assert_eq!(sense(completion).asc, Asc::WRITE_ERROR);
         }
@@ -73,7 +73,7 @@ fn stopped_disk_is_not_ready() {
     let mut bench = Bench::with(|config| config.removable = true);
     bench.attach(2);
     good(bench.run(&STOP));
-    assert_eq!(bench.ops, [MediaOp::Flush], "the cache is written before it stops");
+    assert_eq!(bench.ops, [MediaOp::Flush], "stopping the unit must flush the cache");
     for info in TABLE {
         let mut cdb = vec![0; info.usage.len()];
         (cdb[0], cdb[1]) = (info.opcode, info.service_action.unwrap_or(0));
@@ -86,7 +86,7 @@ fn stopped_disk_is_not_ready() {
         }
     }
     let data = good(bench.run(&[0x03, 0, 0, 0, 0xff, 0]));
-    assert_eq!(Sense::decode(&data), Some(not_ready()), "REQUEST SENSE tells the same with GOOD");
+    assert_eq!(Sense::decode(&data), Some(not_ready()), "REQUEST SENSE must report NOT READY");
     bench.nexus = NexusId(2);
     assert_eq!(sense(bench.run(&[0; 6])), not_ready(), "for every nexus");
     good(bench.run(&START));
@@ -98,7 +98,7 @@ fn stop_unit_fails_and_disk_stays_ready_if_flush_fails() {
     let mut bench = Bench::with(|config| config.removable = true);
     let (task, _) = bench.begin(&STOP, 0);
     let Step::Done(completion) = bench.unit.media_done(task, Err(MediaFailure::Write)) else {
-        panic!("not over")
+        panic!("the command did not complete")
     };
     assert_eq!(sense(completion).asc, Asc::WRITE_ERROR);
     good(bench.run(&[0; 6]));

@@ -72,7 +72,7 @@ fn metadata_offset_is_independent_of_block_size() {
 }
 
 #[test]
-fn metadata_area_is_disabled_if_medium_would_overlap_it() {
+fn metadata_area_is_disabled_if_disk_is_too_large() {
     let mut bench = with_area(|config| config.medium.size = Layout::METADATA_OFFSET + 512);
     assert!(!ClaimSupport::decode(&good(page(&mut bench, ClaimSupport::PAGE))[4..]).unwrap().metadata_area);
     assert!(!bench.unit.is_metadata(Layout::METADATA_OFFSET));
@@ -93,7 +93,7 @@ fn write_status(bench: &mut Bench) -> Status {
 }
 
 #[test]
-fn only_claim_holders_lose_write_access_when_content_is_replaced() {
+fn replacing_disk_content_fences_only_initiators_with_a_claim() {
     for (key, content_id, expected) in [
         (claim_key(KeyKind::Exclusive), 8, Status::ReservationConflict),
         (claim_key(KeyKind::Shared), 8, Status::ReservationConflict),
@@ -106,7 +106,7 @@ fn only_claim_holders_lose_write_access_when_content_is_replaced() {
         bench.unit.set_content_id(content_id);
         for _ in 0..2 {
             assert_eq!(write_status(&mut bench), expected, "{key:x}");
-            // Neither reading the VPD page nor registering the same key again starts a new claim.
+            // Read the VPD page and register the same key again. Neither may restore write access.
             good(page(&mut bench, ClaimSupport::PAGE));
             register(&mut bench, key);
         }
@@ -114,7 +114,7 @@ fn only_claim_holders_lose_write_access_when_content_is_replaced() {
 }
 
 #[test]
-fn new_claim_allows_writes_after_disk_content_is_replaced() {
+fn initiator_can_write_to_replaced_disk_after_claiming_it_again() {
     let key = claim_key(KeyKind::Shared);
     let mut bench = with_area(|_| {});
     register(&mut bench, key);

@@ -13,7 +13,7 @@ fn send(flags: u8) -> [u8; 6] {
 fn self_test_flushes_and_reads_first_and_last_block() {
     let mut bench = Bench::new();
     good(bench.run(&send(0)));
-    assert!(bench.ops.is_empty(), "nothing was asked for");
+    assert!(bench.ops.is_empty(), "I/O was done although SELFTEST was not set");
     // PF, DEVOFFL and UNITOFFL change nothing.
     for flags in [SELF_TEST, SELF_TEST | 0x13] {
         bench.ops.clear();
@@ -34,7 +34,7 @@ fn failed_self_test_is_hardware_error() {
             step = bench.unit.media_done(task, Ok(MediaReply::Done));
         }
         let Step::Done(completion) = bench.unit.media_done(task, Err(MediaFailure::Read)) else {
-            panic!("not over")
+            panic!("the command did not complete")
         };
         assert_eq!(sense(completion).to_string(), "04/3e/03 LOGICAL UNIT FAILED SELF-TEST");
     }

@@ -94,7 +94,7 @@ fn task_management_cannot_stop_erase() {
     let mut bench = Bench::new();
     let (task, erase) = begin(&mut bench, &BLOCK_ERASE);
     let aborted = bench.unit.abort_task(NexusId(1), task);
-    assert_eq!((aborted.gone.len(), aborted.draining.len()), (1, 0), "the task ends, nobody waits");
+    assert_eq!((aborted.gone.len(), aborted.draining.len()), (1, 0), "the abort must not wait for I/O");
     bench.unit.reset(Reset::TargetCold, NexusId(1));
     bench.take_attentions(1);
     assert!(!erase.progress.is_stopped());
@@ -112,7 +112,7 @@ fn medium_is_unreadable_until_failed_sanitize_is_retried() {
     assert_eq!((answered, sense(completion)), (task, failed.clone()));
     assert_eq!(sense(bench.run(&read_cdb(Form::Ten, 0, 1))), failed);
     assert_eq!(sense(bench.run(&[0; 6])), failed);
-    assert_eq!(sense(bench.run(&EXIT)), Sense::invalid_field_in_cdb(1, Some(4)), "AUSE was zero");
+    assert_eq!(sense(bench.run(&EXIT)), Sense::invalid_field_in_cdb(1, Some(4)), "exit must require AUSE");
     good(bench.run(&BLOCK_ERASE));
     good(bench.run(&read_cdb(Form::Ten, 0, 1)));
 }
@@ -142,7 +142,7 @@ fn erase_that_fails_to_start_changes_nothing() {
     bench.unit.erase_done(Err(MediaFailure::Write));
     let (_, again) = begin(&mut bench, &BLOCK_ERASE);
     bench.unit.erase_never_begun();
-    assert_eq!(sense(bench.run(&[0; 6])).asc, Asc::SANITIZE_FAILED, "what the first one left");
+    assert_eq!(sense(bench.run(&[0; 6])).asc, Asc::SANITIZE_FAILED, "the earlier failure must persist");
     assert!(again.old.erasing.is_some());
 }
 
@@ -170,7 +170,7 @@ fn overwrite_repeats_and_inverts_pattern() {
         let mut bench = Bench::new();
         good(bench.run_out(&[0x48, 1, 0, 0, 0, 0, 0, 0, 7, 0], &[flags, 0, 0, 3, 1, 2, 3]));
         assert_eq!(bench.medium[..4], expected, "{flags:02x}h");
-        assert_eq!(bench.medium[512..516], expected, "every block begins anew");
+        assert_eq!(bench.medium[512..516], expected, "the pattern must restart in each block");
     }
 }
 

@@ -256,7 +256,8 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "RESERVE(6)", victims: &[2, 3], setup: |_| {}, shut_out: |unit| unit.reserve6(1) },
 ];
 
-/// The writes of fenced nexuses that landed after the response.
+/// Runs `scenario`, and returns the writes of fenced nexuses that reached the medium after the fencing
+/// command had completed.
 fn faults(scenario: &Scenario, variant: Variant) -> Vec<(u64, u32)> {
     let mut unit = Stalling::new(Variant::Right);
     (scenario.setup)(&mut unit);
@@ -275,7 +276,7 @@ fn faults(scenario: &Scenario, variant: Variant) -> Vec<(u64, u32)> {
     for &victim in scenario.victims {
         assert!(
             unit.bench.unit.check_reservations(NexusId(victim), ReservationRule::Write).is_some(),
-            "{}: {victim} is shut out",
+            "{}: fenced nexus {victim} can still write",
             scenario.name
         );
     }
@@ -293,22 +294,25 @@ fn no_fenced_write_reaches_medium_after_fence_completes() {
     }
 }
 
+/// Negative control.
 #[test]
-fn negative_control_fenced_write_is_late_if_drain_is_skipped() {
+fn skipping_the_drain_lets_a_write_land_after_fencing() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::NoDrain), [], "{}", scenario.name);
     }
 }
 
+/// Negative control.
 #[test]
-fn negative_control_write_is_late_if_reservation_check_is_not_atomic() {
+fn racy_reservation_check_lets_a_write_land_after_fencing() {
     for scenario in SCENARIOS {
         assert_ne!(faults(scenario, Variant::CheckBeforeEntering), [], "{}", scenario.name);
     }
 }
 
+/// Negative control.
 #[test]
-fn negative_control_write_is_late_if_preempt_aborts_only_holders() {
+fn aborting_only_reservation_holders_lets_a_write_land_after_fencing() {
     let scenario =
         SCENARIOS.iter().find(|scenario| scenario.name == "PREEMPT AND ABORT of a registrant").unwrap();
     assert_ne!(faults(scenario, Variant::OnlyHolders), []);
@@ -326,7 +330,7 @@ fn fence_drains_writes_of_closed_sessions() {
 }
 
 #[test]
-fn fence_does_not_wait_for_permitted_writes() {
+fn preempt_does_not_wait_for_writes_of_unaffected_nexuses() {
     let mut unit = Stalling::new(Variant::Right);
     unit.register_all();
     unit.out(1, OutAction::Reserve, 5, 1, 0);
@@ -376,7 +380,8 @@ fn write_during_preempt_is_checked_against_old_and_new_reservation() {
     assert_eq!(status_of(&mut unit, 2, &WRITE), Status::Good);
 }
 
-/// Ends the drain of a fence, then completes its `Step::Record` with `outcome`.
+/// Reports that the I/O for the reservation command `task` has drained, and then that saving the reservations
+/// ended with `outcome`.
 fn recorded(unit: &mut Stalling, task: TaskId, outcome: Result<(), FenceFailure>) -> Vec<Resumed> {
     let resumed = unit.bench.unit.fence_drained(task, Ok(()));
     let [Resumed { step: Step::Record(_), .. }] = &resumed[..] else { panic!("{resumed:?}") };
@@ -396,19 +401,20 @@ fn failed_fence_leaves_old_reservation_in_force() {
         };
         let Step::Done(completion) = resumed.step else { panic!() };
         if failure == FenceFailure::Replaced {
-            assert_eq!(completion, Completion::without_data(Status::Busy), "nothing was lost: try again");
+            assert_eq!(completion, Completion::without_data(Status::Busy), "a lost race must return BUSY");
         } else {
             let failed = Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE);
             assert_eq!(completion.sense.unwrap(), failed);
         }
         assert_eq!(*unit.bench.unit.reservation_record(), before);
-        assert_eq!(status_of(&mut unit, 1, &WRITE), Status::Good, "the old holder still holds");
+        assert_eq!(status_of(&mut unit, 1, &WRITE), Status::Good, "the old holder lost write access");
         assert_eq!(status_of(&mut unit, 2, &WRITE), Status::ReservationConflict);
     }
 }
 
+/// The RESERVE must save the reservations even though it does not change them.
 #[test]
-fn no_op_reserve_saves_reservations_if_previous_save_failed() {
+fn failed_reservation_save_forces_a_save_on_next_reserve() {
     let (mut unit, task) = half_fenced();
     unit.land(|_| true);
     recorded(&mut unit, task, Err(FenceFailure::Persist));
@@ -419,7 +425,7 @@ fn no_op_reserve_saves_reservations_if_previous_save_failed() {
 }
 
 #[test]
-fn fence_drains_again_if_write_is_still_in_flight() {
+fn preempt_keeps_waiting_while_a_fenced_write_is_in_flight() {
     let (mut unit, task) = half_fenced();
     let resumed = unit.bench.unit.fence_drained(task, Ok(())).remove(0);
     assert!(matches!(&resumed.step, Step::Fence(fence) if fence.drain.len() == 1), "{resumed:?}");
@@ -455,7 +461,7 @@ fn racing_preempts_are_serialized() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(statuses, [(2, Status::Good), (3, Status::ReservationConflict)], "exactly one wins");
+    assert_eq!(statuses, [(2, Status::Good), (3, Status::ReservationConflict)], "exactly one must succeed");
 }
 
 #[test]
@@ -475,7 +481,7 @@ fn lun_reset_aborts_spc2_reserve_that_is_waiting_for_writes() {
     let (task, step) = unit.bench.begin_as(1, &[0x16, 0, 0, 0, 0, 0], 0);
     assert!(matches!(step, Step::Fence(_)));
     let aborted = unit.bench.unit.reset(Reset::LogicalUnit, NexusId(1));
-    assert!(aborted.gone.iter().any(|aborted| aborted.task == task), "it is given up");
+    assert!(aborted.gone.iter().any(|aborted| aborted.task == task), "the reset did not abort the RESERVE");
     let resumed = unit.bench.unit.after_abort();
     assert!(matches!(&resumed[..], [Resumed { step: Step::Aborted, .. }]), "{resumed:?}");
     unit.land(|_| true);
@@ -484,8 +490,9 @@ fn lun_reset_aborts_spc2_reserve_that_is_waiting_for_writes() {
     assert_eq!(status_of(&mut unit, 2, &WRITE), Status::Good);
 }
 
+/// The preempted nexus gets TASK ABORTED if TAS is set, and otherwise COMMANDS CLEARED BY ANOTHER INITIATOR.
 #[test]
-fn tas_selects_task_aborted_or_unit_attention_for_preempted_nexus() {
+fn preempt_and_abort_honours_tas_bit() {
     for tas in [false, true] {
         let mut unit = Stalling::new(Variant::Right);
         unit.bench.unit.state.mode.task_aborted_status = tas;

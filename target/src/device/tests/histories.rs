@@ -18,7 +18,7 @@ use crate::device::reservation::{Parameters, Record};
 
 /// Maximum number of concurrent commands.
 const CONCURRENT: usize = 4;
-/// Total number of commands. The search is exponential only in the concurrency.
+/// Total number of commands. The linearizability check is exponential only in `CONCURRENT`.
 const COMMANDS: usize = 14;
 
 /// What a command waits for.
@@ -37,7 +37,7 @@ struct Simulation {
     /// Stalled writes, with their nodes.
     held: Vec<(TaskId, u8)>,
     time: usize,
-    /// The record that each fence would have produced when it started.
+    /// For each command that had to wait for writes, the reservation record computed before that wait.
     first_decided: HashMap<usize, Record>,
 }
 
@@ -173,7 +173,7 @@ impl Simulation {
         self.bench.unit.media_done(task, Ok(MediaReply::Done));
     }
 
-    /// Ends a fence's drain: successfully if no write is left, otherwise with a failure.
+    /// Ends a reservation command's wait for writes. Reports a timeout if any of them is still stalled.
     fn end_wait(&mut self, task: TaskId) {
         let Some(Stage::Fence(waits)) = self.stages.get(&task) else { return };
         let quiet = self.held.iter().all(|(held, _)| !waits.contains(held));
@@ -318,8 +318,10 @@ fn schedules() -> impl Iterator<Item = Vec<u32>> {
     .take(300)
 }
 
+/// The schedules must include fencing commands that fail, that are aborted, and that complete after a later
+/// command.
 #[test]
-fn generated_schedules_cover_overtaken_failed_and_aborted_fences() {
+fn random_schedules_cover_fencing_edge_cases() {
     let (mut fences, mut passed, mut failed, mut given_up) = (0, 0, 0, 0);
     for schedule in schedules() {
         let sim = run(&schedule);
@@ -339,8 +341,10 @@ fn generated_schedules_cover_overtaken_failed_and_aborted_fences() {
     assert!(fences > 40 && passed > 5 && failed > 5 && given_up > 5, "{fences} {passed} {failed} {given_up}");
 }
 
+/// Negative control: uses as the final state what the last successful command computed before it waited for
+/// writes to drain.
 #[test]
-fn linearizability_check_detects_stale_state_applied_after_drain() {
+fn linearizability_check_rejects_stale_final_state() {
     let mut found = 0;
     for schedule in schedules() {
         let sim = run(&schedule);
@@ -358,8 +362,9 @@ fn linearizability_check_detects_stale_state_applied_after_drain() {
     assert!(found > 0);
 }
 
+/// Negative control: changes one RESERVATION CONFLICT in each history to GOOD.
 #[test]
-fn negative_control_detects_impossible_response() {
+fn linearizability_check_rejects_falsified_status() {
     let mut found = 0;
     for schedule in schedules() {
         let mut sim = run(&schedule);

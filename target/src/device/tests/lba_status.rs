@@ -10,7 +10,7 @@ fn descriptors(bench: &mut Bench, lba: u64, parts: &[(u64, bool)]) -> Vec<(u64, 
     let (task, _) = bench.begin(&cdb, 0);
     let parts = parts.iter().map(|&(blocks, mapped)| (blocks * 512, mapped)).collect();
     let Step::Done(completion) = bench.unit.media_done(task, Ok(MediaReply::Status(parts))) else {
-        panic!("not over")
+        panic!("the command did not complete")
     };
     let mut next = lba;
     let mut all = Vec::new();
@@ -48,7 +48,7 @@ fn partly_mapped_granule_counts_as_mapped() {
 }
 
 #[test]
-fn extent_too_long_for_descriptor_is_cut_at_unmap_granule_boundary() {
+fn oversized_extent_is_truncated_to_a_multiple_of_unmap_granularity() {
     let mut bench = Bench::with(|config| config.medium.size = 4 << 40);
     let parts = [(1 << 32, false), (1 << 32, true)];
     assert_eq!(descriptors(&mut bench, 0, &parts), [((1 << 32) - 2048, false)]);

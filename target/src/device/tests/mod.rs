@@ -206,7 +206,7 @@ impl Bench {
                 Step::Record(_) => self.unit.recorded(task, Ok(())).remove(0).step,
                 Step::Erase(erase) => match self.erase(task, &erase) {
                     Some(completion) => return completion,
-                    None => panic!("nobody waits for the erasure"),
+                    None => panic!("the erasure did not complete its command"),
                 },
                 Step::Copy(copy) => {
                     self.copies.push((*copy).clone());
@@ -215,9 +215,9 @@ impl Bench {
                         _ => self.unit.copy_done(task, CopyTotals { segments: 1, bytes: 512 }, Ok(())),
                     }
                 }
-                Step::Waiting => panic!("no fence runs"),
+                Step::Waiting => panic!("the command was queued unexpectedly"),
                 Step::Done(completion) => return completion,
-                Step::Aborted => panic!("nobody aborted this"),
+                Step::Aborted => panic!("the command was aborted unexpectedly"),
             };
         }
     }

@@ -39,7 +39,7 @@ fn mode_change_takes_effect_and_notifies_other_nexuses() {
     assert_eq!(bench.take_attentions(1), []);
     assert_eq!(bench.take_attentions(2), [Asc::MODE_PARAMETERS_CHANGED]);
     good(select(&mut bench, false, &changed));
-    assert_eq!(bench.take_attentions(2), [], "nothing changed");
+    assert_eq!(bench.take_attentions(2), [], "a no-op MODE SELECT raised a unit attention");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn headers_and_block_descriptors_are_checked() {
     let wrong_len = [0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 4, 0];
     assert_eq!(sense(run(&mut bench, &wrong_len)), Sense::invalid_field_in_parameter_list(13, None));
     let cut = illegal(Asc::PARAMETER_LIST_LENGTH_ERROR);
-    assert_eq!(sense(run(&mut bench, &[0; 7])), cut, "shorter than its header");
+    assert_eq!(sense(run(&mut bench, &[0; 7])), cut, "a truncated header must be rejected");
     assert_eq!(sense(run(&mut bench, &[0, 0, 0, 0, 0, 0, 0, 8, 0])), cut);
     let vendor = sense(bench.run_out(&[0x15, 0, 0, 0, 4, 0], &[0; 4]));
     assert_eq!(vendor, Sense::invalid_field_in_cdb(1, Some(4)), "PF");

@@ -48,7 +48,7 @@ fn every_command_in_opcode_table_is_dispatched() {
                 assert_eq!(
                     sense(completion),
                     Sense::invalid_field_in_cdb(2, None),
-                    "{info:?}: nothing was copied"
+                    "{info:?}: must fail, since there is no copy to report on"
                 );
             }
             _ if info.name.starts_with("PRE-FETCH") => assert_eq!(completion.status, Status::ConditionMet),

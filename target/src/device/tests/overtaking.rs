@@ -146,14 +146,15 @@ fn register_completes_while_preempt_waits_for_writes() {
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.write(4);
     unit.good(5, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 5);
-    assert_eq!(unit.keys(), [1, 2, 3, 4, 5], "they are in force; the fence is not");
-    assert!(unit.is_refused(3), "and the gate stays closed");
+    assert_eq!(unit.keys(), [1, 2, 3, 4, 5], "the REGISTERs must take effect before the PREEMPT");
+    assert!(unit.is_refused(3), "the node being preempted regained access");
     assert_eq!(unit.end(), [(2, Status::Good)]);
     assert_eq!((unit.keys(), unit.held()), (vec![1, 2, 4, 5], Some((5, 1))));
 }
 
+/// I/O that has already started is stopped only by PREEMPT AND ABORT.
 #[test]
-fn preempt_cancels_queued_io_and_stops_running_io_only_with_abort() {
+fn preempt_cancels_queued_io_of_preempted_nexus() {
     for abort in [false, true] {
         let mut unit = Waiting::new(REGISTRANTS_ONLY, abort);
         unit.write(1);
@@ -172,7 +173,7 @@ fn preempt_cancels_queued_io_and_stops_running_io_only_with_abort() {
 }
 
 #[test]
-fn holder_can_change_key_and_release_while_another_node_is_preempted() {
+fn pending_preempt_of_registrant_does_not_block_reservation_holder() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 0x11);
     unit.good(1, OutAction::Reserve, 5, 0x11, 0);
@@ -183,7 +184,7 @@ fn holder_can_change_key_and_release_while_another_node_is_preempted() {
     assert_eq!(
         (unit.keys(), unit.held()),
         (vec![0x11, 2], None),
-        "it was released before the other was preempted"
+        "the key change and the RELEASE must survive the PREEMPT"
     );
 }
 
@@ -193,7 +194,7 @@ fn nexus_that_registers_the_key_being_preempted_is_also_preempted() {
         let mut unit = Waiting::new(REGISTRANTS_ONLY, abort);
         unit.land();
         unit.good(4, OutAction::Register, 0, 0, 3);
-        assert!(unit.is_refused(4), "the gate closed to it as it came");
+        assert!(unit.is_refused(4), "a node that registered the preempted key has access");
         assert_eq!(unit.end(), [(2, Status::Good)]);
         assert_eq!(unit.keys(), [1, 2]);
         let told = unit.bench.take_attentions(4);
@@ -205,7 +206,7 @@ fn nexus_that_registers_the_key_being_preempted_is_also_preempted() {
 /// Node 4 starts a write under its own key and then switches to the key being preempted, so the fence must
 /// drain that write too.
 #[test]
-fn preempt_also_drains_nexus_that_switches_to_preempted_key() {
+fn preempt_waits_for_writes_of_nexus_that_adopts_victim_key() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.write(4);
@@ -214,8 +215,8 @@ fn preempt_also_drains_nexus_that_switches_to_preempted_key() {
     unit.bench.unit.media_done(first, Ok(MediaReply::Done));
     let resumed = unit.bench.unit.fence_drained(unit.fence, Ok(())).remove(0);
     let Step::Fence(fence) = resumed.step else { panic!("{resumed:?}") };
-    assert_eq!(fence.drain, unit.held, "it is told to wait for more");
-    assert_eq!(fence.aborted.draining.len(), 1, "which is aborted like the first");
+    assert_eq!(fence.drain, unit.held, "the PREEMPT must also wait for node 4's write");
+    assert_eq!(fence.aborted.draining.len(), 1, "node 4's write must be aborted too");
     assert_eq!(unit.end(), [(2, Status::Good)]);
     assert_eq!(unit.keys(), [1, 2]);
 }
@@ -277,7 +278,7 @@ fn register_and_release_queue_behind_preempt_from_same_nexus() {
 }
 
 #[test]
-fn pending_preempt_gets_reservation_conflict_after_clear() {
+fn clearing_registrations_makes_pending_preempt_fail() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     let (task, step) = unit.out(1, OutAction::Clear, 0, 1, 0);
     assert!(matches!(step, Step::Record(_)), "{step:?}");
@@ -290,12 +291,13 @@ fn pending_preempt_gets_reservation_conflict_after_clear() {
         })
         .collect();
     assert_eq!(answers, [(1, Status::Good), (2, Status::ReservationConflict)]);
-    assert!(unit.bench.unit.fence_drained(unit.fence, Ok(())).is_empty(), "nobody waits any more");
-    assert!(!unit.is_refused(4), "the gate is open");
+    assert!(unit.bench.unit.fence_drained(unit.fence, Ok(())).is_empty(), "the PREEMPT was still pending");
+    assert!(!unit.is_refused(4), "access is still denied after CLEAR");
 }
 
+/// The REGISTER commands in between complete at once, and must not affect that order.
 #[test]
-fn preempts_run_in_arrival_order_even_if_registers_run_ahead() {
+fn queued_preempts_run_in_arrival_order() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.waits(4, OutAction::Preempt, 5, 4, 2);
@@ -313,7 +315,7 @@ fn preempts_run_in_arrival_order_even_if_registers_run_ahead() {
 }
 
 #[test]
-fn register_during_preempt_stays_in_effect_if_preempt_times_out() {
+fn preempt_timeout_does_not_undo_concurrent_registration() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(4, OutAction::Register, 0, 0, 4);
     let resumed = unit.bench.unit.fence_drained(unit.fence, Err(FenceFailure::DrainTimeout)).remove(0);
@@ -327,7 +329,7 @@ fn aborting_pending_preempt_lets_next_preempt_run() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     let second = unit.waits(1, OutAction::Preempt, 5, 1, 2);
     let aborted = unit.bench.unit.abort_task(NexusId(2), unit.fence);
-    assert_eq!((aborted.gone.len(), aborted.draining.len()), (1, 0), "the abort has nothing to drain");
+    assert_eq!((aborted.gone.len(), aborted.draining.len()), (1, 0), "the abort must not wait for I/O");
     let resumed = unit.bench.unit.after_abort();
     assert!(
         matches!(
@@ -350,7 +352,7 @@ fn reservation_commands_wait_while_a_change_is_being_saved() {
     assert!(matches!(step, Step::Record(_)));
     unit.waits(5, OutAction::Register, 0, 0, 5);
     unit.land();
-    assert!(unit.bench.unit.fence_drained(unit.fence, Ok(())).is_empty(), "one record at a time");
+    assert!(unit.bench.unit.fence_drained(unit.fence, Ok(())).is_empty(), "PREEMPT resumed during a save");
     let resumed = unit.bench.unit.recorded(register, Ok(()));
     let order: Vec<_> = resumed.iter().map(|resumed| resumed.nexus.0).collect();
     assert_eq!(order, [4, 2], "the fence goes on first; {resumed:?}");

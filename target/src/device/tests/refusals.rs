@@ -60,7 +60,7 @@ impl Row {
         Self { cdb: patched(&cdb, patches), data, free: Vec::new(), accepted: Vec::new(), cases: Vec::new() }
     }
 
-    /// Every value of these bits is accepted.
+    /// Declares that the CDB bits in `mask` accept any value, in each of the `len` bytes from offset `byte`.
     fn free(mut self, byte: usize, len: usize, mask: u8) -> Self {
         self.free.push((byte, len, mask));
         self
@@ -174,7 +174,7 @@ fn invalid_commands_fail_without_side_effects() {
 fn valid_variants_of_every_command_are_accepted() {
     for info in TABLE {
         let row = rows::row(info.operation);
-        let whole = [("as it is".to_owned(), row.cdb.clone(), row.data.clone())];
+        let whole = [("unmodified command".to_owned(), row.cdb.clone(), row.data.clone())];
         for (what, cdb, data) in whole.iter().chain(&row.accepted) {
             let completion = bench(info.operation, false).run_out(cdb, data);
             assert_eq!(completion.sense, None, "{}: {what}: {cdb:02x?}", info.name);
@@ -209,7 +209,7 @@ fn every_bit_in_cdb_usage_map_is_covered_by_a_test_case() {
 }
 
 #[test]
-fn unsupported_cdb_bits_are_rejected_unless_explicitly_ignored() {
+fn unsupported_cdb_bits_are_rejected_or_ignored_per_opcode_table() {
     for info in TABLE {
         let row = rows::row(info.operation);
         let mut bench_of_refused = bench(info.operation, false);
@@ -222,7 +222,7 @@ fn unsupported_cdb_bits_are_rejected_unless_explicitly_ignored() {
                     continue;
                 } else if info.ignored.iter().any(|&(at, mask)| at == byte && mask >> bit & 1 != 0) {
                     let completion = bench(info.operation, false).run_out(&cdb, &row.data);
-                    assert_eq!(completion.sense, None, "{what} is ignored");
+                    assert_eq!(completion.sense, None, "{what} must be ignored");
                 } else {
                     let (at, most_significant) = info.pointer(byte, bit);
                     let expected = in_cdb(at, most_significant);
@@ -276,9 +276,9 @@ fn overtaken(operation: Operation, happens: impl FnOnce(&mut Bench)) -> Option<C
 }
 
 #[test]
-fn sanitize_or_eject_during_data_out_fails_command() {
+fn command_fails_if_medium_is_sanitized_or_ejected_during_data_out() {
     let mut with_data = 0;
-    // Skip REPLACE LOST RESERVATION: it needs a LUN with lost reservations, which cannot be erased.
+    // Skip REPLACE LOST RESERVATION: it needs a LUN with lost reservations, and such a LUN rejects SANITIZE.
     let lost = Operation::PersistentReserveOutReplaceLostReservation;
     for info in TABLE.iter().filter(|info| info.operation != lost) {
         let erased = overtaken(info.operation, |bench| {

@@ -70,7 +70,7 @@ fn rctd_adds_timeout_descriptors() {
     assert!(all[4..].chunks_exact(20).all(|d| d[5] & 2 != 0 && d[8..10] == [0, 10]));
     let one = good(bench.run(&codes(0x81, 0x28, 0)));
     assert_eq!((one[1], one.len()), (0x83, 4 + 10 + 12));
-    assert_eq!(one[14..], [0, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "nothing is known");
+    assert_eq!(one[14..], [0, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "READ timeouts must be unspecified");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn erase_commands_report_timeouts() {
     }
     let mut largest = Bench::with(|config| config.medium.size = 1 << 62);
     let one = good(largest.run(&codes(0x82, 0x48, 1)));
-    assert_eq!(one[one.len() - 4..], [0xff; 4], "as long as can be told");
+    assert_eq!(one[one.len() - 4..], [0xff; 4], "the timeout must saturate");
 }
 
 #[test]

@@ -137,7 +137,7 @@ fn dormant_task_is_in_task_set_and_can_be_aborted() {
     assert_eq!(bench.unit.task_count(), 3);
     let aborted = bench.unit.abort_task(NexusId(1), ordered);
     assert_eq!(aborted.gone, [AbortedTask { task: ordered, nexus: NexusId(1), status: None }]);
-    assert_eq!(resumed(&mut bench), [other], "what waited for it goes on");
+    assert_eq!(resumed(&mut bench), [other], "the abort must unblock the later task");
     finish(&mut bench, first);
     finish(&mut bench, other);
     assert_eq!(bench.unit.task_count(), 0);
@@ -165,7 +165,7 @@ fn aborted_ordered_write_blocks_other_nexuses_until_drained() {
 }
 
 #[test]
-fn aborted_ordered_read_stops_blocking_tasks_before_its_io_ends() {
+fn aborting_ordered_read_unblocks_later_tasks_immediately() {
     let mut bench = bench();
     reading(&mut bench, 1, TaskAttribute::Ordered);
     let other = dormant(&mut bench, 2, TaskAttribute::Simple);
@@ -263,7 +263,7 @@ fn inquiry_and_mode_sense_report_task_attribute_support() {
 }
 
 #[test]
-fn hiding_lun_from_nexus_fails_dormant_tasks_of_that_nexus() {
+fn masking_lun_from_a_nexus_fails_its_dormant_tasks() {
     let mut bench = bench();
     let first = reading(&mut bench, 1, TaskAttribute::Simple);
     let ordered = dormant(&mut bench, 2, TaskAttribute::Ordered);
@@ -277,7 +277,7 @@ fn hiding_lun_from_nexus_fails_dormant_tasks_of_that_nexus() {
 }
 
 #[test]
-fn all_queued_commands_report_unit_attention_raised_while_waiting() {
+fn unit_attention_is_reported_to_every_dormant_command() {
     let mut bench = bench();
     let older = reading(&mut bench, 2, TaskAttribute::Ordered);
     for _ in 0..3 {

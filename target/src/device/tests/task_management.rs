@@ -41,9 +41,9 @@ fn assert_all_aborted(
     assert_eq!(aborted.gone, [entry(waiting, owner)]);
     assert_eq!(aborted.draining, [entry(writing, owner)]);
     assert_eq!(aborted.reading, [entry(reading, owner)]);
-    assert_eq!(bench.unit.task_count(), 2, "a task in flight stays until it has drained");
+    assert_eq!(bench.unit.task_count(), 2, "aborted tasks must remain until their I/O completes");
     let late = bench.unit.data_out(waiting, vec![Bytes::from_static(&[1; 512])]);
-    assert!(matches!(late, Step::Aborted), "data that comes late reaches no medium");
+    assert!(matches!(late, Step::Aborted), "data-out for an aborted task must be discarded");
     assert!(matches!(bench.unit.media_done(writing, Ok(MediaReply::Done)), Step::Aborted));
     assert!(matches!(bench.unit.media_done(reading, Err(MediaFailure::Read)), Step::Aborted));
     assert_eq!(bench.unit.task_count(), 0);
@@ -83,9 +83,9 @@ fn clear_task_set_raises_unit_attention_for_other_nexuses_with_tasks() {
     let own = waiting(&mut bench, 1);
     let mut aborted = bench.unit.clear_task_set(NexusId(1));
     assert_eq!(aborted.gone.pop(), Some(entry(own, 1)));
-    assert_eq!(bench.take_attentions(1), [], "it asked for it");
+    assert_eq!(bench.take_attentions(1), [], "the sender of CLEAR TASK SET got a unit attention");
     assert_eq!(bench.take_attentions(2), [Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR]);
-    assert_eq!(bench.take_attentions(3), [], "it had no task");
+    assert_eq!(bench.take_attentions(3), [], "a nexus without tasks got a unit attention");
     assert_all_aborted(bench, tasks, 2, &aborted);
 }
 
@@ -99,7 +99,7 @@ fn clear_task_set_with_tas_sends_task_aborted_to_other_nexuses() {
     assert_eq!(aborted.gone, [entry(own, 1)]);
     assert_eq!(aborted.draining, [AbortedTask { status, ..entry(other, 2) }]);
     assert_eq!(bench.take_attentions(2), []);
-    assert_eq!(good(bench.run(&[0x1a, 8, 0x0a, 0, 0xff, 0]))[4 + 5], 0x40, "the control page says TAS");
+    assert_eq!(good(bench.run(&[0x1a, 8, 0x0a, 0, 0xff, 0]))[4 + 5], 0x40, "TAS must be reported");
 }
 
 #[test]
@@ -118,16 +118,17 @@ fn lun_or_warm_reset_with_tas_sends_task_aborted_to_other_nexuses() {
 #[test]
 fn abort_task_cannot_abort_task_of_another_nexus() {
     let (mut bench, [waiting, writing, reading]) = busy(1);
-    assert!(bench.unit.abort_task(NexusId(2), waiting).is_empty(), "not its own");
+    assert!(bench.unit.abort_task(NexusId(2), waiting).is_empty(), "another nexus's task was aborted");
     assert!(bench.unit.abort_task(NexusId(1), TaskId(999)).is_empty(), "no such task");
     assert_eq!(bench.unit.abort_task(NexusId(1), waiting).gone, [entry(waiting, 1)]);
     assert_eq!(bench.unit.abort_task(NexusId(1), writing).draining, [entry(writing, 1)]);
     assert_eq!(bench.unit.abort_task(NexusId(1), reading).reading, [entry(reading, 1)]);
-    assert!(bench.unit.abort_task(NexusId(1), waiting).is_empty(), "gone is gone");
+    assert!(bench.unit.abort_task(NexusId(1), waiting).is_empty(), "an ended task was aborted again");
 }
 
+/// The write gets no TASK ABORTED status despite TAS, because its own nexus aborted it first.
 #[test]
-fn write_aborted_twice_is_drained_and_gets_no_status() {
+fn second_abort_also_waits_for_write_in_flight() {
     let mut bench = Bench::with(|config| config.task_aborted_status = true);
     bench.attach(2);
     let task = writing(&mut bench, 2);
@@ -158,7 +159,7 @@ fn aborted_stop_unit_leaves_disk_ready() {
 }
 
 #[test]
-fn data_or_io_result_for_task_in_wrong_phase_is_ignored() {
+fn unexpected_data_out_or_io_completion_is_ignored() {
     let (mut bench, [waiting, writing, _]) = busy(1);
     assert!(matches!(bench.unit.media_done(waiting, Ok(MediaReply::Done)), Step::Aborted));
     assert!(matches!(bench.unit.data_out(writing, vec![]), Step::Aborted));

@@ -134,7 +134,7 @@ fn details_of_failed_copy_can_be_read_repeatedly() {
         let running = TransferCount { status: CopyStatus::InProgress, segments: 0, bytes: 4096 };
         assert_eq!(status(&mut bench), running);
     }
-    assert_eq!(sense(bench.run(&cdb(0x84, 4, 3, 255))), Sense::invalid_field_in_cdb(2, None), "it runs");
+    assert_eq!(sense(bench.run(&cdb(0x84, 4, 3, 255))), Sense::invalid_field_in_cdb(2, None), "mid-copy");
     let failed = copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 5);
     let totals = CopyTotals { segments: 5, bytes: 8192 };
     let Step::Done(done) = bench.unit.copy_done(task, totals, Err(failed.clone())) else { panic!() };
@@ -295,7 +295,7 @@ fn write_leg() -> Leg {
 }
 
 #[test]
-fn copy_designator_matches_only_the_lun_it_identifies() {
+fn lun_matches_only_its_own_designators() {
     let bench = Bench::new();
     let name = |association, designator| bench.unit.is_named(&Designation { association, designator });
     let naa = config().identity.naa;
@@ -330,7 +330,7 @@ fn each_read_and_write_of_a_copy_counts_as_a_task() {
         assert_eq!(bench.unit.task_count(), 1);
         let Step::Media(op) = bench.unit.begin_leg(TaskId(900), &pass, leg) else { panic!() };
         assert_eq!(bench.unit.task_count(), 2);
-        assert!(!matches!(op, MediaOp::WriteSame { unmap: false, .. }), "holes stay holes");
+        assert!(!matches!(op, MediaOp::WriteSame { unmap: false, .. }), "holes must be unmapped");
         let Step::Done(done) = bench.unit.media_done(TaskId(900), Ok(MediaReply::Done)) else { panic!() };
         assert_eq!(done.status, Status::Good);
     }
@@ -374,8 +374,9 @@ fn every_kind_of_abort_stops_copy() {
     }
 }
 
+/// RESERVE waits for the copy's write in flight, and the copy's later writes get RESERVATION CONFLICT.
 #[test]
-fn reserve_waits_for_running_copy_write_and_rejects_new_ones() {
+fn reservation_fences_writes_of_third_party_copy() {
     let mut bench = Bench::new();
     bench.attach(2);
     let pass = bench.unit.join_copy(NexusId(1)).unwrap();
@@ -408,7 +409,7 @@ fn reserve_waits_for_running_copy_write_and_rejects_new_ones() {
 }
 
 #[test]
-fn copy_stops_when_another_nexus_reserves_the_copy_manager_lun() {
+fn reservation_by_another_nexus_stops_running_copy() {
     for writes in [false, true] {
         let mut bench = Bench::new();
         bench.attach(2);
@@ -420,7 +421,7 @@ fn copy_stops_when_another_nexus_reserves_the_copy_manager_lun() {
             Step::Fence(fence) => assert_eq!((&fence.drain[..], writes), (&[task][..], true)),
             step => assert!(matches!(step, Step::Record(_)) && !writes, "{step:?}"),
         }
-        assert!(!bench.unit.copy_reads(task, CopyTotals::default()), "so that nothing waits for all of it");
+        assert!(!bench.unit.copy_reads(task, CopyTotals::default()), "the copy continued after RESERVE");
         assert!(!bench.unit.copy_writes(task));
         let failed = copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0);
         bench.unit.copy_done(task, CopyTotals::default(), Err(failed));
@@ -468,11 +469,11 @@ fn rod_token_is_revoked_when_shrink_or_eject_removes_its_blocks() {
     });
     bench.unit.begin_change(MediumChange::Same).unwrap();
     bench.unit.end_change(MediumChange::Same, Some(shape(BLOCKS * 512 + 4096))).unwrap();
-    assert_eq!((state_of(&mut bench, &first), state_of(&mut bench, &second)), (None, None), "it grew");
+    assert_eq!((state_of(&mut bench, &first), state_of(&mut bench, &second)), (None, None), "LUN grew");
     bench.unit.begin_change(MediumChange::Same).unwrap();
     bench.unit.end_change(MediumChange::Same, Some(shape(BLOCKS * 512 - 512))).unwrap();
     let revoked = Some(Asc::TOKEN_REVOKED);
-    assert_eq!((state_of(&mut bench, &first), state_of(&mut bench, &second)), (None, revoked), "it shrank");
+    assert_eq!((state_of(&mut bench, &first), state_of(&mut bench, &second)), (None, revoked), "LUN shrank");
     bench.unit.eject(false).unwrap();
     assert_eq!(state_of(&mut bench, &first), revoked);
 }

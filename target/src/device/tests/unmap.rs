@@ -49,8 +49,9 @@ fn truncated_header_returns_parameter_list_length_error() {
     assert_eq!(sense(completion), illegal(Asc::PARAMETER_LIST_LENGTH_ERROR), "the initiator sent less");
 }
 
+/// In contrast, data-out that is shorter than PARAMETER LIST LENGTH is an error.
 #[test]
-fn partial_descriptor_is_ignored_but_truncated_data_out_is_rejected() {
+fn incomplete_last_descriptor_is_ignored() {
     let mut bench = Bench::new();
     let whole = list(&[(1, 1), (2, 1)]);
     good(bench.run_out(&cdb(39), &whole[..39]));

@@ -27,7 +27,7 @@ fn bytchk_0_reads_medium_without_requesting_data() {
         // Data that the initiator offers anyway is not requested.
         good(bench.run_out(&verify(form, 4, 2, 0), &[0; 1024]));
         let read = MediaOp::Verify { offset: 4 * 512, len: 1024, compare: None };
-        assert_eq!(bench.ops, [MediaOp::Flush, read], "the medium, not the cache");
+        assert_eq!(bench.ops, [MediaOp::Flush, read], "VERIFY must flush before reading");
     }
 }
 

@@ -38,7 +38,7 @@ fn ndob_writes_zeros_without_data() {
     let mut bench = Bench::new();
     bench.medium.fill(1);
     let (_, step) = bench.begin(&bytes(WriteSame { no_data_out: true, ..SIXTEEN }), 0);
-    assert!(matches!(step, Step::Media(_)), "no data is asked for");
+    assert!(matches!(step, Step::Media(_)), "data-out must not be requested");
     good(bench.run(&bytes(WriteSame { no_data_out: true, blocks: 2, ..SIXTEEN })));
     assert_eq!((bench.medium[0], bench.medium[1023], bench.medium[1024]), (0, 0, 1));
     // WRITE SAME(10) has no NDOB. That bit was RELADR and is ignored.
@@ -100,7 +100,7 @@ fn data_must_be_one_block() {
     let (task, step) = bench.begin(&bytes(SIXTEEN), 512);
     assert!(matches!(step, Step::DataOut(512)));
     let Step::Done(completion) = bench.unit.data_out(task, vec![Bytes::from_static(&[1; 100])]) else {
-        panic!("not over")
+        panic!("the command did not complete")
     };
     assert_eq!(sense(completion), illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT), "less than announced");
     assert_eq!(bench.ops, []);

@@ -21,7 +21,7 @@ const LOST: Sense = Sense::new(SenseKey::HardwareError, Asc::WRITE_ERROR);
 
 #[derive(Debug, Default)]
 pub(super) struct LostWrites {
-    /// Initiators whose flushes fail.
+    /// Initiators that may have lost writes, and whose SYNCHRONIZE CACHE commands must therefore fail.
     affected: HashSet<IscsiName>,
     /// Initiators whose last flush failed, and that have completed no write since.
     notified: HashSet<IscsiName>,
@@ -39,7 +39,7 @@ impl LogicalUnit {
         self.lost.affected = self.attentions.initiators().map(|port| port.name.clone()).collect();
     }
 
-    /// The initiators whose flushes fail.
+    /// The initiators that may have lost writes, and whose SYNCHRONIZE CACHE commands must therefore fail.
     pub(crate) fn with_lost_writes(&mut self) -> &mut HashSet<IscsiName> {
         &mut self.lost.affected
     }
@@ -66,8 +66,8 @@ impl LogicalUnit {
         None
     }
 
-    /// Records a successful write by removing the initiator from `notified`. If this write is lost too, the
-    /// initiator must see another flush fail.
+    /// Removes the initiator from `notified` after a successful write, so that it gets a new flush error if
+    /// this write is lost too.
     pub(super) fn note_write(&mut self, nexus: NexusId) {
         if let Some(attached) = self.nexuses.get(&nexus) {
             self.lost.notified.remove(&attached.nexus.initiator.name);

@@ -24,25 +24,25 @@ const UNSERVED_MAX: Duration = Duration::from_secs(5);
 /// a takeover needs the state.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The coordinator of one instance.
+/// Manages a LUN's ownership and evictions on this gateway, for the duration of one group membership.
 pub(crate) struct Coordinator<H: Host> {
     host: H,
     link: H::Link,
     state: StateOf<H::Member>,
     detector: FailureDetector,
-    /// A gateway that would be a better owner, and this instance's heartbeat count when it was first found to
-    /// be better.
+    /// A gateway that would be a better owner of the LUN, and since when, measured in this gateway's
+    /// heartbeat count.
     better: Option<(String, u64)>,
     /// When this gateway began to hold back requests for a planned move of the LUN.
     holding_since: Option<Duration>,
     unserved_since: Option<Duration>,
     verified_at: Duration,
-    /// The sequence number of the reservation record when this instance joined. Earlier fences did not wait
-    /// for this instance, so its ports are unavailable until the unit has applied that record.
+    /// The sequence number of the reservation record when this gateway joined. Earlier fences did not wait
+    /// for this gateway, so its ports stay unavailable until the logical unit has applied that record.
     catching_up_to: Option<u64>,
-    /// Why this instance is not eligible to own the LUN.
+    /// Why this gateway is not eligible to own the LUN.
     unfit: Option<GatewayError>,
-    /// The addresses of this process's earlier instances, whose blocklist entries are still needed.
+    /// The addresses of this process's former RADOS clients whose blocklist entries are not removed yet.
     former_clients: Vec<String>,
     next_check: Backoff,
     /// Delays the next LUN move after a request to the Ceph monitors has failed. `next_removal` does the same
@@ -112,8 +112,8 @@ impl<H: Host + Clone> Coordinator<H> {
         host.local().left.store(true, SeqCst);
     }
 
-    /// Runs until this instance has left the group or is lost. Returns its ID and the addresses of this
-    /// process's former RADOS clients.
+    /// Runs until this gateway leaves the group or loses its membership. Returns the membership's ID and the
+    /// addresses of this process's former RADOS clients.
     async fn serve(mut self) -> (u64, Vec<String>) {
         loop {
             let leaving = self.host.local().leaving.load(SeqCst);
@@ -167,7 +167,7 @@ impl<H: Host + Clone> Coordinator<H> {
         Ok(())
     }
 
-    /// Sets the LUN's health after a step.
+    /// Updates the error shown in the LUN's status after each iteration of the coordinator loop.
     fn report(&mut self, error: Option<GatewayError>) {
         let (now, error) = (self.host.now(), error.or_else(|| self.unfit.clone()));
         self.unserved_since = self.unserved_since.or(Some(now)).filter(|_| self.state.active().is_none());
@@ -337,7 +337,7 @@ impl<H: Host + Clone> Coordinator<H> {
         self.better.clone().filter(|_| now >= since + MOVE_DELAY).map(|(name, _)| name)
     }
 
-    /// Fences the previous owner if it did not leave, and starts serving.
+    /// Starts serving the LUN, after fencing the previous owner if it was evicted.
     async fn activate(&mut self) -> Result<()> {
         let fences = !self.state.to_blocklist.is_empty();
         if !self.host.is_open() {
@@ -362,8 +362,8 @@ impl<H: Host + Clone> Coordinator<H> {
         Ok(())
     }
 
-    /// Drains and closes the image. Fails if requests were abandoned instead; this instance will then be
-    /// blocklisted.
+    /// Drains I/O and closes the image. Fails if the group membership was lost, which abandons the requests
+    /// in flight. This RADOS client will then be blocklisted.
     async fn close_image(&self) -> Result<()> {
         self.host.close_image(&self.link).await;
         if self.link.is_lost() { Err(GatewayError::NotMember) } else { Ok(()) }
@@ -428,8 +428,8 @@ impl<H: Host + Clone> Coordinator<H> {
         .await
     }
 
-    /// Removes the blocklist entry of an earlier instance, once that client has been blocklisted and none of
-    /// its writes can still arrive.
+    /// Removes one of this process's former RADOS clients from the blocklist, once none of its writes can
+    /// still arrive. Skips clients that are still waiting to be blocklisted.
     async fn unblocklist_former_client(&mut self) {
         let is_over = |address: &String| {
             !self.state.to_blocklist.contains(address) && self.host.linger(address) == Some(Duration::ZERO)

@@ -1,13 +1,13 @@
 //! Tracks how far the local logical unit has followed the shared reservation record.
 
-/// The unit's progress, in sequence numbers of reservation records.
+/// Tracks, by sequence number, which reservation changes the local logical unit has applied.
 #[derive(Debug, Default)]
 pub(crate) struct Following {
     /// Whether the logical unit has begun to load a reservation record. Until then it serves no commands, so
     /// every change can be acknowledged at once.
     pub(crate) loaded: bool,
     pub(crate) applied: u64,
-    /// The unit is applying a change.
+    /// Whether the logical unit is applying a reservation change.
     busy: bool,
     /// Set if a reservation change failed locally but may have been stored, so that the unit must reload the
     /// stored record. The value is the sequence number of the record before that change.
@@ -27,7 +27,8 @@ pub(crate) enum Next {
 }
 
 impl Following {
-    /// Handles the stored record `sequence`, with `is_own` set if this instance wrote it.
+    /// Decides what to do after reading the reservation record numbered `sequence`. `is_own` is true if this
+    /// gateway wrote it during its current membership.
     pub(crate) fn next(&mut self, sequence: u64, is_own: bool) -> Next {
         let outdated = sequence < self.applied || self.diverged_after.is_some_and(|after| sequence <= after);
         if self.busy || outdated || (sequence == self.applied && self.diverged_after.is_none()) {
@@ -53,8 +54,8 @@ impl Following {
         }
     }
 
-    /// Notes that the change following sequence number `after` may have been stored although the logical unit
-    /// has not applied it.
+    /// Notes that a reservation change may have been stored although the logical unit has not applied it.
+    /// `after` is the sequence number before that change.
     pub(crate) fn diverge(&mut self, after: u64) {
         self.diverged_after = Some(self.diverged_after.map_or(after, |before| before.min(after)));
     }

@@ -10,7 +10,7 @@ use super::rados::{Heartbeat, Member as _};
 /// Number of heartbeat periods after which a gateway that cannot write its heartbeat asks the monitors
 /// whether it is blocklisted.
 const HEARTBEAT_STALL_SUSPECT: u32 = 2;
-/// Heartbeat periods for which silent gateways are not evicted after the OSDs were slow. One RADOS client can
+/// Number of heartbeat periods for which evictions are suspended after an OSD stall. One RADOS client can
 /// take several seconds longer than another to learn that an OSD has been replaced.
 const GRACE: u32 = 20;
 /// Number of heartbeat periods after which a gateway that reaches neither its OSD nor the monitors fails its
@@ -19,13 +19,13 @@ const HEARTBEAT_STALL_MAX: u32 = 8;
 /// Number of heartbeat periods after which a gateway with a stuck coordinator fails its requests, for example
 /// when draining or opening the image hangs.
 const COORDINATOR_STALL_MAX: u32 = 60;
-/// Heartbeat periods for which an initiator still counts as logged in to a standby after its logout, because
-/// an initiator that finds only standby ports logs in to each in turn. This is less than `MOVE_DELAY`, so
-/// that a single brief login does not move the LUN.
+/// Number of heartbeat periods for which a standby gateway keeps reporting an initiator that has logged out.
+/// This is needed because an initiator that finds only standby ports tries each gateway in turn. The value is
+/// less than `MOVE_DELAY`, so that a single brief login does not move the LUN.
 const INITIATOR_LINGER: u64 = 3;
 
-/// Runs until the gateway has left. It is independent of the coordinator, so that a slow takeover does not
-/// look like a failure.
+/// Sends heartbeats until the gateway has left the group. Runs independently of the coordinator, so that a
+/// slow takeover does not look like a gateway failure.
 pub(crate) async fn send_heartbeats(host: &impl Host) {
     let (local, mut count, mut next) = (host.local(), 0, host.now());
     let mut last_seen = BTreeMap::new();
@@ -33,8 +33,9 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
         if host.now() >= next {
             (count, next) = (count + 1, host.now() + PERIOD);
         }
-        // Read the counters to acknowledge before checking that this gateway is still a member. Losing the
-        // membership ends a drain by abandoning its requests, and that drain must not be acknowledged.
+        // Read `applied` and `aborts` before checking that this gateway is still a member. Losing the
+        // membership abandons the I/O being drained, and the heartbeat must not report such a drain as
+        // complete.
         let (applied, aborts) = (local.following().applied, local.aborts.load(SeqCst));
         if let Some(link) = host.current() {
             let ready = host.has_unit() && !local.retiring.load(SeqCst) && local.fit.load(SeqCst);
@@ -80,8 +81,8 @@ pub(crate) async fn ask_monitors<H: Host>(host: &H, link: &H::Link) {
     let local = host.local();
     match link.is_blocklisted().await {
         Ok(false) => {
-            // Start a grace period. Report a timeout only if the previous stall's grace period is still
-            // running.
+            // This gateway is not blocklisted, so the OSDs are slow: suspend evictions for a while. Report a
+            // timeout only if they were still suspended from an earlier stall.
             if local.grace.swap(GRACE, SeqCst) > 0 {
                 host.set_trouble(Some(&GatewayError::Timeout));
             }

@@ -35,7 +35,8 @@ pub(crate) struct Local {
     pub(crate) left: AtomicBool,
     /// Whether any gateway's last heartbeat lists an initiator, even if that gateway is now down.
     pub(crate) has_initiators: AtomicBool,
-    /// This instance has opened the image or passed [`Host::check`], and has not failed to open it since.
+    /// Whether this gateway is able to own the LUN: since joining, it has opened the image or passed
+    /// [`Host::check`], and no later attempt to open the image has failed.
     pub(super) fit: AtomicBool,
     /// Heartbeat periods since the heartbeat loop last completed an iteration. `coordinator_stall` counts the
     /// same for the coordinator.
@@ -51,10 +52,10 @@ impl Local {
     }
 }
 
-/// One LUN on one gateway.
+/// The server operations that the protocol needs to manage one LUN on one gateway.
 pub(crate) trait Host {
     type Member: Member;
-    /// A shared handle to one of this gateway's memberships (an `Instance`).
+    /// A shared handle to this gateway's group membership. Each rejoin creates a new membership (`Instance`).
     type Link: Deref<Target = Self::Member>;
 
     fn local(&self) -> &Local;
@@ -70,21 +71,21 @@ pub(crate) trait Host {
 
     /// Connects a new RADOS client and [joins](super::join) the group, replacing the instance `previous`.
     async fn rejoin(&self, previous: u64) -> Result<(Self::Link, StateOf<Self::Member>)>;
-    /// Makes `link` the current instance.
+    /// Makes `link` this gateway's current group membership.
     fn begin(&self, link: &Self::Link, state: &StateOf<Self::Member>);
-    /// The current instance, unless it is lost.
+    /// This gateway's current group membership, or `None` if it has been lost.
     fn current(&self) -> Option<Self::Link>;
     /// Marks the membership `link` as permanently lost, which makes its ports unavailable and fails its
     /// requests.
     fn lose(&self, link: &Self::Link);
-    /// Starts to shut down the client of a lost instance.
+    /// Starts to shut down the RADOS client of a membership that has ended.
     async fn end(&self, link: Self::Link);
     /// How much longer writes from this process's former RADOS client at `address` can still reach the OSDs.
     /// `None` until that client has shut down.
     fn linger(&self, address: &str) -> Option<Duration>;
     /// Sets a watch, if possible, so that changes of the shared state wake the coordinator.
     async fn watch(&self, link: &Self::Link);
-    /// Publishes the state to the logical unit and to status requests.
+    /// Makes the gateways' shared `state` visible to the logical unit and to status requests.
     fn publish(&self, state: &StateOf<Self::Member>);
     /// The number of gateways in the published state.
     fn group_size(&self) -> usize;
@@ -106,8 +107,8 @@ pub(crate) trait Host {
     fn hold(&self, link: &Self::Link);
     fn release(&self);
 
-    /// Polls a background test of whether `link` could take over the LUN, and starts the test if none is
-    /// running. Each test's result is returned only once.
+    /// Polls a background test of whether this gateway could take over the LUN, and starts the test if none
+    /// is running. Each test's result is returned only once.
     fn check(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Option<Result<()>>;
     fn is_open(&self) -> bool;
     async fn open_image(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Result<()>;

@@ -16,8 +16,8 @@ pub(crate) trait Applicant<D> {
     fn ports(&self) -> (u16, u16);
     /// The digest of the applicant's LUN masks.
     fn masks(&self) -> &str;
-    /// Whether the LUN masks come from a shared configuration. They can then change at any time, so the
-    /// members' masks may differ from the applicant's.
+    /// Whether LUN masking comes from the group's shared configuration. It can then change at any time, so
+    /// the joining gateway's masks need not match those of the members.
     fn shares_masks(&self, _lun: &D) -> bool {
         false
     }
@@ -33,8 +33,8 @@ pub(crate) trait Applicant<D> {
     fn refusal(&self, other: &str, difference: Option<String>) -> GatewayError;
 }
 
-/// Joins the group, evicting conflicting members that are dead, and returns the new instance. `previous` is
-/// the ID of this process's previous instance.
+/// Joins the group, evicting conflicting members that are dead. Returns the new membership's ID and the
+/// shared state. When rejoining, `previous` is the ID of this process's previous membership.
 pub(crate) async fn join<R: Rados>(
     rados: &R,
     config: &impl Applicant<R::Lun>,

@@ -63,12 +63,12 @@ pub(super) fn observe_enforced<M: Member>(link: &M, state: &StateOf<M>, attribut
     }
 }
 
-/// Confirms that `link` is still a member. A response based on its local reservation record is then up to
-/// date, because no change completes before every member has applied it.
+/// Confirms that this gateway is still a group member. Its local reservation record is then up to date,
+/// because no change completes before every member has applied it.
 ///
-/// If other gateways may not enforce the current record yet, returns its sequence number, and the response
-/// must [wait](wait_for_record) for them. This matters because a fence agent treats a missing key as a
-/// completed fence, even if its PREEMPT has failed.
+/// Returns the record's sequence number if other gateways might not be enforcing it yet. The caller must then
+/// [wait](wait_for_record) for them before responding, because a fence agent treats a missing reservation key
+/// as a completed fence, even if its PREEMPT has failed.
 pub(crate) async fn confirm_membership(link: &impl Member) -> Result<Option<u64>> {
     let sequence = read(link).await?.sequence();
     Ok((link.enforced().load(SeqCst) < sequence).then_some(sequence))

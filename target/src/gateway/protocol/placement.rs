@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::rados::Heartbeat;
 use super::state::State;
 
-/// Measures how long other instances have been silent, using this instance's heartbeat count as the clock.
-/// The clock thus stops while Ceph or this process stalls.
+/// Measures the time since each other gateway's last heartbeat, using this gateway's heartbeat count as the
+/// clock. The clock thus stops while Ceph or this process stalls.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
     /// For each instance: its last heartbeat count, and our own count when we first saw that value.
@@ -68,8 +68,8 @@ impl<'a> Placement<'a> {
             .map(|candidate| candidate.name)
     }
 
-    /// Returns a better owner for the LUN, if moving it there would cost no initiator its access. `owner` has
-    /// had the LUN since state version `since`.
+    /// Returns a gateway that would be a better owner, provided that no initiator would lose access if the
+    /// LUN moved there. `since` is the shared state's version when `owner` got the LUN.
     pub(super) fn better_than(&self, owner: &Candidate<'_>, since: u64) -> Option<&'a str> {
         let idle = self.candidates.iter().all(|candidate| candidate.initiators.is_empty());
         let best = self.pick(&Vec::from_iter(&self.candidates))?;

@@ -36,8 +36,9 @@ pub(crate) struct Heartbeat {
     pub(crate) initiators: BTreeSet<u32>,
 }
 
-/// The digest of a gateway's LUN masks, stored in an attribute when it joins. It is kept outside the state's
-/// settings, because release 0.1.1 refuses to join a group that has an unknown setting.
+/// The digest of a gateway's LUN masks, stored in an attribute of the state object when the gateway joins. It
+/// is not among the shared settings, because release 0.1.1 refuses to join a group that has an unknown
+/// setting.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Masks {
     pub(crate) instance: u64,
@@ -79,15 +80,16 @@ pub(crate) trait Rados {
     fn inconsistent(&self, reason: &str) -> GatewayError;
 }
 
-/// One instance of a gateway. Requests to the monitors fail after a timeout, but may still take effect.
+/// A gateway's membership in a LUN's group. Requests to the Ceph monitors fail after a timeout, but may still
+/// take effect.
 pub(crate) trait Member {
     type Rados: Rados;
 
     fn rados(&self) -> &Self::Rados;
     fn name(&self) -> &str;
     fn id(&self) -> u64;
-    /// Whether this instance has been abandoned. It must then neither serve I/O nor acknowledge changes,
-    /// because its writes may still be in flight.
+    /// Whether this membership has been lost. It must then not be used to serve I/O or acknowledge
+    /// reservation changes, because its writes may still be in flight.
     fn is_lost(&self) -> bool;
     /// Sequence number of the latest reservation record that all other members are known to enforce.
     fn enforced(&self) -> &AtomicU64;
@@ -109,7 +111,7 @@ pub(crate) trait Member {
 pub(crate) type StateOf<M> = State<<<M as Member>::Rados as Rados>::Lun>;
 
 fn check<M: Member>(link: &M, state: &StateOf<M>) -> Result<()> {
-    // Compare the address too, since a state that was recreated reuses instance IDs.
+    // Compare the RADOS client address too, because IDs are reused if the state object is recreated.
     let is_own = |instance: &Instance| instance.id == link.id() && instance.address == link.rados().address();
     let member = state.instances().any(|(_, instance)| is_own(instance));
     if member && !link.is_lost() { Ok(()) } else { Err(GatewayError::NotMember) }
@@ -133,8 +135,8 @@ pub(super) async fn poll<M: Member>(link: &M, state: &mut StateOf<M>) -> Result<
     check(link, state).map(|()| attributes)
 }
 
-/// Applies `change` to the current state, whose version is already incremented. `change` may run several
-/// times.
+/// Updates the shared state by compare-and-swap. `change` receives the state with its version already
+/// incremented, and runs again after each conflict.
 pub(crate) async fn replace<R: Rados>(
     rados: &R,
     mut change: impl FnMut(&mut State<R::Lun>) -> Result<()>,
@@ -197,17 +199,17 @@ pub(crate) async fn blocklist<M: Member>(
     for address in addresses {
         link.blocklist(address, BLOCKLIST_TIME).await?;
     }
-    // Fail if a former owner's blocklist entry expires too soon, and let the administrator replace it. Doing
-    // so here is unsafe: a gateway paused just before removing the short entry could resume later and remove
-    // its long-lived replacement.
+    // Fail if a former owner's blocklist entry expires too soon. The administrator must replace the entry,
+    // because replacing it automatically is unsafe: a gateway could pause just before removing the
+    // short-lived entry, resume later, and remove the long-lived replacement instead.
     for address in addresses.intersection(&state.lock_holders) {
         if link.blocklisted_for(address).await? < linger(address).unwrap_or(LASTING_ENTRY_MIN) {
             return Err(GatewayError::ShortBlocklistEntry(address.clone()));
         }
     }
     link.wait_for_latest_osdmap().await?;
-    // If a former owner was blocklisted, make the OSDs fetch the new map. An OSD can otherwise take seconds
-    // to learn of it, and accepts that owner's writes until then.
+    // If a former owner was blocklisted, make the OSDs fetch the new OSD map. Otherwise an OSD could keep
+    // accepting that owner's writes for several seconds.
     if !addresses.is_disjoint(&state.lock_holders) {
         link.spread_osdmap().await?;
     }

@@ -52,7 +52,8 @@ impl<D> DerefMut for State<D> {
     }
 }
 
-/// A gateway's entry in the shared state. It is removed only by draining the gateway while it is down.
+/// A gateway's entry in the shared state. It is removed if `ctl gateway drain` is run while the gateway is
+/// down. Entries not marked `drained` are also removed when a joining gateway replaces the shared settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Gateway {
     pub(crate) portal_group: u16,
@@ -69,7 +70,7 @@ pub(crate) struct Gateway {
 /// One membership of a gateway, from joining until leaving or eviction. Each has its own RADOS client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Instance {
-    /// The state version in which the instance joined.
+    /// Identifies the membership. It is the version of the shared state in which the gateway joined.
     pub(crate) id: u64,
     pub(crate) address: String,
     #[serde(flatten)]
@@ -82,7 +83,8 @@ pub(crate) struct Owner {
     pub(crate) since: u64,
     /// False while the owner is still opening the image.
     pub(crate) serving: bool,
-    /// The previous owner during a planned move. It holds back new requests until the new owner is serving.
+    /// The previous owner during a planned move of the LUN. That gateway delays new I/O requests until the
+    /// new owner is serving.
     pub(crate) from: Option<String>,
     #[serde(flatten)]
     pub(crate) unknown: UnknownFields,
@@ -144,7 +146,7 @@ impl<D> State<D> {
         Some(instance)
     }
 
-    /// Removes an instance that may still have writes in flight.
+    /// Removes member `id` and adds its RADOS client to `to_blocklist`, since it may have writes in flight.
     pub(crate) fn evict(&mut self, id: u64) {
         let address = self.remove(id).map(|instance| instance.address);
         self.to_blocklist.extend(address);

@@ -29,7 +29,7 @@ pub(crate) struct Call {
 /// Whether the calls are linearizable: some order that respects real time leads the model from `start` to
 /// `last` and produces every response.
 pub(crate) fn is_linearizable(start: &State, calls: &[Call], last: &State) -> bool {
-    assert!(calls.len() <= 128, "one bit for each call");
+    assert!(calls.len() <= 128, "too many calls for a 128-bit mask");
     search(calls, 0, start, last, &mut HashSet::new())
 }
 

@@ -89,7 +89,7 @@ fn verdict(record: &Record, ask: ModelCommand) -> (Verdict, Option<Record>) {
                 told: told.iter().copied().collect(),
                 aborted: change.abort.iter().map(number).collect(),
             };
-            assert_eq!(effects.told.len(), told.len(), "told twice: {told:?}");
+            assert_eq!(effects.told.len(), told.len(), "duplicate unit attention: {told:?}");
             (Verdict::Good(effects), Some(change.record))
         }
     }
@@ -144,8 +144,9 @@ fn all_reachable_states_match_model() {
     assert_eq!(states, expected as usize, "after {depth} commands; {compared} compared");
 }
 
+/// Negative control: a PREEMPT that succeeds instead must disagree with the model.
 #[test]
-fn model_check_detects_successful_preempt_of_unregistered_key() {
+fn model_requires_conflict_when_preempting_unregistered_key() {
     let mut record = Record::default();
     for ask in [(0, 0, 0, 1), (1, 0, 0, 2), (0, 1, 1, 0)] {
         let (from, action, key, other) = ask;
@@ -160,5 +161,5 @@ fn model_check_detects_successful_preempt_of_unregistered_key() {
     assert_eq!(verdict(&record, stale).0, model);
     let holder = seen(&record).held.unwrap().1.unwrap();
     let blind = ModelCommand { other: seen(&record).key(holder), ..stale };
-    assert_ne!(verdict(&record, blind).0, model, "two owners, each with the answer GOOD");
+    assert_ne!(verdict(&record, blind).0, model, "a successful PREEMPT must not match the model");
 }

@@ -112,8 +112,8 @@ fn bounded(row: Row, max: u32, blocks: u32) -> Row {
     let (most, more) = (range(len, 0, max).unwrap(), range(len, 0, max + 1).unwrap());
     let wrong = in_cdb(count_at.try_into().unwrap(), None);
     let data = vec![0x5a; usize::try_from(blocks).unwrap() * 512];
-    row.accept("as many as there may be", &patches(&most), data).refuse(
-        "one more than there may be",
+    row.accept("the maximum block count", &patches(&most), data).refuse(
+        "one block more than the maximum",
         &patches(&more),
         wrong,
     )
@@ -156,9 +156,9 @@ pub(super) fn compare_and_write(operation: Operation) -> Row {
     let both = |blocks: u8| pattern(usize::from(blocks) * 512).repeat(2);
     let mut row = Row::new(operation, &[(13, &[1])], both(1))
         .free(1, 1, 0x18)
-        .accept("as many as there may be", &[(13, &[COMPARE_MAX])], both(COMPARE_MAX))
+        .accept("the maximum block count", &[(13, &[COMPARE_MAX])], both(COMPARE_MAX))
         .accept("none at all", &[(13, &[0])], Vec::new())
-        .refuse("one more than there may be", &[(13, &[COMPARE_MAX + 1])], in_cdb(13, None))
+        .refuse("one block more than the maximum", &[(13, &[COMPARE_MAX + 1])], in_cdb(13, None))
         .refuse("none, with data for 256", &[(13, &[0])], in_cdb(13, None));
     for announced in [0, 512, 1023, 1025, 2048] {
         row = row.refuse_with(&format!("{announced} bytes"), &[], vec![0x5a; announced], wrong.clone());

@@ -62,7 +62,7 @@ pub(super) fn extended_copy(operation: Operation) -> Row {
     let mut row = Row::new(operation, &[(10, &len(&whole))], whole.clone())
         .accept("no list", &[(10, &[0; 4])], Vec::new())
         .accept("no descriptors", &[(10, &[0, 0, 0, 16])], vec![0; 16])
-        .refuse("a length that nobody announced", &[(10, &[0xff; 4])], length_error())
+        .refuse("PARAMETER LIST LENGTH exceeds the data-out length", &[(10, &[0xff; 4])], length_error())
         .refuse_with("less than the CDB says", &[], whole[..whole.len() - 1].to_vec(), length_error());
     let most = len(&vec![0; 17 + COPY_DESCRIPTORS_LEN_MAX as usize]);
     row = row.refuse("one byte too long", &[(10, &most)], length_error());

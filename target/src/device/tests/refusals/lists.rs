@@ -81,10 +81,10 @@ pub(super) fn unmap(operation: Operation) -> Row {
         .accept("half a descriptor", &[(7, &[0, 16])], unmap_list(&[(SMALL, 1)])[..16].to_vec())
         .refuse_on_plain_unit("not thin", &[], illegal(Asc::INVALID_OPERATION_CODE));
     for len in [1u16, 7] {
-        row = row.refuse("a header that is cut", &[(7, &len.to_be_bytes())], length_error());
+        row = row.refuse("a truncated header", &[(7, &len.to_be_bytes())], length_error());
     }
     row = row.refuse_with("less than the CDB says", &[], unmap_list(&[(0, 1)]), length_error()).refuse_with(
-        "a length that nobody announced",
+        "PARAMETER LIST LENGTH exceeds the data-out length",
         &[(7, &[0xff, 0xff])],
         unmap_list(&[(0, 1)]),
         length_error(),
@@ -135,18 +135,18 @@ pub(super) fn mode_select(operation: Operation) -> Row {
         .refuse("PF", &[(1, &[0x00])], in_cdb(1, Some(4)))
         .refuse_with("less than the CDB says", &[], list(&[]), length_error())
         .refuse_with(
-            "a page that is cut",
+            "a truncated page",
             &[(at, &length(whole.len() - 1))],
             whole[..whole.len() - 1].to_vec(),
             length_error(),
         )
         .refuse_with("a page of one byte", &[(at, &length(header.len() + 1))], list(&[0x08]), length_error());
     for len in [1, header.len() - 1] {
-        row = row.refuse("a header that is cut", &[(at, &length(len))], length_error());
+        row = row.refuse("a truncated header", &[(at, &length(len))], length_error());
     }
     // Specify the largest possible PARAMETER LIST LENGTH, but send less data.
     let all = if six { vec![0xff] } else { vec![0xff, 0xff] };
-    row = row.refuse("a length that nobody announced", &[(at, &all)], length_error());
+    row = row.refuse("PARAMETER LIST LENGTH exceeds the data-out length", &[(at, &all)], length_error());
     let exceptions: &[u8] = &[0x1c, 0x0a, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let pages: Vec<(&str, Vec<u8>, Sense)> = vec![
         ("no such page", vec![0x02, 0x0e, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], in_list(head, Some(5))),
@@ -168,7 +168,7 @@ pub(super) fn mode_select(operation: Operation) -> Row {
         ("TST", vec![0x0a, 0x0a, 0x20, 0x10, 0, 0, 0, 0, 0, 0, 0, 0], in_list(head + 2, Some(7))),
         ("QERR", vec![0x0a, 0x0a, 0, 0x12, 0, 0, 0, 0, 0, 0, 0, 0], in_list(head + 3, Some(2))),
         (
-            "DEXCPT after a page that is right",
+            "invalid DEXCPT after a valid page",
             [&CACHING, &exceptions[..2], &[0], &exceptions[3..]].concat(),
             in_list(head + 22, Some(3)),
         ),

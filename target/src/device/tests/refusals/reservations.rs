@@ -59,8 +59,8 @@ pub(super) fn row(operation: Operation) -> Row {
     };
     let right = list(key, service_action_key);
     let mut row = lengths(Row::new(operation, &[(2, &[KIND]), (5, &[0, 0, 0, 24])], right.clone()));
-    // PREEMPT is not listed: here it preempts a non-holder, so it ignores SCOPE and TYPE
-    // (SPC-4 §5.13.11.2.5).
+    // These service actions check SCOPE and TYPE. PREEMPT ignores both in this test, because it preempts a
+    // non-holder (SPC-4 §5.13.11.2.5).
     let scoped = matches!(
         operation,
         PersistentReserveOutReserve

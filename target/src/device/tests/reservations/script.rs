@@ -10,7 +10,7 @@ use lunkeep_common::scsi::persistent::{
 use super::super::*;
 use crate::device::reservation::{Parameters, Record};
 
-/// A LUN, and the record that would survive a power failure.
+/// Runs a script against a LUN, and tracks the reservations that would survive a power failure.
 struct Interpreter {
     bench: Bench,
     force: bool,
@@ -113,8 +113,8 @@ impl Interpreter {
             let new = self.seen.insert(id);
             self.bench.unit.attach(NexusId(id), nexus);
             self.bench.nexus = NexusId(id);
-            // Discard the power-on unit attention at a node's first login. After later logins, `ua` reports
-            // every unit attention except I_T NEXUS LOSS.
+            // Discard the power-on unit attention, but only at a node's first login. After later logins, the
+            // script command `ua` reports every unit attention except I_T NEXUS LOSS.
             while new && self.take_attention().is_some() {}
         }
         self.bench.nexus = NexusId(id);
