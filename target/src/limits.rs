@@ -8,8 +8,8 @@ pub const MAX_CHECK_FINDINGS: usize = 1000;
 /// up one of these threads.
 pub const SIDE_BY_SIDE_MAX: usize = 64;
 
-/// Maximum number of lock-holding processes that the error for a locked image names. Further holders appear
-/// on a later attempt.
+/// Maximum number of lock holders listed in the error message for a locked image. The others are listed on a
+/// later attempt to open the image.
 pub const LOCK_HOLDERS_NAMED_MAX: usize = 4;
 
 /// Maximum size of a state file in bytes. A reservation record with [`REGISTRATIONS_MAX`] maximum-length
@@ -97,7 +97,8 @@ pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 /// this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 
-/// How long an administrative change waits for storage that it only inspects. Enough for a disk to spin up.
+/// Timeout for storage that an administrative command inspects but does not modify. Enough for a disk to spin
+/// up.
 pub(crate) const OTHER_STORAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The number of busy I/O threads in the process above which a LUN gets only its guaranteed threads.
@@ -122,7 +123,7 @@ pub(crate) const TASKS_NEEDED: u64 = 256;
 /// Default memory budget for data in flight, over all sessions.
 pub const MEMORY_BUDGET_DEFAULT: u64 = 1 << 30;
 
-/// Smallest memory budget. One eighth of the budget, shared by all sessions, is reserved for a session's
+/// Smallest memory budget. One eighth of the budget is a shared reserve that a session may use only for its
 /// first request to a LUN. That reserve must fit one command of [`TRANSFER_LEN_MAX`].
 pub const MEMORY_BUDGET_MIN: u64 = 256 << 20;
 
@@ -229,7 +230,7 @@ pub const MAX_VHDX_FILE_LEN: u64 = 128 << 40;
 /// would have to be read.
 pub const MAX_VHDX_LOG_LEN: u64 = 256 << 20;
 
-/// 4 KiB pages (64 MiB) of an unreplayed log that a read-only VHDX open holds in memory.
+/// Maximum number of 4 KiB pages (64 MiB) kept when the log of a read-only VHDX is replayed in memory.
 pub const MAX_VHDX_OVERLAY_PAGES: usize = 16 << 10;
 
 /// Clean pages of 4 KiB of a VHDX block allocation table that are kept in memory: 16 MiB, the whole table of
@@ -272,8 +273,9 @@ pub const RESERVATION_LIST_LEN_MAX: u32 = 16 << 10;
 /// fences ahead of it, and 64 nodes with 4 paths each fit.
 pub const RESERVATION_COMMANDS_WAITING_MAX: usize = 256;
 
-/// Once a waiting fence has started this many I/O drains, later reservation commands may no longer overtake
-/// it. Each overtaking registration can force another drain, so without a limit the fence could starve.
+/// Number of times that a fencing command, such as PREEMPT, may drain I/O before later reservation commands
+/// must queue behind it. Each registration that runs ahead of it can force another drain, so without a limit
+/// it could starve.
 pub const FENCE_ROUNDS_OVERTAKEN_MAX: u32 = 8;
 
 /// Size in bytes at which a LUN's audit log is rotated, keeping one old file. About 20,000 entries.
@@ -282,8 +284,8 @@ pub const AUDIT_FILE_LEN_MAX: u64 = 8 << 20;
 /// The highest MaxConnections that can be configured.
 pub(crate) const CONNECTIONS_PER_SESSION_MAX: u16 = 64;
 
-/// Maximum number of initiator ports that the status lists as used from two addresses. A bound is needed
-/// because peers choose their port names.
+/// Maximum number of duplicate initiator ports (the same port at two IP addresses) in the server status. A
+/// bound is needed because peers choose their port names.
 pub(crate) const DUPLICATE_INITIATORS_MAX: usize = 64;
 
 /// Names of removed targets that the running server remembers, so that logins get "target removed" instead of
@@ -367,8 +369,8 @@ pub const LOGOUT_SECONDS: u16 = 2;
 /// reconnects.
 pub const EVENTS_KEPT_MAX: usize = 2048;
 
-/// Limits for remembering which disks initiators last saw: the number of I_T nexuses without a session, and
-/// their total number of LUNs.
+/// The server remembers which disk each disconnected I_T nexus last saw under each LUN number. These
+/// constants limit the number of such nexuses, and the total number of their LUNs.
 pub(crate) const KNOWN_NEXUSES_MAX: usize = 4096;
 pub(crate) const KNOWN_DISKS_MAX: usize = 1 << 18;
 
@@ -385,7 +387,8 @@ pub const FAULTS_MAX: usize = 64;
 /// oldest command runs without its delay. Enough for all outstanding commands of 64 nodes.
 pub const FAULT_HOLDS_MAX: usize = 4096;
 
-/// Longest duration or delay of an injected fault, in seconds. Removing the fault ends both.
+/// Maximum lifetime of an injected fault, and maximum injected delay, in seconds. Removing the fault also
+/// ends its delays.
 pub const FAULT_SECONDS_MAX: u64 = 24 * 3600;
 
 /// Bytes of PDUs that a session trace buffers until they are fetched.

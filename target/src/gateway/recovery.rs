@@ -1,6 +1,6 @@
-//! Records the facts needed to rebuild a lost or damaged LUN state, in a separate object: the last owner,
-//! which may only be paused, any unfinished revert, and the gateway group. The same object records snapshots
-//! that are being deleted or that a revert has protected.
+//! Keeps the facts needed to rebuild a LUN's lost or damaged shared state in a separate RADOS object: the
+//! last owning gateway (which may be paused rather than dead), any unfinished snapshot revert, and the
+//! gateway group. The same object marks RBD snapshots that are being deleted or that a revert has protected.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub(super) fn record_group(client: &Client, image_id: &str, group: Option<&str>)
     Ok(client.set_xattr(&claims_object(image_id), GROUP, group.unwrap_or_default().as_bytes())?)
 }
 
-/// The snapshot of an unfinished revert.
+/// Returns the snapshot that an unfinished revert is restoring, if any.
 pub(super) fn reverting(client: &Client, image_id: &str) -> Result<Option<String>> {
     Ok(text(&attributes(client, image_id)?, REVERTING))
 }
@@ -40,7 +40,7 @@ pub(super) fn reverting(client: &Client, image_id: &str) -> Result<Option<String
 pub(super) enum Mark<'a> {
     /// The snapshot with this identifier is being deleted.
     Deleting(u64),
-    /// The snapshot with this identifier was protected by a revert, and not by an administrator.
+    /// RBD snapshot protection was set on this snapshot ID by a revert, not by an administrator.
     Protected(u64),
     /// The RADOS client with this address is removing the snapshot protection that earlier reverts have set.
     Unprotecting(&'a str),
@@ -59,7 +59,8 @@ impl Mark<'_> {
         Ok(client.set_xattr(&claims_object(image_id), &self.attribute(), b"1")?)
     }
 
-    /// Ignores errors: a leftover mark has no effect once its snapshot or client is gone.
+    /// Removes the mark. Errors are ignored, because a leftover mark has no effect once its snapshot or RADOS
+    /// client is gone.
     pub(super) fn clear(self, client: &Client, image_id: &str) {
         drop(client.remove_xattr(&claims_object(image_id), &self.attribute()));
     }
@@ -80,7 +81,8 @@ fn text(attributes: &BTreeMap<String, Vec<u8>>, name: &str) -> Option<String> {
     String::from_utf8(attributes.get(name)?.clone()).ok().filter(|text| !text.is_empty())
 }
 
-/// Copies the recovery records into a rebuilt `state`, and lists the last owner for blocklisting.
+/// Restores the gateway group and any unfinished revert into a rebuilt `state`, and queues the LUN's last
+/// owner for blocklisting.
 pub(super) fn apply(client: &Client, image_id: &str, state: &mut State) -> Result<()> {
     let attributes = attributes(client, image_id)?;
     let text = |name| text(&attributes, name);

@@ -10,9 +10,9 @@ use crate::ceph::{Client, ImageName};
 /// Time limit for a search, so that an unavailable pool does not block the LUNs in other pools.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs `read` in every RADOS namespace. Returns the results, with that of the client's own namespace first,
-/// and the pools that did not respond within `timeout`. Errors in other namespaces are ignored. The
-/// namespaces of the `known` images are read even if the Ceph user may not list them.
+/// Runs `read` in every RADOS namespace. Returns the results and the names of the pools that timed out. The
+/// result from the client's own namespace comes first; errors in other namespaces are ignored. The namespaces
+/// of the `known` images are read even if the Ceph user lacks permission to list them.
 pub(super) fn everywhere<T: Send + 'static>(
     client: &Client,
     known: &[ImageName],

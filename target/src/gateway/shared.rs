@@ -23,7 +23,7 @@ use crate::store::{Follower, GatewayUnit};
 /// a closed socket until the OSD drops the connection, after 15 idle minutes (`ms_connection_idle_timeout`).
 const WRITE_LINGER: Duration = Duration::from_secs(20 * 60);
 
-/// The RADOS client that this gateway used for an earlier membership (`Link`).
+/// A RADOS client that this gateway used before it lost or gave up its membership in the LUN's gateway group.
 pub(super) struct FormerClient {
     shutdown: Shutdown,
     /// How long after shutdown the client's writes can still reach an OSD.
@@ -65,8 +65,8 @@ pub(super) struct Shared {
     pub(super) state: Mutex<Arc<State>>,
     pub(super) local: Local,
     pub(super) follower: Mutex<Option<Arc<dyn Follower>>>,
-    /// The number of resets already passed to the logical unit. The lock is held while this gateway
-    /// increments the shared count, so that it does not mistake its own reset for another gateway's.
+    /// The number of resets already passed to the local logical unit. This gateway holds the lock while it
+    /// increments the reset counter in Ceph, so that it does not mistake its own reset for another gateway's.
     pub(super) aborts_seen: Mutex<u64>,
     pub(super) unit: Mutex<Option<Arc<dyn GatewayUnit>>>,
     pub(super) portals: Mutex<Vec<String>>,
@@ -76,9 +76,10 @@ pub(super) struct Shared {
     pub(super) heartbeat: Wakeup,
     /// The current RADOS client's watch on the shared state object.
     pub(super) watch: Mutex<Option<Watch>>,
-    /// Receives the result of the running check of whether this gateway could take over the image.
+    /// Receives the result of the background check that this gateway is able to take over the image.
     pub(super) check: Mutex<Option<mpsc::Receiver<Result<()>>>>,
-    /// The RADOS clients of earlier memberships, by address. Each is kept while its writes can still arrive.
+    /// The RADOS clients that this gateway no longer uses, by address. Each is tracked while its writes can
+    /// still reach an OSD.
     pub(super) former_clients: Mutex<BTreeMap<String, FormerClient>>,
     /// Runs the blocking part of [`Ownership::confirmation`](crate::store::Ownership::confirmation).
     pub(super) threads: Pool,
@@ -133,7 +134,7 @@ impl Shared {
         }
     }
 
-    /// Returns this gateway's current membership, or `NotMember` if it has none.
+    /// Returns the handle for this gateway's membership in the LUN's gateway group, or `NotMember`.
     pub(super) fn link(&self) -> Result<Arc<Link>> {
         lock(&self.link).clone().filter(|link| !link.lost.is_cancelled()).ok_or(GatewayError::NotMember)
     }

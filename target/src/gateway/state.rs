@@ -20,8 +20,8 @@ const CHANGES_MAX: usize = 16;
 
 pub(super) type State = protocol::State<Lun>;
 
-/// The LUN's data in the shared state. Unknown fields inside `reservations` and `parameters` are refused,
-/// since they may restrict access.
+/// The LUN's data in the state that gateways share. Parsing fails on unknown fields inside `reservations` and
+/// `parameters`, since ignoring such a field could drop an access restriction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Lun {
     pub(super) naa: Naa,
@@ -41,8 +41,8 @@ pub(super) struct Lun {
     /// so it cannot serve the partly reverted image either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reverting: Option<String>,
-    /// If set, only members of this gateway group may join, since other gateways would not learn when the
-    /// group revokes an initiator's access. Lunkeep 0.1.1 refuses a state with this field.
+    /// If set, only gateways in the named group may serve the LUN, since other gateways would not learn when
+    /// the group revokes an initiator's access. Lunkeep 0.1.1 refuses a state with this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) group: Option<String>,
     #[serde(flatten)]

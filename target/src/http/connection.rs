@@ -52,7 +52,7 @@ pub(super) enum Gate {
 /// What a client may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rights {
-    /// Only the public paths.
+    /// Only the routes and pages that require no token.
     Public,
     Read,
     /// Everything except changing the settings that `tgtadm` manages. `tgtadm` keeps its own record of those
@@ -179,7 +179,7 @@ async fn answer_to(
     }
     let question = question(route, head, body).await?;
     if let Some(user) = user.filter(|_| is_change) {
-        // Do not evict a connection that is waiting for the result of a change.
+        // Protect the connection from eviction while it waits for the result of a mutating request.
         user.pin();
     }
     // Spawned so that a change completes even if the client disconnects.

@@ -16,7 +16,7 @@ use crate::store::runtime::{self, within};
 
 const EXTENSION: &str = "server";
 
-/// The entry of a running server. Dropping it removes the entry.
+/// A running server's file in the registry. The file is removed on drop.
 #[derive(Debug)]
 pub(crate) struct Entry {
     _file: NamedTempFile,

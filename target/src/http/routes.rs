@@ -196,7 +196,7 @@ mod tests {
     use crate::http::schema::Shape;
 
     #[test]
-    fn documentation_lists_exactly_the_routes() {
+    fn documented_routes_match_the_route_table() {
         let page =
             std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/control.md")).unwrap();
         let told = page.lines().filter_map(|line| line.strip_prefix("| `"));

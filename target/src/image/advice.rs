@@ -21,8 +21,8 @@ fn serve(disk: &str) -> String {
     format!("`lunkeep-target serve --disk {}`", shell(disk))
 }
 
-/// A file name for a VHDX copy of `path`. `.vhdx` is appended to the old extension, because an unrelated
-/// `NAME.vhdx` may exist, and `--disk` with `from` would then serve that file instead of making a copy.
+/// Suggests a file name for a VHDX copy of `path`. Appends `.vhdx` instead of replacing the extension: if an
+/// unrelated `NAME.vhdx` existed, the suggested command would serve that file instead of making a copy.
 fn copy_of(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".vhdx");
@@ -43,7 +43,7 @@ pub(crate) fn serve_unwritable(path: &Path, format: &str) -> String {
     )
 }
 
-/// Advice on serving a qcow2 image, whatever its extension.
+/// Returns error message text that suggests how to serve a qcow2 image, whatever its file extension.
 pub(crate) fn serve_qcow2(path: &Path) -> String {
     format!(
         "serve it with {}, or a copy with {}, which a compressed image needs",

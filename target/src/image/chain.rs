@@ -44,12 +44,12 @@ pub struct ParentFile {
 
 /// Finds the parents of one file.
 pub trait ParentSource: Send + Sync + fmt::Debug {
-    /// The key of the child whose parents this source finds. `None` if the child has no `FileKey`, and so
-    /// cannot be part of a cycle.
+    /// The device and inode of the child image. `None` if the child has neither, and so cannot be part of a
+    /// cycle in the chain.
     fn child(&self) -> Option<FileKey>;
 
-    /// Returns the candidates for the parent `name` recorded in the child, most likely first. Files are
-    /// opened lazily. The files in `below` are descendants of the parent, and are [refused](own_ancestor).
+    /// Returns the files that may be the parent `name` recorded in the child, most likely first. Files are
+    /// opened lazily. The files in `below` are already in the chain, so they are [refused](own_ancestor).
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a>;
 
     /// Resolves `name` strictly as a host path relative to the child's directory, or returns `None` if there
@@ -71,7 +71,7 @@ pub trait ParentSource: Send + Sync + fmt::Debug {
 /// Candidates for a parent, each an open file or the reason why it was rejected.
 pub type ParentFiles<'a> = Box<dyn Iterator<Item = Result<ParentFile, String>> + 'a>;
 
-/// The error message for a candidate parent that is itself a descendant in the chain.
+/// The error message for a candidate parent that is already in the chain, and so would form a cycle.
 #[must_use]
 pub fn own_ancestor(label: impl fmt::Display) -> String {
     format!(
@@ -83,7 +83,7 @@ pub fn own_ancestor(label: impl fmt::Display) -> String {
 /// A child's reference to its parent.
 #[derive(Clone, Debug)]
 pub struct Link {
-    /// Format of the child, and of the parent.
+    /// The image format, which is the same for the child and the parent.
     pub format: Format,
     /// The parent's recorded names, most preferred first.
     pub names: Vec<String>,
@@ -110,7 +110,8 @@ impl Link {
     }
 }
 
-/// A file's position in a chain: its descendants, and the source of its parents.
+/// The context for opening an image's backing chain: how to locate the parent files, and which files are
+/// already in the chain.
 #[derive(Clone, Debug, Default)]
 pub struct Lineage {
     source: Option<Arc<dyn ParentSource>>,
@@ -139,13 +140,13 @@ pub(super) fn parent_error(child: Format, parent: &ParentFile, error: &OpenError
 }
 
 impl Lineage {
-    /// A lineage that finds no parents, so that differencing disks are refused.
+    /// Creates a `Lineage` that cannot locate parent images, so opening a differencing disk with it fails.
     #[must_use]
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// The lineage of a top-level file whose parents `source` finds.
+    /// Creates a `Lineage` for the top image of a backing chain. `source` locates that image's parent file.
     #[must_use]
     pub fn new(source: Arc<dyn ParentSource>) -> Self {
         let descendants = source.child().into_iter().collect();
@@ -161,8 +162,8 @@ impl Lineage {
         Backing::new(link.format, &parent, self.open(link, (&parent, &lineage), env)?)
     }
 
-    /// Opens `parent` with `open`, for a child of another format. The parent is not shared, because two
-    /// children may disagree on its format.
+    /// Opens `parent` by calling `open`, since its format may differ from the child's. The open parent is not
+    /// shared with other children, because they may record a different format for it.
     pub(super) fn open_unshared(
         &self,
         child: Format,
@@ -226,7 +227,8 @@ impl Lineage {
         FoundParent { parent, lineage: Self { source, descendants } }
     }
 
-    /// Finds a file that has no identity; see [`ParentSource::find_exact`].
+    /// Finds a file that an image refers to by name only, with no ID to verify; see
+    /// [`ParentSource::find_exact`].
     pub(super) fn find_exact(&self, name: &str) -> Result<FoundParent, String> {
         let found = self.source.as_ref().and_then(|source| source.find_exact(name, &self.descendants));
         Ok(self.found(found.ok_or_else(|| format!("{name:?} is needed and not found"))??))

@@ -188,9 +188,9 @@ pub trait Disk: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Identifies the write cache. The next process to open the disk may get the same ID only if no completed
-    /// write can have been lost, and a flush by the new process also makes the earlier writes durable. Must
-    /// not block.
+    /// Returns an ID for the disk's write cache. The ID may stay the same across a process restart only if
+    /// both conditions hold: no completed write can have been lost, and a flush by the new process also makes
+    /// the old process's writes durable. Must not block.
     fn cache_id(&self) -> Option<NonZeroU128> {
         None
     }

@@ -24,8 +24,9 @@ pub trait Environment: Send + Sync + fmt::Debug {
     /// Fails if the system's random source is unavailable.
     fn random_guid(&self) -> io::Result<Uuid>;
 
-    /// The new identity GUID for an image whose content is about to change, if its format has an identity.
-    /// The GUID is random, unless it was chosen in advance and recorded in the image's children.
+    /// Returns the new GUID for an image whose content is about to change. Child images identify their parent
+    /// by this GUID, in formats that have one. It is random, unless it was chosen in advance and recorded in
+    /// the children.
     ///
     /// # Errors
     /// As [`Environment::random_guid`].
@@ -42,8 +43,8 @@ pub trait Environment: Send + Sync + fmt::Debug {
     fn unix_time(&self) -> u64;
 }
 
-/// Wraps `inner` so that `content_guid` returns `content`, an identity that the children of the modified
-/// image already accept.
+/// Wraps `inner` so that `content_guid` returns the fixed GUID `content`, which the image's children already
+/// accept as their parent's ID.
 #[must_use]
 pub fn foretold(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn Environment> {
     Arc::new(PresetContentGuid { inner: Arc::clone(inner), content })

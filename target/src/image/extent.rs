@@ -27,8 +27,8 @@ impl Extent {
         Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
     }
 
-    /// Increments pin counter `place` of `loans` until the extent is dropped. Returns `None` if the extent
-    /// already holds two pins, as with a disk that is wrapped twice.
+    /// Increments the pin counter at index `place` in `loans`; dropping the extent decrements it. Returns
+    /// `None` if the extent already holds the maximum of two pins, as with a disk that is wrapped twice.
     pub(crate) fn pinned(mut self, loans: &Loans, place: usize) -> Option<Self> {
         *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(loans.hold(place));
         Some(self)

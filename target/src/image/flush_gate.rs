@@ -136,14 +136,15 @@ mod tests {
                     .unwrap();
                 });
             }
-            // Wait until all eight threads are queued for the next sync. The gate holds the ninth reference.
+            // Wait until all eight threads are queued for the next sync. Each holds a reference to `next`, as
+            // does the `FlushGate` itself.
             while gate.lock().next.as_ref().map_or(0, Arc::strong_count) < 9 {
                 thread::yield_now();
             }
             assert_eq!(
                 syncs.load(Ordering::SeqCst),
                 0,
-                "a flush must not return on a sync that began before it"
+                "a second sync started while the first was still running"
             );
             go_tx.send(()).unwrap();
         });

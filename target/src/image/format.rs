@@ -272,8 +272,8 @@ impl Format {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
-    /// The session ID left in `file` by a process that did not close it. The ID identifies the matching
-    /// sidecar even after a rename.
+    /// Returns the ID that a process left in `file` by exiting without closing it. The ID matches the image
+    /// to its metadata sidecar file, even after a rename.
     pub(crate) fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
         (self.ops().sidecar.as_ref()?.stamp)(file)
     }
@@ -525,8 +525,8 @@ fn signatures(file: &dyn BlockFile, head: &[u8]) -> io::Result<Vec<Format>> {
 /// Determines the format of `file`.
 ///
 /// `wanted`, the configured or recorded format, takes precedence. Otherwise the signature decides. A known
-/// extension must agree with it, and chooses between two signatures. A file without a signature needs a raw
-/// extension.
+/// file name extension must match the signature, and breaks the tie if the file has two signatures. A file
+/// without a signature is accepted only if its extension indicates a raw image.
 ///
 /// # Errors
 /// [`OpenErrorKind::NotRecognised`] if extension and content disagree or are inconclusive;

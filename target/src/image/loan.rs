@@ -15,12 +15,12 @@ use lunkeep_common::pdu::Pages;
 pub struct Loan {
     pages: Arc<dyn Pages>,
     start: usize,
-    /// One pin for the image block, and one for the whole disk.
+    /// Up to two pins, which keep the data in place: one on the image block, and one on the whole disk.
     held: [Option<PinGuard>; 2],
 }
 
 impl Loan {
-    /// The range that begins `start` bytes into `pages`.
+    /// Creates a `Loan` for the data that begins `start` bytes into `pages`.
     #[must_use]
     pub fn new(pages: Arc<dyn Pages>, start: usize) -> Self {
         Self { pages, start, held: [None, None] }
@@ -84,8 +84,8 @@ impl Loans {
         Self((0..places).map(|_| AtomicUsize::new(0)).collect())
     }
 
-    /// Whether counter `place` is non-zero. Only `false` is reliable, and only while the caller prevents new
-    /// pins.
+    /// Whether the pin counter at index `place` is non-zero. `true` can become stale at any time. `false`
+    /// stays valid only while the caller prevents new pins.
     #[must_use]
     pub fn any(&self, place: usize) -> bool {
         self.0.get(place).is_some_and(|count| count.load(Ordering::Acquire) > 0)

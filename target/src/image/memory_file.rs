@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_bytes_stay_zero_after_growth() {
+    fn truncated_range_reads_as_zero_after_file_is_extended() {
         let file = MemoryFile::default();
         file.write_all_at(&[7; 9000], 0).unwrap();
         file.set_len(4097).unwrap();

@@ -156,7 +156,7 @@ mod tests {
     use crate::image::MemoryFile;
 
     #[test]
-    fn pack_moves_last_blocks_into_earliest_gaps() {
+    fn compaction_moves_last_blocks_into_earliest_gaps() {
         let file = MemoryFile::with_len(100);
         for (at, byte) in [(30, 1), (60, 2), (80, 3)] {
             file.write_all_at(&[byte; 10], at).unwrap();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn pack_moves_nothing_if_file_has_no_gaps() {
+    fn compaction_moves_nothing_if_file_has_no_gaps() {
         let items = vec![Item { at: 0, len: 10, id: 0 }, Item { at: 10, len: 10, id: 1 }];
         let gaps = Gaps::between(0, vec![0..10, 10..20]);
         let file = MemoryFile::with_len(20);

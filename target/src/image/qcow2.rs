@@ -188,8 +188,8 @@ impl BackingFile {
                     format!("{name:?} has the format {format:?}, which is not supported"),
                 )
             })?,
-            // Require a known extension instead of probing the content alone, because a guest can write any
-            // header to a raw disk.
+            // Require a known file name extension instead of probing the content alone, because a guest can
+            // write any header to a raw disk.
             None => Format::of_extension(name)
                 .and_then(|_| decide(&*found.parent.file, name, None).ok())
                 .ok_or_else(|| {
@@ -363,7 +363,7 @@ impl Header {
     }
 }
 
-/// Opens a qcow2 image for reading, with the backing file that `lineage` finds.
+/// Opens a qcow2 image for reading. Its backing file is located through `lineage`.
 ///
 /// # Errors
 /// Fails if `access` is writable, the image is damaged or uses an unsupported feature, or its backing file

@@ -34,7 +34,7 @@ pub const PAGE_WORDS: usize = PAGE_LEN / 8;
 /// together with its [`Change`] header, and a process kill cannot tear the write.
 const PART_WORDS: usize = PAGE_WORDS / 2;
 
-/// Number of parts per page.
+/// Number of separately written parts in a table page.
 const PARTS: u64 = 2;
 
 /// Identifies the state of the image that a sidecar belongs to.
@@ -57,8 +57,8 @@ impl Mark {
     }
 }
 
-/// The header of each part: the sequence number of its last update, and the checksum over all pages after
-/// that update.
+/// The header stored with each half page: the sequence number of its last update, and the checksum over all
+/// pages after that update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Change {
     number: u64,
@@ -114,8 +114,8 @@ impl OpenSidecar {
         self.file.write_all_at(&[self.mark.encode(), rest].concat(), 0)
     }
 
-    /// Writes the changed parts of `page` at file offset `place`. `old` holds the previous values of the
-    /// words from `first` on.
+    /// Writes the changed halves of `page`, which is stored at sidecar offset `place`. `old` holds the
+    /// previous values of the changed words, starting at index `first`.
     fn keep(
         &mut self,
         page: u64,
@@ -235,8 +235,8 @@ impl Remnant {
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(sidecar) = &mut *open else { return };
-        // If a write fails, stop updating the sidecar, which leaves it as a process kill would. The next
-        // flush then makes it stale, because its header keeps the old flush number.
+        // If a write fails, stop updating the sidecar. Its state is then the same as after a process kill.
+        // The next flush invalidates the sidecar, because the flush number in its header no longer matches.
         let stamped = self.stamp(sidecar.mark.session, sidecar.newest.number + PARTS);
         if let Err(error) =
             stamped.and_then(|()| sidecar.keep(page, words, (first, old), self.offset_of(page)))
@@ -246,7 +246,8 @@ impl Remnant {
         }
     }
 
-    /// Records the number of a flush. Must be called before that flush is written to the image.
+    /// Stores a flush's sequence number in the sidecar header. Call this before the flush writes to the
+    /// image.
     ///
     /// # Errors
     /// Fails if the header cannot be written. The pages remain, and are valid again after the next successful

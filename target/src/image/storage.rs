@@ -13,8 +13,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Combines this storage with that of the disk's `parent`. If they differ, the pair gets an ID of its
-    /// own, since the disk hangs if either device hangs.
+    /// Combines a child image's storage with its `parent`'s. If the two storage IDs differ, derives a new ID
+    /// from both, since the disk hangs if either device hangs.
     pub(super) fn above(self, parent: Option<&super::chain::Backing>) -> Self {
         match parent.map(|parent| parent.disk().storage().id) {
             Some(other) if other != self.id => {

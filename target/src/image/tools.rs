@@ -119,8 +119,8 @@ pub(crate) fn merge_range(
     Ok(())
 }
 
-/// Deallocates the zeros in `disk`: whole units in the image, smaller ranges in the host file. Does not
-/// flush.
+/// Deallocates the zero-filled ranges of `disk`. Whole allocation units are freed in the image; smaller
+/// ranges become holes in the host file. Does not flush.
 ///
 /// # Errors
 /// Fails if discarded blocks may not read as zero, a read or write fails, or `progress` cancels. It is safe

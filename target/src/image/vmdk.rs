@@ -27,8 +27,8 @@ fn error(kind: OpenErrorKind, detail: impl ToString) -> OpenError {
     OpenError::new(kind, None, "VMDK", detail.to_string())
 }
 
-/// Opens the VMDK image in `file`, with the extents that `lineage` finds. `None` if it is sparse or a snapshot,
-/// which only QEMU reads.
+/// Opens the VMDK image in `file`, locating its extent files through `lineage`. Returns `None` for a sparse
+/// image or a snapshot, which must be read through QEMU.
 pub(crate) fn open(file: &dyn BlockFile, lineage: &Lineage) -> Result<Option<Arc<dyn Disk>>, OpenError> {
     let failed = |e| error(OpenErrorKind::Io, e);
     let len = file.len().map_err(failed)?;
@@ -76,7 +76,7 @@ fn reduce(descriptor: &str) -> Result<Option<String>, String> {
                 }
                 match kind {
                     Some("FLAT" | "ZERO") | None => reduced.push_str(line),
-                    // A flat extent on ESXi.
+                    // `VMFS` is ESXi's name for a flat extent.
                     Some("VMFS") => reduced.push_str(&line.replacen("VMFS", "FLAT", 1)),
                     Some("SPARSE" | "VMFSSPARSE") => needs_qemu = true,
                     Some(kind) => return Err(format!("extents of type {kind:?} are not supported")),

@@ -29,8 +29,8 @@ const KEYS: [(&str, &str, Parse); 12] = [
     ("DefaultTime2Retain", "default_time2retain", number),
 ];
 
-/// Keys that only permit optional initiator behaviour, or limit what the target sends. Every initiator works
-/// without them.
+/// iSCSI login keys that need not be imported, because no initiator depends on them. They only enable
+/// optional protocol features or limit the size of the target's PDUs.
 const OPTIONAL: [&str; 7] = [
     "MaxXmitDataSegmentLength",
     "DataPDUInOrder",

@@ -39,7 +39,7 @@ impl Selection {
 /// The findings of an import. No text contains a secret.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    /// Why nothing was written.
+    /// The errors. If there are any, no output is written.
     pub(crate) problems: Vec<String>,
     /// Differences that the operator should know of.
     pub(crate) notes: Vec<String>,
@@ -119,7 +119,7 @@ fn text_of(path: &Path) -> Result<String, String> {
     }
 }
 
-/// Rejects text in which [`text_of`] has replaced bytes.
+/// Rejects text that contains U+FFFD, which [`text_of`] substitutes for invalid UTF-8.
 fn require_utf8(text: &str) -> Result<(), String> {
     if text.contains(char::REPLACEMENT_CHARACTER) {
         Err("it is not UTF-8; save the file as UTF-8".into())

@@ -97,7 +97,7 @@ pub(super) fn look_at(path: &Path) -> Result<Found, String> {
     }
 }
 
-/// Identifies an image under all its names.
+/// Identifies an image file or device, so that different paths to the same image compare equal.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ImageKey {
     File(u64, u64),
@@ -116,7 +116,8 @@ impl ImageKey {
 }
 
 impl Setup {
-    /// Reports an image that is served under two identities, and two images that share an identity.
+    /// Reports conflicts between LUNs: an image that is served twice by one target or with differing
+    /// settings, and different images with the same SCSI identifier.
     pub(super) fn check(&self, report: &mut Report) {
         let (mut images, mut identifiers) = (BTreeMap::new(), BTreeMap::new());
         for target in &self.targets {

@@ -24,7 +24,7 @@ pub(crate) struct Rules<A> {
     pub(crate) others: Others,
 }
 
-/// The logins that an entry applies to. Both parts must match.
+/// Selects the logins that an access list entry applies to. Both the name and the address must match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Selector {
     /// `None`: any name.
@@ -84,7 +84,7 @@ impl Grant {
         map.iter().filter_map(|(seen, own)| Some((*seen, luns.get(own)?.clone()))).collect()
     }
 
-    /// This grant, restricted to the present `luns`, so that it does not cover LUNs added later.
+    /// Returns a copy that grants access only to LUNs now in `luns`, and not to LUNs added later.
     pub(crate) fn limited_to<T>(&self, luns: &BTreeMap<u16, T>) -> Self {
         let present = luns.keys().map(|own| (*own, *own)).collect();
         Self { luns: Some(self.view(&present)), read_only: self.read_only.clone() }
@@ -172,12 +172,12 @@ impl<A> Rules<A> {
         }
     }
 
-    /// The default for `others` when the configuration omits that key.
+    /// The access for unlisted initiators if the configuration does not set `others`.
     pub(crate) fn implied_others(&self) -> Others {
         if self.entries.is_empty() { Others::Allow } else { Others::Deny }
     }
 
-    /// The grant and the required authentication for a login, or `None` if it is refused.
+    /// Returns a login's LUN permissions and required authentication, or `None` if the login is refused.
     pub(crate) fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
         if !self.sources.admits(peer) {
             return None;
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn most_specific_entry_applies() {
+    fn login_uses_the_most_specific_access_rule() {
         let name = |text: &str| IscsiName::foreign(text).unwrap();
         let mut rules = Rules::only("target", []);
         for (own, from, label) in [

@@ -17,7 +17,7 @@ const POLL_TIME: Duration = Duration::from_micros(50);
 /// Time spent in consecutive polls after which the task yields.
 const MAX_SPIN: Duration = Duration::from_micros(200);
 
-/// Consecutive misses after which the backoff stops doubling.
+/// Number of consecutive empty polls after which the backoff stops doubling.
 const MISSES_MAX: u32 = 10;
 
 /// Shared by a server's connections, so that each can detect whether it is the only active one.
@@ -99,7 +99,8 @@ mod tests {
 
     const MICRO: Duration = Duration::from_micros(1);
 
-    /// The connection's successive actions when every poll misses.
+    /// Simulates `times` steps in which no poll finds data. Returns one character per step: `L` for a poll,
+    /// `Y` for a yield and `.` for a sleep.
     fn all_misses(busy_poll: &mut BusyPoll, activity: &Activity, times: usize) -> String {
         let now = Instant::now();
         let mut step = || match busy_poll.next(activity, true, now) {
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_connection_polls_only_if_no_other_is_active() {
+    fn busy_polling_is_skipped_while_another_connection_is_active() {
         let now = Instant::now();
         let (activity, mut one, mut other) = (Activity::new(2), BusyPoll::default(), BusyPoll::default());
         assert_eq!(one.next(&activity, false, now), Next::Sleep);

@@ -44,13 +44,14 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     }
     let reads_record = matches!(operation, Some(&(PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT)));
     if operation == Some(&INQUIRY) {
-        // Refresh the cache identifier, since it can change at run time, for example after a failed sync.
+        // Refresh the write cache ID that INQUIRY reports. It can change at run time, for example after a
+        // failed sync.
         let cache_id = unit.config.disk.cache_id();
         unit.lock().set_cache_id(cache_id);
     }
-    // Pass immediate data straight to the device if the command needs all of that data. Reservation commands
-    // are excluded: another command could complete them before the session has recorded the length, giving a
-    // wrong residual.
+    // Pass immediate data straight to the device if the command needs all of it. Do not do so for a
+    // reservation command: another task could complete that command before the session has recorded the
+    // transfer length, and the response would have a wrong residual count.
     let at_once = !device::decides_access(&request.cdb);
     let (data, took) = (Cell::new(request.data.take()), Cell::new(None));
     let begin =
@@ -96,7 +97,7 @@ fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest)
     is_admitted
 }
 
-/// Applies injected faults, and returns whether one consumed the command.
+/// Applies the fault injection rules. Returns true if a rule answered or dropped the command.
 fn inject_fault(session: &Arc<SessionHandle>, request: &ScsiRequest, seen: &ViewState) -> bool {
     let Some(unit) = seen.resolve(request.lun) else { return false };
     let task = TaskId(request.task.0);
@@ -167,7 +168,7 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
     );
 }
 
-/// Executes the step that the logical unit returned.
+/// Performs the next action that the SCSI state machine requested for `task`.
 fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step: Step, waits: Waits) {
     match step {
         Step::DataOut(wanted) => {
@@ -255,8 +256,8 @@ impl Transport for Sessions {
             (None, step @ (Step::Fence(_) | Step::Record(_))) => {
                 reservations::resume(unit, Resumed { nexus, task, step }, waits);
             }
-            // The session has ended, which aborted its I/O and copy tasks. Mark them as done without running
-            // them.
+            // The task was aborted when its session ended, so report its I/O or copy as finished without
+            // running it.
             (None, Step::Media(_)) => {
                 let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));
                 unit.step(task, end, |_, _| unit.left_medium(task));

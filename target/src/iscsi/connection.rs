@@ -182,8 +182,8 @@ impl Connection {
         while let Some(disturbance) = link.disturbed.now() {
             let Disturbance::Silent(until) = disturbance else { return Err(ConnectionError::Cut) };
             tokio::select! {
-                // Return without processing PDUs: a command that was read just after the injected freeze
-                // began must not run on a cancelled connection.
+                // The connection was cancelled during an injected freeze. Return now, so that a command that
+                // was read just after the freeze began does not run.
                 () = link.cancel.cancelled() => return Ok(()),
                 () = link.wake.notified() => {}
                 () = tokio::time::sleep_until(until.into()) => {}
@@ -222,7 +222,8 @@ impl Connection {
         }
         let is_idle = !busy && wire.out.is_empty() && wire.framer.buffered() == 0;
         let next = busy_poll.next(&shared.activity, is_idle, Instant::now());
-        // Only the `select!` below ends a cancelled connection, so polling must not bypass it.
+        // Do not busy-poll a cancelled connection: finding data would skip the `select!` below, which is the
+        // only place that handles cancellation.
         if let Next::Poll(until) = next
             && !link.cancel.is_cancelled()
         {
@@ -281,16 +282,16 @@ impl Connection {
         if matches!(outcome, Err(ConnectionError::Io(_)))
             && (session.target.is_none() || session.lock().has_logged_out(link.cid))
         {
-            // An initiator may close before it reads the logout response. open-iscsi ends a discovery with a TCP
-            // reset and no logout.
+            // Ignore socket errors after a logout or in a discovery session. An initiator may close before it
+            // reads the logout response, and open-iscsi ends discovery with a TCP reset and no logout.
             outcome = Ok(());
         }
         if matches!(outcome, Err(ConnectionError::Cut)) {
             // Send a TCP reset and discard unsent data.
             let _ = socket2::SockRef::from(wire.socket.stream()).set_linger(Some(Duration::ZERO));
         } else {
-            // The queued PDUs give the peer the reason, but a peer that does not read must not block the
-            // close.
+            // Send the queued PDUs, which tell the peer why the connection is closing. Use a timeout, in case
+            // the peer has stopped reading.
             let _ = tokio::time::timeout(FLUSH_TIME, flush_session(&mut wire, &session, link.cid)).await;
         }
         let peer = wire.route.initiator;

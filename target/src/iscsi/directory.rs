@@ -11,7 +11,7 @@ use super::shared::{BoundPortal, Shared};
 use super::target::Target;
 use crate::session::{Directory, SendTargets};
 
-/// Discovery for one connection.
+/// Answers SendTargets requests for one connection.
 #[derive(Debug)]
 pub(super) struct ConnectionDirectory {
     pub(super) shared: Arc<Shared>,

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_are_rate_limited_and_expire() {
+    fn duplicate_initiator_warnings_are_rate_limited_and_expire() {
         let (all, start, name) = (Duplicates::default(), Instant::now(), IscsiName::foreign("n").unwrap());
         let [a, mapped, b] = ["192.0.2.1", "::ffff:192.0.2.1", "192.0.2.2"].map(|text| text.parse().unwrap());
         let replaced = |isid, old: &[IpAddr], new, now| {

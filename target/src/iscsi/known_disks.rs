@@ -42,8 +42,8 @@ pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> St
     format!("{} {}", initiator.name, target.name)
 }
 
-/// Merges `news` into the entries of `known`, and returns only the updated and new entries. `news` comes from
-/// another gateway, and lists the disks that each initiator last used in `target`.
+/// Merges another gateway's report `news` into `known`, and returns only the updated and new entries. `news`
+/// lists the disk that each initiator last used under each LUN number of `target`.
 pub(crate) fn learn(
     known: impl Iterator<Item = (String, Disks)>,
     target: &IscsiName,
@@ -106,13 +106,14 @@ impl AbsentNexuses {
     }
 }
 
-/// A request to save the known disks now. Dropping it without calling `done` signals that the save failed.
+/// Asks a saver thread to persist `KnownDisks` now. Dropping the request without calling `done` signals that
+/// the save failed.
 #[derive(Debug)]
 pub(crate) struct SaveRequest(mpsc::Sender<()>);
 
 impl SaveRequest {
     pub(crate) fn done(self) {
-        // Sending fails if another saver has already completed the request.
+        // Ignore the error, which means that another saver thread has already completed the request.
         let _ = self.0.try_send(());
     }
 }
@@ -129,8 +130,8 @@ impl Savers {
         requests
     }
 
-    /// Waits until one saver has stored the known disks. A login calls this, so that the record of the
-    /// initiator's disks survives a server kill once the initiator can write.
+    /// Waits until any saver thread has persisted `KnownDisks`. Called at login, so that the disks that an
+    /// initiator sees are on record before it can write, even if the server is then killed.
     pub(crate) async fn save_one(&self) {
         let _ = timeout(SAVE_TIMEOUT, self.request().recv()).await;
     }
@@ -150,9 +151,9 @@ impl Savers {
     }
 }
 
-/// Counts a session's completed LUN scans. The session's I/O waits until the scan results have been saved in
-/// `KnownDisks`. Otherwise, if the server were killed, the saved record would still name a disk that the
-/// initiator no longer uses.
+/// Counts how many of a session's LUN rescans are complete, and how many are persisted in `KnownDisks`. The
+/// session's I/O waits until all are persisted. Otherwise a killed server would restart believing that the
+/// initiator still uses the old disk.
 #[derive(Debug)]
 pub(super) struct Scans {
     savers: Arc<Savers>,

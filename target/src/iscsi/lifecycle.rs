@@ -34,7 +34,7 @@ impl Joining {
 impl Drop for Joining {
     fn drop(&mut self) {
         self.session.joining.fetch_sub(1, Ordering::SeqCst);
-        // If the login failed, the session may have no connection left.
+        // Close the session if a failed login has left it without connections.
         if self.session.lock().is_over() {
             let (session, shared) = (self.session.clone(), self.shared.clone());
             self.shared.tasks.spawn(async move { close_if_over(&session, &shared).await });
@@ -172,7 +172,8 @@ pub(super) fn log_out(
         };
         session.wake();
         if !drained && reason != LogoutReason::RemoveForRecovery {
-            // The tasks were aborted without responses, so the connection or session cannot continue.
+            // The drain timed out, but close the connection or session anyway, because its tasks were aborted
+            // without responses.
             match (ends, session.link(cid)) {
                 (LogoutEnds::Connection, Some(link)) => link.cancel.cancel(),
                 (LogoutEnds::Session, _) => session.cancel.cancel(),

@@ -321,8 +321,8 @@ fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
     }
 }
 
-/// Checks a completed login against the current access rules, which may have changed during it. A failure
-/// asks the initiator to retry; the retry then gets the specific error.
+/// Checks a completed login against the access rules again, in case they changed during the login. On
+/// failure, returns "service unavailable" so that the initiator retries; the retry gets the specific error.
 fn recheck_access<'a>(
     target: &'a Target,
     outcome: &LoginOutcome,

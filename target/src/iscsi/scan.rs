@@ -22,13 +22,14 @@ const OPEN_ISCSI: [u8; 3] = [0x00, 0x02, 0x3d];
 /// The allocation length of the first INQUIRY in Linux's `scsi_probe_lun`.
 const PROBE_LEN: u8 = 36;
 
-/// A session's progress in attaching one LUN.
+/// A session's progress in rescanning a LUN whose disk was replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Scan {
     #[default]
     Pending,
-    /// An initiator other than Linux has asked for the disk's type, identity or size. It may be a listing tool
-    /// such as `iscsi-ls`, whose scan must not admit other clients with the same initiator name.
+    /// A non-Linux initiator has asked for the disk's type, identity or size. This does not complete the
+    /// scan, because a listing tool such as `iscsi-ls` would then unblock I/O for other clients with the same
+    /// initiator name.
     Identified,
     /// A Linux initiator has sent the probing INQUIRY with which it starts to create a new SCSI device.
     Probed,
@@ -57,11 +58,13 @@ impl Scan {
             return (Self::Identified, true);
         }
         match (self, cdb) {
-            // Tools send these commands without attaching the disk, and the commands touch no data.
+            // Allow these commands, which access no data, but do not advance the scan: tools send them
+            // without attaching the disk.
             (_, [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..]) => {
                 (self, true)
             }
-            // QEMU sends MODE SENSE when it opens a disk, so it completes the scan before any I/O.
+            // Any other command completes the scan. For QEMU this is the MODE SENSE that it sends when it
+            // opens a disk, before any I/O.
             (Self::Identified, _) => (Self::Done, true),
             _ => (self, false),
         }
@@ -84,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn linux_scan_completes_only_if_it_starts_with_probe_inquiry() {
+    fn linux_rescan_is_recognized_by_its_initial_inquiry() {
         let linux = [0, 2, 0x3d, 0, 0, 1];
         assert_eq!(after(linux, &[PROBE, PAGES, READY, CAPACITY]), Scan::Done);
         for commands in [
@@ -99,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn other_initiators_complete_a_scan_by_using_the_identified_disk() {
+    fn non_linux_rescan_completes_on_io_after_inquiry_or_read_capacity() {
         let other = [0x80, 0, 0, 0, 0, 1];
         assert_eq!(after(other, &[PAGES, READY, WRITE]), Scan::Pending);
         assert_eq!(after(other, &[READY, PROBE, CAPACITY, PAGES]), Scan::Identified);

@@ -131,7 +131,8 @@ impl Sessions {
         drop(tables);
         let mut disks = node.unwrap_or(own);
         for sibling in siblings {
-            // A session stays in the table for a moment after its Logout Response, and must not count.
+            // Except in `tgtd` mode, skip sessions that have logged out. They stay in the table briefly after
+            // the Logout Response.
             let seen = sibling.view.now();
             if !sibling.has_left.load(Ordering::Relaxed) || seen.is_tgtd() {
                 seen.add_to(&mut disks);

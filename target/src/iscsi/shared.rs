@@ -133,7 +133,7 @@ impl Shared {
         self.topology.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the topology for writing. The same lock order applies.
+    /// Locks the topology for writing. Do not lock a session while holding the guard.
     pub(crate) fn topology_mut(&self) -> RwLockWriteGuard<'_, Topology> {
         self.topology.write().unwrap_or_else(PoisonError::into_inner)
     }

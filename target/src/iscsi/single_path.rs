@@ -58,7 +58,7 @@ impl NamePattern {
     }
 }
 
-/// Where a LUN, or all LUNs of a session, can be used.
+/// Which gateway owns a LUN, or all LUNs of a session.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Location {
     Here,
@@ -79,8 +79,9 @@ fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
     }
 }
 
-/// Finds the gateway through which a session can use its LUNs. If this gateway owns none of them, returns the
-/// first known owner. The remaining LUNs move to that gateway once no initiator uses their current owners.
+/// Finds the gateway that owns a session's LUNs. If this gateway owns none of them, returns the owner of the
+/// first LUN whose owner is known. Each other LUN moves to that gateway once no initiator uses it through its
+/// current owner.
 pub(super) fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
     let all: Vec<_> = units.values().map(|unit| locate_unit(unit, own, route)).collect();
     if all.contains(&Location::Here) || all.is_empty() {
@@ -118,7 +119,8 @@ pub(super) fn admit(units: &LunView, own: PortalGroupTag, route: Route) -> Resul
     }
 }
 
-/// The state of a single-path session, which follows its LUNs between gateways.
+/// The state of a session whose initiator has no multipath, and so must reconnect when its LUNs move to
+/// another gateway.
 #[derive(Debug, Default)]
 pub(super) struct Follower {
     pub(super) answers_busy: AtomicBool,
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_match_names_and_prefixes() {
+    fn initiator_name_pattern_allows_only_a_trailing_wildcard() {
         let name = "iqn.2008-11.org.linux-kvm:web".parse().unwrap();
         for (pattern, expected) in [
             ("*", true),

@@ -20,7 +20,7 @@ use crate::lun::record_keeper::RecordKeeper;
 use crate::store::LunStateError;
 use crate::telemetry::events::Events;
 
-/// A unit and where it is exported.
+/// A logical unit and the targets that export it.
 pub(super) struct Export {
     pub(super) unit: Arc<UnitConfig>,
     properties: Properties,

@@ -65,7 +65,7 @@ impl From<TargetConfig> for TargetSetup {
 pub(crate) struct LunSetup {
     pub(crate) number: u16,
     pub(crate) unit: Arc<UnitConfig>,
-    /// Ignored if another target already exports the unit.
+    /// The logical unit's properties. Ignored if another target already exports the unit.
     pub(crate) properties: Properties,
 }
 

@@ -20,7 +20,7 @@ use crate::lun::context::Context;
 use crate::lun::unit::{LunView, Transport, Unit};
 use crate::store::{PortNumbers, TooManyPorts};
 
-/// Units by the address of their configuration.
+/// Logical units, keyed by the pointer to their `UnitConfig`.
 type Units = HashMap<*const UnitConfig, Arc<Unit>>;
 
 /// The targets and LUNs that are currently served.
@@ -244,8 +244,8 @@ impl Topology {
         let last = !self.units().any(|other| Arc::ptr_eq(other, unit));
         if last {
             self.departures += 1;
-            // Drop retired units without registrations, unless they are referenced elsewhere: a session that
-            // has not ended yet can still register.
+            // Free the previously removed units that have no reservation keys registered. Keep a unit that is
+            // still referenced, because a session that has not ended yet can still register a key.
             self.retired.retain(|_, other| Arc::strong_count(other) > 1 || is_registered(other));
             self.retired.insert(unit.config.device.identity.naa.clone(), unit.clone());
             let affected = std::mem::take(unit.lock().with_lost_writes());
@@ -256,8 +256,8 @@ impl Topology {
         last
     }
 
-    /// Records that the retired unit with this designator could not be flushed. The initiators known to the
-    /// unit, and those in `logged_in`, are marked as having possibly lost writes.
+    /// Records that flushing the removed logical unit `naa` failed. Marks the initiators known to the unit,
+    /// and those in `logged_in`, as having possibly lost writes.
     pub(crate) fn lose_writes(&mut self, naa: &[u8], logged_in: impl Iterator<Item = IscsiName>) {
         let affected = self.lost_writes.entry(naa.into()).or_default();
         affected.extend(logged_in);
@@ -303,7 +303,8 @@ impl Topology {
             if units.contains_key(&Arc::as_ptr(&export.unit)) {
                 continue;
             }
-            // A re-added unit keeps its in-memory reservations, unless the store has changed since.
+            // If the unit was removed earlier, reuse its in-memory reservations, unless the stored
+            // reservation record has changed in the meantime.
             let naa = export.unit.device.identity.naa.clone();
             let before = self.retired.get(&naa).filter(|before| keeper.follows(&before.keeper));
             let record = before.map_or(record, |before| before.lock().reservation_record().clone());

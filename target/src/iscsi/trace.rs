@@ -63,7 +63,7 @@ pub struct TracedPdu {
 /// The result of polling a trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traced {
-    /// The PDUs after the requested number.
+    /// The PDUs whose trace sequence numbers are higher than the one requested.
     pub pdus: Vec<TracedPdu>,
     /// The number of the latest PDU.
     pub last: u64,
@@ -158,7 +158,7 @@ struct Open {
     last_polled: Instant,
 }
 
-/// A session's tap and its "closed" flag.
+/// A session's PDU capture buffer, and a flag that is set when the session closes.
 type Source = (Arc<Tap>, watch::Receiver<bool>);
 
 /// The active traces. They outlive their sessions, so that readers see the last PDUs.
@@ -228,7 +228,8 @@ impl Traces {
             _ = closed.wait_for(|&closed| closed) => {}
             () = tokio::time::sleep(wait) => {}
         }
-        // Read the flag first: if it is set, the PDUs read below are complete.
+        // Read `closed` before the buffer, so that a result with `ended` set includes the session's last
+        // PDUs.
         let ended = *closed.borrow();
         let kept = tap.kept();
         let pdus = kept.pdus.iter().filter(|pdu| pdu.number > after).cloned().collect();
@@ -255,7 +256,7 @@ mod tests {
             let found = || Some((tap.clone(), closed.clone()));
             traces.poll(Tsih(1), after, Duration::ZERO, found).await.unwrap().unwrap()
         };
-        assert_eq!(poll(0).await, Traced::default(), "nobody had looked");
+        assert_eq!(poll(0).await, Traced::default(), "a PDU was captured before tracing began");
         let count = (TRACE_LEN_MAX >> 20) as u64 + 3;
         for _ in 0..count {
             tap.received(Cid(0), route, &ping(), None);

@@ -37,8 +37,9 @@ impl ViewState {
         Self { units, inventory, ..Self::default() }
     }
 
-    /// Whether the server runs as `tgtd`. Every scan then counts for later sessions, because test suites often
-    /// replace a LUN's file, scan it in one session, and do their I/O in the next.
+    /// Whether the server emulates `tgtd`. In that mode a LUN rescan stays valid for the initiator's later
+    /// sessions, because test suites often replace a LUN's file, scan it in one session, and do I/O in the
+    /// next.
     pub(super) fn is_tgtd(&self) -> bool {
         self.units.values().any(|unit| unit.config.reservations.store.medium().is_some())
     }
@@ -52,9 +53,9 @@ impl ViewState {
                 .is_some_and(|disk| *disk != disk_of(unit))
     }
 
-    /// Adds the disks that this session has seen to `disks`, the record for its initiator node. For a LUN
-    /// that this session has not rescanned, an existing entry is kept, since another session may have
-    /// rescanned that LUN.
+    /// Merges the disks that this session has seen into `disks`, which covers all sessions of its initiator.
+    /// Does not overwrite the entry for a LUN that this session has yet to rescan, since another session may
+    /// have rescanned it.
     pub(super) fn add_to(&self, disks: &mut Disks) {
         for (number, disk) in self.known_disks() {
             if !self.former.contains_key(&number) || !disks.contains_key(&number) {
@@ -142,9 +143,9 @@ impl View {
         let (mut former, mut scans, mut removed) =
             (seen.former.clone(), seen.scans.clone(), seen.removed.clone());
         removed.extend(leaving.iter().map(|(number, unit)| (*number, disk_of(unit))));
-        // The LUN number may have been reused with `--force` through another gateway, which could not warn
-        // the operator about this session. So make the initiator rescan the LUN before it uses the new disk,
-        // as after a new login.
+        // If a LUN number now refers to a different disk, require a rescan before I/O, as after a new login.
+        // The operator may have reused the number with `--force` on another gateway, which could not warn
+        // about this session.
         for (&number, unit) in units.iter().filter(|(_, unit)| unit.config.reservations.store.is_shared()) {
             if let Some(old) = removed.remove(&number).filter(|old| *old != disk_of(unit)) {
                 former.entry(number).or_insert(old);
@@ -200,7 +201,7 @@ impl View {
         self.hold().former.len()
     }
 
-    /// Freezes the view of a closing session. Returns the units to detach its nexus from.
+    /// Stops further changes to a closing session's LUNs. Returns the units from which to detach its nexus.
     pub(crate) fn end(&self) -> Vec<Arc<Unit>> {
         self.update(|seen| seen.ended = true).all().cloned().collect()
     }

@@ -42,8 +42,8 @@ impl Wire {
         self.framer.set_limits(FrameLimits { data_segment_len, ..FrameLimits::default() });
     }
 
-    /// Copies a data segment that would pin more than four times its length of receive buffer, so that the
-    /// memory budget stays accurate.
+    /// Copies `data` out of the receive buffer if that buffer may be more than four times as large. Otherwise
+    /// a small segment would keep far more memory alive than the memory budget accounts for.
     pub(super) fn detach(&mut self, data: &mut Bytes) {
         self.longest_segment = self.longest_segment.max(data.len());
         if !data.is_empty() && data.len() * 4 < self.longest_segment + READ_CHUNK {

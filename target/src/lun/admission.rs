@@ -57,7 +57,8 @@ pub(super) async fn admit<'a>(
         }
         _ => None,
     };
-    // Flushes take no slot: the backend coalesces them, and they can wait a long time.
+    // Exempt flushes from the LUN's queue depth limit: the backend coalesces them, and they can take a long
+    // time.
     let slot = match op {
         MediaOp::Flush | MediaOp::Save(_) => None,
         _ => Some(acquire(unit, task, &unit.queue).await?),
@@ -81,8 +82,8 @@ pub(super) fn check_served(unit: &Unit) -> Result<(), RequestError> {
     }
 }
 
-/// Replaces `error` with `NotServed` if this process has lost the unit: the storage then rejected the request
-/// for that reason, and has not failed.
+/// Replaces `error` with `NotServed` if this process no longer owns the unit. In that case the error comes
+/// from the loss of ownership, not from a storage failure.
 #[cold]
 pub(super) fn unless_lost(unit: &Unit, error: RequestError) -> RequestError {
     match error {
@@ -214,7 +215,7 @@ fn locked_range(op: &MediaOp) -> Option<(Range<u64>, Mode)> {
         | MediaOp::WriteAndVerify { .. }
         | MediaOp::CompareAndWrite { .. }
         | MediaOp::OrWrite { .. } => Some((op.touches(), Mode::Write)),
-        // UNMAP locks one descriptor at a time, since they may be far apart.
+        // Lock only the first range here. UNMAP locks its ranges one at a time, since they may be far apart.
         MediaOp::Unmap { ranges } => ranges.first().map(|(offset, len)| (*offset..offset + len, Mode::Write)),
         MediaOp::BlockStatus { .. } | MediaOp::Save(_) | MediaOp::Flush => None,
     }

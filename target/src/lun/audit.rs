@@ -72,8 +72,8 @@ impl Audit {
         backlog.last = Some((written, since + if outcome.is_ok() { WAIT } else { WAIT_AFTER_FAILURE }));
     }
 
-    /// Waits briefly for the queued entries to be written. The wait counts from the start of the backlog, so a
-    /// hung file delays commands only once.
+    /// Waits briefly for the queued entries to be written. The timeout runs from when the queue became
+    /// non-empty, so a hung audit file does not delay every later command.
     pub(crate) async fn written(&self) {
         let Some((mut written, deadline)) = self.lock().last.clone() else { return };
         let _ = timeout_at(deadline, written.changed()).await;

@@ -1,4 +1,5 @@
-//! Serves a LUN's metadata area from a second backend, and keeps the device's view of claims current.
+//! Serves a LUN's claim metadata area, which records the cluster node that has claimed the LUN, from a
+//! separate backend. Keeps the SCSI state machine's copy of the claim up to date.
 
 use std::sync::Arc;
 
@@ -14,8 +15,8 @@ use crate::image::Disk;
 use crate::store::claims::renew_content_id;
 use crate::store::{ClaimStore, StoreError};
 
-/// Opens the metadata area, if the store has one, and initialises the claim state of `device`. Damaged state
-/// fails claims, but not the LUN. Blocks.
+/// Opens the claim metadata area, if `store` has one, and initialises the claim state of `device`. If the
+/// stored state is damaged, cluster nodes' claims fail, but the LUN is still served. Blocks.
 pub(crate) fn load(
     device: &mut LogicalUnit,
     store: Option<&dyn ClaimStore>,
@@ -23,7 +24,8 @@ pub(crate) fn load(
 ) -> Option<Arc<dyn Disk>> {
     let content_id = store.map_or(Ok(0), ClaimStore::content_id).or_else(|error| {
         tracing::warn!(lun, %error, "the content identifier is lost; claims that are held will end");
-        // Overwrite only a damaged file, not one that is unreadable or from a newer version.
+        // Generate a new content ID. Store it only if the old file is damaged: a file that is unreadable or
+        // from a newer release must not be overwritten.
         renew_content_id(store.filter(|_| matches!(error, StoreError::Damaged { .. })))
             .or_else(|_| renew_content_id(None))
     });
@@ -70,7 +72,7 @@ fn of_metadata(error: RequestError) -> RequestError {
     }
 }
 
-/// The backend of the metadata area, if `op` is for it.
+/// Returns the backend of the claim metadata area if `op` addresses that area rather than the medium.
 pub(super) fn area_for<'a>(unit: &'a Unit, op: &MediaOp) -> Option<&'a dyn Backend> {
     let (MediaOp::Read { offset, .. } | MediaOp::CompareAndWrite { offset, .. }) = *op else { return None };
     unit.metadata.as_deref().filter(|_| offset >= Layout::METADATA_OFFSET && unit.lock().is_metadata(offset))
@@ -110,8 +112,8 @@ pub(super) async fn perform(
     performed.await.map_err(of_metadata)
 }
 
-/// Renews the LUN's content identifier. When the LUN's content is replaced, call this before initiators can
-/// access the new content. Blocks.
+/// Gives the LUN a new content ID. When the LUN's data is replaced, call this before initiators can access
+/// the new data. Blocks.
 pub(crate) fn renew_content(unit: &Unit) -> Result<(), StoreError> {
     let id = renew_content_id(unit.config.reservations.store.claims())?;
     unit.lock().set_content_id(id);

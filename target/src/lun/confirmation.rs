@@ -26,8 +26,8 @@ impl Unit {
         });
     }
 
-    /// The tasks of `nexus` whose responses await confirmation. The device has already finished these tasks,
-    /// so it cannot abort them.
+    /// The tasks of `nexus` whose responses are delayed until the reservation record is confirmed to be
+    /// current. The SCSI state machine has already finished these tasks, so it cannot abort them.
     pub(crate) fn unconfirmed_tasks(&self, nexus: NexusId) -> Vec<AbortedTask> {
         let waiting = self.unconfirmed();
         let own = waiting.iter().filter(|waiting| waiting.0 == nexus);

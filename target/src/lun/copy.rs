@@ -247,8 +247,9 @@ impl Manager {
         Ok(())
     }
 
-    /// The completion of a failed WRITE USING TOKEN. The destination's own error is passed on, except for a
-    /// status without sense data after a partial copy, which would suggest that nothing was written.
+    /// Builds the response to a failed WRITE USING TOKEN. A destination error is normally returned unchanged.
+    /// After a partial copy, a status without sense data becomes COPY ABORTED, because that status would
+    /// imply that nothing was written.
     fn token_failure(&self, stop: Stop) -> Completion {
         self.log(&stop);
         let failed = copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0);
@@ -284,7 +285,8 @@ impl Manager {
         if goes_on { Ok(()) } else { Err(Stop::Ended) }
     }
 
-    /// Waits for the I/O limits of an operand, unless the command is aborted first.
+    /// Waits until the rate limits of the source or destination `operand` allow `bytes`, unless the command
+    /// is aborted first.
     async fn throttle(&self, operand: &Operand, bytes: u64) -> Result<(), Stop> {
         if !operand.unit.throttle.is_enabled() {
             return Ok(());
@@ -294,7 +296,7 @@ impl Manager {
         unless_aborted(&self.unit, Some(self.task), passes).await.map_err(|_| Stop::Ended)
     }
 
-    /// Performs a write leg, unless the command was aborted or fenced.
+    /// Performs one write to the copy's destination, unless the command was aborted or fenced.
     async fn write(&mut self, to: &Operand, leg: Leg) -> Result<(), Stop> {
         // Wait for the rate limit before marking the command as writing, because from then on a fence must
         // wait for the command.
@@ -413,7 +415,7 @@ impl Manager {
                 }
                 Step::Done(completion) if completion.status == Status::Good => return Ok(found),
                 Step::Done(completion) => return Err(completion),
-                // The only other outcome is that the copy's tasks in that logical unit were aborted.
+                // Any other step means that the copy's task on the source or destination unit was aborted.
                 _ => return Err(copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0)),
             };
         }

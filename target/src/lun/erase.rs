@@ -43,7 +43,8 @@ impl Erasure {
         if let Err(error) = save(unit, erase.before.clone()).await {
             tracing::error!(%error, nexus = nexus.0, "cannot record the start of an erasure; the medium is not erased");
             self.count(false);
-            // The failed save may still have been written, so restore the old parameters.
+            // Restore the old saved parameters, since the new ones may have reached storage despite the
+            // error.
             if let Err(error) = save(unit, erase.old).await {
                 tracing::warn!(%error, "after a restart the medium may be reported as partly erased");
             }

@@ -56,8 +56,8 @@ impl Follower for Member {
         let (notices, record) = (&unit.keeper.notices, change.event.record.clone());
         let mut pending = notices.lock();
         let newest = pending.back().map_or(0, |last| last.ticket.0).max(unit.keeper.ticket().0);
-        // Skip versions that are already applied or queued. A report that the newest record is damaged is
-        // still applied, although its version is unchanged.
+        // Skip versions of the reservation record that are already applied or queued. The exception is a
+        // notice that the newest version is damaged, which repeats that version's number.
         if ticket.0 < newest || ticket.0 == newest && !record.lost {
             if let Some(last) = pending.back_mut() {
                 return last.confirms.push(confirm);
@@ -67,7 +67,7 @@ impl Follower for Member {
         }
         let (task, mut next) = (unit.context.internal_task(), None);
         pending.push_back(Pending { task, ticket, record, confirms: vec![confirm] });
-        // Hold the queue's lock, so that the device gets the records in queue order.
+        // Keep `pending` locked, so that the device applies the reservation records in queue order.
         unit.step(task, |device| device.follow(task, change), |step, waits| next = Some((step, waits)));
         drop(pending);
         notices.arrived.notify_all();

@@ -116,7 +116,7 @@ impl Block {
     }
 }
 
-/// The result of a check outside the data path. With [`State::Ok`] the reason is a warning, or empty.
+/// The result of the health monitor's background checks. With [`State::Ok`], `reason` is a warning or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) state: State,
@@ -297,7 +297,7 @@ impl Health {
     }
 }
 
-/// Methods for the monitor.
+/// Methods for the background health monitor.
 impl Health {
     pub(crate) fn set_label(&self, label: String) {
         self.lock().label = label;
@@ -325,7 +325,8 @@ impl Health {
         writing.all(|count| count.load(SeqCst) == 0).then_some(version)
     }
 
-    /// Applies the result of checks made during `generation`, unless maintenance has started since.
+    /// Stores the result of a health check that began at `generation`. Discards it if maintenance on the
+    /// image has started since then, or if all I/O is already blocked.
     pub(crate) fn set_finding(&self, generation: u64, finding: Finding) {
         let mut inner = self.lock();
         if inner.generation == generation && inner.finding.block != Block::Everything {
@@ -385,8 +386,8 @@ impl Health {
         Some(inner.report.clone())
     }
 
-    /// Switches new requests to an unused in-flight counter. If a request has been in flight for at least
-    /// `STALL_AFTER`, returns its kind.
+    /// Returns the kind of a request that has been in flight for at least `STALL_AFTER`, if any. Also
+    /// switches new requests to an unused counter, so that they are not confused with older requests.
     fn stalled(&self, inner: &mut Inner, now: Instant) -> Option<Io> {
         let busy =
             |slot: usize| Io::ALL.into_iter().find(|io| self.in_flight[slot][*io as usize].load(Relaxed) > 0);
@@ -452,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn stall_is_reported_while_hung_requests_keep_accumulating() {
+    fn lun_stays_stalled_as_more_requests_hang() {
         let (health, mut clock) = Clock::new();
         let hung: Vec<_> = (0..3 * SLOTS).map(|_| (health.admit(Io::Flush), clock.after(1))).collect();
         assert!(hung[3..].iter().all(|(_, state)| *state == State::Stalled));
@@ -461,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn health_reports_first_error_until_io_succeeds() {
+    fn first_flush_error_is_reported_until_a_flush_succeeds() {
         let (health, mut clock) = Clock::new();
         health.observe(Io::Flush, Err(&DiskError::Write(io::Error::other("cable"))));
         health.observe(Io::Flush, Err(&DiskError::Poisoned));
@@ -480,8 +481,9 @@ mod tests {
         assert_eq!(clock.after(60), State::Ok);
     }
 
+    /// Only `Health::reset` unblocks the LUN. If only writes are blocked, a passing health check is enough.
     #[test]
-    fn failure_that_blocks_all_io_persists_until_health_is_reset() {
+    fn lun_blocked_for_all_io_stays_blocked_after_a_passing_check() {
         let health = Arc::<Health>::default();
         let allowed = || [Io::Read, Io::Write, Io::Flush].map(|io| health.admit(io).is_ok());
         health.set_finding(0, failed(Block::Writes));
@@ -496,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn file_check_result_is_discarded_if_it_overlaps_maintenance() {
+    fn health_check_that_races_with_image_maintenance_is_ignored() {
         let health = Arc::<Health>::default();
         let before = health.generation().unwrap();
         let maintenance = health.maintenance();
@@ -507,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn write_version_changes_on_writes_but_not_on_reads() {
+    fn write_counter_changes_on_writes_but_not_on_reads() {
         let health = Arc::<Health>::default();
         let before = health.write_version();
         let _read = health.admit(Io::Read).unwrap();

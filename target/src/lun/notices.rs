@@ -1,4 +1,5 @@
-//! The queue of unconfirmed reservation records from other gateways, in version order.
+//! The queue of other gateways' reservation changes that this gateway has yet to apply and acknowledge, in
+//! version order.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -40,7 +41,8 @@ impl Notices {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The record that `task` applies, or `None` if it is an initiator's command.
+    /// The reservation record from another gateway that `task` is applying, or `None` if `task` is an
+    /// initiator's command.
     pub(super) fn of(&self, task: TaskId) -> Option<(SwapTicket, Arc<Record>)> {
         self.lock().iter().find(|own| own.task == task).map(|own| (own.ticket, own.record.clone()))
     }
@@ -51,7 +53,8 @@ impl Notices {
         pending.remove(at)
     }
 
-    /// Blocks until a record newer than `ticket` has arrived, or for [`ARRIVAL_TIMEOUT`].
+    /// Blocks for up to [`ARRIVAL_TIMEOUT`], until a reservation record newer than version `ticket` has
+    /// arrived.
     pub(super) fn await_newer(&self, ticket: SwapTicket) {
         let is_missing =
             |pending: &mut VecDeque<Pending>| pending.back().is_none_or(|last| last.ticket.0 <= ticket.0);

@@ -150,7 +150,8 @@ async fn read_for_copy(backend: &dyn Backend, offset: u64, len: u64, granule: u6
     if status == BlockStatus::Deallocated && whole > 0 {
         return Ok(MediaReply::Hole(whole));
     }
-    // Read up to the next hole, or one granule that is part hole and part data.
+    // Read up to the next hole, rounded up to a multiple of `granule`. A hole shorter than `granule` is read
+    // as data.
     let data = same.next_multiple_of(granule).min(len).min(COPY_CHUNK.into());
     Ok(MediaReply::Data(read(backend, offset, chunk_len(data)).await?.freeze(())))
 }
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn expected_data_for_verify_repeats_across_read_chunks() {
+    fn verify_compares_data_against_a_repeating_pattern() {
         let parts = [Bytes::from_static(b"a"), Bytes::new(), Bytes::from_static(b"bc")];
         let mut expected = Expected::new(&parts);
         assert_eq!(expected.first_difference(b"abcab"), None);

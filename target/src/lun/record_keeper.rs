@@ -25,7 +25,7 @@ pub(crate) struct RecordKeeper {
     /// The logical unit's name in messages.
     pub(super) place: String,
     pub(crate) reports: Arc<Reports>,
-    /// The record in the store, with its version. Never locked during I/O.
+    /// A cached copy of the stored reservation record, with its version. This lock is never held during I/O.
     stored: Mutex<(SwapTicket, Record)>,
     pub(super) notices: Notices,
     /// The most recent fence, and its deadline.
@@ -48,8 +48,8 @@ impl RecordKeeper {
         Self { config, place, reports, stored, notices, fence, writes, retired: AtomicBool::new(false) }
     }
 
-    /// Loads the record. A damaged record counts as lost: the unit refuses medium access until an initiator
-    /// replaces it (SPC-5 §5.14.5.4).
+    /// Loads the reservation record. If it is damaged, the reservations count as lost, and the unit refuses
+    /// medium access until REPLACE LOST RESERVATION (SPC-5 §5.14.5.4).
     pub(crate) fn load(&self) -> Result<Record, LunStateError> {
         if self.access() == AccessState::Unavailable {
             return Err(LunStateError::NotOwner("it has not joined, or was fenced".into()));
@@ -58,7 +58,8 @@ impl RecordKeeper {
             Ok((record, ticket)) => {
                 *self.stored() = (ticket, record.clone());
                 // Mark this version as pending, since other gateways may not enforce it yet. Status queries
-                // still return the loaded record, because no earlier record is known.
+                // would normally show the previous record meanwhile, but none is known, so they show this
+                // one.
                 self.reports.show_until(ticket, Arc::new(record.clone()));
                 Ok(record)
             }
@@ -114,20 +115,21 @@ impl RecordKeeper {
         self.config.ownership.access()
     }
 
-    /// Writes a record outside any command, for a simulated power loss. Other gateways are not notified,
-    /// since fault injection assumes a single one. Blocks.
+    /// Replaces the stored reservations without a SCSI command, for a simulated power loss. Other gateways
+    /// are not notified, since fault injection assumes a single gateway. Blocks.
     pub(crate) fn replace(&self, record: &Record) -> Result<(), LunStateError> {
         let ticket = self.config.store.compare_and_swap(self.ticket(), record)?;
         *self.stored() = (ticket, record.clone());
         Ok(())
     }
 
-    /// Notes that another gateway's record has been applied.
+    /// Updates the cached reservation record after a change from another gateway has been applied.
     pub(super) fn followed(&self, ticket: SwapTicket, record: Record) {
         *self.stored() = (ticket, record);
     }
 
-    /// Blocks until the record is durable, and in effect at every gateway that can still reach the medium.
+    /// Stores the reservation record. Blocks until it is durable and enforced by every gateway that can still
+    /// reach the medium.
     fn persist(
         &self,
         (expected, previous): (SwapTicket, Record),
@@ -164,7 +166,8 @@ impl RecordKeeper {
             return Err(FenceFailure::Persist);
         }
         written();
-        // The record is written now, so a later failure leaves the outcome unknown.
+        // The record is already stored, so after an error below the change may or may not be in force on the
+        // other gateways.
         let unknown = |error: LunStateError| {
             tracing::error!(lun = %self.place, %error, "a reservation change is written, but not confirmed by all gateways");
             FenceFailure::Persist
@@ -178,9 +181,9 @@ impl RecordKeeper {
 
     /// Restores `previous` after a write of the record finished past its command's deadline. Blocks.
     fn undo(&self, late: (SwapTicket, Record), previous: Record, event: ReservationEvent) {
-        // Skip the undo if `previous` is marked as lost: it would be stored as an empty record, which admits
-        // all initiators. Keep the record written by REPLACE LOST RESERVATION, which admits only that
-        // command's sender.
+        // Do not restore reservations that were lost: they would be stored as an empty record, which gives
+        // all initiators access. Keep the result of REPLACE LOST RESERVATION, which gives only its sender
+        // access.
         if previous.lost {
             return;
         }
@@ -192,7 +195,8 @@ impl RecordKeeper {
         }
     }
 
-    /// Persists the record, if one is given, and calls `written` before notifying other gateways. Blocks.
+    /// Stores the reservation record `persist`, if any, and calls `written` before notifying other gateways.
+    /// Blocks.
     pub(super) fn keep(
         &self,
         persist: Option<Record>,
@@ -207,8 +211,8 @@ impl RecordKeeper {
     }
 }
 
-/// Whether a write of the record met its deadline. The writer and the timer race to set this, and the winner
-/// completes the command.
+/// Whether a write of the reservation record met its deadline. The writer and the timer race to set this, and
+/// the winner completes the command.
 pub(super) type Timing = OnceLock<Arrival>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,7 +230,7 @@ mod tests {
     use crate::device::Nexus;
 
     #[test]
-    fn retired_keeper_rejects_reservation_changes() {
+    fn reservation_changes_fail_after_retire_is_called() {
         let config = ReservationConfig::in_memory();
         let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default(), Storage::default());
         let name = |text: &str| format!("iqn.2026-11.org.example:{text}").parse().unwrap();

@@ -29,11 +29,12 @@ pub(crate) struct Reports {
     pending: Mutex<Pending>,
 }
 
-/// The reports that are held back until all gateways enforce their version of the record, oldest first.
+/// The reservation changes that are not reported yet because some gateway may not enforce them, oldest first.
 #[derive(Debug, Default)]
 struct Pending {
     events: VecDeque<(SwapTicket, ReservationEvent)>,
-    /// For each pending version, the earlier record that the status shows meanwhile.
+    /// Each pending version, with the older reservation record that status queries return until it is
+    /// enforced.
     records: VecDeque<(SwapTicket, Arc<Record>)>,
     is_polling: bool,
 }
@@ -69,7 +70,7 @@ impl Reports {
             return;
         }
         let records = &mut self.pending().records;
-        // If the queue is full, extend its last entry to `version` instead of adding an entry.
+        // If the queue is full, reuse the last entry: keep its record and raise its version to `version`.
         let last = if records.len() == PENDING_MAX { records.pop_back() } else { None };
         records.push_back((version, last.map_or(record, |(_, last)| last)));
     }
@@ -80,7 +81,8 @@ impl Reports {
         self.pending().records.front().map(|(_, record)| record.clone())
     }
 
-    /// Reports a successful change once all gateways enforce `version`. Does not wait for them.
+    /// Queues a successful reservation change, to be reported once all gateways enforce `version`. Returns
+    /// without waiting for the gateways.
     pub(super) async fn succeeded(self: &Arc<Self>, version: SwapTicket, event: ReservationEvent) {
         {
             let events = &mut self.pending().events;

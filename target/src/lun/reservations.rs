@@ -56,7 +56,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
     });
 }
 
-/// A change that is being made durable.
+/// A reservation change that is being written to stable storage.
 #[derive(Clone)]
 struct Recording {
     unit: Arc<Unit>,
@@ -66,7 +66,7 @@ struct Recording {
 }
 
 impl Recording {
-    /// Applies or abandons the change, according to `outcome`.
+    /// Applies or abandons the reservation change, according to `outcome`.
     fn end(self, outcome: Result<(), FenceFailure>) {
         let Self { unit, task, .. } = &self;
         // If the change came from another gateway, update the cached record version before resuming other
@@ -77,7 +77,7 @@ impl Recording {
         unit.steps(|unit| unit.recorded(*task, outcome), |(resumed, waits)| resume(unit, resumed, waits));
     }
 
-    /// Tells the device that the record is stored and visible to other gateways.
+    /// Notifies the SCSI state machine that the reservation record is stored and visible to other gateways.
     fn commit(&self) {
         let Self { unit, task, .. } = self;
         unit.steps(|unit| unit.committed(*task), |(resumed, waits)| resume(unit, resumed, waits));
@@ -97,7 +97,7 @@ impl Recording {
     }
 }
 
-/// Persists, reports and applies a change.
+/// Persists, reports and applies a reservation change.
 pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     let Recorded { persist, aborted, event, attentions, abort } = change;
     aborted.all().for_each(|task| unit.drop_task(task));
@@ -107,8 +107,8 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     let is_heartbeat = is_shared && is_heartbeat(&change.event, unit.lock().reservation_record());
     let is_reported = move |outcome: Result<(), FenceFailure>| match outcome {
         Ok(()) => !is_heartbeat,
-        // Do not report losing a race with another gateway: the command is then re-evaluated, or retried by
-        // its initiator.
+        // Do not report a failure caused by another gateway's concurrent change: the command is then
+        // re-evaluated, or retried by its initiator.
         Err(failure) => failure != FenceFailure::Replaced || !is_shared,
     };
     let is_tracked = unit.keeper.config.store.enforced().is_some();
@@ -185,8 +185,8 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     });
 }
 
-/// Whether a REGISTER changes only PRGENERATION. Nodes with a claim send several such commands per second as
-/// heartbeats.
+/// Whether `event` is a REGISTER that changes only PRGENERATION. Cluster nodes that have claimed the LUN send
+/// several per second as heartbeats.
 fn is_heartbeat(event: &ReservationEvent, old: &Record) -> bool {
     event.action == OutAction::Register.name()
         && Record { generation: old.generation, ..Record::clone(&event.record) } == *old
@@ -261,6 +261,6 @@ pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, w
         // These steps never follow a reservation change.
         Step::Aborted | Step::DataOut(_) | Step::Media(_) | Step::Erase(_) | Step::Copy(_) => {}
     }
-    // An abort drains this task like a backend request, so notify any waiters.
+    // Wake any abort that is waiting for this task. Aborts wait for reservation changes as they do for I/O.
     unit.left_medium(task);
 }

@@ -89,7 +89,8 @@ pub(crate) type Draining = Vec<(AbortedTask, oneshot::Receiver<()>)>;
 /// The I/O that a fence or an erase must drain.
 #[derive(Debug, Default)]
 pub(crate) struct FenceWaits {
-    /// I/O of the fenced nexuses or, for an erase, all writes. Operations that have begun complete normally.
+    /// Signals the end of each fenced nexus's I/O or, for an erase, of each write. Operations that have
+    /// already begun are allowed to complete.
     pub(crate) shut_out: Vec<oneshot::Receiver<()>>,
     /// Commands that were aborted.
     pub(crate) aborted: Draining,
@@ -97,7 +98,7 @@ pub(crate) struct FenceWaits {
     pub(crate) over: Option<oneshot::Receiver<()>>,
 }
 
-/// The I/O that a state machine `Step` must drain; `None` for most steps.
+/// The I/O in flight that must end before a `Step` of the SCSI state machine can proceed; usually `None`.
 pub(crate) type Waits = Option<Box<FenceWaits>>;
 
 /// The result of an abort: the tasks that ended, and those that must be drained.
@@ -120,7 +121,7 @@ pub(crate) struct Finishing {
     pub(crate) finishing: Vec<oneshot::Receiver<()>>,
     /// Commands that were waiting for an interrupted task.
     pub(crate) resumed: Vec<(Arc<Unit>, Resumed, Waits)>,
-    /// The completion for the refused commands, if the medium is being changed.
+    /// The response to send to the `refused` commands during a medium change.
     pub(crate) answer: Completion,
 }
 
@@ -251,8 +252,8 @@ impl Unit {
     ) -> R {
         let mut unit = self.lock();
         let done = change(&mut unit);
-        // Checking for dormant tasks once is enough: a task that arrives later cannot be waiting for a task
-        // that `change` ended.
+        // Check for dormant (queued) tasks only here, under the lock. A task that arrives after the unlock
+        // cannot be waiting for a task that `change` ended.
         let has_dormant = unit.has_dormant();
         let rejected = unit.take_rejected_node();
         drop(unit);
@@ -282,7 +283,7 @@ impl Unit {
         });
     }
 
-    /// Runs an abort and, under the same lock, registers the drains for its tasks.
+    /// Runs `abort` and, under the same lock, registers a waiter for each aborted task whose I/O must drain.
     pub(crate) fn abort(self: &Arc<Self>, abort: impl FnOnce(&mut LogicalUnit) -> Aborted) -> Ended {
         let noted = |unit: &mut LogicalUnit| {
             let mut aborted = abort(unit);
@@ -316,8 +317,8 @@ impl Unit {
         self.with(noted, |noted| noted)
     }
 
-    /// Runs one step of the state machine. The drains of a fence are registered under the same lock, so that
-    /// no task's completion is missed.
+    /// Runs one step of the SCSI state machine. If the step starts a fence, registers waiters for the I/O in
+    /// flight under the same lock, so that no completion is missed.
     pub(crate) fn step(
         self: &Arc<Self>,
         task: TaskId,
@@ -378,8 +379,9 @@ impl Unit {
         }
     }
 
-    /// Whether a task may submit a backend request. Locks the state machine only while a drain is pending.
-    /// This is safe because a drain that starts concurrently waits for this request too.
+    /// Whether a task may submit a backend request. Takes the state machine's lock only if something, such as
+    /// an abort or a fence, is waiting for I/O to drain. A drain that starts during this check waits for the
+    /// request, so the race is harmless.
     pub(crate) fn may_begin(&self, task: TaskId) -> bool {
         !self.drains.any() || self.lock().may_begin(task)
     }

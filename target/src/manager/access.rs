@@ -115,8 +115,8 @@ impl Manager {
             }
             changed => changed?,
         };
-        // Take the `users` lock only to add secrets. Other changes hold it across disk I/O, and a revocation
-        // must not wait for them.
+        // Take the `users` lock only if the request adds CHAP secrets. Other operations hold that lock across
+        // disk I/O, which must not delay a request that revokes access.
         let adds_secrets = !request.set_chap.is_empty()
             || request.mutual_chap.is_some()
             || request.set_initiators.iter().any(|entry| !entry.chap.is_empty());

@@ -110,7 +110,7 @@ struct UnderWay {
     id: u64,
     touches: Vec<Scope>,
     since: Instant,
-    /// The scope whose removal has invalidated this change, if any.
+    /// The object, such as a LUN or target, whose removal has invalidated this change.
     taken: Option<Scope>,
     progress: Option<(Job, Arc<Progress>)>,
 }
@@ -129,7 +129,7 @@ impl UnderWay {
     }
 }
 
-/// A change in progress. Dropping it releases its scopes.
+/// An administrative change in progress. Dropping it unlocks the objects that it affects.
 #[derive(Debug)]
 pub(crate) struct Change<'a> {
     changes: &'a Changes,
@@ -137,8 +137,8 @@ pub(crate) struct Change<'a> {
 }
 
 impl Change<'_> {
-    /// Marks the change as long-running. It is then cancelled by a shutdown or the removal of one of its
-    /// scopes.
+    /// Marks the change as long-running. It is then cancelled on shutdown, or if an object that it has locked
+    /// is removed.
     pub(crate) fn report_progress(&self, job: Job) -> Arc<Progress> {
         let mut state = self.changes.state();
         let progress = Arc::<Progress>::default();
@@ -151,7 +151,7 @@ impl Change<'_> {
         progress
     }
 
-    /// Replaces this change's scopes with `narrower` ones, which the current scopes must cover.
+    /// Reduces the objects that this change locks to `narrower`, which its current locks must cover.
     pub(crate) fn narrow(&self, narrower: Vec<Scope>) {
         let mut state = self.changes.state();
         if let Some(own) = state.under_way.iter_mut().find(|own| own.id == self.id && own.taken.is_none()) {
@@ -162,7 +162,7 @@ impl Change<'_> {
     /// Checks that the change is still valid.
     ///
     /// # Errors
-    /// Returns a conflict if one of its scopes has been removed.
+    /// Returns a conflict if an object that the change had locked has been removed.
     pub(crate) fn stands(&self) -> Result<(), Refusal> {
         let state = self.changes.state();
         let own = state.under_way.iter().find(|own| own.id == self.id);
@@ -184,7 +184,7 @@ impl Changes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a change with the given scopes.
+    /// Begins an administrative change, and locks the objects in `touches` against conflicting changes.
     ///
     /// # Errors
     /// Fails if a conflicting change is in progress or the server is shutting down.
@@ -192,8 +192,8 @@ impl Changes {
         self.begin_removal(touches, Duration::MAX)
     }
 
-    /// As [`Changes::begin`], for a removal. It overrides conflicting changes older than `patience`, which
-    /// may be stuck on a hung disk.
+    /// Like [`Changes::begin`], for a removal. Conflicting changes that have run for longer than `patience`
+    /// may be stuck on a hung disk, so they are invalidated instead of blocking the removal.
     ///
     /// # Errors
     /// As [`Changes::begin`].
@@ -265,7 +265,8 @@ impl Changes {
 }
 
 impl State {
-    /// Finds a scope that conflicts with `touches`, among the changes younger than `patience`.
+    /// Finds a locked object that conflicts with `touches`. Ignores changes that have run for `patience` or
+    /// longer.
     fn in_the_way(&self, touches: &[Scope], patience: Duration) -> Option<&Scope> {
         let counting = self.under_way.iter().filter(|other| other.since.elapsed() < patience);
         let mut others = counting.flat_map(|other| &other.touches);
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn only_conflicting_changes_are_rejected() {
+    fn concurrent_admin_changes_are_rejected_only_on_conflict() {
         let same = [
             (Scope::Configuration, Scope::Configuration),
             (Scope::Target(name("a")), Scope::Target(name("a"))),
@@ -318,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_lun_invalidates_hung_admin_change_on_it() {
+    fn lun_removal_overrides_a_hung_admin_operation() {
         let changes = Changes::default();
         let (touched, other) = (Scope::Lun(lun("a", 1)), Scope::Lun(lun("b", 1)));
         let hangs = changes.begin(vec![touched.clone()]).unwrap();

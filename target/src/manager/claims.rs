@@ -44,7 +44,7 @@ impl Claims {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refreshes the cached claim records of the LUNs that keep a claim in their last MiB.
+    /// Rereads and caches the claim record of each LUN that stores this record in the last MiB of its medium.
     pub(crate) async fn look(
         self: &Arc<Self>,
         luns: impl IntoIterator<Item = (Arc<PreparedLun>, Arc<Record>)>,
@@ -87,7 +87,7 @@ impl Claims {
         }
         let record =
             self.server.whole_disk_record(&naa.to_bytes()).or_else(|| self.seen().get(&naa)?.record)?;
-        // The record of a shared claim names no holder. It only marks the LUN as using whole-disk claims.
+        // Report no holder for a shared claim. Its record only marks the LUN as using whole-disk claims.
         let key = ClaimKey::of(record.key).filter(|key| key.kind != KeyKind::Shared)?;
         let in_force = keys.contains(&key);
         Some(model::Claim { node: key.node.number(), epoch: record.epoch, in_force })
@@ -98,7 +98,8 @@ impl Claims {
 pub(crate) fn bind_content(lun: &PreparedLun) {
     let image = lun.image().clone();
     image.file.iter().for_each(|file| file.acknowledge_changes());
-    // Do not record an inserted medium: the next start serves the LUN's original image.
+    // Record the file only if it is the LUN's original image. A medium that was inserted at run time is not
+    // served after a restart.
     let file =
         image.file.filter(|_| image.spec.path == lun.path).and_then(|file| file.descriptor().upgrade());
     lun.folder.bind_content(file.and_then(|file| file.metadata().ok()).map(|found| ImageId::of(&found)));

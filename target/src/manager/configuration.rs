@@ -85,7 +85,7 @@ impl std::fmt::Debug for Configuration {
     }
 }
 
-/// Unsaved additions by `ctl`, with their requested options.
+/// The targets and LUNs that `ctl` has added but that are not in the saved configuration, with their options.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
     pub(crate) targets: BTreeSet<IscsiName>,

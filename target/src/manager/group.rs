@@ -42,9 +42,9 @@ pub(super) const UNDONE: &str = "the change was undone";
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of failed retries on every lagging gateway after which a configuration change is reported as
-/// failed. Retries are needed because a replaced LUN can be opened only after the other gateways have closed
-/// it.
+/// A configuration change is reported as failed once every gateway that has not applied it has retried this
+/// many times. Retries are needed because a replaced LUN can be opened only after the other gateways have
+/// closed it.
 const RETRIES: u32 = 2;
 /// Number of one-second retries after failing to apply a configuration version. Later retries are further
 /// apart.
@@ -170,8 +170,8 @@ impl Manager {
         };
         let new = settings_of(&stored, revision.version, active.clone())?;
         self.follow_renames(&mut active, &new).await?;
-        // Apply the access rules and removals first. `force` is safe here, because a session whose LUN mask
-        // changes is ended, and then has to rescan its LUNs.
+        // Apply the access rules and removals first. Forcing the reuse of LUN numbers is safe here: a session
+        // whose LUN mask changes is closed, and its initiator must then rescan the LUNs.
         let restricted = active.without_additions(new.clone());
         self.reload_shared(&restricted, model::Reload { check: false, force: true }).await?;
         // Mark this version's access rules as enforced only if its secrets could be read. Otherwise the old
@@ -183,15 +183,15 @@ impl Manager {
         unreadable.map_or(Ok(()), Err)?;
         self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await?;
         if new.ceph.has_changed {
-            // Exclude non-member gateways here too, since the gateway that made the change may not have had
-            // all of these LUNs open.
+            // Restrict the LUNs to the group's gateways. The gateway that changed the configuration does this
+            // too, but it may not have had all of these LUNs open.
             self.restrict_luns(group).await?;
         }
         Ok(revision.head())
     }
 
-    /// Fails while an image can still be reached by I/O on a removed LUN, or by a write that this gateway
-    /// abandoned when it lost or left the LUN. A new configuration version counts as applied only after that
+    /// Fails if old I/O can still reach an image: I/O on a removed LUN, or a write that was in flight when
+    /// this gateway stopped serving the LUN. A new configuration version counts as applied only after that
     /// I/O has ended.
     fn refuse_abandoned_writes(&self) -> Result<(), Refusal> {
         let served = self.inventoried().into_iter().map(|(_, lun)| lun);
@@ -343,8 +343,8 @@ impl Manager {
             match is_limited {
                 Ok(false) => return Ok(Fencing::Pending),
                 Ok(true) => drop(luns.remove(&place)),
-                // This gateway is not in the LUN's gateway group at present, so leave the LUN to
-                // `offline::shut_out` below.
+                // This gateway is not currently a member for this LUN. Keep the LUN in `luns`, so that
+                // `offline::shut_out` does the blocklisting below.
                 Err(_) => {}
             }
         }

@@ -185,7 +185,7 @@ impl Manager {
         })
     }
 
-    /// Every LUN that the engine serves.
+    /// Returns every served LUN with its address and health state.
     pub(crate) fn with_health(&self) -> Vec<(LunAddress, Arc<PreparedLun>, Arc<Health>)> {
         let luns = self.inventoried().into_iter();
         luns.filter_map(|(at, lun)| self.server.health(&at.target, at.number).map(|health| (at, lun, health)))
@@ -198,7 +198,8 @@ impl Manager {
     }
 }
 
-/// Finds out in the background whether a failed change has left the disk poisoned or closed.
+/// Flushes the disk in the background and records the result in `health`. This detects a disk that a failed
+/// administrative operation has left poisoned or closed.
 pub(crate) fn probe(lun: Arc<PreparedLun>, health: Arc<Health>) {
     tokio::task::spawn_blocking(move || {
         if let Ok(_in_flight) = health.admit(Io::Flush) {

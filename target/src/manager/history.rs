@@ -46,8 +46,8 @@ impl Manager {
         blocking(move || view.read(&config, history)).await.map_err(|refusal| unavailable(target, refusal))
     }
 
-    /// Searches the LUN number history for a different disk whose number one of `luns` would reuse, given the
-    /// rules `access`. Returns the old disk's history entry and the new LUN's image path.
+    /// Checks whether, under the rules `access`, an initiator would see one of `luns` at a LUN number that a
+    /// different disk had before. If so, returns the old disk's history entry and the new LUN's image path.
     async fn replaced_disk(
         &self,
         target: &IscsiName,
@@ -101,8 +101,9 @@ impl Manager {
         Ok(earlier.into_keys().collect())
     }
 
-    /// Whether `access` could show a served LUN of `target` to an initiator under a new number. If not,
-    /// callers skip the LUN number history, so that revoking access does not wait for Ceph.
+    /// Whether the rules `access` could make a LUN of `target` visible to an initiator under a new number. If
+    /// not, callers need not consult the history of LUN numbers in Ceph, so a revocation does not wait for
+    /// Ceph.
     pub(super) fn extends_view(&self, target: &IscsiName, access: &AccessRules) -> bool {
         let view = |access: &AccessRules| View::new(access, self.served_luns(target).into_keys());
         self.access(Some(target)).is_ok_and(|old| view(access).extends(&view(&old)))
@@ -125,8 +126,8 @@ impl Manager {
         recording.await.map_err(|refusal| unavailable(target, refusal))
     }
 
-    /// Updates the history before `luns` are removed, recreating the record if it was deleted. A Ceph failure
-    /// is only logged, so that the removal continues.
+    /// Updates the history of LUN numbers in Ceph before `luns` are removed, and recreates the history if it
+    /// was deleted. Errors are only logged, so that the removal continues.
     pub(super) async fn record_removal(&self, target: &IscsiName, luns: Vec<u16>) {
         let (config, name, served) = (self.configuration.active(), target.clone(), self.served_luns(target));
         let mut removed = luns.iter().filter_map(|lun| gateway_of(served.get(lun)?));

@@ -91,7 +91,7 @@ impl Manager {
         Memory { budget: memory.budget, used: memory.used }
     }
 
-    /// Refuses a change to a served LUN that is certain to fail.
+    /// Rejects new I/O settings that cannot be applied: `cache=none` on a LUN that is served through QEMU.
     pub(super) fn check_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), String> {
         let uses_nbd = self.named(&lun.to_string()).is_ok_and(|named| named.lun.format.builtin().is_none());
         if uses_nbd && old.is_some() && new.cache == Cache::None {

@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// An identifier that matches no disk.
 const UNKNOWN_DISK: u64 = 0;
 
-/// The shared record of known disks for each of this gateway's targets.
+/// For each target, the record in Ceph of which disk each initiator last saw under each LUN number.
 #[derive(Default)]
 pub(crate) struct KnownRecords(BTreeMap<IscsiName, KnownRecord>);
 
@@ -44,15 +44,17 @@ fn local_disk(local: &KnownDisks, target: &IscsiName, initiator: &str, number: u
     local.nexuses.get(&format!("{initiator} {target}"))?.get(&number).copied()
 }
 
-/// The entries to learn from a `record` that was just read. They include this gateway's own entries where the
-/// `local` record differs, since a reinstallation or a new portal loses the local record.
+/// Returns the entries to merge into `local` from a `record` just read from Ceph. Besides other gateways'
+/// entries, these include this gateway's own if `local` lacks or contradicts them, since reinstalling the
+/// gateway or changing its portal loses the local entries.
 fn initial_entries(record: &mut KnownRecord, target: &IscsiName, local: &KnownDisks) -> InitiatorDisks {
     let mut entries = record.take_news();
     for (initiator, number, shared) in record.own_entries() {
         let disk = match local_disk(local, target, initiator, number) {
             None => shared,
             Some(disk) if disk == shared => continue,
-            // Either record may be the newer one, so make the initiator attach the LUN again.
+            // The local and shared entries disagree, and either may be newer, so force the initiator to
+            // rescan the LUN.
             Some(_) => UNKNOWN_DISK,
         };
         entries.entry(initiator.clone()).or_default().insert(number, disk);
@@ -80,7 +82,7 @@ impl KnownRecords {
         records
     }
 
-    /// Keeps exchanging the records with other gateways in the background.
+    /// Starts a thread that periodically exchanges the known-disk records with the other gateways.
     pub(crate) fn keep(mut self, manager: &Arc<Manager>) {
         let Some(gateway) = manager.configuration.active().ceph.gateway.clone() else { return };
         let (logins, manager) = (manager.server.known_disks_savers().add(), Arc::downgrade(manager));
@@ -124,8 +126,9 @@ impl KnownRecords {
         };
         let Some((places, server)) = manager.upgrade().and_then(found) else { return Ok(()) };
         let record = self.0.entry(target.clone()).or_insert_with(|| KnownRecord::new(target, gateway.into()));
-        // The local record forgets a session that has logged out, so make this gateway's shared entries follow
-        // it. Otherwise a tool that scans a new disk under a guest's name would admit the guest's writes.
+        // Overwrite this gateway's entries in Ceph where they differ from the local record, which drops the
+        // scans of logged-out sessions. Otherwise a tool that scanned a new disk under a guest's initiator
+        // name would let that guest write to the new disk.
         let mut using = server.disks_in_use(target);
         for (initiator, number, shared) in record.own_entries() {
             if let Some(disk) = local_disk(local, target, initiator, number).filter(|disk| *disk != shared) {

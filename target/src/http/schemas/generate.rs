@@ -51,7 +51,7 @@ fn definitions() -> Map<String, Value> {
         snapshots::{CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, SnapshotsAsked, TargetSnapshots}
     }
     let mut definitions = generator.take_definitions(true);
-    // These types are published under two names.
+    // Add aliases for the types that have two schema names in the API.
     for (alias, name) in [("LimitLun", "LunLimits"), ("ReopenLun", "ForceLun")] {
         definitions.insert(alias.into(), definitions[name].clone());
     }

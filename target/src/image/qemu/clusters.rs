@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn full_set_does_not_record_new_clusters() {
+    fn cluster_set_stops_growing_at_its_size_limit() {
         let mut set = AllocatedClusters::default();
         (1..=WORDS_MAX as u64).for_each(|word| assert!(set.insert(word * 64..word * 64 + 1)));
         assert_eq!([0..1, 0..1, 64..65].map(|range| set.insert(range)), [true, true, false]);

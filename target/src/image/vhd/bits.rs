@@ -167,7 +167,7 @@ impl Bitmaps {
         taken.collect()
     }
 
-    /// Records that the `taken` bitmaps were written.
+    /// Records that a flush has written the bitmaps that `take_dirty` returned.
     pub(super) fn written(&self, taken: &[DirtyBits]) {
         self.end(taken, false);
     }

@@ -26,7 +26,7 @@ const CREATOR: [u8; 12] = *b"win \0\x01\0\0Wi2k";
 
 /// Offset of the journal tag in the last reserved bytes: a magic and a UUID. See [`Footer::tag`].
 const TAG_AT: usize = 488;
-/// Offset of the stamp: the journal generation and record count that are stored with the tag.
+/// Offset of the journal position (generation and record count), which is stored just before the journal tag.
 const STAMP_AT: usize = TAG_AT - 16;
 const TAG_MAGIC: &[u8; 8] = b"lunkvhdj";
 
@@ -118,7 +118,7 @@ impl Footer {
         Uuid::from_slice(self.bytes.get(TAG_AT..)?.strip_prefix(TAG_MAGIC)?).ok()
     }
 
-    /// Returns a copy with the tag replaced or removed.
+    /// Returns a copy of the footer with the journal tag replaced or removed.
     pub(super) fn with_tag(&self, tag: Option<Uuid>) -> Self {
         let mut bytes = self.bytes;
         match tag {

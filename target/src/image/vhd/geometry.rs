@@ -9,7 +9,7 @@ pub(super) struct Chs {
 }
 
 impl Chs {
-    /// The largest geometry. Larger disks record it too, so it does not imply a size.
+    /// The largest CHS geometry. All larger disks use it too, so the disk size cannot be derived from it.
     pub(super) const MAXIMUM: Self = Self { cylinders: 65535, heads: 16, sectors: 255 };
 
     /// Computes the geometry with the specification's algorithm. It may address slightly less than `size`.
@@ -61,8 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn geometry_matches_other_programs() {
-        // Virtual PC's 127 GiB, a Windows 10 fixed disk of 10 MiB, DiscUtils' 3 MiB, the limit and beyond.
+    fn chs_geometry_matches_other_vhd_implementations() {
+        // The cases are images from Virtual PC (127 GiB), DiscUtils (3 MiB) and Windows 10 (fixed, 10 MiB),
+        // then the largest size that CHS can address, and a size above that limit.
         for (size, expected) in [
             (136_365_211_648, (65_278, 16, 255)),
             (3_145_728, (90, 4, 17)),

@@ -140,7 +140,8 @@ impl Header {
         self.bytes.get(FINGERPRINT).filter(|_| self.name_ends_before(FINGERPRINT.start))
     }
 
-    /// Returns a copy with a fingerprint, unless the parent's name leaves no room for one.
+    /// Returns a copy of the header that stores the parent's content `fingerprint`, or `None` if the parent's
+    /// name leaves no room for it.
     pub(super) fn with_fingerprint(&self, fingerprint: &[u8]) -> Option<Self> {
         self.fingerprint()?;
         let mut header = self.clone();

@@ -76,7 +76,8 @@ pub(super) struct Records {
     tag: Uuid,
     /// The changes that no flush has retired yet, in order.
     pub(super) changes: Vec<Change>,
-    /// The generation of the last change, and the number of changes in it.
+    /// The journal's end position: the generation of the last change, and the number of changes in that
+    /// generation.
     end: (u64, u64),
 }
 
@@ -215,7 +216,8 @@ impl Journal {
         usize::try_from(self.changes).unwrap_or(usize::MAX)
     }
 
-    /// Whether the next change will be recorded. Creates the sidecar and tags the image if necessary.
+    /// Whether the next table or bitmap change will be journalled. If necessary, creates the sidecar file and
+    /// writes the journal tag to the image.
     pub(super) fn is_ready(&mut self) -> bool {
         if self.enabled
             && !self.is_incomplete()
@@ -307,8 +309,9 @@ impl Journal {
         }
     }
 
-    /// Retires the flushed generation. Returns the sidecar if it must be synced before a freed slot is
-    /// reused: a stale record could otherwise assign that slot to its old block again.
+    /// Invalidates the journal records that the finished flush covers. Returns the sidecar file if the caller
+    /// must sync it before reusing a freed block's file space. Without that sync, replaying a stale record
+    /// could assign the space to its old block again.
     pub(super) fn end_flush(&mut self) -> Option<Arc<dyn BlockFile>> {
         let (incomplete, freed) = (self.is_incomplete(), self.is_live(self.freed));
         let retired = std::mem::replace(&mut self.oldest, self.current) != self.current;

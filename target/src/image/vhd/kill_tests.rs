@@ -172,7 +172,7 @@ fn differencing() -> (MemoryFile, Lineage) {
 }
 
 enum Step {
-    /// Fills sectors with a byte; zero unmaps them.
+    /// Fills the sectors with the given byte, or unmaps them if the byte is 0.
     Write(Range<usize>, u8),
     Flush,
 }
@@ -198,7 +198,8 @@ impl Step {
     }
 }
 
-/// Covers new blocks, new sectors in old blocks, freed blocks and reused slots, over several generations.
+/// A workload that allocates blocks, writes new sectors in existing blocks, frees blocks and reuses their
+/// file space, across several flushes.
 const STEPS: [Step; 14] = [
     Step::Write(3..5, 1),
     Step::Write(1030..1031, 2),
@@ -390,13 +391,14 @@ fn journal_is_ignored_after_image_is_restored_from_backup() {
 }
 
 #[test]
-fn write_survives_kill_on_host_without_boot_id() {
+fn write_survives_process_kill_if_boot_id_is_unavailable() {
     let (file, lineage) = dynamic();
     assert_eq!(killed_after(&file, &lineage, 0, &[Step::Write(0..1, 1)]).content(&lineage, 0)[0], 1);
 }
 
+/// The parent has data in the range, so the child must allocate a block to hide it.
 #[test]
-fn partly_unmapping_inherited_block_allocates_little_host_space() {
+fn small_unmap_in_child_image_keeps_the_file_sparse() {
     let (file, lineage) = differencing();
     let gap =
         [Step::Write(1024..1025, 1), Step::Write(2048..2049, 1), Step::Write(1024..2048, 0), Step::Flush];

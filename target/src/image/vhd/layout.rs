@@ -37,7 +37,7 @@ pub(super) struct FoundFooter {
     pub(super) place: FooterLocation,
     /// Length of the file.
     pub(super) len: u64,
-    /// The copy at the start, or why it is invalid. Fixed disks have none.
+    /// The footer copy at the start of the file, or why it is invalid. Fixed disks have no copy.
     pub(super) copy: Result<Footer, Fault>,
 }
 
@@ -168,9 +168,9 @@ impl Shape {
         end.next_multiple_of(SECTOR) + SECTOR
     }
 
-    /// Whether a file of `len` bytes stops short of where the next new block's payload would start. `end` is
-    /// the end of the last block. Stale bytes before that payload are harmless: they lie in padding, or in
-    /// the new block's bitmap, which is always written.
+    /// Whether a file of `len` bytes holds no stale data where the next allocated block's payload will go.
+    /// `end` is the end of the last block. Stale bytes before that payload are harmless: they lie in padding,
+    /// or in the new block's bitmap, which is always written.
     pub(super) fn is_trimmed(&self, end: u64, len: u64) -> bool {
         (Self::file_len(end)..=self.slot_after(end) + self.bitmap_len).contains(&len)
     }
@@ -185,9 +185,9 @@ impl Shape {
 /// The result of scanning all table entries.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BlockScan {
-    /// The first [`MAX_FAULTS`] faults.
+    /// Descriptions of the first [`MAX_FAULTS`] errors, such as overlapping or out-of-bounds blocks.
     pub(super) faults: Vec<String>,
-    /// Total number of faults.
+    /// Total number of errors found.
     pub(super) fault_count: u64,
     /// Gaps large enough for a block, at most [`MAX_VHD_FREE_SLOTS`].
     pub(super) gaps: Vec<Range<u64>>,
@@ -345,8 +345,9 @@ fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError
     Ok(table)
 }
 
-/// Scans all blocks for faults and gaps. `spaces` are the ranges reserved for parent locators. Blocks written
-/// by another program may overlap these ranges, but the ranges are never reported as gaps.
+/// Finds overlapping or out-of-bounds blocks, and free gaps in the file. `spaces` are the ranges reserved for
+/// parent locators. They never count as free, but blocks written by another program are allowed to overlap
+/// them.
 fn scan(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]), body_end: u64) -> BlockScan {
     let mut scan = BlockScan { aligned: true, ..BlockScan::default() };
     let mut places: Vec<(u32, u32)> = table

@@ -82,7 +82,8 @@ fn end_of(layout: &Layout) -> u64 {
     layout.scan.end.max(layout.metadata_end).next_multiple_of(512)
 }
 
-/// Lays out the names consecutively from `at`. Returns their locators and the end offset.
+/// Lays out the parent's path names consecutively from offset `at`. Returns their locators and the end
+/// offset.
 fn consecutive_locators(texts: &[Text], mut at: u64) -> (Vec<Locator>, u64) {
     let mut locators = Vec::new();
     for (platform, text) in texts {
@@ -92,7 +93,7 @@ fn consecutive_locators(texts: &[Text], mut at: u64) -> (Vec<Locator>, u64) {
     (locators, at)
 }
 
-/// Writes the names and a temporary header after the last block. Returns the header's offset.
+/// Writes the parent's path names and a temporary header after the last block. Returns the header's offset.
 fn write_temporary_header(
     file: &dyn BlockFile,
     found: &FoundFooter,
@@ -133,7 +134,7 @@ fn write_final_header(
         Some(locator(platform, text, at))
     };
     let locators: Option<Vec<Locator>> = texts.iter().map(&mut fit).collect();
-    // If there is no free space, the names stay after the last block.
+    // If the parent's path names do not fit in earlier gaps, leave them after the last block.
     let locators = locators.unwrap_or_else(|| consecutive_locators(texts, end).0);
     write(file, &layout.header.with_parent(parent, &locators), home, &locators, texts)
 }

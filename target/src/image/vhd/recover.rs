@@ -54,7 +54,7 @@ pub(super) fn take_up(
     Ok(pending.is_some())
 }
 
-/// Whether the journal that the image is tagged with exists and can be applied in full.
+/// Whether the image needs no journal replay, or its journal exists and can be replayed in full.
 pub(in crate::image) fn is_recoverable(
     file: &Arc<dyn BlockFile>,
     env: &dyn Environment,
@@ -96,8 +96,8 @@ fn pending(
     }
     let layout = Layout::load(file, found)?;
     layout.require_sound()?;
-    // Ignore the journal if the trailing footer has the tag too. That shows that QEMU has changed the image,
-    // because QEMU copies the footer from the start of the file to the end.
+    // Ignore the journal if its tag appears in both footers. Lunkeep tags only the copy at offset 0, so a tag
+    // in the trailing footer means that QEMU has modified the image and copied that footer to the end.
     let is_tagged =
         found.copy.as_ref().is_ok_and(|copy| records.belong_to(copy) && found.footer.tag() != copy.tag());
     let blocks = match combine(records.changes, &layout.shape).filter(|_| is_tagged) {

@@ -140,8 +140,8 @@ impl Space {
         blocks.dedup();
         Batch {
             entries: blocks.into_iter().map(|block| (block, entry(block))).collect(),
-            // Take the bitmaps after the entries: a new block's bitmap is inserted before its entry, so none
-            // is missed.
+            // Collect the bitmaps after the table entries. Writers add a new block's bitmap before its entry,
+            // so the batch then has the bitmap for every entry.
             bitmaps: bits.take_dirty(),
             freed: std::mem::take(&mut self.freed),
         }

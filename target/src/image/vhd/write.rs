@@ -14,7 +14,7 @@ use crate::image::DiskError;
 #[derive(Clone, Copy, Debug)]
 enum Payload<'a> {
     Bytes(&'a [IoSlice<'a>]),
-    /// Zeros, which a new slot already holds.
+    /// Zeros. They need not be written, because a newly allocated block reads as zero.
     Zeros,
 }
 
@@ -48,7 +48,8 @@ impl DynamicDisk {
         written.map_err(DiskError::of_write)
     }
 
-    /// Sets the bits of a piece whose payload was written to the block at `at`.
+    /// Marks the sectors of `piece` as present in the bitmap, after their data was written to the block at
+    /// file offset `at`.
     fn mark_present(&self, piece: &Piece, at: u64) -> Result<(), DiskError> {
         let load = |buf: &mut [u8]| self.file.read_exact_at(buf, at);
         let of = self.shape.sectors_in(piece.block);
@@ -104,7 +105,7 @@ impl DynamicDisk {
             }
             .map_err(DiskError::of_write)?;
         }
-        // Write the bitmap even if it is all clear, because the old footer may lie there.
+        // Write the bitmap even if it is all zeros, because this file range may still hold the old footer.
         let mut bits = self.bitmap_buffer();
         bits.fill(if full { 0xff } else { 0 });
         match payload {
@@ -122,7 +123,8 @@ impl DynamicDisk {
         }
     }
 
-    /// Zeroes a piece. A whole block is freed if `may_deallocate` is set and the parent has no data there.
+    /// Zeroes a range within one block. If the range covers the block, `may_deallocate` is set and the parent
+    /// has no data there, frees the block.
     pub(super) fn zero_piece(&self, piece: &Piece, may_deallocate: bool) -> Result<(), DiskError> {
         let empty_below = self.is_empty_in_parent(piece)?;
         if may_deallocate && empty_below && self.covers_block(piece) {

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bitmap_entry_follows_payload_entries() {
+    fn bat_has_a_bitmap_entry_after_each_chunk() {
         // 512-byte sectors and 32 MiB blocks: 128 blocks, 4 GiB, in a chunk.
         let shape = Shape::new(32 << 20, 12 << 30, 512);
         assert_eq!(shape.index(127), 127);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn block_index_round_trips() {
+    fn block_number_converts_to_bat_index_and_back() {
         let shape = Shape::new(256 << 20, 64 << 40, 512);
         for block in (0..shape.blocks()).step_by(15).chain([shape.blocks() - 1]) {
             assert_eq!(shape.block_of(shape.index(block)), Some(block));

@@ -32,7 +32,7 @@ pub(super) struct BatPages {
     file: Arc<dyn BlockFile>,
     place: Place,
     shards: Vec<Shard>,
-    /// One bit per page: whether this session has changed it.
+    /// One bit per page: whether the page has changed since the image was opened.
     changed: Vec<AtomicU64>,
     dirty: Mutex<Dirty>,
     /// The sidecar that records each change, and the sidecar page number of this cache's first page.
@@ -82,7 +82,8 @@ struct Page {
 pub(super) struct Lookup {
     /// The entry.
     pub(super) entry: Entry,
-    /// Whether the entry's page was changed in this session, and so has been validated in full.
+    /// Whether the entry's page has changed since the image was opened. If so, all its entries were
+    /// validated.
     pub(super) page_changed: bool,
 }
 
@@ -287,7 +288,8 @@ impl BatPages {
         (dirty.pages.len(), dirty.freed.len())
     }
 
-    /// Takes the dirty set. The caller takes over the pins of its pages.
+    /// Returns and clears the set of dirty pages. The pages stay pinned in the cache until the caller unpins
+    /// them.
     pub(super) fn take_dirty(&self) -> Dirty {
         std::mem::take(&mut *self.dirty())
     }
@@ -457,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn requeuing_an_already_dirty_page_leaves_it_pinned_once() {
+    fn requeuing_a_dirty_page_does_not_leak_a_cache_pin() {
         let table = table();
         table.set(5, Entry::ZERO, Some(1), ok).unwrap();
         let taken = table.take_dirty();
@@ -469,12 +471,12 @@ mod tests {
     }
 
     #[test]
-    fn set_fails_if_another_entry_in_page_is_invalid() {
+    fn bat_update_fails_if_the_page_has_another_invalid_entry() {
         let table = table();
         let bad = |index: u64, _| if index == 9 { Err("bad".to_owned()) } else { Ok(()) };
         assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(ChangeError::Damaged(_))));
         assert_eq!(table.get(5).unwrap(), Lookup { entry: Entry(0), page_changed: false });
-        // The entry being replaced is not validated.
+        // Overwriting the invalid entry itself succeeds, because its old value is not validated.
         table.set(9, Entry::ZERO, None, bad).unwrap();
         assert!(table.get(5).unwrap().page_changed);
         assert_eq!(table.backlog(), (1, 0));

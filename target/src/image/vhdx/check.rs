@@ -95,7 +95,8 @@ fn inspect(container: &Container, report: &mut CheckReport) -> Result<(), OpenEr
     })
     .map_err(|e| OpenError::io(Format::Vhdx, "block allocation table", e))?;
     blocks.end_chunk(u64::MAX);
-    // As in VHD, an inner gap too small for a block is not a leak.
+    // As for VHD, do not count a gap smaller than a block as leaked space, unless it is at the end of the
+    // file.
     let (end, least) = (blocks.map.end(), container.shape.block_size());
     let lost = blocks.map.free_runs().filter(|run| run.end - run.start >= least || run.end == end);
     let leaked = lost.map(|run| run.end - run.start).sum::<u64>() / MIB;
@@ -161,8 +162,8 @@ impl Blocks<'_> {
             }
             State::NotPresent | State::Zero => {
                 if entry.offset() != 0 {
-                    // Report only a note: the offset field is reserved in this state, and every reader except
-                    // Hyper-V ignores it.
+                    // Report a note rather than an error: the offset field of an unallocated block is
+                    // reserved, and every reader except Hyper-V ignores it.
                     self.found(
                         Severity::Note,
                         format!("{name} is unallocated, but has offset {}", entry.offset()),

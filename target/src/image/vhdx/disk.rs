@@ -47,8 +47,8 @@ pub(super) struct Vhdx {
     pub(super) fixed: bool,
     reserved: Reserved,
     extent: ContentLayout,
-    /// Length of the file when it was opened. Entries in pages that this session has not changed must point
-    /// below this offset.
+    /// Length of the file when it was opened. Entries in BAT pages that have not changed since then must
+    /// point below this offset.
     opened_len: u64,
     pub(super) remnant: Option<Arc<Remnant>>,
     pub(super) bat: BatPages,
@@ -257,8 +257,8 @@ impl Vhdx {
         if self.backing.is_none() { Ok(None) } else { self.reserved.bitmap_at(index, entry, limit) }
     }
 
-    /// Adds the file's unused slots to the allocator. Called at session start, when the on-disk BAT is
-    /// current and durable.
+    /// Adds the file's unreferenced block-sized ranges to the allocator. Called before the first write, when
+    /// the on-disk BAT is current and durable.
     ///
     /// # Errors
     /// [`DiskError::Corrupt`] if two blocks overlap.

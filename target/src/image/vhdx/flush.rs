@@ -1,4 +1,5 @@
-//! Session start, flush and close. The parent module documents the durability order.
+//! Prepares an image for its first write, flushes it and closes it. The parent module documents the order of
+//! writes and syncs.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +20,8 @@ use crate::limits::{MAX_VHDX_DIRTY_PAGES, MAX_VHDX_FREED};
 /// Maximum number of freed slots that a flush punches after its sync. The rest wait for the next flush.
 const PUNCH_PER_FLUSH: usize = 16;
 
-/// Maximum number of free slots that are punched at session start, which delays the first write.
+/// Maximum number of free block slots that are hole-punched before the first write, which has to wait for
+/// this.
 const PUNCH_AT_START: usize = 64;
 
 /// Header and log state, used by one flush at a time.
@@ -27,12 +29,12 @@ const PUNCH_AT_START: usize = 64;
 pub(super) struct Writer {
     headers: Headers,
     ring: Option<Ring>,
-    /// The log of this session, once it has started.
+    /// The log writer; `None` until the first write to the image.
     log: Option<LogWriter>,
     /// Page images that are logged but not yet written in place, in log order. Each pins its page in the
     /// cache.
     images: Vec<Image>,
-    /// Number of leading `images` that are durable in the log.
+    /// The first `durable` elements of `images` have been synced to the log.
     durable: usize,
     /// The file length as of the last sync.
     durable_len: u64,
@@ -69,7 +71,7 @@ pub(super) fn flush(disk: &Vhdx) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Flushes and ends the session, so that the file needs no replay.
+/// Flushes the image and marks it as cleanly closed, so that the next open needs no log replay.
 pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     if !disk.health.close() || disk.health.access() == Access::ReadOnly {
         return Ok(());
@@ -111,8 +113,9 @@ impl Vhdx {
         log.append(file, [].iter(), writer.durable_len, self.space.last_length())
             .map_err(DiskError::of_write)?;
         writer.log = Some(log);
-        // Find and punch the free slots before the sync below, which makes the punched slots reusable. A
-        // retry cannot add them to the allocator twice, because any later failure poisons the disk.
+        // Find the free block slots and punch holes in them now, so that the sync below makes them reusable.
+        // This cannot run twice and add duplicates to the allocator, because any later failure poisons the
+        // disk.
         if let Err(shared) = self.find_free_slots() {
             self.health.poison();
             writer.log = None;
@@ -172,8 +175,8 @@ impl Vhdx {
 
     /// Whether a process kill would lose a change to the tables.
     pub(super) fn is_unprotected(&self) -> bool {
-        // Check `is_volatile` both before and after `committing`: a running flush takes the dirty pages, and
-        // marks them dirty again if it fails.
+        // Check for dirty pages (`is_volatile`) both before and after reading `committing`. A single check
+        // could miss them, because a concurrent flush empties the dirty set, and refills it on failure.
         let changed = || self.is_volatile() || self.committing.load(Ordering::SeqCst) || self.is_volatile();
         self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed()
     }
@@ -207,8 +210,8 @@ impl Vhdx {
         if !has_pages && !unsynced && writer.durable == writer.images.len() {
             return Ok(());
         }
-        // A writer sets `unsynced` before it changes a page. If the flag is clear, an earlier sync has therefore
-        // covered all payload that the copied pages expose.
+        // In a differencing disk, sync the data before logging the pages that point to it. Writers set
+        // `unsynced` before changing a page, so if the flag is clear, an earlier sync has covered that data.
         let payload_first = self.backing.is_some() && has_pages && unsynced;
         let mut images = VecDeque::new();
         let logged = bitmaps_images

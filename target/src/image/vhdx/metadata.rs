@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn only_virtual_disk_items_are_inherited() {
+    fn child_inherits_only_metadata_with_is_virtual_disk_flag() {
         let item = |id, flags, len| DiskItem { id, flags, value: vec![7; len] };
         let inherited = |items: &[DiskItem]| {
             let file = MemoryFile::with_len(2 * MIB);
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn system_item_flagged_as_user_item_counts_as_missing() {
+    fn file_parameters_item_with_is_user_flag_is_refused() {
         let error = edited(|b| le::put(b, 32 + 24, &IS_USER.to_le_bytes()));
         assert_eq!(error.field(), "file parameters");
     }

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_read_returns_false_for_ranges_changed_by_log() {
+    fn nonblocking_read_is_refused_for_ranges_changed_by_log() {
         let mut buf = [9; 100];
         assert!(overlay().read_cached_at(&mut buf, 0).unwrap());
         assert!(!overlay().read_cached_at(&mut buf, 4090).unwrap());
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn next_data_finds_replayed_pages_and_page_limit_is_enforced() {
+    fn overlay_reports_its_pages_as_data_and_limits_their_number() {
         assert_eq!(overlay().next_data(45_000).unwrap(), Some(53_248..57_344));
         assert_eq!(overlay().next_data(58_000).unwrap(), None);
         let mut overlay = overlay();

@@ -20,7 +20,7 @@ use super::{MIB, le};
 use crate::image::remnant::{self, Mark, Remnant};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind};
 
-/// Number of header updates needed for a replay plus one session.
+/// Number of header updates needed to replay the log, start writing and close the image.
 const UPDATES: u64 = 3;
 
 fn failed(error: io::Error) -> OpenError {
@@ -179,7 +179,8 @@ struct KilledSession<'a> {
 }
 
 impl KilledSession<'_> {
-    /// Logs and applies all pages: the bitmaps first, then the BAT from its end (see the parent module).
+    /// Logs and applies all sidecar pages: the bitmap pages first, then the BAT pages in reverse order. The
+    /// parent module explains this order.
     fn flush(&mut self) -> io::Result<()> {
         let of_table = self.pages.partition_point(|page| *page < table_pages(&self.container.shape));
         let (table, bitmaps) = self.pages.split_at(of_table);

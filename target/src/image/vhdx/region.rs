@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn known_regions_are_accepted_without_required_flag() {
+    fn bat_and_metadata_regions_need_not_be_marked_required() {
         let mut buf = table().encode();
         buf[16 + 28] = 0;
         buf[48 + 28] = 0;

@@ -183,7 +183,8 @@ impl Search<'_> {
                 pos += SECTOR;
                 continue;
             };
-            // Any later start within this run leads to the same last entry, so skip the whole run.
+            // Continue the search after this run, because starting at any of its other entries would find the
+            // same last entry.
             let length: u64 = run.iter().map(|(_, entry)| u64::from(entry.length)).sum();
             let next = u32::try_from(u64::from(pos) + length).unwrap_or(u32::MAX);
             let holds_tail = run.iter().any(|(at, _)| *at == last.tail);

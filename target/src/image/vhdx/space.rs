@@ -37,7 +37,7 @@ pub(super) struct Space {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Offset of the next fresh slot. Determined at the first allocation.
+    /// Offset of the never-allocated space at the end of the file. Determined at the first allocation.
     next: Option<u64>,
     unpunched: Vec<u64>,
     punched: Vec<u64>,
@@ -45,7 +45,8 @@ struct State {
 }
 
 impl Space {
-    /// Creates the allocator for a file of `len` bytes. `next` is where fresh space starts, if known.
+    /// Creates the allocator for a file of `len` bytes. `next` is the offset at which to append new blocks,
+    /// if known.
     pub(super) fn new(block_size: u64, len: u64, next: Option<u64>) -> Self {
         let state = Mutex::new(State { next, ..State::default() });
         Self { block_size, len: AtomicU64::new(len), state }
@@ -162,7 +163,8 @@ impl Space {
         file.zero_range(self.within(place)).inspect_err(|_| self.release([place]))
     }
 
-    /// Takes the punched slots before a sync. Pass them to [`Space::mark_clean`] once it has completed.
+    /// Removes and returns the hole-punched slots. Call this before a sync, and pass the slots to
+    /// [`Space::mark_clean`] after the sync.
     pub(super) fn take_punched(&self) -> Vec<u64> {
         std::mem::take(&mut self.state().punched)
     }

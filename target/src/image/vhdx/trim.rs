@@ -39,7 +39,7 @@ impl ContentLayout {
     pub(super) fn end_of_content(&self, file: &dyn BlockFile) -> io::Result<u64> {
         let mut end = self.parts_end;
         scan(file, self.bat.clone(), |index, entry| {
-            // An entry that points past the end of the file is corrupt, and reserves nothing.
+            // Ignore entries that point past the end of the file, since they are corrupt.
             if let Some(offset) = entry.claim().filter(|offset| *offset < self.len) {
                 let length = if self.shape.block_of(index).is_some() { self.shape.block_size() } else { MIB };
                 end = end.max(offset.saturating_add(length));
@@ -49,7 +49,8 @@ impl ContentLayout {
         Ok(end)
     }
 
-    /// The end of the first block or bitmap whose data does not fit into the file.
+    /// Detects truncation: returns the end offset of the first block or bitmap whose data extends past the
+    /// end of the file.
     ///
     /// # Errors
     /// Fails if the BAT cannot be read.

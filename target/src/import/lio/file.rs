@@ -21,7 +21,7 @@ impl Attributes {
     }
 }
 
-/// A value as rtslib passes it to the kernel.
+/// Converts a JSON value to the string that rtslib would pass to the kernel.
 pub(super) fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

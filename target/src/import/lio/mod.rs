@@ -210,7 +210,8 @@ impl Reader<'_> {
                     target.alias = Some(value).filter(|alias| !alias.is_empty());
                     continue;
                 }
-                // The kernel declares the value of MaxXmitDataSegmentLength as its MaxRecvDataSegmentLength.
+                // Ignore this setting. At login, LIO sends the configured MaxXmitDataSegmentLength as its
+                // MaxRecvDataSegmentLength.
                 "MaxRecvDataSegmentLength" => continue,
                 "MaxXmitDataSegmentLength" => {
                     login::set(&mut target.login, "MaxRecvDataSegmentLength", &value)
@@ -259,7 +260,7 @@ impl Reader<'_> {
         Ok((number, settings.clone()))
     }
 
-    /// Returns `None` for an initiator that cannot log in.
+    /// Converts a LIO ACL to an access list entry. Returns `None` for an initiator that cannot log in.
     fn initiator(
         &mut self,
         acl: &Acl,
@@ -318,7 +319,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the CHAP credentials from `rest`. Any other member is a problem unless it is in `known`.
+    /// Reads the CHAP credentials from `rest`. Reports an import error for any other JSON member that is not
+    /// in `known`.
     fn credentials(&mut self, rest: &Rest, prefix: &str, known: &[&str], place: &str) -> Chap {
         let keys = CREDENTIALS.map(|key| format!("{prefix}{key}"));
         let known: Vec<_> = keys.iter().map(String::as_str).chain(known.iter().copied()).collect();

@@ -48,7 +48,7 @@ fn invalid_or_unsupported_settings_are_refused() {
 }
 
 #[test]
-fn equal_portal_groups_are_merged() {
+fn tpgs_with_identical_settings_are_imported_as_one_target() {
     let host = Host::new();
     let with_second = |key: &str, value: Value| {
         host.read(&changed(|file| {
@@ -68,12 +68,12 @@ fn equal_portal_groups_are_merged() {
 }
 
 #[test]
-fn lun_size_is_imported_only_if_image_file_is_missing() {
+fn size_is_imported_only_for_images_that_must_be_created() {
     let setup = Host::new().read(&SAVECONFIG.replace("a.img", "new.img")).unwrap();
     assert_eq!(setup.targets[0].luns.values().map(|lun| lun.size).collect::<Vec<_>>(), [Some(1 << 20), None]);
 }
 
-/// The target's LUN and its write protection, by the number that an initiator sees.
+/// Maps each LUN number that an initiator sees to the target's LUN number and a write-protect flag.
 type View = BTreeMap<u16, (u16, bool)>;
 
 fn view(target: &Target, name: &str, secret: Option<&str>) -> Option<View> {

@@ -1,4 +1,4 @@
-//! Tests that apply to both formats.
+//! Tests that apply to both the LIO and the tgt importer.
 
 mod lio;
 mod tgt;

@@ -82,15 +82,17 @@ fn include_handling_and_target_ids_match_tgt_admin() {
     assert!(only("iqn.d").unwrap_err().contains("no target iqn.d"));
 }
 
+/// `tgt-admin` treats `allow-in-use 1` as if LUN 1 were taken, so the first LUN gets the number 2.
 #[test]
-fn lun_numbering_skips_numeric_value_of_allow_in_use_option() {
+fn lun_numbering_reproduces_tgt_admin_allow_in_use_quirk() {
     let host = Host::new();
     let text = "<target iqn.a>\n<backing-store @DIR@/a.img>\nallow-in-use 1\n</backing-store>\n</target>";
     assert_eq!(naas(&host.read(&host.expand(text)).unwrap()), ["3000000100000002"]);
 }
 
+/// The secret comes from the target whose name sorts first.
 #[test]
-fn duplicate_chap_user_gets_secret_of_alphabetically_first_target() {
+fn chap_user_defined_in_two_targets_gets_a_single_secret() {
     let text = "<target iqn.b>\nincominguser u second\n</target>\n<target iqn.a>\nincominguser u 'fir$t\\#'\n</target>";
     let setup = Host::new().read(text).unwrap();
     assert_eq!(setup.targets.iter().map(|it| &*it.chap.users[0].secret).collect::<Vec<_>>(), ["fir$t#"; 2]);

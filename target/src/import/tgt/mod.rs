@@ -108,7 +108,7 @@ impl Reader<'_> {
         self.report.keep(&line.place, tid)
     }
 
-    /// The target without its LUNs.
+    /// Converts a `<target>` block, except for its LUNs.
     fn target(&mut self, name: &str, block: &Block, default_driver: Option<&Setting>) -> Target {
         let mut target = Target { name: name.into(), ..Target::default() };
         if name.is_empty() || name.contains(SHELL_CHARACTERS) || name.contains(char::is_whitespace) {

@@ -43,7 +43,7 @@ fn payload_writes_do_not_overwrite_sector_bitmap_entries_in_bat() {
     disk.close().unwrap();
     assert_eq!(errors_and_leaks(&file), [""; 0]);
     let entry = |index: u64| u64::from_le_bytes(bytes_at(&*file, 3 * MIB + index * 8, 8).try_into().unwrap());
-    assert_eq!((entry(128), entry(257)), (0, 0), "the entries of the bitmaps stay empty");
+    assert_eq!((entry(128), entry(257)), (0, 0), "the BAT's bitmap entries were changed");
     assert_ne!(entry(129), 0);
     let disk = open(&file);
     for n in places {
@@ -101,12 +101,12 @@ fn zeroing_frees_blocks_and_host_space() {
     assert_eq!(disk.block_status(4 * MIB, 512).unwrap(), (BlockStatus::Deallocated, 512));
     let taken = file.allocated();
     disk.flush().unwrap();
-    assert!(file.allocated() < taken, "the space went back to the host");
+    assert!(file.allocated() < taken, "no host space was freed");
     disk.close().unwrap();
     // Closing truncated the last block's slot, so the only leak is block 1's slot in the middle of the file.
     assert_eq!(errors_and_leaks(&file), ["1 MiB of the file are unreferenced"]);
     let entry = |index: u64| bytes_at(&*file, 3 * MIB + index * 8, 8);
-    assert_eq!(entry(1), 2_u64.to_le_bytes(), "zero, with an offset of zero");
+    assert_eq!(entry(1), 2_u64.to_le_bytes(), "expected BAT state ZERO with offset 0");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn nonblocking_read_succeeds_only_after_bat_page_is_cached() {
     let file = created(&options(4 * MIB, MIB));
     let disk = open(&file);
     let mut buf = [9; 512];
-    assert!(!disk.read_cached_at(&mut buf, 0).unwrap(), "the table's page is not in memory yet");
+    assert!(!disk.read_cached_at(&mut buf, 0).unwrap(), "read succeeded with an uncached BAT page");
     write(&*disk, 0, &[1; 512]);
     assert!(disk.read_cached_at(&mut buf, 0).unwrap());
     assert_eq!(buf, [1; 512]);
@@ -210,7 +210,7 @@ fn nonblocking_read_succeeds_only_after_bat_page_is_cached() {
 }
 
 #[test]
-fn map_refuses_range_split_between_child_and_parent() {
+fn range_spanning_child_and_parent_has_no_host_file_mapping() {
     let parent = created(&options(4 * MIB, MIB));
     let disk = open(&parent);
     write(&*disk, 0, &[1; 4096]);
@@ -226,7 +226,7 @@ fn map_refuses_range_split_between_child_and_parent() {
         assert_eq!((place(512, 1024, access), place(1536, 1024, access)), (None, None), "mixed ranges");
     }
     assert_eq!(bytes_at(&*parent, place(2048, 2048, Access::ReadOnly).unwrap(), 2048), [1; 2048]);
-    assert_eq!(place(2048, 2048, Access::ReadWrite), None, "this write must set bits");
+    assert_eq!(place(2048, 2048, Access::ReadWrite), None, "mapped parent data for writing");
 }
 
 #[test]
@@ -246,8 +246,9 @@ fn truncated_file_is_refused() {
     }
 }
 
+/// The file omits the part of the last block that lies past the end of the virtual disk.
 #[test]
-fn last_block_may_omit_bytes_past_disk_end() {
+fn image_with_short_last_block_is_valid() {
     let file = created(&options(5 * MIB, 4 * MIB));
     let disk = open(&file);
     write(&*disk, 4 * MIB, &vec![7; 1 << 20]);
@@ -318,7 +319,7 @@ fn non_vhdx_file_is_refused() {
 }
 
 #[test]
-fn leaked_slots_are_reused() {
+fn leaked_file_space_is_reused_for_new_blocks() {
     let file = created(&options(64 * MIB, MIB));
     let disk = open(&file);
     for block in 0..8 {
@@ -340,10 +341,10 @@ fn leaked_slots_are_reused() {
     disk.flush().unwrap();
     for block in 20..24 {
         write(&*disk, block * MIB + 4096, &[1; 512]);
-        assert_eq!(read(&*disk, block * MIB, 4096), [0; 4096], "nothing old comes to light");
+        assert_eq!(read(&*disk, block * MIB, 4096), [0; 4096], "new block has stale data");
     }
     disk.close().unwrap();
-    assert_eq!(file.len().unwrap(), len, "in the places of the forgotten blocks");
+    assert_eq!(file.len().unwrap(), len, "the leaked space was not reused");
     assert_eq!(errors_and_leaks(&file), [""; 0]);
     let disk = open(&file);
     for block in 20..24 {

@@ -34,7 +34,7 @@ fn concurrent_writers_allocate_block_once() {
         assert_eq!(read(&*disk, block * MIB + n * 4096, 4096), stamp(block, n));
     }
     disk.close().unwrap();
-    assert_eq!(file.len().unwrap(), (4 + BLOCKS) * MIB, "one place for each block");
+    assert_eq!(file.len().unwrap(), (4 + BLOCKS) * MIB, "expected one allocation per block");
     assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
 
@@ -82,7 +82,7 @@ fn reads_never_see_another_blocks_data_when_space_is_reused() {
     });
     disk.close().unwrap();
     assert!(check(&file).is_sound());
-    assert!(file.len().unwrap() < 200 * MIB, "places are used again");
+    assert!(file.len().unwrap() < 200 * MIB, "freed space was not reused");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn racing_first_writes_to_a_block_allocate_it_only_once() {
     let file = created(&options(64 * MIB, MIB));
     let gate = GateFile::new(&file);
     let disk = gate.open();
-    // Both writers wait for the BAT page, and both find the block unallocated.
+    // Stall the read of the BAT page, so that both writers find the block unallocated.
     gate.hold(Kind::Read, 3 * MIB..4 * MIB);
     thread::scope(|scope| {
         for n in 0..2 {

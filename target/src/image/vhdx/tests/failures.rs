@@ -22,9 +22,9 @@ fn try_write(disk: &dyn Disk, block: u64) -> Result<(), DiskError> {
 #[test]
 fn flush_syncs_file_at_most_once() {
     let (_, probe, disk) = probe(2000);
-    assert_eq!(probe.syncs(), 0, "opening a clean file changes nothing");
+    assert_eq!(probe.syncs(), 0, "opening a clean file caused a sync");
     try_write(&*disk, 0).unwrap();
-    assert_eq!(probe.syncs(), 3, "the first change starts a session: log, header, header");
+    assert_eq!(probe.syncs(), 3, "the first write must sync the log and both headers");
     for count in [1, 10, 600, 1] {
         for block in 0..count {
             try_write(&*disk, (block * 7 + count * 3) % 2000).unwrap();
@@ -34,20 +34,20 @@ fn flush_syncs_file_at_most_once() {
         assert_eq!(probe.syncs(), 1);
     }
     disk.flush().unwrap();
-    assert_eq!(probe.syncs(), 0, "nothing was written since the last flush");
+    assert_eq!(probe.syncs(), 0, "a flush with no new writes caused a sync");
     try_write(&*disk, 3).unwrap();
     disk.flush().unwrap();
-    assert_eq!(probe.syncs(), 1, "a block that has its place");
+    assert_eq!(probe.syncs(), 1, "flushing an overwrite must sync once");
     disk.write_zeroes(3 * MIB, MIB, true).unwrap();
     assert_eq!(probe.syncs(), 0);
     disk.flush().unwrap();
     assert_eq!(probe.syncs(), 1);
     disk.close().unwrap();
-    assert_eq!(probe.syncs(), 3, "pages in place, header, header");
+    assert_eq!(probe.syncs(), 3, "close must sync the table pages and both headers");
 }
 
 #[test]
-fn flush_after_write_to_reused_slot_syncs_once() {
+fn reusing_freed_block_space_needs_no_extra_sync() {
     let (_, probe, disk) = probe(64);
     try_write(&*disk, 0).unwrap();
     disk.flush().unwrap();
@@ -57,7 +57,7 @@ fn flush_after_write_to_reused_slot_syncs_once() {
     disk.flush().unwrap();
     probe.syncs();
     try_write(&*disk, 2).unwrap();
-    assert_eq!(bytes_at(&*probe, 4 * MIB, 1), [3], "the place of block 0");
+    assert_eq!(bytes_at(&*probe, 4 * MIB, 1), [3], "block 0's space was not reused");
     disk.flush().unwrap();
     assert_eq!(probe.syncs(), 1);
 }
@@ -89,7 +89,7 @@ fn failed_payload_write_leaves_block_unallocated() {
     assert_eq!(read(&*disk, MIB, 512), [0; 512]);
     disk.flush().unwrap();
     probe.set(Some(Fault::Write(4 * MIB, u64::MAX, ErrorKind::Other)));
-    assert!(matches!(try_write(&*disk, 1), Err(DiskError::Write(_))), "payload does not poison");
+    assert!(matches!(try_write(&*disk, 1), Err(DiskError::Write(_))), "expected a write error");
     probe.set(None);
     try_write(&*disk, 1).unwrap();
     disk.close().unwrap();
@@ -136,7 +136,7 @@ fn disk_serves_only_reads_after_metadata_write_or_sync_fails() {
         assert_eq!(flushed.is_ok(), matches!(fault, Fault::Write(BAT, ..)), "{fault:?}");
         probe.set(None);
         assert!(matches!(try_write(&*disk, 0), Err(DiskError::Poisoned)));
-        assert!(matches!(disk.flush(), Err(DiskError::Poisoned)), "a second sync would answer success");
+        assert!(matches!(disk.flush(), Err(DiskError::Poisoned)), "the disk is not poisoned");
         assert!(matches!(disk.write_zeroes(0, MIB, true), Err(DiskError::Poisoned)));
         assert_eq!(read(&*disk, 0, 1), [1]);
         assert!(disk.close().is_err());
@@ -216,7 +216,7 @@ fn failed_resize_of_fixed_disk_releases_space() {
     let shared: Arc<dyn BlockFile> = probe;
     let identity = super::super::identity(&shared).unwrap();
     super::super::resize(&shared, 64 * MIB, &env()).unwrap_err();
-    assert_eq!(super::super::identity(&shared).unwrap(), identity, "its children know that");
+    assert_eq!(super::super::identity(&shared).unwrap(), identity, "the data write GUID changed");
     assert_eq!(file.len().unwrap(), before);
     assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
@@ -255,10 +255,10 @@ fn image_with_overlapping_blocks_rejects_writes() {
     assert!(matches!(try_write(&*disk, 1), Err(DiskError::Corrupt(_))));
     try_write(&*disk, 7).unwrap_err();
     assert_eq!(read(&*disk, 2 * MIB, 1), [3]);
-    disk.close().expect("nothing that was written can be lost");
+    disk.close().expect("close failed although no write was accepted");
 }
 
-/// A BAT entry that points past the end of the file would overlap a block that is allocated later.
+/// If the entry were accepted, a block appended to the file later could overlap the entry's block.
 #[test]
 fn bat_entry_pointing_past_end_of_file_is_refused() {
     // 512 entries in a page: block 600 is in the second page, 5 in the first.

@@ -17,7 +17,7 @@ fn maximum_size_disk_is_writable_at_start_middle_and_end() {
         let block = block * MIB;
         let file = created(&CreateOptions { logical_sector: Some(sector), ..options(SIZE, block) });
         let disk = opened(&file);
-        assert_eq!(disk.bat.resident(), 0, "opening reads nothing of the table");
+        assert_eq!(disk.bat.resident(), 0, "opening the image cached BAT pages");
         let places = [0, 4 << 30, (4 << 30) - 4096, SIZE / 2 - 4096, SIZE - 4096];
         for (n, at) in (1..).zip(places) {
             write(&disk, at, &[n; 4096]);
@@ -36,8 +36,8 @@ fn maximum_size_disk_is_writable_at_start_middle_and_end() {
     }
 }
 
-/// Counts bytes read, not time. A clean open reads the BAT at most once, and an open after a crash at most
-/// twice, however full it is.
+/// Opening reads even a fully populated BAT at most once, or twice after a crash. The test measures the cost
+/// in bytes read rather than in time.
 #[test]
 fn open_reads_bat_once_if_clean_and_twice_after_crash() {
     let file = created(&options(SIZE, 32 * MIB));

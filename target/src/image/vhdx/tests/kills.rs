@@ -141,8 +141,9 @@ fn first_byte(process: &Arc<KillableFile>) -> u8 {
     sector[0]
 }
 
+/// After the sidecar file starts failing, the process is killed at each step of the next write.
 #[test]
-fn earlier_writes_survive_process_kill_after_sidecar_failure() {
+fn sidecar_write_error_does_not_lose_earlier_writes() {
     let survivor = (0..50).find(|changes| {
         let first = KillableFile::new(created(&options(8 * MIB, MIB)), None, u64::MAX);
         let disk = first.open(&Lineage::none()).unwrap();
@@ -157,7 +158,7 @@ fn earlier_writes_survive_process_kill_after_sidecar_failure() {
 }
 
 #[test]
-fn write_survives_kill_on_host_without_boot_id() {
+fn write_survives_process_kill_if_boot_id_is_unavailable() {
     #[derive(Debug)]
     struct NoBootId;
     impl Environment for NoBootId {

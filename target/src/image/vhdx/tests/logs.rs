@@ -17,7 +17,7 @@ fn replayed(file: &Arc<MemoryFile>) -> Vec<u8> {
     assert_eq!(first_bytes(&*disk), read_only);
     drop(disk);
     let info = super::super::inspect(&(Arc::clone(file) as Arc<dyn BlockFile>)).unwrap();
-    assert_eq!(info.log.as_deref(), Some("clean"), "replayed once and for all");
+    assert_eq!(info.log.as_deref(), Some("clean"), "the log is not clean after replay");
     assert_eq!(first_bytes(&*open(file)), read_only);
     read_only
 }
@@ -221,10 +221,10 @@ fn entry_with_invalid_descriptor_or_data_sector_is_refused() {
         refusal(&dirty(&[(0, bytes)]))
     };
     assert!(spoil(64).contains("unknown signature"));
-    assert!(spoil(64 + 24).contains("another entry"), "sequence of the descriptor");
-    assert!(spoil(4096).contains("another entry"), "signature of the data sector");
-    assert!(spoil(4096 + 4).contains("another entry"), "upper half of its sequence");
-    assert!(spoil(8191).contains("another entry"), "lower half of its sequence");
+    assert!(spoil(64 + 24).contains("another entry"), "bad descriptor sequence not reported");
+    assert!(spoil(4096).contains("another entry"), "bad data sector signature not reported");
+    assert!(spoil(4096 + 4).contains("another entry"), "bad SequenceHigh not reported");
+    assert!(spoil(8191).contains("another entry"), "bad SequenceLow not reported");
     // Build an entry with two data descriptors but only one data sector.
     let mut bytes = entry(5, 0, &[1, 2], 9).bytes();
     bytes.truncate(8192);
@@ -338,7 +338,7 @@ fn repair_replays_log() {
 }
 
 #[test]
-fn repair_keeps_block_device_length() {
+fn repair_succeeds_on_device_that_cannot_be_truncated() {
     let file = created(&options(4 * MIB, MIB));
     file.set_len(12 * MIB).unwrap();
     let probe = ProbeFile::new(&file);
@@ -349,7 +349,7 @@ fn repair_keeps_block_device_length() {
 }
 
 #[test]
-fn replay_of_zero_descriptor_allocates_no_space() {
+fn replaying_a_zeroed_range_allocates_no_space() {
     let zeros = RawEntry { changes: vec![Change::Zero(BLOCK, 8192)], ..entry(1, 0, &[], 0) };
     let probe = ProbeFile::new(&dirty(&[(0, zeros.bytes())]));
     probe.set(Some(Fault::Reserve(BLOCK, io::ErrorKind::StorageFull)));
