@@ -43,7 +43,7 @@ impl Leaving {
         waited.unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
-    /// Prevents a second open of an image that is not closed yet.
+    /// Checks that `path` is not the image of a removed LUN that is still open.
     ///
     /// # Errors
     /// Returns a conflict if `path` is such an image.
@@ -72,8 +72,8 @@ impl Leaving {
         let (told, closing) = oneshot::channel();
         let (leaving, runtime) = (self.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
-            // Wait before unlocking the state directory. A fence may still be writing the reservation record,
-            // and the next server to open the LUN would miss that fence.
+            // Wait before unlocking the state directory. A command that fences an initiator may still be
+            // writing the reservation record, and the next server to open the LUN would miss that change.
             runtime.block_on(remaining.ended());
             // Retry until I/O has drained: closing with I/O in flight could lose acknowledged writes.
             let disk = loop {

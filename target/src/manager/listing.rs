@@ -140,8 +140,8 @@ impl Manager {
             // Skip stalled files: each listing would leave another thread blocked on them.
             let file = files.first().filter(|file| !file.is_device() && state != State::Stalled);
             if let Some(key) = file.and_then(|file| file.key().ok()) {
-                // Keep a reference only to a read-only LUN. A writable LUN's files must not be held open,
-                // since a snapshot may be replacing them.
+                // Keep a reference to the LUN only if it is read-only. A writable LUN's files must not be
+                // held open, since a snapshot may be replacing them.
                 let reader = lun.disk.geometry().read_only.then(|| lun.clone());
                 devices.entry(key.device).or_default().push((at.clone(), reader, path.clone(), own));
             }

@@ -242,8 +242,8 @@ impl Manager {
         }
     }
 
-    /// The `Scope` to lock for a new LUN's storage: its image, which another change may be opening, or the
-    /// logical unit that `same_as` names.
+    /// The `Scope` to lock while adding the LUN `new`. This is either its image, which another request may be
+    /// opening, or the logical unit that `same_as` names.
     pub(super) fn source(&self, new: &model::NewLun) -> Option<Scope> {
         match (&new.path, &new.same_as) {
             (Some(path), _) => Some(Scope::image(path)),
@@ -251,7 +251,8 @@ impl Manager {
         }
     }
 
-    /// Serves an opened LUN, if `change` is still valid. On failure the LUN is closed.
+    /// Starts serving an opened LUN, unless a concurrent removal has invalidated `change`. On failure the LUN
+    /// is closed.
     pub(crate) async fn serve_lun(
         &self,
         target: &IscsiName,
@@ -280,7 +281,8 @@ impl Manager {
         };
         match adding.await {
             Ok(()) => {
-                // Logged-in sessions now see a new disk, so store the known disks.
+                // Logged-in sessions now see a new disk, so save which disk each initiator knows under each
+                // LUN number.
                 self.server.known_disks_savers().save_one().await;
                 Ok(lun)
             }

@@ -27,8 +27,8 @@ const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Group {
     store: GroupStore,
     pub(super) gateway: String,
-    /// Two copies of the shared settings: this server's local settings at startup, and the settings last
-    /// applied to the group through this server.
+    /// Two versions of the settings that gateways share: the version in this server's local configuration at
+    /// startup, and the version last applied to the group through this server.
     pub(super) own: Mutex<[Stored; 2]>,
     pub(super) report: Mutex<Report>,
 }
@@ -174,8 +174,8 @@ impl Group {
         spec.check_rbd()?;
         let new = Stored::of(&spec)?;
         new.parse()?;
-        // Check the LUN numbers first. Otherwise running gateways would remove the old LUNs, and then refuse
-        // the new ones.
+        // Check for reused LUN numbers before storing the configuration. Otherwise running gateways would
+        // remove the old LUNs, and then refuse the new ones.
         spec.ceph = CephSpec {
             client,
             gateway: Some(String::new()),

@@ -218,8 +218,8 @@ impl Manager {
     }
 }
 
-/// Reports the health of a LUN's NBD server. Losing the server needs no `Block`, because the backend then
-/// rejects requests itself.
+/// Reports the health of a LUN's NBD server. If the NBD server is lost, the result does not block I/O,
+/// because the backend then rejects requests itself.
 fn server_finding(backend: &NbdBackend) -> Finding {
     let Some(failure) = backend.failure() else {
         let reason = "a write or flush has failed, and writes are rejected until it is reopened".into();

@@ -93,7 +93,8 @@ impl Manager {
         access: Option<&AccessRules>,
         luns: &Luns,
     ) -> Result<(), String> {
-        // In a gateway group, only the shared history decides, so that all gateways reach the same result.
+        // Skip this local check in a gateway group. Gateways use only their shared history of LUN numbers, so
+        // that they all reach the same result.
         if self.configuration.group.is_some() {
             return Ok(());
         }
@@ -158,7 +159,7 @@ impl Manager {
         .await
     }
 
-    /// The numbers under which initiators may have seen a disk other than the one at `path`.
+    /// The LUN numbers under which initiators may have seen a disk other than the image at `path`.
     pub(super) async fn retired_numbers(
         &self,
         target: &IscsiName,
@@ -198,7 +199,8 @@ impl Manager {
         Ok(retired)
     }
 
-    /// The disks that each target has after `plan`. Blocks.
+    /// Predicts which disk each target will have under each LUN number once the reload `plan` is applied.
+    /// Blocks.
     fn disks_after(&self, plan: &Plan, config: &ServeSpec) -> Vec<(IscsiName, Luns)> {
         let served = self.inventoried();
         let find = |address: &LunAddress| {

@@ -27,7 +27,7 @@ impl Manager {
         found.ok_or_else(|| Refusal::absent(format!("there is no target {target}")))
     }
 
-    /// Opens LUN `number` of `target`. The duplicate check also covers `others`, the LUNs that are already
+    /// Opens LUN `number` of `target`. It must not duplicate a served LUN, nor any of `others`, which are
     /// open but not yet served.
     pub(crate) async fn open(
         &self,
@@ -97,7 +97,7 @@ impl Manager {
         self.open_beside((target, logins), number, spec, served).await
     }
 
-    /// As [`Self::open_image`], checking for duplicates against `served`.
+    /// As [`Self::open_image`], but checks that the new LUN duplicates none of the LUNs in `served`.
     pub(crate) async fn open_beside(
         &self,
         (target, logins): (&IscsiName, &Logins),

@@ -1,4 +1,4 @@
-//! The changes that work differently on RBD LUNs.
+//! The RBD-specific parts of administrative requests, such as opening, growing and snapshotting a LUN.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -166,8 +166,8 @@ impl Manager {
         reverted
     }
 
-    /// Rejects changes to a target's CHAP users, initiators or LUN masks if gateways share the target without
-    /// the `group` setting. Ceph would still hold the old rules, so this gateway would be refused at its next
+    /// Rejects changes to a target's CHAP users, initiators or LUN masks on a gateway that has no `group`
+    /// setting. Ceph would still store the old access rules, and the mismatch would fail this gateway's next
     /// start.
     pub(crate) fn check_group_logins(
         &self,

@@ -120,7 +120,8 @@ impl Manager {
             }
             let is_renamed = !renamed.is_empty();
             self.show_renames(renamed).await;
-            // Update the LUN number history with the new image names, and recreate it if it was deleted.
+            // Record the new names of renamed RBD images in the LUN number history. This also recreates the
+            // history if it was deleted.
             if (is_renamed || group.is_none())
                 && let Err(refusal) = self.record_all(&self.configuration.active()).await
             {
@@ -174,7 +175,7 @@ impl Manager {
         Ok(self.named(&address.to_string())?.changed())
     }
 
-    /// The scopes of the images that the plan opens.
+    /// The images that the reload `plan` will open, as `Scope`s to lock against concurrent changes.
     async fn images_touched_by(&self, plan: &Plan) -> Result<Vec<Scope>, Refusal> {
         let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
         let finding =
@@ -185,7 +186,8 @@ impl Manager {
         }
     }
 
-    /// The scopes of the targets and LUNs that the plan affects. `images_touched_by` covers the images.
+    /// The targets and LUNs that the reload `plan` affects, as `Scope`s to lock against concurrent changes.
+    /// `images_touched_by` does the same for images.
     fn touched_by(&self, plan: &Plan) -> Vec<Scope> {
         let targets = plan.removed_targets.iter().flat_map(|name| self.touched(name));
         let added = plan.added_targets.iter().map(|(name, _)| Scope::Target(name.clone()));
@@ -361,7 +363,7 @@ impl Manager {
             let own = LunAddress { target: name.clone(), number };
             let place = own.to_string();
             match self.in_use(image, plan, (name, number)) {
-                // Skip the check, since `ctl` has already added the LUN and its image stays open.
+                // Do not check this image, since `ctl` has already added the LUN and the image stays open.
                 Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
                 Ok(None | Some(Use::State)) => {
                     // Ignore `optional` when replacing a served LUN, so that a working LUN is never replaced
@@ -425,15 +427,15 @@ impl Manager {
         if wrong.is_empty() { Ok(broken) } else { Err(Refusal::conflict(lines(&wrong))) }
     }
 
-    /// The LUNs that `ctl` has already added at addresses where the plan adds a LUN, each with the settings
-    /// that `config` has for its address.
+    /// Finds the LUNs that the reload would add, but whose address is taken by a LUN added with `ctl`.
+    /// Returns each existing LUN with the settings that `config` specifies for that address.
     fn taken(&self, plan: &Plan, config: &ServeSpec) -> Vec<(Named, LunSettings)> {
         let added = plan.added_luns.iter().map(|(lun, _)| lun).filter(|lun| plan.keeps(lun));
         let named = |lun: &LunAddress| Some((self.named(&lun.to_string()).ok()?, config.image(lun)?.clone()));
         added.filter_map(named).collect()
     }
 
-    /// Opens the plan's new images, except those that a served LUN still uses.
+    /// Opens the images of the LUNs that the reload adds, except images that a served LUN still uses.
     async fn open_all(&self, plan: &Plan) -> Result<Opened, Refusal> {
         let mut opened = Opened::new();
         match self.open_into(plan, &mut opened).await {
@@ -543,8 +545,8 @@ impl Manager {
             let (was, comes_again) = (self.has(lun, old), self.has(lun, &wanted));
             if fails(lun, self.end_lun(named).await.map(drop)) {
                 let stays = self.named(&lun.to_string()).is_ok();
-                // The removal failed, so skip the replacement if the old LUN is still served or had the same
-                // image. That image is still open, or may lack the last writes.
+                // Removing the old LUN failed. Do not add its replacement if the old LUN is still served, or
+                // if both use the same image, which is still open or may lack the last writes.
                 if stays || comes_again {
                     plan.added_luns.retain(|(added, _)| added != lun);
                     new.put_lun(lun, old.lun(lun).filter(|_| stays).cloned());

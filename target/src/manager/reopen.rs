@@ -101,7 +101,8 @@ struct Plan {
     other: Option<OpenImage>,
     /// The size that the LUN will have, where that is known.
     size: Option<u64>,
-    /// False only if the reopened file is known to be the image that initiators wrote to.
+    /// Whether to treat the LUN's content as replaced. False only if the reopened file is known to be the
+    /// same image as before.
     replaces_content: bool,
 }
 

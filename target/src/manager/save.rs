@@ -396,7 +396,7 @@ impl Manager {
         let named: BTreeSet<_> = spec.images().filter_map(|lun| lun.from.as_deref().map(real)).collect();
         for lun in chains {
             let clone = lun.image().spec.path.clone();
-            // A parent image may be in the directory of any file in `roots`.
+            // `roots` collects the files whose directories are allowed to contain parent images.
             let mut roots = vec![clone.clone()];
             for parent in lun.files(&self.parents).iter().skip(1).map(|file| file.path().to_owned()) {
                 if written.contains(&parent) {
@@ -449,7 +449,8 @@ impl Manager {
     }
 }
 
-/// Whether the file still matches the active configuration where `change` is to be written.
+/// Whether the settings that saving `change` would overwrite are the same in the configuration file as in the
+/// active configuration.
 fn is_unedited(change: &Temporary, file: &ServeSpec, in_force: &ServeSpec) -> bool {
     match change {
         Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {

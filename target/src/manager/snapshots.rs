@@ -179,7 +179,7 @@ impl Manager {
         luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }).collect()
     }
 
-    /// Finds the target's LUNs whose catalogs cannot be read in time. Blocks.
+    /// Finds the target's writable LUNs for which reading the snapshot catalog times out. Blocks.
     fn hung(&self, target: &IscsiName) -> Hung {
         let start = |named: Named| {
             let call = Call::start(&named.lun.path, named.lun.disk.storage(), |image| {
@@ -197,8 +197,8 @@ impl Manager {
         calls.into_iter().filter_map(failed).collect()
     }
 
-    /// Collects the target's writable LUNs that are not `hung`. With `settles`, first resolves transactions
-    /// that an error left pending. Blocks.
+    /// Collects the target's writable LUNs that are not `hung`. If `settles` is set, first resolves any
+    /// snapshot transactions left pending by an error. Blocks.
     fn group(&self, target: IscsiName, hung: Hung, settles: bool) -> Result<Group, Refusal> {
         let (mut members, mut excluded) = (Vec::new(), Vec::new());
         for named in self.writable_luns(&target).into_iter().filter(|named| !hung.contains_key(&named.number))
@@ -232,7 +232,7 @@ impl Manager {
     fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), Refusal> {
         let target = self.target(target)?;
         let touched = self.touched(&target);
-        // Check for hung LUNs before the change begins, so that this wait blocks no other change.
+        // Check for hung LUNs before locking the target, so that waiting for them blocks no other change.
         let hung = self.hung(&target);
         let change = self.changes.begin(touched.clone())?;
         if self.touched(&target) != touched {

@@ -198,7 +198,8 @@ impl Manager {
         Ok((self.still(named)?, change))
     }
 
-    /// Checks that the LUN was not replaced between its lookup and the start of the change.
+    /// Looks up the LUN `before` again once a `Change` has locked it. Fails if it was removed or replaced in
+    /// between.
     pub(super) fn still(&self, before: Named) -> Result<Named, Refusal> {
         let now = self.named(&before.name())?;
         if Arc::ptr_eq(&now.lun, &before.lun) {
@@ -276,7 +277,7 @@ impl Manager {
         all.filter(|(own, _)| wanted(own)).map(|(own, lun)| (own.to_string(), lun)).collect()
     }
 
-    /// Every LUN in the inventory.
+    /// The LUNs of all served targets, each with its address.
     pub(crate) fn inventoried(&self) -> Vec<(LunAddress, Arc<PreparedLun>)> {
         let inventory = self.inventory();
         let all = inventory.values().flat_map(|target| {

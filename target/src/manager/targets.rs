@@ -187,8 +187,8 @@ impl Manager {
         luns.filter(|(number, _)| numbers.contains(number)).map(|(_, lun)| lun).collect()
     }
 
-    /// Serves a new target with its opened LUNs, if `change` is still valid. [`Self::keep_ports`] must have
-    /// been called. On failure the LUNs are closed.
+    /// Starts serving a new target with its opened LUNs, unless a concurrent removal has invalidated
+    /// `change`. [`Self::keep_ports`] must have been called. On failure the LUNs are closed.
     pub(crate) async fn serve_target(
         &self,
         mut target: ServedTarget,

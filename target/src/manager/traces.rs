@@ -56,7 +56,7 @@ fn told(pdu: &TracedPdu, data: bool) -> model::TracedPdu {
     }
 }
 
-/// Describes the sender's registration and the LUN's reservation.
+/// Describes whether the initiator of a traced command is registered, and who holds the LUN's reservation.
 fn standing(Standing { relation, reservation }: &Standing) -> String {
     let sender = match (relation, reservation) {
         (Relation::Stranger, _) => "the sender is not registered",

@@ -59,8 +59,8 @@ impl Manager {
         self.server.reports(target, number).is_some_and(|reports| reports.earlier_record().is_some())
     }
 
-    /// Waits briefly for pending reservation changes to be confirmed, because another gateway may have just
-    /// completed one.
+    /// Waits briefly until all gateways have reported that they enforce each LUN's latest reservation change,
+    /// which another gateway may have only just completed.
     async fn await_reports(&self) {
         let (mut luns, deadline) = (self.inventoried(), Instant::now() + REPORT_TIMEOUT);
         loop {

@@ -120,7 +120,7 @@ impl Wake for Shared {
     }
 }
 
-/// The part of a loop that belongs to the thread that runs it.
+/// The event loop state that is accessed only by the thread currently running the loop.
 pub(super) struct EventLoop {
     pub(super) shared: Arc<Shared>,
     pub(super) calls: VecDeque<Box<dyn Call>>,

@@ -38,7 +38,7 @@ impl Sockets {
         self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the token and the flags of a new socket. Tokens start at 1.
+    /// Allocates the epoll token and the readiness flags for a new socket. Tokens start at 1.
     pub(super) fn add(&self) -> (u64, Arc<Readiness>) {
         let (token, readiness) = (self.last_token.fetch_add(1, Relaxed) + 1, Arc::default());
         self.lock().insert(token, Arc::clone(&readiness));

@@ -50,7 +50,7 @@ async fn eventually_makes(reactor: &Reactor, storage: u64) -> bool {
 }
 
 #[tokio::test]
-async fn hung_call_does_not_stop_inline_calls_to_other_storage() {
+async fn event_loop_serves_other_disks_while_one_disk_hangs() {
     let reactor = Reactor::start(Handle::current()).unwrap();
     let (release, released) = mpsc::channel::<()>();
     assert!(makes(&reactor, 1, move || assert!(released.recv().is_err())).await);
@@ -85,7 +85,7 @@ async fn drop_cancels_task_and_stops_reactor_threads() {
 }
 
 #[test]
-fn call_outside_event_loop_is_not_run_inline() {
+fn blocking_call_is_offloaded_when_there_is_no_event_loop() {
     let (made, result) = mpsc::channel();
     defer(Box::new(Probe { storage: 1, made, work: Box::new(|| ()) }));
     assert_eq!(result.try_recv(), Ok(false));

@@ -16,7 +16,7 @@ use super::event_loop::{Call, EventLoop};
 /// by at most two ticks.
 pub(crate) const TICK: Duration = Duration::from_millis(2);
 
-/// How long a call must hang before a new standby is started.
+/// How long a blocking call must hang before a new standby thread is started.
 const REPLACE_AFTER: Duration = Duration::from_millis(500);
 
 /// Once this many calls are hung, no further standby thread is started.
@@ -137,7 +137,8 @@ impl Watchdog {
         if was_sleeping {
             self.woken.notify_one();
         }
-        // A panic drops the call's completer, which fails its request.
+        // Ignore a panic in the call. Unwinding drops the call's completion handle, which fails the I/O
+        // request.
         drop(catch_unwind(AssertUnwindSafe(|| call.run(is_alone))));
         let mut state = self.lock();
         if state.sequence == sequence

@@ -87,7 +87,7 @@ pub enum ChangeError {
         number: u16,
         /// The time waited.
         waited: Duration,
-        /// As in [`RemovedLun`].
+        /// Whether no other target exports the logical unit, as in [`RemovedLun`].
         last: bool,
         /// The I/O that is still running.
         remaining: Remaining,
@@ -111,7 +111,7 @@ pub enum ChangeError {
         target: IscsiName,
         /// Number of remaining sessions.
         sessions: usize,
-        /// As in [`RemovedTarget`].
+        /// The LUNs that only the removed target exported, as in [`RemovedTarget`].
         last: Vec<u16>,
         /// The operations that are still running.
         remaining: Remaining,
@@ -218,8 +218,8 @@ impl ServerHandle {
         Ok(())
     }
 
-    /// Loads the stored state of new logical units, then takes the change lock. Retries if a concurrent
-    /// removal has made the loaded state stale.
+    /// Loads the stored state of new logical units, then takes the lock that serializes configuration
+    /// changes. Retries if a concurrent removal has made the loaded state stale.
     async fn load(
         &self,
         plan: impl Fn(&Topology) -> Result<LoadPlan, ChangeError>,
@@ -333,8 +333,8 @@ impl ServerHandle {
         }
     }
 
-    /// Returns a flag that becomes true once these sessions have no tasks left on the removed unit and no
-    /// medium or reservation change is running.
+    /// Starts draining the removed `unit`. The returned flag becomes true once `sessions` have no tasks left
+    /// on the unit, and neither its medium nor its reservations are being changed.
     fn leaving(
         &self,
         unit: Arc<Unit>,

@@ -19,7 +19,7 @@ pub(super) struct DataInPiece {
     pub(super) acknowledge: Option<TargetTransferTag>,
 }
 
-/// The position and flags of a piece that was sent.
+/// The position and flags of a Data-In PDU that was sent.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     offset: usize,
@@ -142,7 +142,7 @@ impl DataInTransfer {
         plausible
     }
 
-    /// Whether a piece requested an acknowledgement with this tag.
+    /// Whether a Data-In PDU was sent that requested a DataACK with the transfer tag `ttt`.
     pub(super) fn awaits_acknowledgment(&self, ttt: TargetTransferTag) -> bool {
         self.history.iter().any(|sent| sent.acknowledge == Some(ttt))
     }
@@ -184,7 +184,7 @@ mod tests {
         let sent: Vec<_> = std::iter::from_fn(|| transfer.next_piece(30, 40, || TAG)).collect();
         assert_eq!(sent.len(), 5);
         let asks: Vec<_> = sent.iter().map(|piece| piece.acknowledge.is_some()).collect();
-        assert_eq!(asks, [false, true, false, true, false], "once for each sequence but the last");
+        assert_eq!(asks, [false, true, false, true, false], "wrong A bits in the Data-In PDUs");
         assert_eq!(transfer.replica(DataSn(1)).as_ref(), Some(&sent[1]));
         assert_eq!(transfer.run(1, 0), Some(1..5));
         assert_eq!(transfer.run(1, 2), Some(1..3));
@@ -204,7 +204,7 @@ mod tests {
         let again: Vec<_> = std::iter::from_fn(|| transfer.next_piece(10, 40, || TAG)).collect();
         let places: Vec<_> = again.iter().map(|p| (p.data_sn.0, p.buffer_offset, p.data.len())).collect();
         assert_eq!(places, [(3, 70, 10), (4, 80, 10), (5, 90, 10)]);
-        assert!(again[0].is_final, "it ends the sequence that the third piece had begun");
+        assert!(again[0].is_final, "the first resent PDU must end the open sequence");
     }
 
     fn pieces(len: usize, segment_max: u32, burst_max: u32) -> Vec<(u32, usize, bool)> {

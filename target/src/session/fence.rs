@@ -29,11 +29,11 @@ struct Fence {
 enum State {
     /// Earlier responses are not all acknowledged.
     Waiting(Box<Item>),
-    /// Sent with this StatSN.
+    /// The fenced response was sent with this StatSN.
     Sent(StatSn),
 }
 
-/// A response that came after a fence.
+/// A response that is queued behind a response fence.
 #[derive(Debug)]
 struct Deferred {
     cid: Cid,

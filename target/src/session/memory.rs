@@ -75,7 +75,7 @@ pub(super) fn is_exempt(command: &ScsiCommand) -> bool {
     RESERVE_OUT.contains(command.cdb[0]) && command.expected_data_transfer_length <= RESERVATION_LIST_LEN_MAX
 }
 
-/// The memory of one command's write data.
+/// The shares of the server's memory budget that are reserved for one command's write data.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     pub(super) unsolicited: Option<Lease>,
@@ -83,8 +83,8 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// Attaches the leases to `data`, so that the memory stays charged even if `data` outlives its task and
-    /// its session.
+    /// Moves the leases into `data`, so that it counts against the memory budget even if it outlives its task
+    /// and its session.
     pub(super) fn attach(&mut self, data: &mut [Bytes]) {
         struct Leased(Bytes, #[expect(dead_code, reason = "held for its drop")] Leases);
         impl AsRef<[u8]> for Leased {

@@ -190,7 +190,7 @@ pub struct Session {
     /// Task management functions that arrived ahead of earlier commands, and must abort those commands on
     /// arrival.
     cutoffs: Vec<Cutoff>,
-    /// See [`Session::take_serial`].
+    /// Whether the last command was sent at queue depth 1; see [`Session::take_serial`].
     serial: Option<bool>,
     /// The session is being closed.
     ending: bool,
@@ -220,7 +220,8 @@ pub struct NewConnection {
     pub directory: Arc<dyn Directory>,
 }
 
-/// Compares the decoded numbers, because a LUN below 256 has a peripheral and a flat encoding.
+/// Whether `a` and `b` address the same LUN. Compares the decoded numbers, because a LUN below 256 can use
+/// either peripheral or flat space addressing.
 fn is_same_lun(a: Lun, b: Lun) -> bool {
     a.number().ok_or(a) == b.number().ok_or(b)
 }
@@ -291,7 +292,7 @@ impl Session {
         self.open_window();
     }
 
-    /// Sets the LUN to which the memory budget charges the task's solicited data.
+    /// Sets the LUN that the task's solicited data counts against in the server's memory budget.
     pub(crate) fn set_owner(&mut self, handle: TaskHandle, owner: Owner) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.owner = owner;
@@ -688,14 +689,14 @@ impl Session {
         lease.zip(self.memory.as_ref()).is_none_or(|(lease, memory)| memory.is_granted(lease))
     }
 
-    /// The index of the first task that may solicit data. When the session is over its quota, only a task
-    /// whose LUN holds no quota qualifies, so that a hung LUN cannot starve the others.
+    /// The index of the first task that may send R2Ts. Once the session has reached `solicited_bytes_max`, a
+    /// task qualifies only if its LUN uses none of that quota, so that a hung LUN cannot starve other LUNs.
     fn first_within_quota<'a>(&self, tasks: impl IntoIterator<Item = &'a TaskHandle>) -> Option<usize> {
         let (max, mut tasks) = (self.settings.solicited_bytes_max, tasks.into_iter());
         if self.solicited_bytes < max {
             return tasks.next().map(|_| 0);
         }
-        // Cap the excess over the quota only if no server-wide memory budget bounds it.
+        // Without a server-wide memory budget to bound the session, stop at 1.5 times the quota.
         if self.memory.is_none() && self.solicited_bytes >= max + max / 2 {
             return None;
         }

@@ -372,8 +372,8 @@ impl Session {
         immediate: Bytes,
         admission: Admission,
     ) -> Result<(), RejectReason> {
-        // Remove the early data even if the command is rejected, so that the next command with this tag does
-        // not get it.
+        // Take the command's buffered unsolicited data before any check can reject the command, so that a
+        // later command with this tag does not get that data.
         let early_data = self.early_data.remove(&command.itt).unwrap_or_default();
         // RFC 7143 §4.2.2.1: the window does not cover immediate commands, so the target limits them itself.
         let immediate_tasks = self.tasks.values().filter(|task| !task.holds_window_slot && !task.is_hung);
@@ -523,8 +523,8 @@ impl Session {
         Ok(())
     }
 
-    /// Buffers the unsolicited data of a held command. The missing CmdSN may arrive later, on another
-    /// connection.
+    /// Buffers the unsolicited data of a command that waits behind a CmdSN gap. The missing command may still
+    /// arrive on another connection.
     fn keep_early_data(&mut self, cid: Cid, header: &DataOut, data: Bytes) {
         // Buffer no more than the command announced, since only that much was charged to the memory budget.
         let announced =

@@ -298,14 +298,16 @@ impl Session {
         self.trim_stale_tags();
     }
 
-    /// Drops the held commands of a lost connection. The initiator will resend them.
+    /// Drops a lost connection's commands that are waiting behind a CmdSN gap. The initiator will resend
+    /// them.
     fn drop_held_of(&mut self, cid: Cid) {
         for cmd_sn in self.drop_held(|owner, _| owner == cid) {
             self.window.forget(cmd_sn);
         }
     }
 
-    /// Drops the matching held requests and their data. Returns their CmdSNs, which still count as received.
+    /// Drops the requests that wait behind a CmdSN gap and match `drops`, along with their data. Returns
+    /// their CmdSNs, which still count as received.
     pub(super) fn drop_held(&mut self, drops: impl Fn(Cid, &InitiatorHeader) -> bool) -> Vec<CmdSn> {
         let dropped = self.held.extract_if(|_, (cid, _, pdu, _)| drops(*cid, &pdu.header));
         dropped

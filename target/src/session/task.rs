@@ -91,7 +91,7 @@ pub(super) struct Task {
     /// Bytes of the session's solicitation quota that this task holds.
     pub(super) solicited: u64,
     pub(super) leases: Leases,
-    /// The LUN that its solicited data counts against.
+    /// The LUN that the task's solicited data counts against in the server's memory budget.
     pub(super) owner: Owner,
     /// Whether the task's data is exempt from the session's quota and the server's memory budget.
     pub(super) is_exempt: bool,

@@ -21,10 +21,10 @@ use crate::limits;
 /// them on arrival looks the same to the initiator, and also works if one of them never arrives.
 #[derive(Debug)]
 pub(super) struct Cutoff {
-    /// The function's tag, until it is answered.
+    /// The task tag of the task management request; `None` once the function has completed.
     request: Option<InitiatorTaskTag>,
     scope: ManagementScope,
-    /// The function's CmdSN.
+    /// The CmdSN of the task management request.
     before: CmdSn,
 }
 
@@ -98,8 +98,8 @@ impl Session {
 
     fn cut_off(&mut self, request: &TaskManagementRequest, scope: ManagementScope) {
         let (due, last) = (self.window.exp_cmd_sn(), self.window.max_cmd_sn());
-        // Add a `Cutoff` only if earlier commands are still missing. Ignore a CmdSN beyond the command
-        // window, where no command can have been sent.
+        // Add a `Cutoff` only if commands sent before this request have yet to arrive. Add none if the
+        // request's CmdSN is beyond the command window, where no command can have been sent.
         if request.cmd_sn > due && request.cmd_sn <= last.next() {
             self.cutoffs.push(Cutoff { request: Some(request.itt), scope, before: request.cmd_sn });
         }

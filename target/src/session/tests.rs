@@ -354,7 +354,7 @@ fn whole_write(peer: &mut Peer, len: u32) -> (TaskHandle, Vec<Bytes>) {
     let command = ScsiCommand { write: true, ..peer.command(1, len) };
     peer.send(command, &vec![9; len as usize]);
     let Some(Event::Command(request)) = peer.session.poll_event() else { panic!("no command") };
-    (request.task, request.data.expect("all of its data"))
+    (request.task, request.data.expect("the command event lacks the immediate data"))
 }
 
 #[test]
@@ -370,21 +370,21 @@ fn consumed_immediate_data_is_not_redelivered() {
 }
 
 #[test]
-fn unconsumed_immediate_data_is_delivered_once_solicited() {
+fn immediate_data_is_buffered_until_device_server_requests_it() {
     for wanted_first in [false, true] {
         let mut peer = Peer::normal();
         let (task, data) = whole_write(&mut peer, 1000);
         if wanted_first {
             peer.session.solicit(task, 1000);
-            assert_eq!(peer.session.poll_event(), None, "it is not there");
+            assert_eq!(peer.session.poll_event(), None, "data was delivered before `keep_data`");
             peer.session.keep_data(task, data);
         } else {
             peer.session.keep_data(task, data);
-            assert_eq!(peer.session.poll_event(), None, "nobody wants it");
+            assert_eq!(peer.session.poll_event(), None, "data was delivered before `solicit`");
             peer.session.solicit(task, 1000);
         }
         assert_eq!(delivered(&mut peer), [9; 1000]);
-        assert!(peer.sent().is_empty(), "nothing is asked for");
+        assert!(peer.sent().is_empty(), "immediate data must not need an R2T");
     }
 }
 
@@ -400,14 +400,14 @@ fn out_of_order_data_fails_command() {
         peer.session.poll_event(),
         Some(Event::Abandon { task, lun: Lun(3 << 48), sense: sense.clone() })
     );
-    assert!(peer.sent().is_empty(), "the device may still be at it");
+    assert!(peer.sent().is_empty(), "responded before the device aborted the task");
     peer.data_out(1, ttt, 0, 0, &[0; 2048], true);
-    assert_eq!(peer.session.poll_event(), None, "a broken command takes no more data");
+    assert_eq!(peer.session.poll_event(), None, "a failed command must ignore further data");
     peer.session.complete(task, TaskResult::check_condition(sense));
     let TargetHeader::ScsiResponse(response) = peer.sent_one().header else { panic!() };
     assert_eq!(response.status, Status::CheckCondition);
     peer.data_out(1, ttt, 28, 0, &[0; 2048], true);
-    assert!(peer.sent().is_empty(), "late data is dropped without a word");
+    assert!(peer.sent().is_empty(), "late Data-Out must be dropped silently");
 }
 
 #[test]
@@ -476,13 +476,13 @@ fn full_command_window_reopens_when_a_task_completes() {
     assert_eq!(peer.session.poll_event(), None, "the window is full");
     peer.good(tasks[0], &[0; 512]);
     let TargetHeader::DataIn(answer) = peer.sent_one().header else { panic!() };
-    assert_eq!(answer.max_cmd_sn, answer.exp_cmd_sn, "one place is free");
+    assert_eq!(answer.max_cmd_sn, answer.exp_cmd_sn, "expected one free command window slot");
     peer.send(fifth, &[]);
     assert!(matches!(peer.session.poll_event(), Some(Event::Command(_))));
 }
 
 #[test]
-fn immediate_commands_have_own_limit() {
+fn too_many_immediate_commands_are_rejected() {
     let mut peer = Peer::normal();
     let limit = u32::try_from(crate::limits::IMMEDIATE_COMMANDS_MAX).unwrap();
     for itt in 0..=limit {
@@ -729,7 +729,7 @@ fn damaged_data_out_fails_only_its_command() {
         buffer_offset: 0,
     };
     peer.session.handle_data_digest_error(CID, header.to_bhs(), peer.now).unwrap();
-    let Some(Event::Abandon { sense, .. }) = peer.session.poll_event() else { panic!("the device is told") };
+    let Some(Event::Abandon { sense, .. }) = peer.session.poll_event() else { panic!("no Abandon event") };
     peer.session.complete(task, TaskResult::check_condition(sense));
     let sent = peer.sent();
     assert!(matches!(&sent[0].header, TargetHeader::Reject(r) if r.reason == RejectReason::DataDigestError));

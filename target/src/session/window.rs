@@ -47,7 +47,7 @@ pub(super) struct FlowControl {
     /// The MaxCmdSN to advertise. It never exceeds the MaxCmdSN of [`CommandWindow`], which considers the
     /// queue depth but not the memory budget.
     max_cmd_sn: CmdSn,
-    /// The window's ExpCmdSN and MaxCmdSN at the last update.
+    /// The ExpCmdSN and MaxCmdSN of `CommandWindow` when `max_cmd_sn` was last updated.
     updated_for: (CmdSn, CmdSn),
     /// Number of window slots for which the server's memory budget has reserved memory.
     promised: u32,
@@ -166,8 +166,9 @@ impl Session {
     /// Whether MaxCmdSN may have to be sent although no response is due.
     pub(super) fn has_window_update(&self) -> bool {
         let (known, last) = (self.advertised_max_cmd_sn, self.flow.max_cmd_sn);
-        // While memory limits the window, MaxCmdSN advances with every command and responses carry it often
-        // enough. Send a separate update only if the initiator knows of less than half the open slots.
+        // While the memory budget limits the window, MaxCmdSN advances with every command, and responses
+        // advertise it often enough. Send a separate update only if fewer than half of the open slots have
+        // been advertised.
         let is_needed =
             last == self.window.max_cmd_sn() || 2 * self.slots_up_to(known) < self.slots_up_to(last);
         !self.ending

@@ -27,7 +27,7 @@ impl AccessRules {
         Self::only(authentication, list.into_iter().map(|(name, view)| (name, map(view))))
     }
 
-    /// Admits these initiators, or everyone if there are none.
+    /// Builds rules that admit only the initiators in `names`, or every initiator if `names` is empty.
     pub(crate) fn of_names(authentication: Authentication, names: Vec<IscsiName>) -> Self {
         let rules = Self::only(authentication, names.into_iter().map(|name| (name, None)));
         Self { others: rules.implied_others(), ..rules }
@@ -107,7 +107,7 @@ impl Selector {
 }
 
 impl Grant {
-    /// The errors in this grant's LUN map, each with advice.
+    /// Validates the LUN map. Returns an error message and a suggested fix for each problem.
     pub(crate) fn map_problems(&self, exists: impl Fn(u16) -> bool) -> Vec<(String, String)> {
         let (mut problems, mut shown) = (Vec::new(), BTreeSet::new());
         for (seen, lun) in self.luns.iter().flatten() {

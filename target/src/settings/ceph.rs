@@ -14,7 +14,7 @@ use crate::store::rules_version::RulesVersion;
 /// so dead connections must be detected within seconds.
 pub(super) const GATEWAY_PING: Duration = Duration::from_secs(2);
 
-/// How this server reaches Ceph, and its name in a group.
+/// The server's Ceph connection settings, gateway name and gateway group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CephSpec {
     pub(crate) client: ClientConfig,

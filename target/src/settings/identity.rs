@@ -1,4 +1,5 @@
-//! Derives the identifiers that tgt and LIO give a LUN, so that hosts recognise their disks after a move.
+//! Derives the identifiers that tgt and LIO give a LUN, so that hosts recognise their disks after a migration
+//! to Lunkeep.
 //!
 //! tgt's defaults are the same on every server, so they are never used unless asked for.
 
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn tgt_naa_uses_last_digits_of_truncated_scsi_id() {
+    fn naa_is_derived_from_long_scsi_id_as_in_tgt() {
         let mut identity = TgtIdentity::new(1, 1);
         assert!(identity.set("scsi_id", "a19767d8-31bc-4396-a62f-3b35fd57185f-cut"));
         assert!(identity.set("vendor_id", "ABCDEFG HIJ") && !identity.set("removable", "1"));

@@ -114,8 +114,8 @@ impl LoginKeys {
         offer.validate().map_err(|error| error.to_string())
     }
 
-    /// Validates the keys against the default offer. Their validity does not depend on the server's own
-    /// offer.
+    /// Validates these login keys by applying them to the default login offer. Their validity does not depend
+    /// on the server-wide login settings.
     pub(crate) fn check(&self) -> Result<(), String> {
         self.offer(&Offer::target()).map(drop)
     }
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn explicit_keys_override_preset_until_preset_is_set_again() {
+    fn login_keys_override_preset_and_new_preset_resets_them() {
         let keys = |text: &str| text.parse::<LoginKeys>().unwrap();
         let first = keys("preset=tgt,max_burst_length=16K").changed_by(&keys("data_digest=require")).unwrap();
         let offer = first.offer(&Offer::target()).unwrap();

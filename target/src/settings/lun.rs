@@ -104,11 +104,11 @@ pub(crate) const OPTIONS: &[LunOption] = &[
 #[derive(Debug)]
 pub(crate) struct LunOption {
     pub(crate) key: &'static str,
-    /// How it is written in `--disk`, with an example value.
+    /// The option's syntax in `--disk`, with an example value.
     pub(crate) flag: &'static str,
     pub(crate) kind: Kind,
     pub(crate) effect: Effect,
-    /// Its description in the generated schemas.
+    /// The option's description in the generated schemas.
     #[cfg(test)]
     pub(crate) about: &'static str,
     pub(crate) set: fn(&mut LunSettings, &str) -> Result<(), String>,
@@ -121,7 +121,7 @@ impl LunOption {
         OPTIONS.iter().find(|option| option.key == key)
     }
 
-    /// Its name in `--disk`.
+    /// The option's name in `--disk`.
     pub(crate) fn flag_name(&self) -> &'static str {
         self.flag.split_once('=').map_or(self.flag, |(name, _)| name)
     }
@@ -311,7 +311,7 @@ impl LunSettings {
         OPTIONS.iter().filter(move |option| (option.get)(self) != (option.get)(new))
     }
 
-    /// Describes the configured identifiers that no other LUN may have.
+    /// Formats the configured identifiers that must be unique among all LUNs, such as the serial number.
     pub(crate) fn identifiers(&self) -> Vec<String> {
         self.identity.unique(self.serial.as_ref().map(Serial::as_str))
     }

@@ -269,7 +269,8 @@ impl ServeSpec {
         Ok(())
     }
 
-    /// Checks the RBD LUNs, and gives a gateway its portal group and timers.
+    /// Validates the RBD and gateway settings. On a gateway, also sets the portal group and shortens the
+    /// default ping timers.
     #[cfg(feature = "cli")]
     pub(crate) fn apply_ceph(&mut self) -> Result<(), String> {
         self.check_rbd()?;

@@ -64,8 +64,8 @@ fn from_content(content: &[u8], verbatim: &[u8], source: &str, allow_short: bool
     }
 }
 
-/// Warns if the target's mutual CHAP secret differs between its decoded and undecoded forms. The target can
-/// compute its response from only one of them.
+/// Warns if decoding the target's mutual CHAP secret as text changed its bytes, for example by removing a
+/// byte order mark. The target can compute its CHAP response from only one of the two forms.
 pub(crate) fn warn_of_two_forms(own: &Credential) {
     if own.secret.for_login() != ChapSecret::new(own.secret.bytes()) {
         tracing::warn!(

@@ -249,7 +249,7 @@ pub struct Secret {
     pub(crate) origin: Origin,
 }
 
-/// Where a secret was read, so that a saved configuration can name it.
+/// The source of a secret, so that a saved configuration can refer to the same file or environment variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     File(PathBuf),
@@ -295,7 +295,7 @@ impl Secret {
         &self.bytes
     }
 
-    /// See [`ChapSecret::or_verbatim`].
+    /// Sets `other` as this secret's undecoded form, which is also accepted; see [`ChapSecret::or_verbatim`].
     pub(crate) fn or_verbatim(self, other: Self) -> Self {
         Self { verbatim: other.bytes, ..self }
     }
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_conflicts_with_specific_address() {
+    fn wildcard_and_specific_listen_address_conflict_on_same_port() {
         let excluded =
             |one: &str, other: &str| exclude_each_other(one.parse().unwrap(), other.parse().unwrap());
         for other in ["0.0.0.0:1", "127.0.0.1:1"] {
@@ -499,9 +499,9 @@ mod tests {
         for other in ["127.0.0.2:1", "0.0.0.0:2", "[::]:1"] {
             assert!(!excluded("127.0.0.1:1", other), "{other}");
         }
-        assert!(!excluded("0.0.0.0:0", "0.0.0.0:0"), "each gets a port of its own");
+        assert!(!excluded("0.0.0.0:0", "0.0.0.0:0"), "two addresses with port 0 must not conflict");
         let link = "[fe80::1%1]:1";
-        assert!(excluded(link, link) && !excluded(link, "[fe80::1%2]:1"), "of another interface");
+        assert!(excluded(link, link) && !excluded(link, "[fe80::1%2]:1"), "wrong link-local conflict");
     }
 
     #[test]

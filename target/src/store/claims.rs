@@ -74,7 +74,7 @@ impl ClaimStore for MemoryClaims {
     }
 }
 
-/// State in a LUN's state directory.
+/// A `ClaimStore` backed by files in a LUN's state directory.
 #[derive(Debug)]
 pub(super) struct FileClaims {
     files: FollowedFiles,
@@ -95,8 +95,8 @@ impl FileClaims {
         record::save(&self.files, &self.folder.join(CONTENT), content)
     }
 
-    /// Renews the content identifier before `image` is served. The identifier is kept if it is already bound
-    /// to `image` and no other process has `changed` the image.
+    /// Generates a new content identifier before `image` is served. Keeps the old identifier if it was stored
+    /// for this same file and no other process has `changed` the image.
     pub(super) fn start(&self, image: ImageId, changed: bool) {
         match self.content() {
             Ok(Some(content)) if content.image == Some(image) && !changed => return,

@@ -97,8 +97,8 @@ pub enum StoreError {
         /// The directory next to the image, which records the later start.
         beside: PathBuf,
     },
-    /// The start number could not be recorded next to the image, so a stale copy of the state would go
-    /// undetected.
+    /// This start of the LUN could not be recorded next to the image, so a stale copy of the LUN's state
+    /// would go undetected.
     #[error(
         "{source}. Each start records a number there to detect outdated copies of the image's state: make {} writable, \
          or delete it if there is no other copy",
@@ -123,7 +123,7 @@ pub enum StoreError {
         image: PathBuf,
         /// Where the state should be.
         folder: PathBuf,
-        /// The `moved.json` file that points there.
+        /// The `moved.json` file that points to `folder`.
         word: PathBuf,
     },
     /// The image is not a regular file, so its state cannot be stored next to it.

@@ -166,7 +166,7 @@ impl Record for TargetName {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Moved {
-    /// Absolute path of that directory.
+    /// Absolute path of the directory that holds the LUN's state.
     pub to: String,
     /// The LUN's NAA designator, to detect that the directory `to` now holds another LUN's state. Absent in
     /// version 1.

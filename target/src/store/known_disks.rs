@@ -17,7 +17,8 @@ pub(crate) type Disks = BTreeMap<u16, u64>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct KnownDisks {
-    /// The known disks by initiator and target name. There are entries for both port names and node names.
+    /// The disks that each initiator has seen, keyed by initiator and target name. There are entries for both
+    /// iSCSI port names and iSCSI node names.
     pub(crate) nexuses: BTreeMap<String, Disks>,
 }
 
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_files_are_found_by_overlapping_listen_address() {
+    fn known_disks_file_is_found_if_listen_addresses_overlap() {
         let folder = tempfile::tempdir().unwrap();
         let path = |portal: &str| KnownDisks::path(folder.path(), portal.parse().unwrap());
         for portal in ["127.0.0.1:1", "[::1]:2", "0.0.0.0:3"] {

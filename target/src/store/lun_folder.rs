@@ -43,7 +43,7 @@ const NUMBERS: &str = "numbers.json";
 const PARAMETERS: &str = "parameters.json";
 const PORTS: &str = "ports.json";
 const LOCK: &str = "lock";
-/// Pointer to the directory that holds the state.
+/// The file that points to the directory where the LUN's state is now stored.
 const MOVED: &str = "moved.json";
 /// Marker for state that was created for read-only serving.
 const READER: &str = "reader";
@@ -122,7 +122,8 @@ impl StateLocation {
         folders_in(&folder.join(LUNS), &name)
     }
 
-    /// All LUN directories in this location, plus those next to `left`, the state's last recorded directory.
+    /// Lists the per-LUN state directories in this location, plus the siblings of `left`, the directory where
+    /// the LUN's state was last recorded.
     fn all(&self, left: &Path) -> Vec<PathBuf> {
         let mut luns: Vec<_> =
             left.parent().filter(|above| above.ends_with(LUNS)).map(Path::to_owned).into_iter().collect();
@@ -194,7 +195,8 @@ impl LunFolder {
         random: [u8; 8],
     ) -> Result<Settled<'a>, StoreError> {
         if let StateLocation::Folder(folder) = location {
-            // Create the directory first: the names inside depend on its canonical path.
+            // Create the server's state directory first, because the names of the per-LUN directories depend
+            // on its canonical path.
             make_folder(files, folder)?;
         }
         let mut place = StatePaths::find(location, image)?;
@@ -436,7 +438,8 @@ impl LunFolder {
         }
     }
 
-    /// Binds the LUN's content identifier to `image`. With `None`, the next start renews it.
+    /// Records that the LUN's content identifier belongs to the file `image`. With `None`, the LUN gets a new
+    /// identifier at its next start.
     pub(crate) fn bind_content(&self, image: Option<ImageId>) {
         FileClaims::new(self.files.clone(), &self.path, self.identity.naa).bind(image);
     }
@@ -511,7 +514,8 @@ impl LunFolder {
 pub struct Settled<'a> {
     place: StatePaths<'a>,
     folder: LunFolder,
-    /// Seed for the start number; `None` if the start is already committed.
+    /// Random seed for the number that identifies this start of the LUN; `None` if the start is already
+    /// recorded.
     random: Option<[u8; 8]>,
     /// Another process has changed the image in place, so starting the LUN invalidates the claims on it.
     pub(crate) image_changed: bool,
@@ -524,8 +528,8 @@ impl Settled<'_> {
         self.folder.identity()
     }
 
-    /// Commits the start, which makes all older copies of the state stale. This needs several syncs, and can
-    /// run in parallel for many LUNs.
+    /// Durably records this start of the LUN, which makes all older copies of its state stale. This needs
+    /// several syncs, and can run in parallel for many LUNs.
     ///
     /// # Errors
     /// Fails if the state or the start number cannot be written, or an existing record is damaged.

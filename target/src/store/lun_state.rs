@@ -90,8 +90,8 @@ pub trait LunStateStore: Debug + Send + Sync {
         wanted().then(|| self.compare_and_swap(expected, record)).transpose()
     }
 
-    /// Whether other gateways may serve the unit. If not, the heartbeats of a claim are neither stored nor
-    /// published.
+    /// Whether other gateways may serve the logical unit. If not, the heartbeats with which a cluster node
+    /// maintains its claim are neither stored nor published.
     fn is_shared(&self) -> bool {
         true
     }
@@ -185,7 +185,8 @@ pub trait Ownership: Debug + Send + Sync {
         None
     }
 
-    /// Attaches the unit. Called once, after [`LunStateStore::join`].
+    /// Provides the interface through which to control the local logical unit. Called once, after
+    /// [`LunStateStore::join`].
     #[doc(hidden)]
     fn attach(&self, _unit: Arc<dyn GatewayUnit>) {}
 
@@ -242,7 +243,7 @@ pub enum LunStateError {
     Damaged {
         /// What is wrong with it.
         error: StoreError,
-        /// The version to pass when replacing it.
+        /// The version to pass to `compare_and_swap` to replace the damaged record.
         ticket: SwapTicket,
     },
     /// An I/O error, or a record from a newer version.

@@ -46,7 +46,7 @@ pub(super) struct MetadataArea(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Empty until the first write.
+    /// The bytes of the metadata area; empty until the first write.
     content: Vec<u8>,
     stored: Option<Stored>,
 }

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn port_gets_its_portal_group_tag_as_number_if_unused() {
+    fn relative_port_identifier_defaults_to_portal_group_tag() {
         let mut all = PortNumbers::default();
         let ports = [port("a", 1), port("a", 7), port("b", 1), port("b", 7)];
         all.assign(ports.clone()).unwrap();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn assigned_numbers_are_not_reused() {
+    fn relative_port_identifiers_are_not_reused() {
         let mut all = PortNumbers::default();
         all.adopt([(port("b", 1), 1), (port("gone", 1), 2)]);
         all.adopt([(port("b", 1), 9), (port("c", 1), 1), (port("d", 1), 0)]);

@@ -135,7 +135,7 @@ impl Replacer {
         files.sync_file(&new).map_err(StoreError::host("sync", &new))
     }
 
-    /// Makes the staged `record` the content of `NAME`, and allocates the space for the next one.
+    /// Moves the staged `record` from `NAME.new` to `NAME`, and preallocates `NAME.new` for the next save.
     pub(super) fn commit<R: Record>(
         &mut self,
         files: &impl Files,
@@ -209,7 +209,7 @@ pub(crate) fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<V
         let sha256 = hex(&Sha256::digest(body));
         serde_json::to_vec(&Header { kind: R::KIND.into(), version: R::VERSION, sha256 })
     };
-    // The record also has two newlines.
+    // Add 2 for the newlines after the header and the body.
     let len = header(&body)?.len() + body.len() + 2;
     body.resize(body.len() + min_len.saturating_sub(len), b' ');
     body.push(b'\n');

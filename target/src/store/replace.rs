@@ -158,8 +158,8 @@ impl Replacement {
     }
 }
 
-/// Links or renames the file at `path` to the unused name `second`. Returns whether it still has its first
-/// name.
+/// Hard-links or renames the file at `path` to the unused name `second`. Returns true if it was linked, so
+/// that `path` still exists.
 fn add_name(path: &Path, second: &Path) -> io::Result<bool> {
     if !is_smb(statfs(path)) {
         match fs::hard_link(path, second) {
@@ -208,7 +208,7 @@ pub(super) fn rename_record(from: &Path, to: &Path) -> io::Result<()> {
     replaced
 }
 
-/// Opens a record, or its backup if a replacement has left the name vacant.
+/// Opens the record file at `path`, or its backup if an unfinished replacement has left `path` missing.
 pub(super) fn open_record(path: &Path) -> io::Result<File> {
     let or_open = |error: io::Error, other: &Path| match error.kind() {
         ErrorKind::NotFound => File::open(other),

@@ -77,7 +77,7 @@ impl LunStateStore for FileState {
     }
 }
 
-/// A record's file, and its last known content.
+/// The file that stores a LUN's reservation record, and its last known content.
 #[derive(Debug)]
 pub(super) struct RecordFile<F> {
     files: F,
@@ -112,7 +112,8 @@ impl<F: Files> RecordFile<F> {
 
     fn read(&self) -> Result<Option<(Kept, Record)>, StoreError> {
         let damaged = |reason| StoreError::Damaged { path: self.path.clone(), reason };
-        // Check the marker first: it is created after the record, so if it exists, the record must too.
+        // Look for the `MARKER` file before loading the record. The marker is created after the record, so if
+        // the marker exists, the record must too.
         let existed = self.is_marked()?;
         let Some(kept) = record::load::<Kept>(&self.files, &self.path)? else {
             return if existed {

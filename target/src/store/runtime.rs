@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
-/// Overrides the directory; an empty value disables it.
+/// The environment variable that overrides the runtime directory's path. An empty value disables the
+/// directory.
 pub(crate) const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
 
-/// Creates the directory, unless it is disabled.
+/// Creates the runtime directory, unless it is disabled.
 pub(crate) fn create() -> io::Result<Option<PathBuf>> {
     let Some(directory) = directory() else { return Ok(None) };
     match DirBuilder::new().mode(0o700).create(&directory) {
@@ -19,7 +20,7 @@ pub(crate) fn create() -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// The directory, if it is enabled and exists.
+/// The runtime directory, if it is enabled and exists.
 pub(crate) fn existing() -> io::Result<Option<PathBuf>> {
     directory().filter(|directory| directory.exists()).map(checked).transpose()
 }

@@ -54,7 +54,8 @@ pub(crate) struct Entry {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Pending {
     pub(crate) id: u64,
-    /// The image whose catalog records the outcome, relative to this image's directory.
+    /// The path of the image whose snapshot catalog records whether the transaction committed, relative to
+    /// this image's directory.
     pub(crate) coordinator: PathBuf,
     pub(crate) format: Format,
     pub(crate) action: Action,
@@ -65,7 +66,8 @@ pub(crate) struct Pending {
 pub(crate) enum Action {
     /// The image file becomes the snapshot file, and a new child of it is created at the image's path.
     Create { name: String, luns: usize, created: u64 },
-    /// The image gets its [backup name](Pending::backup), and a child of the snapshot takes its place.
+    /// The image file is moved to a [temporary name](Pending::backup), and a new child of the snapshot takes
+    /// its path.
     Revert,
     /// The snapshot's catalog entry is marked as `deleting`.
     Delete { name: String },
@@ -209,7 +211,7 @@ mod tests {
 
     /// Tests only `Action::Remove`, because the compatibility fixture covers the other actions.
     #[test]
-    fn pending_removal_in_format_version_1_is_parsed() {
+    fn pending_snapshot_removal_is_parsed_from_version_1_json() {
         let text = r#"{"id": 81985529216486895, "coordinator": "a.vhd", "format": "vhd",
             "action": {"remove": {"name": "s", "child": "a.t.vhd"}}}"#;
         let pending: Pending = serde_json::from_str(text).unwrap();

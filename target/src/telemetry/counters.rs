@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn totals_include_removed_units() {
+    fn io_totals_include_removed_luns() {
         let counters = Counters::default();
         for round in 1..=3 {
             let unit = counters.for_unit();

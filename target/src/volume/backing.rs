@@ -82,7 +82,8 @@ pub(crate) fn forget(image: &Path) -> io::Result<()> {
     stored.map_or(Ok(()), |(_, record)| std::fs::remove_file(record))
 }
 
-/// Checks an open image, and each of its backing files that has been a writable LUN.
+/// Fails if a backing file of the open qcow2 image has changed. Also applies this check to each backing file
+/// that has itself been a writable LUN.
 pub(super) fn refuse_changed(
     (image, format, disk): (&Arc<HostFile>, DiskFormat, &dyn Disk),
     state: &StateLocation,

@@ -23,7 +23,7 @@ use crate::store::lun_folder::aside_of;
 use crate::store::snapshots::{Catalog, file_of};
 use crate::store::{LunFolder, StateLocation};
 
-/// Returns all problems of `spec`, except those of optional LUNs, which are added to `notes`.
+/// Checks that `spec` could be served, and returns all errors. Errors of optional LUNs go to `notes` instead.
 pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<PrepareError>> {
     let parents = match ParentFolders::new(&spec.parent_dirs) {
         Ok(parents) => parents,

@@ -238,8 +238,8 @@ impl Current<'_> {
         let image = real_name(self.path);
         let base = self.ancestor(|file| !snapshots::is_backup_of(&image, file))?;
         match snapshots::backed_up_image(&base).filter(|owner| !owner.exists()) {
-            // Refuse, because the base is ambiguous: this image may be the missing `owner` under a new name,
-            // or a clone of the snapshot.
+            // `base` is a backup snapshot of `owner`, which no longer exists. Refuse the reset, because this
+            // image could be either `owner` under a new name or a clone of that snapshot.
             Some(owner) => Err(VolumeError::Reported(format!(
                 "{} is based on {}, which a backup has taken of the missing {}; nothing was changed. If it was renamed, rename it back",
                 self.path.display(),

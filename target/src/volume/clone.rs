@@ -30,8 +30,8 @@ use crate::store::snapshots;
 /// How often a long copy is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How far an image file may exceed twice its disk's size: room for a VHDX log and one block of the largest
-/// size.
+/// Allowance for image metadata: a VHDX log and one block of the largest size. An image file's length is
+/// limited to twice the disk size plus this allowance.
 const METADATA_LEN: u64 = 512 << 20;
 
 static CANCELLED: AtomicBool = AtomicBool::new(false);
@@ -183,8 +183,8 @@ impl Source {
             Format::Vhd => options.size == self.disk.geometry().size,
             Format::Raw | Format::Qcow2 => false,
         };
-        // There is no option for a parent's format, so the format must be detectable from file name and
-        // content.
+        // Require the golden image's format to be detectable from its file name and content, because no
+        // option specifies the format of a parent image.
         let is_same = self.containers.is_empty()
             && self.format == DiskFormat::Builtin(format)
             && decide(&*self.file, self.file.path(), None).is_ok_and(|found| found == format);

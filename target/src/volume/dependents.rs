@@ -93,12 +93,12 @@ impl DependentsError {
 #[derive(Default)]
 pub(crate) struct Dependents {
     folders: HashMap<(PathBuf, &'static str), Vec<(PathBuf, Link)>>,
-    /// Each overlay with its backing file.
+    /// Cached directory scans: the overlay images in each directory, each paired with its backing file.
     overlays: HashMap<(PathBuf, bool), Vec<(PathBuf, PathBuf)>>,
 }
 
 impl Dependents {
-    /// Checks that the content of the locked `file` may change.
+    /// Checks that the locked `file` can be modified without breaking another image, a snapshot or a backup.
     pub(crate) fn protect(&mut self, file: &Arc<HostFile>, format: Format) -> Result<(), DependentsError> {
         protect_vmdk_state(file.path())?;
         let Some((format, id)) = identity(file, format)? else { return self.protect_overlays(file.path()) };
@@ -122,8 +122,8 @@ impl Dependents {
         if parent.metadata()?.nlink() > 1 {
             return Err(DependentsError::HardLinked);
         }
-        // `parent` may be a snapshot only if the merge amounts to deleting it: the merged file replaces
-        // `child`, which is the snapshot's own image or another snapshot of that image.
+        // If `parent` is a snapshot, allow the merge only if it amounts to deleting that snapshot. The merged
+        // file must replace `child`, and `child` must be the snapshotted image or another of its snapshots.
         protect_snapshot(parent, id, |image| {
             replaces && (image == child || snapshots::name_of(image, &child).is_some())
         })
@@ -151,7 +151,8 @@ impl Dependents {
         }
     }
 
-    /// Checks that the content of `image`, which QEMU is to write, may change.
+    /// Checks that QEMU can write to `image` without breaking another image that is based on it or shares its
+    /// extent files.
     pub(crate) fn protect_for_qemu(&mut self, image: &Path) -> Result<(), DependentsError> {
         let image = image.canonicalize()?;
         let mut descriptors = host_children::descriptors(folder_of(&image))?;
@@ -248,8 +249,8 @@ impl Dependents {
                 let link = host_children::link_at(&place, format).ok().flatten();
                 linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place.clone(), link)));
             }
-            // Also accept a snapshot of the child: after a snapshot, that file is the one that refers to this
-            // parent.
+            // The child also counts as found if one of its snapshots is, because taking a snapshot leaves the
+            // reference to this parent in the snapshot file.
             linked.contains_key(&place)
                 || linked.keys().any(|file| snapshots::name_of(&place, file).is_some())
         };
@@ -344,7 +345,8 @@ fn parent_of(child: &Path, link: &Link) -> Option<PathBuf> {
     files.find(|file| host_children::identity_at(file, link.format).is_ok_and(|id| link.ids.contains(&id)))
 }
 
-/// The file of a `ChildRecord`, and the two possible paths of its child.
+/// The path of a `ChildRecord` file, and where to look for the child image: at its recorded relative path and
+/// at its recorded absolute path.
 struct Recorded {
     file: PathBuf,
     places: [PathBuf; 2],
@@ -367,7 +369,7 @@ fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
     (folder, ChildRecord { relative, absolute, mount })
 }
 
-/// Where the record of `child` is, or would be. `id` is the identity of `parent`.
+/// The path of the `ChildRecord` file for `child`, which need not exist. `id` is the UUID of `parent`.
 pub(super) fn record_file(parent: &Path, id: Uuid, child: &Path) -> PathBuf {
     let (folder, record) = record_of(parent, child);
     record.file(&folder, id)
@@ -423,8 +425,8 @@ pub(super) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskForm
     }
 }
 
-/// Removes the record of a `child` that is no longer based on `parent`. Errors are ignored, since a leftover
-/// record only causes operations to be refused.
+/// Removes the `ChildRecord` of a `child` that is no longer based on `parent`. Errors are ignored: at worst,
+/// a leftover record causes operations to be refused needlessly.
 pub(crate) fn unrecord(parent: &Path, id: Uuid, child: &Path) {
     drop(ChildRecord::remove(&record_file(parent, id, child)));
 }

@@ -1,4 +1,4 @@
-//! Keeps a fence in force when a disk is served with a different state directory than before.
+//! Keeps fenced initiators fenced when a disk is served with a different state directory than before.
 //!
 //! Initiators treat images with the same configured NAA designator as the same disk, for example after a
 //! conversion or a rename. The state directory of the last LUN that used a designator therefore has the
@@ -62,7 +62,8 @@ struct Predecessor {
     folder: PathBuf,
     /// Why initiators may expect this state, for the error message.
     reason: &'static str,
-    /// The file that links this state to the LUN. Deleting it lets the LUN be served without the state.
+    /// The file that associates `folder` with the new LUN. Deleting this file lets the new LUN be served
+    /// without the earlier LUN's state.
     record: PathBuf,
 }
 
@@ -99,8 +100,8 @@ fn under_tgtd(_: &LunSettings) -> io::Result<Vec<Predecessor>> {
     Ok(Vec::new())
 }
 
-/// Fails if initiators would mistake `lun` for an earlier LUN whose registrations it lacks. A new, empty disk
-/// is allowed.
+/// Fails if initiators would mistake `lun` for an earlier LUN that has persistent reservation registrations,
+/// unless `lun` uses that LUN's state. A new, empty disk is allowed.
 pub(crate) fn refuse_fenced(
     lun: &LunSettings,
     state: &StateLocation,

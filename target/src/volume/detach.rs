@@ -16,7 +16,8 @@ use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
 use crate::image::tools::{self, Part};
 use crate::image::{Access, CreateOptions, Disk, Environment, Format};
 
-/// Checks that `lun`, whose files are `volume`, can be detached once the snapshots of its backups are deleted.
+/// Checks that `lun` can be detached from its parents, assuming that the snapshots taken for backups are
+/// deleted first. `volume` describes the LUN's files.
 pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeError> {
     if !media::is_child(lun) || volume.chosen_parent().is_none() {
         return Err(VolumeError::NoParent(volume.image.clone()));
@@ -66,8 +67,8 @@ pub(crate) fn run(
     });
     if let Err(error) = replaced {
         let is_merging = |disk: &Arc<dyn Disk>| std::ptr::addr_eq(Arc::as_ptr(disk), Arc::as_ptr(&merging));
-        // Switch back to the clone. If that fails too, `merging` keeps serving the clone, which is still
-        // complete.
+        // Serve the original clone directly again. If that fails too, I/O keeps going through `merging` to
+        // the clone, which still has all the data.
         drop(media::exchange(lun, |disk| (Some(if is_merging(&disk) { clone } else { disk }), Ok(()))));
         return Err(VolumeError::StillClone(Box::new(error)));
     }

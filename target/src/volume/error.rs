@@ -225,7 +225,7 @@ pub(crate) enum VolumeError {
     /// The disk could not be opened again after a failed change.
     #[error("{cause}; it is no longer served{}", reopening.as_ref().map(|error| format!(": {error}")).unwrap_or_default())]
     NotServed { cause: Box<Self>, reopening: Option<Box<Self>> },
-    /// An error that does not name its file.
+    /// Adds the file's path to an error whose message lacks it.
     #[error("{}: {source}", path.display())]
     At { path: PathBuf, source: Box<dyn Error + Send + Sync> },
     /// I/O did not drain, or the disk is closed.

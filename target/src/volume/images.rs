@@ -91,8 +91,8 @@ pub enum ImageError {
     },
 }
 
-/// Creates the image of `lun` if it is missing, and returns the new file's key. Of the formats, only VHDX
-/// records the `physical_block` size.
+/// Creates the image of `lun` if it is missing, and returns the new file's device and inode. `physical_block`
+/// is stored only in a VHDX image.
 ///
 /// # Errors
 /// Fails if no size was given, the options are invalid, or the file cannot be written. No file is left
@@ -148,7 +148,8 @@ pub(crate) fn admit(
         Some(hazard @ Hazard::NoFlushes) => {
             return Err(HostFileError::Io { path: lun.path.clone(), source: io::Error::other(hazard) }.into());
         }
-        // Only warn, since the hazard is harmless while only one host uses the image.
+        // Only warn about a mount with host-local file locks, which is safe while only one host uses the
+        // image.
         Some(hazard) => tracing::warn!(image = %lun.path.display(), "{hazard}"),
         None => {}
     }
@@ -279,8 +280,8 @@ fn open_builtin(
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
-    // Assign the cache identifier before opening the disk, because the format's crash recovery changes the
-    // file and removes the sidecar.
+    // Call `track_cache` before opening the disk. It checks whether a killed server's writes are recoverable,
+    // and opening runs crash recovery, which changes the file and removes its sidecar file.
     let is_tracked = access == Access::ReadWrite;
     if is_tracked {
         file.track_cache(|| format.is_recoverable(&content, &*environment));

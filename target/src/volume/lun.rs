@@ -94,7 +94,7 @@ pub(crate) struct PreparedLun {
     pub(crate) properties: Mutex<Properties>,
     /// The disk, which can be exchanged while it is served.
     pub(crate) disk: Arc<SwappableDisk>,
-    /// The engine's configuration of the logical unit.
+    /// The logical unit's configuration, as passed to the server.
     pub(crate) unit: Arc<UnitConfig>,
     /// The state directory, held open.
     pub(crate) folder: LunFolder,
@@ -150,7 +150,7 @@ impl PreparedLun {
         }
     }
 
-    /// The engine's setup for exporting this logical unit as LUN `number`.
+    /// Builds the `LunSetup` with which the server exports this logical unit as LUN `number`.
     pub(crate) fn setup(&self, number: u16) -> LunSetup {
         LunSetup { number, unit: self.unit.clone(), properties: self.properties() }
     }

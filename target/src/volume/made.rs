@@ -34,7 +34,7 @@ impl Made {
     ) -> Result<Option<Self>, ImageError> {
         let path = real_name(&lun.path);
         let mut older = states_of(&path, state);
-        // A directory that cannot be examined may exist, and must not be removed as ours.
+        // Treat a directory that cannot be examined as already existing, so that `remove` never deletes it.
         older.retain(|folder| folder.try_exists().unwrap_or(true));
         let golden = settings.golden();
         let made = match &golden {

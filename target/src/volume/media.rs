@@ -219,8 +219,8 @@ pub(crate) fn may_reopen(
     }
 }
 
-/// The context for checking whether an image to be inserted has registrations, made while it was served as a
-/// separate LUN.
+/// The context for checking an image before it is inserted as a medium. The image may have persistent
+/// reservation registrations from when it was served as a separate LUN.
 pub(crate) struct Fences {
     pub(crate) state: StateLocation,
     pub(crate) server: ServerHandle,
@@ -381,7 +381,7 @@ fn open_other(
     recover(path, parents)?;
     let file = Arc::new(HostFile::open(path, access)?);
     fences.check(lun, &spec)?;
-    // Read only the recorded format from the inserted image's state. The LUN keeps using its own state.
+    // Use the inserted image's state directory only to look up its format. The LUN keeps using its own state.
     let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);
     let before = before?;
     let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {

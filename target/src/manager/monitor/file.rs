@@ -97,7 +97,8 @@ struct History {
     /// [`Health::write_version`] at the last check.
     version: Option<u64>,
     content: Option<Content>,
-    /// The finding that another process modified the file. It stays until the image is reopened.
+    /// Set once a check finds that another process has modified the file, and kept until the image is
+    /// reopened.
     modified: Option<Finding>,
     /// The inode number of the file that has replaced this one at its path, and whether the new file looks
     /// like a copy.
@@ -159,7 +160,8 @@ fn is_same_file(own: &Statx, named: &Statx, file_system: FileSystem) -> bool {
 }
 
 impl Watch {
-    /// Creates a watch without any system call, since an open [`HostFile`] caches its key.
+    /// Creates a `Watch` without any system call, since an open [`HostFile`] caches its device and inode
+    /// numbers.
     pub(super) fn new(file: &HostFile, path: &Path, role: Role) -> Option<Self> {
         let (history, result) = Default::default();
         Some(Self {
@@ -191,7 +193,8 @@ impl Watch {
         lock(&self.result).as_ref().map(|(finding, _)| finding.clone())
     }
 
-    /// Whether the last check found the file short of space; `None` before the first check.
+    /// Whether, at the last check, the file could still grow and its file system was low on space. `None`
+    /// before the first check.
     pub(super) fn is_low_on_space(&self) -> Option<bool> {
         lock(&self.result).as_ref().map(|(_, is_low)| *is_low)
     }
@@ -518,7 +521,7 @@ mod tests {
         until(&|volumes| volumes.stall(&files[0]).is_some());
         fs::remove_file(folder.path().join("b")).unwrap();
         until(&|_| files[1].finding().unwrap().state == State::Failed);
-        assert_eq!(Arc::strong_count(&files[0]), 2, "one check holds it");
+        assert_eq!(Arc::strong_count(&files[0]), 2, "expected exactly one hung check of the file");
         drop(hang);
         until(&|volumes| volumes.stall(&files[0]).is_none());
     }

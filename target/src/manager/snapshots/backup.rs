@@ -135,8 +135,8 @@ impl Manager {
             return Err("it has an inserted medium".into());
         }
         bounded::call(&spec.path, bounded::ping).map_err(|error| error.to_string())?;
-        // Skip the name check for writable VHD and VHDX images: their snapshots are checked by identity, and
-        // a merge may be renaming them.
+        // Check that the paths still refer to the open files. Skip writable VHD and VHDX images: their
+        // snapshots are verified by UUID instead, and a merge may be renaming the files.
         if spec.read_only || (format != Format::Vhd && format != Format::Vhdx) {
             let (lun, parents) = (named.lun.clone(), self.parents.clone());
             let stale = bounded::call(&spec.path, move |_| {
@@ -320,8 +320,8 @@ impl Manager {
         Ok(BackupReleased { notes: self.release(&self.selection(&request)?, &request).await })
     }
 
-    /// Deletes the snapshots of this backup series that are not in `request.keep`. Returns a note for each
-    /// one that could not be deleted.
+    /// Deletes the snapshots taken for the request's backup directory, except those in `request.keep`.
+    /// Returns a note for each snapshot that could not be deleted.
     async fn release(&self, selection: &Selection, request: &BackupRequest) -> Vec<String> {
         let (prefix, mut notes) = (backup_prefix(&request.series), Vec::new());
         for named in units(&self.selected_luns(selection)) {

@@ -91,7 +91,7 @@ impl ServerHandle {
         self.end_sessions(excluded.0, within).await
     }
 
-    /// The initiator, address and grant of each session of a target.
+    /// The initiator name, IP address and LUN permissions (`Grant`) of each session of a target.
     pub(crate) fn grants(&self, name: &IscsiName) -> Vec<(IscsiName, IpAddr, Grant)> {
         let sessions = self.sessions_of(name).into_iter();
         sessions.map(|own| (own.initiator.name.clone(), own.origin.peer.ip(), own.grant().clone())).collect()

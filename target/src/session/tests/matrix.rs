@@ -321,7 +321,7 @@ fn events(case: &Case) -> Vec<(String, Input)> {
     events
 }
 
-/// Events that need no connection.
+/// The test inputs that are not PDUs, and so also apply to a session without a connection.
 fn silent_events() -> Vec<(String, Input)> {
     let lose = |case: &mut Case| {
         let lost = case.peer.session.remove_connection(case.from, case.peer.now);

@@ -11,7 +11,7 @@ fn solicited_data_stays_within_quota() {
     tasks.iter().for_each(|&task| peer.session.solicit(task, 2048));
     for itt in 0..3 {
         let asked = r2ts(&peer.sent());
-        assert_eq!(asked.len(), 1, "only one task may hold the room");
+        assert_eq!(asked.len(), 1, "the quota must allow an R2T for exactly one task");
         peer.data_out(itt, asked[0].2, 0, 0, &[0; 2048], true);
         assert_eq!(delivered(&mut peer).len(), 2048);
         peer.session.abort_task(tasks[itt as usize]);
@@ -53,7 +53,7 @@ fn write_data_counts_against_quota_until_command_completes() {
     let asked = r2ts(&peer.sent());
     peer.data_out(0, asked[0].2, 0, 0, &[0; 2048], true);
     assert_eq!(delivered(&mut peer).len(), 2048);
-    assert!(peer.sent().is_empty(), "the device has not written it yet");
+    assert!(peer.sent().is_empty(), "an R2T was sent before the first write completed");
     peer.good(tasks[0], &[]);
     let asks = |pdu: &TargetPdu| matches!(pdu.header, TargetHeader::R2t(_));
     assert_eq!(peer.sent().iter().filter(|pdu| asks(pdu)).count(), 1);
@@ -117,7 +117,7 @@ fn tiny_segments_are_coalesced() {
         peer.data_out(1, ttt, n, n, &[*byte], n == 2047);
     }
     let Some(Event::DataOut { data: pieces, .. }) = peer.session.poll_event() else {
-        panic!("all data came")
+        panic!("no DataOut event although all data was sent")
     };
     assert_eq!(pieces.len(), 1);
     assert_eq!(pieces.concat(), data);

@@ -61,21 +61,21 @@ fn answered_read(peer: &mut Peer) -> Vec<TargetPdu> {
 }
 
 #[test]
-fn snack_retransmits_until_acknowledged() {
+fn snack_can_request_only_unacknowledged_pdus() {
     let mut peer = at_level(1);
     let sent = windowless(answered_read(&mut peer));
-    assert_eq!(sent.len(), 5, "status has a PDU of its own");
+    assert_eq!(sent.len(), 5, "expected four Data-In PDUs and a separate status");
     snack(&mut peer, SnackKind::DataOrR2t, 7, u32::MAX, (1, 2));
     assert_eq!(windowless(peer.sent()), sent[1..3]);
     snack(&mut peer, SnackKind::DataOrR2t, 7, u32::MAX, (3, 2));
-    assert_eq!(peer.rejected(), RejectReason::ProtocolError, "there is no fifth piece");
+    assert_eq!(peer.rejected(), RejectReason::ProtocolError, "SNACK for an unsent Data-In PDU");
     snack(&mut peer, SnackKind::Status, u32::MAX, u32::MAX, (100, 1));
     assert_eq!(windowless(peer.sent()), sent[4..]);
     acknowledge(&mut peer, CID, StatSn(101));
     snack(&mut peer, SnackKind::Status, u32::MAX, u32::MAX, (100, 1));
-    assert_eq!(peer.rejected(), RejectReason::ProtocolError, "it was acknowledged");
+    assert_eq!(peer.rejected(), RejectReason::ProtocolError, "SNACK for an acknowledged status");
     snack(&mut peer, SnackKind::DataOrR2t, 7, u32::MAX, (0, 0));
-    assert_eq!(peer.rejected(), RejectReason::ProtocolError, "and so was its data");
+    assert_eq!(peer.rejected(), RejectReason::ProtocolError, "SNACK for acknowledged data");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn r_data_snack_resegments_and_resends_response() {
     };
     assert_eq!((response.stat_sn, response.snack_tag, response.exp_data_sn), (StatSn(100), 0x55, DataSn(4)));
     snack(&mut peer, SnackKind::Status, u32::MAX, u32::MAX, (100, 1));
-    assert_eq!(Some(&peer.sent_one()), again.last(), "and so when it is asked for alone");
+    assert_eq!(Some(&peer.sent_one()), again.last(), "a Status SNACK must resend the same response");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn first_timeout_repeats_r2t_and_second_sends_new_r2t() {
 }
 
 #[test]
-fn missing_data_eventually_fails_command() {
+fn write_fails_after_repeated_data_out_timeouts() {
     let mut peer = Peer::new(SessionKind::Normal, |parameters, _, settings| {
         parameters.error_recovery_level = 1;
         settings.ping_timeout = Duration::from_secs(600);
@@ -192,7 +192,7 @@ fn unacknowledged_status_triggers_nop_in() {
     peer.now = peer.session.poll_timeout(CID, peer.now).unwrap();
     peer.session.handle_timeout(CID, peer.now).unwrap();
     let TargetHeader::NopIn(nop) = peer.sent_one().header else { panic!() };
-    assert_eq!(nop.stat_sn, StatSn(101), "the next StatSN, so earlier ones can be requested");
+    assert_eq!(nop.stat_sn, StatSn(101), "the NOP-In must carry the next StatSN");
     acknowledge(&mut peer, CID, StatSn(101));
     assert!(peer.session.poll_timeout(CID, peer.now).unwrap() > peer.now + Duration::from_secs(1));
 }
@@ -282,7 +282,7 @@ fn tasks_terminated_message_is_sent_only_with_fast_abort() {
 }
 
 #[test]
-fn command_waiting_on_cmd_sn_gap_keeps_unsolicited_data() {
+fn unsolicited_data_of_out_of_order_command_is_buffered() {
     let mut peer = with_two_connections(TaskReporting::Rfc3720);
     let first = peer.command(7, 0);
     let second = ScsiCommand { write: true, is_final: false, ..peer.command(8, 512) };
@@ -316,11 +316,11 @@ fn aborting_a_command_not_yet_received_closes_cmd_sn_gap() {
     };
     peer.send(header, &[]);
     let Some(Event::Command(request)) = peer.session.poll_event() else { panic!("no command") };
-    assert_eq!(request.cdb[0], 8, "the one behind it has its turn");
+    assert_eq!(request.cdb[0], 8, "the command after the aborted command must be delivered");
     let TargetHeader::TaskManagementResponse(response) = peer.sent_one().header else { panic!() };
     assert_eq!(response.response, TaskManagementResult::FunctionComplete);
     peer.send(missing, &[]);
-    assert_eq!(peer.session.poll_event(), None, "it comes too late");
+    assert_eq!(peer.session.poll_event(), None, "the aborted command was delivered when it arrived");
 }
 
 #[test]
@@ -337,7 +337,7 @@ fn losing_connection_again_does_not_extend_task_retention() {
     assert_eq!(peer.session.handle_retention(until).len(), 1);
     assert!(
         peer.session.poll_retention().is_some_and(|next| next > until),
-        "the connection has its own time"
+        "the second connection loss must have its own, later deadline"
     );
 }
 

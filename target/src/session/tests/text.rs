@@ -58,7 +58,7 @@ fn rejected_text_request_applies_none_of_its_keys() {
     assert_eq!(
         pieces,
         [2048, 2048],
-        "pieces are as long as MaxBurstLength lets them, which is below the new length"
+        "Data-In PDUs must be limited by MaxBurstLength, which is below the new segment length"
     );
 }
 

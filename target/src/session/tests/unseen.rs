@@ -18,23 +18,23 @@ fn tell(peer: &mut Peer, task: TaskHandle, asc: Asc) {
 }
 
 #[test]
-fn unit_attention_is_unseen_until_exp_stat_sn_acknowledges_it() {
+fn unit_attention_counts_as_seen_once_status_is_acknowledged() {
     let mut peer = Peer::normal();
     let (first, seen) = known(&mut peer, 1, 1, 100);
     assert_eq!(seen, [true]);
     tell(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
-    assert_eq!(known(&mut peer, 2, 1, 100).1, [false], "the answer has not left");
+    assert_eq!(known(&mut peer, 2, 1, 100).1, [false], "unit attention counted as seen before being sent");
     peer.sent_one();
-    assert_eq!(known(&mut peer, 3, 1, 100).1, [false], "it was sent before the answer came");
+    assert_eq!(known(&mut peer, 3, 1, 100).1, [false], "unit attention counted as seen without an ack");
     assert_eq!(known(&mut peer, 4, 1, 101).1, [true]);
     let elsewhere = ScsiCommand { lun: Lun(1 << 48), ..peer.command(5, 0) };
     peer.send(elsewhere, &[]);
     let Some(Event::Command(request)) = peer.session.poll_event() else { panic!("no command") };
-    assert!(request.knows_unit, "another unit");
+    assert!(request.knows_unit, "the unit attention must not affect another LUN");
 }
 
 #[test]
-fn unacked_unit_attention_also_applies_to_flat_lun_address() {
+fn unit_attention_tracking_ignores_lun_addressing_method() {
     let mut peer = Peer::normal();
     let (first, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
@@ -44,8 +44,10 @@ fn unacked_unit_attention_also_applies_to_flat_lun_address() {
     assert!(!request.knows_unit);
 }
 
+/// If the initiator never advances ExpStatSN, it is assumed to have seen the unit attention after at most
+/// `queue_depth` further commands.
 #[test]
-fn unacked_unit_attention_counts_as_seen_after_queue_depth_commands() {
+fn unit_attention_tracking_ends_even_without_acknowledgement() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);
@@ -63,7 +65,7 @@ fn unacked_unit_attention_counts_as_seen_after_queue_depth_commands() {
 }
 
 #[test]
-fn mode_parameters_changed_counts_as_seen_without_ack() {
+fn mode_parameters_unit_attention_needs_no_acknowledgement() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::MODE_PARAMETERS_CHANGED);
@@ -71,7 +73,7 @@ fn mode_parameters_changed_counts_as_seen_without_ack() {
 }
 
 #[test]
-fn unit_attention_counts_as_unseen_for_commands_sent_before_ack() {
+fn unit_attention_ack_does_not_apply_to_earlier_commands() {
     for cid in [CID, Cid(2)] {
         let mut peer = Peer::normal();
         let (parameters, directory) = (ConnectionParameters::default(), Arc::new(Listing(1)));

@@ -79,7 +79,7 @@ impl<'a> SecretFiles<'a> {
         write().map_err(|error| EditError::At { path: self.folder.clone(), source: error.into() })
     }
 
-    /// Keeps the new files.
+    /// Prevents the newly created secret files from being removed on drop.
     pub(crate) fn keep(&mut self) {
         self.new.clear();
     }

@@ -182,7 +182,7 @@ fn every_key_is_documented() {
             assert!(section.contains(&format!("\n| `{key}` |")), "[{table}] {key}");
         }
         let rows = section.lines().filter(|line| line.starts_with("| `")).count();
-        assert!(rows <= keys.len(), "[{table}] describes keys that are not there");
+        assert!(rows <= keys.len(), "the manual lists unknown keys for [{table}]");
     }
 }
 

@@ -11,7 +11,7 @@ use crate::settings::spec::{Authentication, Credential};
 /// credential is used, since one target can have the same user name in several places.
 pub(crate) type NameSecret<'a> = dyn FnMut(&str, &Credential) -> (&'static str, Value) + 'a;
 
-/// A table of the keys that have a value.
+/// Builds an inline TOML table from `keys`, omitting keys whose value is `None`.
 pub(crate) fn table(keys: impl IntoIterator<Item = (&'static str, Option<Value>)>) -> InlineTable {
     keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
@@ -21,7 +21,7 @@ pub(crate) fn list(items: impl IntoIterator<Item: Into<Value>>) -> Option<Value>
     Some(items.into_iter().collect::<Array>()).filter(|array| !array.is_empty()).map(Value::Array)
 }
 
-/// The keys of `[[target]]` or `[discovery]`.
+/// Converts `rules` to the TOML keys and values of a `[[target]]` or `[discovery]` table.
 pub(crate) fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&'static str, Option<Value>)> {
     let [users, mutual] = chap(&rules.authentication, "", secret);
     let entries = list(rules.entries.iter().map(|(selector, own)| entry(selector, own, secret)));

@@ -36,7 +36,7 @@ fn told(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn luns_update_in_place_unless_they_swap_serial_numbers() {
+fn swapping_serial_numbers_prevents_in_place_lun_update() {
     let with = |a: &str, b: &str| {
         spec(
             &OLD.replace("a0.raw\"", &format!("a0.raw\", {a}"))
@@ -59,7 +59,7 @@ fn plan_contains_only_differences() {
         (r#", { path = "b1.raw" }"#, r#", { path = "b1.raw" }, { path = "b2.raw" }"#, vec!["+b/2"]),
         (r#"path = "b1.raw""#, r#"path = "b1.raw", read_only = true"#, vec!["-b/1", "+b/1"]),
         (r#"path = "a1.raw""#, r#"path = "a1.raw", size = "2G""#, vec![]),
-        // A `same_as` LUN is replaced after its origin.
+        // Replacing a/0 also replaces b/0, which refers to it with `same_as` and so is added last.
         ("a0.raw", "other.raw", vec!["-a/0", "-b/0", "+a/0", "+b/0"]),
     ] {
         let plan = between(OLD, &OLD.replace(replace, by)).unwrap();

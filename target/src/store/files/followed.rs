@@ -33,7 +33,7 @@ impl FollowedFiles {
     /// An instance that uses paths unchanged and does not follow renames.
     pub(in crate::store) const FIXED: Self = Self(None);
 
-    /// Follows the directory that contains `lock`.
+    /// Creates an instance that tracks the current path of the directory containing the open file `lock`.
     pub(in crate::store) fn beside(lock: &Arc<File>) -> Self {
         Self(current_path(lock).map(|opened| Arc::new(Anchor { lock: Arc::downgrade(lock), opened })))
     }

@@ -29,8 +29,8 @@ use crate::store::replace::RECORD_BACKUP;
 const COPIES_MAX: usize = 5;
 
 impl StatePaths<'_> {
-    /// Moves the image's state into its directory, or creates new state there. Returns the directory's lock,
-    /// the identity, and whether the start is already [committed](Self::begin).
+    /// Moves the image's state into `self.folder`, or creates new state there. Returns the directory's lock,
+    /// the LUN's identity, and whether the caller can skip [`begin`](Self::begin).
     pub(super) fn settle(
         &mut self,
         files: &impl Files,
@@ -198,8 +198,8 @@ impl StatePaths<'_> {
         save_pointer(files, &found.folder, &new)?;
         unmark_reader(files, &self.folder)?;
         remove_pointer_durably(files, &self.folder)?;
-        // Remove the old directory's pointer, freeing that directory for another LUN, only if the pointer in
-        // `IMAGE.lunkeep` leads directly to the new directory.
+        // Removing `moved.json` from the old directory frees that directory for another LUN. Do so only if
+        // `IMAGE.lunkeep` now leads directly to the new directory.
         let beside = StateLocation::BesideImage.folder_of(&self.image);
         let drop_pointer =
             self.write_adjacent_pointer(files, &new.identity, random)? && !is_same(&beside, &found.folder);
@@ -256,8 +256,9 @@ impl StatePaths<'_> {
         Ok((self.keep(files, Some(found.identity.clone()), random)?, copied))
     }
 
-    /// Writes a pointer to this directory into `IMAGE.lunkeep`, and returns whether the state can be found
-    /// from there. The pointer and the state get a new start number, which older copies of the state lack.
+    /// Makes `IMAGE.lunkeep/moved.json` point to `self.folder`, and returns whether the state can be found
+    /// through `IMAGE.lunkeep`. Stores a new start number in both `moved.json` and the state, so that older
+    /// copies of the state can be detected.
     fn write_adjacent_pointer(
         &self,
         files: &impl Files,
@@ -289,8 +290,8 @@ impl StatePaths<'_> {
         };
         match leave() {
             Ok(()) => Ok(true),
-            // Refuse to start, because a stale copy of the state that matches the old pointer would still be
-            // accepted.
+            // Fail if `moved.json` could not be updated, because a stale copy of the state that matches its
+            // old start number would still be accepted.
             Err(error) if before != 0 && !error.is_full() => {
                 Err(StoreError::Unnumbered { folder: beside, source: Box::new(error) })
             }

@@ -88,7 +88,7 @@ impl<'a> StatePaths<'a> {
         self.image.to_str().ok_or_else(|| StoreError::NotUtf8 { path: self.image.clone() })
     }
 
-    /// The state that [`StatePaths::settle`] would start from.
+    /// Finds the existing LUN state that [`StatePaths::settle`] would use, without changing anything.
     pub(super) fn look(&self, files: &impl Files, access: Access) -> Result<Option<Found>, StoreError> {
         match self.load(files) {
             Err(error) if access == Access::ReadOnly && error.is_unavailable() => {
@@ -105,8 +105,8 @@ impl<'a> StatePaths<'a> {
         record::load(files, &self.folder.join(IDENTITY))
     }
 
-    /// The identity stored in this directory, unless it was created for a read-only LUN or a pointer
-    /// overrides it.
+    /// The identity stored in `self.folder`, unless it was created for a read-only LUN or a `moved.json`
+    /// there points elsewhere.
     pub(super) fn active_identity(&self, files: &impl Files) -> Result<Option<LunIdentity>, StoreError> {
         let has_pointer = record::load::<Moved>(files, &self.folder.join(MOVED))?.is_some();
         Ok(if has_pointer || is_reader_state(files, &self.folder)? { None } else { self.own(files)? })
@@ -121,7 +121,8 @@ impl<'a> StatePaths<'a> {
         Ok(if self.active_identity(files)?.is_some() { apart() } else { self.folder.clone() })
     }
 
-    /// Finds the authoritative state.
+    /// Searches all candidate directories for the authoritative copy of the image's state. `None` if the
+    /// image has no state yet.
     pub(super) fn load(&self, files: &impl Files) -> Result<Option<Found>, StoreError> {
         let mut lookups = Vec::new();
         for start in self.starts() {
@@ -169,8 +170,9 @@ impl<'a> StatePaths<'a> {
         starts
     }
 
-    /// Searches the LUN directories for the image's state. `away` is a lookup that failed to find the newest
-    /// state. Matches by the NAA designator in `away` if there is one, and otherwise by the image's path.
+    /// Searches the per-LUN state directories for the image's state. `away` is an earlier lookup that found
+    /// the state missing or stale. Matches by that lookup's NAA designator if known, and otherwise by the
+    /// image's path.
     fn search(&self, files: &impl Files, away: Option<&Lookup>) -> Result<Vec<Lookup>, StoreError> {
         let naa = away.and_then(|away| away.naa);
         let folders = match away.filter(|_| naa.is_some()) {
@@ -200,8 +202,7 @@ impl<'a> StatePaths<'a> {
                 None => is_same(Path::new(&identity.image), &self.image),
             };
             let lookup = lookup.filter(|lookup| lookup.identity.as_ref().is_some_and(is_it));
-            // If a dangling pointer led to this search, report the state as found from that pointer's
-            // directory.
+            // If this search follows a failed lookup, keep that lookup's starting directory in the result.
             let start = away.map_or(start, |away| away.start.clone());
             found.extend(lookup.map(|lookup| Lookup { start, ..lookup }));
         }

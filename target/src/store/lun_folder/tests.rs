@@ -57,7 +57,7 @@ fn naa(location: &StateLocation, image: &Path, random: [u8; 8]) -> Naa {
 }
 
 #[test]
-fn identity_survives_reopening_with_either_state_location() {
+fn identity_survives_reopening_the_image() {
     let dir = tempfile::tempdir().unwrap();
     for location in [StateLocation::BesideImage, StateLocation::Folder(dir.path().join("a/state"))] {
         let image = image(dir.path(), "disk.raw");
@@ -83,7 +83,7 @@ fn lun_keeps_identity_when_image_file_is_replaced() {
 }
 
 #[test]
-fn same_file_names_get_distinct_identities() {
+fn images_with_same_file_name_get_distinct_identities() {
     let dir = tempfile::tempdir().unwrap();
     let location = StateLocation::Folder(dir.path().join("state"));
     for name in ["a", "b"] {
@@ -203,7 +203,7 @@ fn switching_state_directories_keeps_latest_reservations() {
 }
 
 #[test]
-fn image_with_copied_moved_json_is_refused() {
+fn image_pointing_to_state_of_another_image_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (original, later) = (image(dir.path(), "one.raw"), StateLocation::Folder(dir.path().join("state")));
     naa(&StateLocation::BesideImage, &original, ONE);
@@ -296,7 +296,8 @@ fn state_of_read_only_lun_never_overrides_writable_state() {
     assert_eq!(reads(&at("other")).identity().naa, Naa::generate(ONE));
     std::fs::remove_dir_all(dir.path().join("other")).unwrap();
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate(ONE));
-    // `IMAGE.lunkeep` takes precedence over older state in a state directory, even without a pointer there.
+    // State in `IMAGE.lunkeep` takes precedence over older state in the server's state directory, even if the
+    // older state has no `moved.json`.
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     assert_eq!(naa(&StateLocation::BesideImage, &image, [0x33; 8]), Naa::generate([0x33; 8]));
     assert_eq!(naa(&at("reader"), &image, TWO), Naa::generate([0x33; 8]));
@@ -328,8 +329,8 @@ fn writable_open_fails_while_state_directory_is_missing() {
             assert!(matches!(error, StoreError::Away { .. }), "{location:?}: {error}");
             assert!(error.to_string().contains("disk.raw.lunkeep/moved.json"), "{error}");
         }
-        LunFolder::open(&location, &image, Access::ReadOnly, TWO).expect("who reads does no harm");
-        assert!(open(&location, &image, TWO).is_err(), "{location:?}: and settles nothing");
+        LunFolder::open(&location, &image, Access::ReadOnly, TWO).expect("the read-only open failed");
+        assert!(open(&location, &image, TWO).is_err(), "{location:?}: a writable open must still fail");
     }
     std::fs::remove_dir_all(&here).unwrap();
     std::fs::rename(&away, &here).unwrap();
@@ -338,7 +339,7 @@ fn writable_open_fails_while_state_directory_is_missing() {
     for name in ["new", "disk.raw.lunkeep"] {
         std::fs::remove_dir_all(dir.path().join(name)).unwrap();
     }
-    assert_eq!(naa(&at("new"), &image, [0x33; 8]), Naa::generate([0x33; 8]), "it was deleted on purpose");
+    assert_eq!(naa(&at("new"), &image, [0x33; 8]), Naa::generate([0x33; 8]), "expected a new identity");
 }
 
 #[test]
@@ -405,8 +406,10 @@ fn images_that_swap_paths_keep_identity_and_reservations() {
     }
 }
 
+/// A new image takes the old path of a moved image. Opening it for writing fails until the user resolves
+/// which image owns the state.
 #[test]
-fn new_file_at_path_of_moved_image_does_not_inherit_its_state() {
+fn new_image_does_not_silently_inherit_state_of_moved_image() {
     for (by_copy, is_same) in [(false, false), (true, false), (false, true)] {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
@@ -498,7 +501,7 @@ fn error_for_deleted_state_directory_says_how_to_recover() {
 }
 
 #[test]
-fn renaming_state_directory_frees_old_path_of_moved_image() {
+fn image_path_is_reusable_after_renaming_its_state_directory() {
     let dir = tempfile::tempdir().unwrap();
     let old = image(dir.path(), "old.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -539,8 +542,9 @@ fn copy_state(from: &Path, to: &Path) {
     }
 }
 
+/// The link is `IMAGE.lunkeep/moved.json`, whose restored version has an older start number.
 #[test]
-fn identity_survives_restoring_an_older_pointer_file() {
+fn identity_survives_restoring_link_to_state_from_backup() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -555,7 +559,7 @@ fn identity_survives_restoring_an_older_pointer_file() {
 }
 
 #[test]
-fn open_fails_if_state_pointer_file_cannot_be_written() {
+fn open_fails_if_state_location_cannot_be_recorded() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -568,8 +572,9 @@ fn open_fails_if_state_pointer_file_cannot_be_written() {
     assert_eq!(naa(&state, &image, TWO), one);
 }
 
+/// The copy has the original's `moved.json`, so both images point to the same state.
 #[test]
-fn copied_moved_json_is_refused_even_after_original_lun_restarts() {
+fn copied_image_is_refused_even_after_original_lun_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let (original, copy) = (image(dir.path(), "one.raw"), image(dir.path(), "two.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -603,8 +608,9 @@ fn older_record_versions_are_read() {
     assert_eq!(open(&state, &image, ONE).unwrap().identity().serial, "old");
 }
 
+/// The server's state directory is moved next to a different image that has the same file name.
 #[test]
-fn moved_state_directory_is_not_used_for_other_image_of_same_name() {
+fn image_does_not_inherit_state_of_another_with_same_name() {
     for is_there in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
@@ -653,7 +659,7 @@ fn renaming_state_directory_resolves_copied_identity_error() {
 }
 
 #[test]
-fn read_only_open_does_not_hide_that_image_file_was_replaced() {
+fn replaced_image_is_still_detected_after_read_only_open() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -711,7 +717,7 @@ fn damaged_identity_file_is_reported_and_not_overwritten() {
         let error = open(&StateLocation::BesideImage, &image, TWO).unwrap_err();
         assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
         assert!(error.to_string().contains("identity.json"), "{error}");
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), bad, "the file is left as it was");
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), bad, "the damaged file was modified");
     }
 }
 

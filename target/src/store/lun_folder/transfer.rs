@@ -73,7 +73,8 @@ pub(crate) fn transfer(
 ) -> Result<Vec<PathBuf>, StoreError> {
     let files = &HostFiles;
     let Found { folder, identity } = source(from, &StatePaths::find(location, image)?)?;
-    // Create the server's state directory first, because the names in it depend on its canonical path.
+    // Create the server's state directory first, because the names of the per-LUN directories depend on its
+    // canonical path.
     if let StateLocation::Folder(state) = location {
         make_folder(files, state)?;
     }

@@ -53,7 +53,8 @@ pub(super) enum Verdict<T> {
     Replaced(T),
 }
 
-/// Decides from the findings, which are in order of precedence.
+/// Chooses which stored state to use, given what was found at each location. `findings` is in order of
+/// precedence.
 pub(super) fn decide<T>(findings: impl IntoIterator<Item = (T, Finding)>) -> Verdict<T> {
     let (mut meant, mut otherwise) = (None, Verdict::New);
     for (place, finding) in findings {
@@ -79,7 +80,8 @@ pub(super) fn decide<T>(findings: impl IntoIterator<Item = (T, Finding)>) -> Ver
     otherwise
 }
 
-/// The priority of a verdict when the image's own state was not found.
+/// Ranks the verdicts of different locations. If no location has the image's own state, the highest rank
+/// wins.
 const fn weight<T>(verdict: &Verdict<T>) -> u8 {
     match verdict {
         Verdict::New => 0,
@@ -115,27 +117,27 @@ mod tests {
     }
 
     #[test]
-    fn each_case_has_expected_verdict() {
+    fn state_selection_follows_precedence_rules() {
         use Owner::{Image, Original, Predecessor, Reader, Stale};
         use Verdict::{Away, Copied, New, Outdated, Replaced, Use};
         let cases: [(&str, Findings, Verdict<&str>); 16] = [
             ("first start", [None, None, None], New),
             ("served before", [state(ONE, Image), None, None], Use("beside")),
-            ("served before, and nothing can lie beside it", [None, state(ONE, Image), None], Use("folder")),
+            ("served before, without IMAGE.lunkeep", [None, state(ONE, Image), None], Use("folder")),
             ("an older record in the folder", [state(ONE, Image), state(TWO, Image), None], Use("beside")),
             ("the folder is not mounted", [away(ONE), None, None], Away("beside")),
-            ("it is not, and has an older record", [away(ONE), state(TWO, Image), None], Away("beside")),
+            ("unmounted, with older state present", [away(ONE), state(TWO, Image), None], Away("beside")),
             ("the folder was moved", [away(ONE), state(ONE, Image), None], Use("folder")),
             ("folder and image were moved", [away(ONE), state(TWO, Image), state(ONE, Image)], Use("search")),
             ("a copy", [state(ONE, Original), None, None], Copied("beside")),
             (
-                "a copy of what lies beside another",
+                "IMAGE.lunkeep was copied from another image",
                 [state(ONE, Original), state(TWO, Image), None],
                 Use("folder"),
             ),
             ("an older copy", [state(ONE, Stale), state(ONE, Stale), None], Outdated("beside")),
             (
-                "and a reader came here",
+                "only stale state and state of a read-only LUN",
                 [away(ONE), state(TWO, Reader), state(ONE, Stale)],
                 Outdated("search"),
             ),
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_state_is_never_chosen_for_any_combination_of_findings() {
+    fn stale_state_or_state_of_another_image_is_never_chosen() {
         let owners = [Owner::Image, Owner::Stale, Owner::Original, Owner::Predecessor, Owner::Reader];
         let states = owners.into_iter().flat_map(|owner| [ONE, TWO].map(|naa| state(naa, owner)));
         let all: Vec<_> =
@@ -162,7 +164,7 @@ mod tests {
             assert_eq!(verdict == Verdict::New, findings == [None; 3], "{findings:?}");
             let Verdict::Use(at) = verdict else { continue };
             let Some(Finding::State(naa, owner)) = findings[at] else {
-                panic!("{findings:?}: there is no state")
+                panic!("{findings:?}: the chosen location has no state")
             };
             match owner {
                 Owner::Image => {

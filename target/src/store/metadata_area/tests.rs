@@ -105,7 +105,7 @@ fn write_is_atomic_across_power_cut() {
 }
 
 #[test]
-fn failed_write_is_undone_before_read() {
+fn read_never_returns_data_of_failed_write() {
     let (area, file) = over(None);
     area.write(&[1; 512], 0).unwrap();
     file.lock().unwrap().fails_sync = true;

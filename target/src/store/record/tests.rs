@@ -30,7 +30,7 @@ pub(in crate::store) struct VolatileFiles {
     cut: usize,
     /// The index of the one file operation that returns an error, if any.
     failure: Option<usize>,
-    /// The operation that a control test disables.
+    /// The file operation to skip, for negative control tests.
     without: Option<&'static str>,
 }
 

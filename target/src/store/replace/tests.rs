@@ -51,8 +51,9 @@ fn rollback_restores_names_of_old_and_new_file() {
     }
 }
 
+/// If an unrelated file has taken the path, the rollback fails and keeps the backup of the old file.
 #[test]
-fn rollback_keeps_backup_if_unrelated_file_has_taken_the_path() {
+fn rollback_does_not_overwrite_unrelated_file() {
     let (folder, mut replacement) = backed_up();
     replacement.install(&folder.path("n")).unwrap();
     fs::rename(folder.path("a"), folder.path("moved")).unwrap();

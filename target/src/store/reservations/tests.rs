@@ -167,7 +167,7 @@ fn power_cut_keeps_acknowledged_record() {
 }
 
 #[test]
-fn power_cut_after_io_error_is_safe() {
+fn reservation_record_survives_io_error_followed_by_power_cut() {
     assert_eq!(cut_everywhere(true, None), Vec::<String>::new());
 }
 
@@ -176,8 +176,9 @@ fn negative_control_skipped_file_sync_damages_record() {
     assert_ne!(cut_everywhere(false, Some("sync_file")), Vec::<String>::new());
 }
 
+/// Negative control for the power cut tests.
 #[test]
-fn negative_control_skipped_directory_sync_loses_fence() {
+fn power_cut_loses_reservations_if_directory_sync_is_skipped() {
     assert_ne!(cut_everywhere(false, Some("sync_folder")), Vec::<String>::new());
 }
 

@@ -173,7 +173,8 @@ impl<'a> Source<'a> {
         ))
     }
 
-    /// The LUN's newest backup, or why the new one cannot be based on it.
+    /// Opens the LUN's newest backup as the base for an incremental backup. The error says why a full backup
+    /// is needed.
     fn base(&self, directory: &Directory, observer: Observer<'_>) -> Result<Base, String> {
         let disk = &self.lun.disk;
         let mut earlier =
@@ -204,8 +205,8 @@ impl<'a> Source<'a> {
         let OpenImage { format, disk, file } = &self.image;
         let content: Arc<dyn BlockFile> = file.clone();
         let (ancestors, _) = chain::ancestors(*format, &content, &self.parents.lineage(file).ok()?);
-        // Check the snapshot's name too. A modified copy of a VHD and a partly merged parent can both have
-        // the identity of `base`, but neither has its name.
+        // Match the snapshot's name as well as its UUID. A modified copy of a VHD or a partly merged parent
+        // can have the same UUID as `base`, but not the same name.
         let is_base = |member: &chain::Member| {
             format.identity(&member.file).is_ok_and(|id| id.to_string() == base.identity)
                 && Path::new(&member.label)

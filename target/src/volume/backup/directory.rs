@@ -41,7 +41,7 @@ impl Record for Series {
     const VERSION: u32 = 1;
 }
 
-/// What a command does with the directory.
+/// The purpose for which a command opens the backup directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     List,

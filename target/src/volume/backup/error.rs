@@ -12,14 +12,14 @@ pub(crate) enum BackupError {
     At { path: PathBuf, source: Box<dyn Error + Send + Sync> },
     #[error("cannot copy {} to {}: {source}", from.display(), to.display())]
     Copy { from: PathBuf, to: PathBuf, source: CopyError },
-    /// An error that names its file.
+    /// An error whose message already includes the file's path.
     #[error(transparent)]
     Named(Box<dyn Error + Send + Sync>),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("{} is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
-    /// A file cannot be opened, which says nothing about its content.
+    /// A file could not be opened for verification, so it is unknown whether the file is damaged.
     #[error("the check could not be made: {0}")]
     Unchecked(Box<Self>),
     #[error("{} is not a backup directory", .0.display())]

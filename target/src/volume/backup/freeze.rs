@@ -33,7 +33,8 @@ pub(crate) fn remove_copies(lun: &PreparedLun, prefix: &str) {
     files.filter(is_copy).for_each(|file| drop(fs::remove_file(file)));
 }
 
-/// Clones the LUN's image to the new file `copy`, and keeps its I/O paused until the transaction is decided.
+/// Reflinks the LUN's image to the new file `copy`. The LUN's I/O stays paused until the snapshot transaction
+/// commits or aborts.
 pub(crate) fn reflink(lun: &PreparedLun, copy: &Path, voter: &Voter) -> Result<(), VolumeError> {
     let image = lun.image().clone();
     let file = image.file.clone().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;

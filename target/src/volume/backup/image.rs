@@ -64,7 +64,7 @@ pub(super) fn modified(path: &Path) -> u64 {
     time.and_then(|time| time.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()).unwrap_or(0)
 }
 
-/// The bytes of a file as a disk.
+/// Opens `file` as a raw disk, regardless of its image format.
 fn bytes_of(file: Arc<HostFile>, access: Access) -> Result<Arc<dyn Disk>, BackupError> {
     raw::open_with_blocks(file.clone(), access, raw::USUAL_BLOCK).map_err(at(file.path()))
 }
@@ -92,7 +92,7 @@ pub(super) enum Scope<'a> {
     HeldBy(&'a [Arc<dyn Disk>]),
 }
 
-/// A VHDX file that is being written under its partial name.
+/// A VHDX file that is still being written, under a name ending in `.partial`.
 pub(super) struct NewImage {
     pub(super) path: PathBuf,
     pub(super) file: Arc<HostFile>,
@@ -112,7 +112,8 @@ impl NewImage {
         self.file.id().unwrap_or_default()
     }
 
-    /// Makes the file an empty disk like `disk`, or a child of `parent`.
+    /// Formats the file as an empty VHDX with the geometry of `disk`. If `parent` is given, the file becomes
+    /// a differencing disk based on it.
     pub(super) fn format(&self, disk: &SavedDisk, parent: Option<&OpenImage>) -> Result<(), BackupError> {
         let (logical_sector, physical_sector) = (disk.logical_block, disk.physical_block);
         let Some(parent) = parent else {

@@ -27,8 +27,8 @@ use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
 use crate::volume::recovery::claim_record_at;
 
-/// How far a restore advances a claim's epoch, in addition to one epoch per second since the backup. The
-/// original LUN may have granted the skipped epochs in the meantime.
+/// How much a restore adds to the epoch in a LUN's claim record, on top of one per second since the backup.
+/// This skips the epochs that cluster nodes may have used on the original LUN in the meantime.
 const EPOCH_GAP: u64 = 1 << 20;
 
 /// The identities and reservations of the restored LUNs.
@@ -39,7 +39,7 @@ pub(crate) enum Fencing {
     ReservationsLost,
     /// The original identities, without reservations.
     ReservationsCleared,
-    /// New identities and target names, which no node knows.
+    /// New LUN identities and target names, which no initiator has seen before.
     NewIdentities,
 }
 

@@ -9,7 +9,8 @@ use crate::backend::qemu::Chain;
 use crate::image::{Access, DiskFormat, OpenErrorKind, QemuFormat, advice};
 use crate::settings::spec::LunSpec;
 
-/// Checks and locks the files for the access mode `checked`, and has QEMU open them with `access`.
+/// Opens the image through QEMU with the mode `access`. Its files are first validated and locked for the mode
+/// `checked`, which may differ.
 pub(super) fn open(
     lun: &LunSpec,
     format: QemuFormat,

@@ -51,7 +51,7 @@ fn stale_state_copy_is_still_refused_after_read_only_open() {
     let reader = LunFolder::open(&StateLocation::BesideImage, &image, Access::ReadOnly, TWO).unwrap();
     assert_eq!(reader.identity().naa, one);
     for state in [&state, &StateLocation::Folder(dir.path().join("next")), &state] {
-        assert_eq!(naa(state, &image, TWO), one, "who reads is in nobody's way");
+        assert_eq!(naa(state, &image, TWO), one, "the identity changed during a read-only open");
     }
     drop(reader);
     copy_state(&other, &path);

@@ -139,7 +139,7 @@ fn interrupted_start_is_recoverable() {
 }
 
 #[test]
-fn existing_state_opens_on_full_file_system() {
+fn existing_lun_can_be_opened_when_file_system_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let full = PowerCutFiles { is_full: true, ..PowerCutFiles::after(usize::MAX) };
@@ -156,8 +156,10 @@ fn existing_state_opens_on_full_file_system() {
     assert!(refused.is_err_and(|error| error.is_full()));
 }
 
+/// The power fails while the device's state moves to another directory, and the device's symlink then
+/// resolves to a different device node.
 #[test]
-fn renumbered_device_keeps_identity_after_interrupted_state_move() {
+fn device_identity_survives_power_cut_and_renumbering() {
     use std::os::unix::fs::symlink;
     let mut kept = Vec::new();
     loop {
